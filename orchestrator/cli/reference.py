@@ -53,7 +53,7 @@ def _train(config: RunConfig, folder: Path, command_line: str, console: Console)
             config.train,
             OpenTokens(config.data, config.train)(),
             on_step=lambda step: telemetry.commit(_commit_record(step)),
-            threads=_available_cores(),
+            threads=_threads(config),
             stages=config.layout.stages,
             layers_per_stage=config.layout.layers_per_stage,
             codec=config.codec,
@@ -89,5 +89,8 @@ def _commit_record(step: ReferenceStep) -> CommitRecord:
     )
 
 
-def _available_cores() -> int:
+def _threads(config: RunConfig) -> int:
+    """Return the number of cores, or 1 for tensors so small that more threads would only wait for each other."""
+    if config.train.microbatch_size * config.train.seq_len * config.model.hidden_size < 2**15:
+        return 1
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1

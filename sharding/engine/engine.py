@@ -220,7 +220,8 @@ class StageEngine:
         if not wanted:
             return None
         with self._weights.recording(key if count else None):
-            gradients = torch.autograd.grad(microbatch.y, wanted, g)
+            # The same as passing `g` to `grad`, which would import sympy to compare shapes: 0.4 s in each process.
+            gradients = torch.autograd.grad((microbatch.y * g).sum(), wanted)
         sent: Arrays = ()
         if inputs:
             with self.stopwatch.during(Activity.CODEC):

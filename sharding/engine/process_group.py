@@ -6,6 +6,7 @@ import logging
 import os
 import sys
 import warnings
+from collections import defaultdict
 from datetime import timedelta
 from typing import Any
 
@@ -35,7 +36,8 @@ def import_deepspeed(device: str, *, compiles: bool = False) -> Any:
         if not compiles:
             keep_compiler_out()
     # DeepSpeed would compile its shared-memory collectives for a minute on the first start; they are not used here.
-    deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
+    # Since 0.20, reading this attribute would also probe all its operators, which takes more than a second.
+    vars(deepspeed.ops).setdefault("__compatible_ops__", defaultdict(bool))["deepspeed_shm_comm"] = False
     logging.getLogger("DeepSpeed").setLevel(logging.ERROR)
     return deepspeed
 

@@ -9,6 +9,8 @@ from sharding.local_config import LocalConfig
 
 MAX_BUCKET_SIZE = 500_000_000
 """DeepSpeed's default `reduce_bucket_size`, in elements. It allocates the whole bucket even for a small stage."""
+MIN_BUCKET_SIZE = 250_000
+"""Smaller buckets save no memory that matters, and each costs a collective call."""
 BUCKETS = 16
 """Parts in which DeepSpeed reduces a smaller stage's gradients. Fewer take more memory, which ZeRO 3 keeps."""
 OWN_SETTINGS = {
@@ -72,7 +74,8 @@ def deepspeed_config(local: LocalConfig, dtype: str, parameters: int) -> dict[st
     """
     # At lower stages, DeepSpeed rounds the averaged gradient to bf16 before the fp32 weights are updated.
     stage = max(2, local.zero_stage) if dtype == "bf16" else local.zero_stage
-    zero: dict[str, Any] = {"stage": stage, "reduce_bucket_size": min(MAX_BUCKET_SIZE, -(-parameters // BUCKETS))}
+    bucket = min(MAX_BUCKET_SIZE, max(MIN_BUCKET_SIZE, -(-parameters // BUCKETS)))
+    zero: dict[str, Any] = {"stage": stage, "reduce_bucket_size": bucket}
     if local.zero_stage == 3:
         zero["stage3_param_persistence_threshold"] = 0
     if local.offload != "none":
