@@ -1,4 +1,7 @@
-"""The fault grid: each cell is a run in which one fault hits one target in one phase. It must equal the reference."""
+"""The fault grid: in each cell, one fault hits one target in one phase of a step.
+
+Cells that differ only in their phase share a run, one after the other. Each run must equal the reference.
+"""
 
 from __future__ import annotations
 
@@ -7,12 +10,12 @@ import sys
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import count
 from pathlib import Path
 from typing import Any
 
 from actors.interface.fault_schedule import StepPhase
-from orchestrator.testbed.cluster import PHASES, SMALL_MODEL, BenchCluster, bench_cluster
+from orchestrator.testbed.cluster import PHASES, SMALL_MODEL, BenchCluster, bench_cluster, step_durations
 from orchestrator.testbed.verify import find_problems
 
 VICTIMS = {
@@ -42,14 +45,14 @@ SETTINGS = [
 
 With a learning rate of 0.1, gradients grow after 150 steps and amplify rounding from 1e-7 to 1e-5, without any fault.
 """
-STEPS = {"SIGKILL": 45, "SIGSTOP 20 s": 75, "links cut 20 s": 75}
-"""Long enough for the target to recover before the end."""
+CELL_STEPS = 28
+"""Steps from one fault to the next: enough for the target to recover."""
 TABLE_MARKS = ("<!-- grid -->", "<!-- /grid -->")
 
 
 @dataclass(frozen=True)
 class Cell:
-    """One run."""
+    """One fault."""
 
     victim: str
     phase: StepPhase | None
@@ -69,11 +72,6 @@ class Cell:
             who = who.split(" ")[0]
         return FAULTS[self.fault].format(who=who) + f" step {step} {self.phase}"
 
-    @property
-    def steps(self) -> int:
-        """Length of the run."""
-        return STEPS[self.fault]
-
 
 def cells() -> list[Cell]:
     """Return all cells. Shard processes have no links that could be cut."""
@@ -87,24 +85,19 @@ def cells() -> list[Cell]:
     return [*found, Cell("driver", None, "SIGKILL"), Cell("driver", None, "SIGSTOP 20 s")]
 
 
-def run_cell(bench: BenchCluster, cell: Cell, reference: dict[str, Any], number: int) -> tuple[bool, str]:
-    """Run a cell; return whether it succeeded, and the text for the table."""
-    report = run_cells(bench, [cell], cell.steps, f"cell-{number}")
-    wrong = find_cell_problems(report, reference, cell.steps)
-    if wrong:
-        return False, "; ".join(wrong[:3])
-    times = [step["time"] for step in report["steps"]]
-    return True, f"{max(after - before for before, after in pairwise(times)):.1f} s"
-
-
 def run_cells(
-    bench: BenchCluster, wanted: Sequence[Cell], steps: int, run_id: str, interval: int = 0
-) -> dict[str, Any]:
-    """Run cells one after the other in a single run, `interval` steps apart; return its report."""
-    faults = [cell.fault_at(FIRST_FAULT_STEP + interval * number) for number, cell in enumerate(wanted)]
-    process = bench.start("simulate", [*SETTINGS, f"train.steps={steps}", f"faults=[{', '.join(faults)}]"], run_id)
-    output, _ = process.communicate(timeout=600)
-    return bench.wait_for_report(run_id, 180.0 if Cell("driver", None, "SIGKILL") in wanted else 0.0, output)
+    bench: BenchCluster, wanted: Sequence[Cell], reference: dict[str, Any], run_id: str
+) -> list[tuple[bool, str]]:
+    """Run cells one after the other in one run. Return for each whether it succeeded, and the text for the table."""
+    starts = [FIRST_FAULT_STEP + CELL_STEPS * number for number in range(len(wanted))]
+    steps, faults = starts[-1] + CELL_STEPS, ", ".join(map(Cell.fault_at, wanted, starts))
+    process = bench.start("simulate", [*SETTINGS, f"train.steps={steps}", f"faults=[{faults}]"], run_id)
+    output, _ = process.communicate(timeout=900)
+    report = bench.wait_for_report(run_id, 180.0 if wanted[0].victim == "driver" else 0.0, output)
+    if wrong := find_cell_problems(report, reference, steps):
+        return [(False, "; ".join(wrong[:3]))] * len(wanted)
+    pauses = [0.0, *step_durations(report, skip=0)]
+    return [(True, f"{max(pauses[start : start + CELL_STEPS]):.1f} s") for start in starts]
 
 
 def find_cell_problems(report: dict[str, Any], reference: dict[str, Any], steps: int) -> list[str]:
@@ -121,26 +114,29 @@ def find_cell_problems(report: dict[str, Any], reference: dict[str, Any], steps:
 
 
 def grid(given: argparse.Namespace) -> dict[str, float]:
-    """Run the cells, two at a time; print each result and update the table."""
+    """Make the runs, two at a time; print each result and update the table."""
     wanted = [cell for cell in cells() if given.cells in cell.name]
+    runs: dict[tuple[str, str], list[Cell]] = {}
+    for cell in wanted:
+        runs.setdefault((cell.victim, cell.fault), []).append(cell)
     results: dict[str, str] = {}
     good = 0
     with bench_cluster() as bench:
-        longest = max(cell.steps for cell in wanted)
+        longest = FIRST_FAULT_STEP + CELL_STEPS * max(map(len, runs.values()))
         reference = bench.run("reference", [*SETTINGS, f"train.steps={longest}"], "plain")
 
-        def one(entry: tuple[int, Cell]) -> tuple[Cell, bool, str]:
-            number, cell = entry
+        def one(number: int, group: list[Cell]) -> dict[Cell, tuple[bool, str]]:
             try:
-                return cell, *run_cell(bench, cell, reference, number)
-            except Exception as error:  # the cell failed; the others still run
-                return cell, False, f"{type(error).__name__}: {error}"
+                return dict(zip(group, run_cells(bench, group, reference, f"cells-{number}"), strict=True))
+            except (Exception, SystemExit) as error:  # this run failed; the others continue
+                return dict.fromkeys(group, (False, f"{type(error).__name__}: {error}"))
 
         with ThreadPoolExecutor(2) as pool:
-            for cell, well, text in pool.map(one, enumerate(wanted)):
-                good += well
-                results[cell.name] = text if well else f"**{text}**"
-                sys.stdout.write(f"{'ok    ' if well else 'BROKEN'} {cell.name}: {text}\n")
+            for outcomes in pool.map(one, count(), runs.values()):
+                for cell, (well, text) in outcomes.items():
+                    good += well
+                    results[cell.name] = text if well else f"**{text}**"
+                    sys.stdout.write(f"{'ok    ' if well else 'BROKEN'} {cell.name}: {text}\n")
                 sys.stdout.flush()
         orphans = bench.count_orphans()
     if given.docs:
