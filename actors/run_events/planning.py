@@ -166,6 +166,26 @@ class RollbackProposed(RunEvent):
 
 
 @dataclass(frozen=True)
+class ParametersDisputed(RunEvent):
+    """Replicas have different parameters, and no majority says which are right."""
+
+    kind: ClassVar[str] = "disputed"
+    severity: ClassVar[Severity] = Severity.WARNING
+    step: int
+    difference: str
+    commit: int | None
+    """To which the leader proposes to return; None if there is none."""
+
+    @property
+    def sentence(self) -> str:
+        """Name the replicas, and what follows."""
+        then = f"The run returns to commit {self.commit}, at which they agreed"
+        if self.commit is None:
+            then = "There is no snapshot left to return to, so one of them is believed, possibly the wrong one"
+        return f"step {self.step}: {self.difference}. {then}. Check the memory of their machines"
+
+
+@dataclass(frozen=True)
 class MicrobatchOverdue(RunEvent):
     """A microbatch is not back in time, and is sent to other replicas."""
 

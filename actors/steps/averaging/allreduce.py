@@ -18,6 +18,7 @@ import numpy as np
 
 from actors.steps.averaging.messages import AllReducePhase
 from actors.steps.core.arrays import Float32, average_digest, chunk_size, digest
+from actors.steps.schema.signed_sum import SignedSum
 
 
 @dataclass(frozen=True)
@@ -101,6 +102,10 @@ class AllReduce:
     def sum_of_squares(self) -> float:
         """Of the complete average, in float64."""
         return math.fsum(self._squares[chunk] for chunk in range(self.chunks))
+
+    def result(self, chunk: int) -> SignedSum | None:
+        """Return what there is to sign about a chunk; None while its sum is not here."""
+        return SignedSum(self.chunks, self._digests[chunk], self._squares[chunk]) if chunk in self._digests else None
 
     def missing(self) -> list[str]:
         """Return the replicas whose slices are missing, or the one whose values are of no use."""

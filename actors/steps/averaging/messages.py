@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from actors.steps.schema.message import Channel, StepMessage
+from actors.steps.schema.signed_sum import SignedSum
 
 
 class AllReducePhase(StrEnum):
@@ -31,3 +32,5 @@ class GradientSlice(StepMessage):
     phase: AllReducePhase
     chunk: int
     """Number of the chunk of the flat vector."""
+    signed: SignedSum | None = None
+    """With a sum in a signed round."""

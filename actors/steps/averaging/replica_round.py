@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from actors.steps.averaging.allreduce import AllReduce, SliceOut
-from actors.steps.averaging.messages import GradientSlice
+from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.consensus.leader_messages import AveragingStalled, StartAveraging
-from actors.steps.core.arrays import Float32
+from actors.steps.core.arrays import Float32, same_squares
 from actors.steps.core.effects import ExportGradient, GiveWay
 from actors.steps.core.events import Resumed
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event, on_timer
 from actors.steps.core.step_state import StepContext
+from actors.steps.schema.signed_sum import MAX_SIGNED_CHUNKS, SignedSum
 
 MAX_EARLY = 4096
 """Slices that are kept of rounds that have not begun here."""
@@ -42,6 +43,8 @@ class CompletedAverage:
     hashes: tuple[bytes, ...]
     """Of the chunks in which the replicas have added it."""
     replicas: int
+    sums: tuple[SignedSum, ...] = ()
+    """Of a signed round."""
 
 
 class ReplicaRound(Part):
@@ -56,6 +59,8 @@ class ReplicaRound(Part):
         """Chunks of the round that were begun."""
         self._early: deque[tuple[str, GradientSlice, Any]] = deque()
         """Slices of the round that arrived before the gradient and are not added yet."""
+        self._sums: dict[int, SignedSum] = {}
+        """Of a signed round, by chunk."""
         self._exports = 0
         self._rounds: dict[str, CompletedAverage] = {}
         """Digest -> complete averages of the step, the newest last."""
@@ -91,6 +96,7 @@ class ReplicaRound(Part):
         self._context.timeouts.cancel(("reduce",))
         self.order, self._reduce = None, None
         self._early.clear()
+        self._sums.clear()
 
     def begin(self, order: StartAveraging) -> None:
         """Begin a round: export the gradient."""
@@ -149,6 +155,8 @@ class ReplicaRound(Part):
             self._context.ignore("a slice of an earlier round")
         elif theirs == ours and self._reduce is not None:
             self._send(self._reduce.receive(peer, message.phase, message.chunk, array))
+            if self._signs and message.chunk not in self._sums:
+                self._check_sum(self._reduce, peer, message)
             self._context.timeouts.restart(self._context.now, ("reduce",))
             self._complete()
         else:
@@ -156,6 +164,26 @@ class ReplicaRound(Part):
             if len(self._reorder_buffer) > MAX_EARLY:
                 self._reorder_buffer.pop(0)
                 self._context.ignore("a slice too early")
+
+    @property
+    def _signs(self) -> bool:
+        order, reduce = self.order, self._reduce
+        return order is not None and order.signed and reduce is not None and reduce.chunks <= MAX_SIGNED_CHUNKS
+
+    def _check_sum(self, reduce: AllReduce, peer: str, message: GradientSlice) -> None:
+        """If a slice has brought a sum, keep its signature. Without a valid one, the round is of no use."""
+        found, signed = reduce.result(message.chunk), message.signed
+        if found is None or reduce.spoilt_by:
+            return
+        if (
+            signed is not None
+            and (signed.chunks, signed.digest) == (found.chunks, found.digest)
+            and same_squares(signed.squares, found.squares, 1e-9)  # stricter than the leader, who adds them
+            and self._context.proofs.is_sum(_order(message), message.chunk, peer, signed)
+        ):
+            self._sums[message.chunk] = signed
+        else:
+            reduce.spoilt_by = peer
 
     @property
     def complete(self) -> bool:
@@ -180,9 +208,12 @@ class ReplicaRound(Part):
 
     def _send(self, slices: list[SliceOut]) -> None:
         context, order = self._context, self.order
-        assert order is not None
+        assert order is not None and self._reduce is not None
         for out in slices:
             message = GradientSlice(context.step_id, order.slot, order.ballot, order.number, out.phase, out.chunk)
+            if self._signs and out.phase is AllReducePhase.GATHER and (result := self._reduce.result(out.chunk)):
+                self._sums[out.chunk] = context.proofs.sign_sum(_order(message), out.chunk, result)
+                message = replace(message, signed=self._sums[out.chunk])
             context.send(out.to, message, (out.values,))
 
     def _complete(self) -> None:
@@ -195,8 +226,9 @@ class ReplicaRound(Part):
         self._context.timeouts.done(self._context.now, ("reduce",))
         digest, replicas = reduce.digest, len(order.groups[self._context.me.stage])
         self._rounds.pop(digest, None)
+        sums = tuple(self._sums[chunk] for chunk in sorted(self._sums))
         self._rounds[digest] = CompletedAverage(
-            order.step, digest, reduce.sum_of_squares, reduce.average, reduce.hashes, replicas
+            order.step, digest, reduce.sum_of_squares, reduce.average, reduce.hashes, replicas, sums
         )
         if len(self._rounds) > MAX_AVERAGES:
             del self._rounds[next(iter(self._rounds))]

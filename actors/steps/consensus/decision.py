@@ -95,6 +95,11 @@ class Decision:
         """Stands for the decision in signatures."""
         return digest(self)
 
+    @property
+    def reference(self) -> str:
+        """Stands for the decision in tickets: `slot:digest`."""
+        return f"{self.slot}:{self.digest.hex()}"
+
 
 @dataclass(frozen=True)
 class UnusableCheckpoint:

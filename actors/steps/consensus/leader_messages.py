@@ -8,6 +8,7 @@ from actors.steps.consensus.commit_record import StepProfile, Traffic
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.planned_route import RouteTable
 from actors.steps.schema.message import SlotMessage
+from actors.steps.schema.signed_sum import SignedSum
 
 
 @dataclass(frozen=True)
@@ -64,6 +65,8 @@ class StartAveraging(SlotMessage):
     """Stage -> replicas that average."""
     counted: dict[str, tuple[int, ...]]
     """Peer id -> exactly the microbatches that it must have counted."""
+    signed: bool = False
+    """Replicas sign their sums, because their last reports did not match."""
 
 
 @dataclass(frozen=True)
@@ -89,6 +92,10 @@ class ReadyToCommit(SlotMessage):
     """What it has spent its time on since then."""
     receipt: bytes = b""
     """For the work that the order names; empty if the sender has seen something else."""
+    sums: tuple[SignedSum, ...] = ()
+    """In a signed round: one for each chunk of the average."""
+    snapshots: tuple[int, ...] = ()
+    """In a signed round: commits of its stage that are on its disk."""
 
 
 @dataclass(frozen=True)

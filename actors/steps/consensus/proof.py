@@ -17,6 +17,7 @@ from actors.steps.consensus.committed_view import CommittedView
 from actors.steps.consensus.decision import Decision, Equivocation, SignedProposal
 from actors.steps.consensus.membership_messages import RemoveVoters
 from actors.steps.schema.digest import digest
+from actors.steps.schema.signed_sum import SignedSum
 
 MAX_VIEW_CHANGES = 16
 """Changes of view that are kept for participants that missed them. One that has missed more needs two others that agree
@@ -150,6 +151,19 @@ class DecisionProofs:
     def _receipt(self, slot: int, counted: Work) -> bytes:
         return f"tessera/work/1\n{self._run}\n{slot}\n".encode() + digest(counted)
 
+    # Sums
+
+    def sign_sum(self, order: tuple[int, int, int], chunk: int, result: SignedSum) -> SignedSum:
+        """Sign a chunk of an average. `order`: slot, ballot and number of the order that began the round."""
+        return replace(result, signature=self._signatures.sign(self._sum(order, chunk, result)))
+
+    def is_sum(self, order: tuple[int, int, int], chunk: int, peer: str, result: SignedSum) -> bool:
+        """Whether a peer has signed a chunk of an average in this round."""
+        return self._signatures.verify(peer, self._sum(order, chunk, result), result.signature)
+
+    def _sum(self, order: tuple[int, int, int], chunk: int, result: SignedSum) -> bytes:
+        return f"tessera/sum/1\n{self._run}\n".encode() + digest((order, chunk, replace(result, signature=b"")))
+
     # Proofs
 
     def prove(self, view: CommittedView, ballot: int, votes: Mapping[str, bytes]) -> Proof:
@@ -206,6 +220,16 @@ class DecisionProofs:
             if self.proves(view, one):
                 view = one.decision.view
                 yield one
+
+    def leading_to(
+        self, newest: ProvenDecision, earlier: Iterable[ProvenDecision], view: CommittedView
+    ) -> list[ProvenDecision]:
+        """Return those of the earlier decisions that are worth passing on: all proven ones, if a view is known.
+
+        A newcomer cannot check them. Those who get them from it do.
+        """
+        before = [one for one in earlier if one.decision.slot < newest.decision.slot]
+        return before if view.number < 0 else list(self.missed(view, before))
 
 
 def _continued(known: tuple[ProvenDecision, ...], later: Iterable[ProvenDecision]) -> tuple[ProvenDecision, ...]:

@@ -38,3 +38,8 @@ def average_digest(hashes: Iterable[bytes]) -> str:
     The chunks are those of `chunk_size`.
     """
     return blake3(b"".join(hashes)).hexdigest(length=HASH_BYTES)
+
+
+def same_squares(one: float, other: float, tolerance: float = 1e-6) -> bool:
+    """Whether two sums of squares are equal, up to the order in which different processors add them."""
+    return repr(one) == repr(other) or math.isclose(one, other, rel_tol=tolerance)

@@ -75,6 +75,8 @@ class StepSetup:
     """Voters that may lie."""
     run_id: str = ""
     """Votes are valid for this run only."""
+    trusted_decision: str = ""
+    """`Decision.reference` of a change of view from which a newcomer checks later decisions; empty for none."""
     first_commit: int = 0
     """The commit that the run begins with."""
     first_timeline: int = 0

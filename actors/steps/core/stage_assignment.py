@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from actors.steps.consensus.committed_view import Voter
+from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.membership_messages import StageRequest
 from actors.steps.core.setup import StepSetup
 from actors.steps.core.step_state import StepContext
@@ -31,11 +32,29 @@ def allowed(setup: StepSetup, stages: Iterable[int]) -> bool:
     return setup.stages == 1 or sum(setup.share(stage) for stage in held) <= setup.max_share + 1e-9
 
 
+def held_by(decision: Decision, peer: str) -> set[int]:
+    """Return the stages that count for a peer's share: its own, and those of all machines with tickets of its group.
+
+    A ticket of a group is written `group/voucher`.
+    """
+    groups = {ticket.partition("/")[0] for ticket, holder in decision.tickets.items() if holder == peer}
+    holders = {peer, *(holder for ticket, holder in decision.tickets.items() if ticket.partition("/")[0] in groups)}
+    return {stage for holder in holders for stage in decision.assignments.get(holder, ())}
+
+
+def groups_error(setup: StepSetup, before: Decision, after: Decision) -> str:
+    """Why a decision must not be accepted, if it gives a group of tickets more than one share; else empty."""
+    for peer in after.tickets.values():
+        if after.assignments.get(peer) != before.assignments.get(peer) and not allowed(setup, held_by(after, peer)):
+            return f"the group of peer {peer[:12]} would have held more of the model than one participant may"
+    return ""
+
+
 def may_hold(context: StepContext, peer: str, stage: int) -> bool:
     """Whether a peer is assigned to a stage, and stays within its share."""
     held = context.decision.assignments.get(peer, ())
     honest = peer not in context.decision.liars_removed
-    return honest and bool(held) and held[-1] == stage and allowed(context.setup, held)
+    return honest and bool(held) and held[-1] == stage and allowed(context.setup, held_by(context.decision, peer))
 
 
 def assignments_error(
@@ -57,7 +76,13 @@ def tickets_error(before: Mapping[str, str], after: Mapping[str, str]) -> str:
     return "" if reused is None else f"ticket {reused[:12]} would be used again"
 
 
-def stage_for(context: StepContext, peer: str, wanted: StageRequest, strength: Mapping[int, float]) -> int | None:
+def stage_for(
+    context: StepContext,
+    peer: str,
+    wanted: StageRequest,
+    strength: Mapping[int, float],
+    decision: Decision | None = None,
+) -> int | None:
     """The stage that a newcomer should serve: the one that limits the run; None where none may be given to it.
 
     Args:
@@ -65,8 +90,9 @@ def stage_for(context: StepContext, peer: str, wanted: StageRequest, strength: M
         peer: the newcomer.
         wanted: its request.
         strength: stage -> tokens/s of those who serve it, and of those on their way to it.
+        decision: with the tickets and assignments that count; None for the newest one.
     """
-    setup, held = context.setup, context.decision.assignments.get(peer, ())
+    setup, held = context.setup, held_by(decision or context.decision, peer)
     able = [stage for stage in range(setup.stages) if allowed(setup, (*held, stage))]
     able = [stage for stage in able if not wanted.memory or setup.needs(stage) <= wanted.memory]
     if wanted.preferred_stage in able:

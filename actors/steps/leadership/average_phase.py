@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from actors.run_events.planning import AveragingRestarted
+from actors.run_events.planning import AveragingRestarted, ParametersDisputed
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit
+from actors.steps.core.setup import LostStagePolicy
 from actors.steps.leadership.leader_phase import LeaderPhase, Phase
 from actors.steps.leadership.led_slot import PauseReason
 from actors.steps.planning.averaging_rounds import AveragingOutcome
 from actors.steps.state_transfer.messages import StateMismatch
+from actors.steps.view_change.disputed_parameters import agreed_rollback
 
 
 class AveragePhase(Phase):
@@ -81,11 +83,33 @@ class AveragePhase(Phase):
             return LeaderPhase.VOTE
         if outcome.dissenters:
             return self._exclude_dissenters(outcome.dissenters)
+        if outcome.disputed:
+            return self._settle(outcome)
         for peer, how in outcome.contradicting.items():
             self._slot.exclude(peer, how)
         if outcome.fatal:
             self._fail(outcome)
             return self.name
+        return self._break_off(outcome.error)
+
+    def _settle(self, outcome: AveragingOutcome) -> LeaderPhase:
+        """Replicas have different parameters, and no majority: go back to where they agreed, or else believe one.
+
+        If voters may lie, the others keep their parameters and the run does not stop: a liar would gain from both.
+        """
+        context, slot, reports = self._context, self._slot, self._slot.averaging.reports
+        rollback = agreed_rollback(context, reports)
+        if rollback is None and context.setup.on_stage_lost is LostStagePolicy.STOP and not context.view.tolerated:
+            context.fail(f"{outcome.error}, so the right ones are lost, and train.on_stage_lost=stop ends the run")
+            return self.name
+        context.notify(ParametersDisputed(context.step, outcome.error, rollback.step if rollback is not None else None))
+        if rollback is not None:
+            slot.proposal = rollback
+            return LeaderPhase.VOTE
+        for peer in outcome.contradicting:
+            slot.exclude(peer, "it contradicts another replica of its stage")
+            if slot.member_reports.stage_of(peer) in outcome.disputed and not context.view.tolerated:
+                context.send(peer, StateMismatch(context.step, reports[peer].parameter_hash))
         return self._break_off(outcome.error)
 
     def not_ready(self, sender: str, message: ReadyToCommit, wrong: str) -> LeaderPhase:

@@ -67,8 +67,9 @@ class WorkPhase(Phase):
         return self._advance()
 
     def _still_building(self) -> bool:
-        context, workers = self._context, self._slot.member_reports.workers()
-        building = any(m.peer_id in context.peers.reachable and m.peer_id not in workers for m in context.view.members)
+        context, reports = self._context, self._slot.member_reports
+        built = {*reports.workers(), *reports.excluded}
+        building = any(m.peer_id in context.peers.reachable and m.peer_id not in built for m in context.view.members)
         return building and context.now - context.times.decided_at < START_TIMEOUTS * context.setup.min_timeout_s
 
     def _missing(self, stages: list[int]) -> LeaderPhase:

@@ -10,7 +10,7 @@ from actors.steps.consensus.proof import ProvenDecision, Vote
 from actors.steps.consensus.timeline import rollback_error
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_message
-from actors.steps.core.stage_assignment import assignments_error, tickets_error
+from actors.steps.core.stage_assignment import assignments_error, groups_error, tickets_error
 from actors.steps.core.step_state import StepContext
 from actors.steps.leadership.leader_election import LeaderElection
 from actors.steps.leadership.signed_proposals import newest, removals_error, see
@@ -95,7 +95,7 @@ class PaxosAcceptor(Part):
                 return "no quorum has endorsed it"
         wrong = rollback_error(known.rollbacks, known.step, decision.rollbacks, decision.step)
         wrong = wrong or assignments_error(context.setup, known.assignments, decision.assignments)
-        wrong = wrong or tickets_error(known.tickets, decision.tickets)
+        wrong = wrong or tickets_error(known.tickets, decision.tickets) or groups_error(context.setup, known, decision)
         members = [member.peer_id for member in decision.members]
         wrong = wrong or removals_error(context, known.liars_removed, decision.liars_removed, members)
         if wrong or message.endorsement is not None:

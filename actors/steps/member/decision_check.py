@@ -17,6 +17,9 @@ class DecisionCheck:
     A participant that knows the view, or an earlier one and the changes since then, checks signatures. One that knows
     none, or only one that is too old, believes what two others agree on: a single one could show it an invented run.
 
+    A ticket names a decision from which its holder checks signatures. If the others have forgotten that decision, the
+    newcomer gives all of them time to answer, and believes what most of them say.
+
     Args:
         context: shared state; its newest decision is trusted.
     """
@@ -30,7 +33,9 @@ class DecisionCheck:
         """Whether a decision that is newer than the known one was made by the run."""
         context, view, proofs = self._context, self._context.view, self._context.proofs
         if view.number < 0:
-            return self._agreed(peer, message)
+            return (
+                self._follows_ticket(peer, message) if context.setup.trusted_decision else self._agreed(peer, message)
+            )
         reached = proofs.follow(view, message.earlier or ())
         if proofs.proves(reached, message.proven):
             if message.earlier is None and message.decision.slot > context.decision.slot + 1:
@@ -46,28 +51,58 @@ class DecisionCheck:
             return self._agreed(peer, message)
         return False
 
+    def _follows_ticket(self, peer: str, message: Decided) -> bool:
+        """Whether signatures lead from the decision in the ticket to this one."""
+        context, proofs, wanted = self._context, self._context.proofs, self._context.setup.trusted_decision
+        shown = [one.decision for one in (*(message.earlier or ()), message.proven)]
+        trusted = next((one for one in shown if one.reference == wanted), None)
+        if trusted is not None and (
+            trusted is message.decision
+            or proofs.proves(proofs.follow(trusted.view, message.earlier or ()), message.proven)
+        ):
+            self._heard.clear()
+            return True
+        slot = int(wanted.partition(":")[0])
+        if message.decision.slot > slot and (trusted is not None or shown[0].slot > slot):
+            self._heard[peer] = message  # the peer may have missed or forgotten a change of view
+            self._wait_for_others()
+        else:
+            context.ignore("a decision that does not follow on that in the ticket")
+        return False
+
+    def _wait_for_others(self) -> None:
+        context = self._context
+        if context.view.number < 0 and not context.timeouts.is_running(("newcomer",)):
+            context.timeouts.after(context.now, ("newcomer",), ALONE_HEARTBEATS * context.setup.heartbeat_s, "")
+
     def _agreed(self, peer: str, message: Decided) -> bool:
         """Whether another participant confirms a decision whose view is not known here."""
         context = self._context
         self._heard[peer] = message
-        others = [other for name, other in self._heard.items() if name != peer]
+        # A later decision confirms only the voters of an earlier one, and not what else that says.
+        others = [
+            one for name, one in self._heard.items() if name != peer and one.decision.slot <= message.decision.slot
+        ]
         if context.setup.stages == 1 or any(self._confirms(other, message) for other in others):
             self._heard.clear()
             context.timeouts.cancel(("newcomer",))
             return True
-        if context.view.number < 0 and not context.timeouts.is_running(("newcomer",)):
-            context.timeouts.after(context.now, ("newcomer",), ALONE_HEARTBEATS * context.setup.heartbeat_s, "")
+        self._wait_for_others()
         return False
 
-    def _confirms(self, other: Decided, message: Decided) -> bool:
-        """Whether one of two decisions follows on the other, or both are the same."""
-        earlier, later = sorted((other, message), key=lambda one: one.decision.slot)
+    def _confirms(self, earlier: Decided, later: Decided) -> bool:
+        """Whether a decision follows on an earlier one, or both are the same."""
         if earlier.decision.slot == later.decision.slot:
             return earlier.decision.digest == later.decision.digest
         proofs = self._context.proofs
         return proofs.proves(proofs.follow(earlier.decision.view, later.earlier or ()), later.proven)
 
-    def only_one(self) -> Decided | None:
-        """Return what the only participant that has answered says, None if there are several."""
-        heard = list(self._heard.values())
-        return heard[0] if len(heard) == 1 and self._context.view.number < 0 else None
+    def most_say(self) -> Decided | None:
+        """Return the newest decision that follows on what more than half of those who have answered say, if any."""
+        heard = sorted(self._heard.values(), key=lambda one: one.decision.slot) if self._context.view.number < 0 else []
+        for one in reversed(heard):
+            before = [other for other in heard if other.decision.slot <= one.decision.slot]
+            if 2 * sum(self._confirms(other, one) for other in before) > len(heard):
+                self._heard.clear()
+                return one
+        return None

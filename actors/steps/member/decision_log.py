@@ -79,9 +79,9 @@ class DecisionLog(Part):
             self.take(message)
 
     @on_timer("newcomer")
-    def only_one_answers(self, timer: str, text: str) -> None:
-        """This participant knows no view, and not two others that could tell it."""
-        if (message := self._check.only_one()) is not None:
+    def answers_are_in(self, timer: str, text: str) -> None:
+        """This participant still knows no view, and all others have had time to answer."""
+        if (message := self._check.most_say()) is not None:
             self.take(message)
 
     def take(self, message: Decided) -> None:
@@ -94,12 +94,13 @@ class DecisionLog(Part):
             return
         if context.finished or not context.paxos.on_decided(decision):
             return
-        for missed in context.proofs.missed(view, message.earlier or ()):
-            if known.slot < missed.decision.slot < decision.slot:
+        before = context.proofs.leading_to(message.proven, message.earlier or (), view)
+        for missed in before:
+            if 0 <= known.slot < missed.decision.slot:
                 context.out.append(DecisionTaken(missed))
                 if missed.decision.record is not None:
                     context.out.append(Committed(missed.decision.record))
-        context.proofs.learn(message.proven, message.earlier or ())
+        context.proofs.learn(message.proven, before)
         context.out.append(DecisionTaken(message.proven))
         if decision.record is not None:
             self._committed(decision, decision.record)

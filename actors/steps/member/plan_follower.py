@@ -18,6 +18,7 @@ from actors.steps.leadership.leader_election import LeaderElection
 from actors.steps.member.self_report import SelfReport
 from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin
 from actors.steps.pipeline.stage_worker import StageWorker
+from actors.steps.schema.signed_sum import SignedSum
 
 Order = Plan | StartAveraging | Heartbeat
 
@@ -155,9 +156,11 @@ class PlanFollower(Part):
         order, done = self._averaging.order, self._averaging.completed
         if order is not None and done is not None and self._averaging.complete:
             self._averaging.stop()
-            self.send_prepared(order, done.digest, done.sum_of_squares)
+            self.send_prepared(order, done.digest, done.sum_of_squares, done.sums)
 
-    def send_prepared(self, order: StartAveraging, digest: str, sum_of_squares: float) -> None:
+    def send_prepared(
+        self, order: StartAveraging, digest: str, sum_of_squares: float, sums: tuple[SignedSum, ...] = ()
+    ) -> None:
         """Tell the leader that the average is here and can be applied."""
         context, worker = self._context, self._worker
         confirmed = digest and worker.confirms(order.counted)
@@ -173,5 +176,7 @@ class PlanFollower(Part):
             traffic=self._traffic(),
             profile=self._profile(),
             receipt=context.proofs.confirm(order.slot, order.counted) if confirmed else b"",
+            sums=sums,
+            snapshots=context.rollback_candidates if order.signed else (),
         )
         context.send(context.leader.peer_id, report)

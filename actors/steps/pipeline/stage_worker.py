@@ -46,6 +46,8 @@ class StageWorker(Part):
     def __init__(self, context: StepContext) -> None:
         super().__init__(context)
         self._entries: dict[Key, _Entry] = {}
+        self._unplanned: dict[tuple[str, Key], tuple[Forward, Payload]] = {}
+        """If voters may lie: (sender, microbatch) -> what has come before its plan, which may never be made."""
         self._queue = ShardQueue(context)
         self._losses: dict[int, float] = {}
         """Job of a backward pass under way -> loss of its microbatch."""
@@ -69,6 +71,7 @@ class StageWorker(Part):
         """Forget the last step. Results of jobs that the shards still compute for it are ignored."""
         self._drop()
         self._queue.paused = False
+        self._unplanned.clear()
 
     def reset(self) -> None:
         """Discard everything that was counted, also in the shards. The leader plans it again."""
@@ -94,10 +97,13 @@ class StageWorker(Part):
         self._queue.cancel(entry.job)
 
     def follow_plan(self) -> None:
-        """Stop work on microbatches that have another route now."""
+        """Stop work on microbatches that have another route now, and begin those that have waited for the plan."""
         for key, entry in list(self._entries.items()):
             if not self._context.plan.is_current(key, entry.message.route):
                 self._forget(key)
+        waiting, self._unplanned = self._unplanned, {}
+        for (sender, _), (message, payload) in waiting.items() if self._context.ready else ():
+            self.forward(sender, message, payload)
 
     # What arrives
 
@@ -108,6 +114,9 @@ class StageWorker(Part):
         fits = message.stage == context.me.stage and len(message.route.replicas) == context.setup.stages
         if not fits:
             context.ignore("an activation for another stage")
+            return
+        if context.view.tolerated and message.route.plan > context.plan.last_plan:
+            self._unplanned[sender, key] = (message, payload)
             return
         if not context.plan.is_current(key, message.route):
             context.ignore("a microbatch of an earlier plan")

@@ -17,6 +17,7 @@ from actors.steps.planning.commit_proposal import (
     dissenters,
     step_decision,
 )
+from actors.steps.planning.disputed_averages import disproved
 from actors.steps.planning.member_reports import MemberReports
 
 MAX_MISMATCHES = 2
@@ -42,6 +43,8 @@ class AveragingOutcome:
     """Members whose parameters differ from the rest of their stage -> hash of these parameters."""
     contradicting: dict[str, str] = field(default_factory=dict)
     """Members without which the step continues, as they contradict others again and again -> how."""
+    disputed: tuple[int, ...] = ()
+    """Stages whose replicas report different parameters again and again, without a majority."""
 
 
 class AveragingRounds:
@@ -55,7 +58,7 @@ class AveragingRounds:
     def __init__(self, context: StepContext, member_reports: MemberReports) -> None:
         self._context, self._member_reports = context, member_reports
         self._order: StartAveraging | None = None
-        self._reports: dict[str, ReadyToCommit] = {}
+        self.reports: dict[str, ReadyToCommit] = {}
         self._stuck: Counter[str] = Counter()
         """Member -> how often it has stalled averaging in this slot."""
         self._wrong = 0
@@ -72,14 +75,14 @@ class AveragingRounds:
             for stage in range(context.setup.stages)
         }
         counted = {peer: tuple(sorted(member_reports.counted.counted.get(peer, {}))) for peer in workers}
-        self._reports, self._counted_at = {}, context.now
+        self.reports, self._counted_at = {}, context.now
         paxos = context.paxos
-        self._order = StartAveraging(paxos.slot, paxos.promised, number, context.step, groups, counted)
+        self._order = StartAveraging(paxos.slot, paxos.promised, number, context.step, groups, counted, self._wrong > 0)
         return self._order
 
     def stop(self) -> None:
         """End the round."""
-        self._order, self._reports = None, {}
+        self._order, self.reports = None, {}
 
     def is_current(self, sender: str, message: ReadyToCommit | AveragingStalled) -> bool:
         """Whether a message is about this round, from a member of it. Each ballot has its own order numbers."""
@@ -98,8 +101,8 @@ class AveragingRounds:
 
     def add(self, sender: str, message: ReadyToCommit) -> bool:
         """Add a report; returns whether all members are ready."""
-        self._reports[sender] = message
-        return self.members <= self._reports.keys()
+        self.reports[sender] = message
+        return self.members <= self.reports.keys()
 
     def stalled(self, sender: str, message: AveragingStalled) -> str:
         """Handle a report that parts are missing; returns the member that has stalled too often, or an empty string."""
@@ -110,7 +113,7 @@ class AveragingRounds:
     def not_ready(self) -> list[str]:
         """The round has timed out: return the members that are not ready."""
         groups = self._order.groups.values() if self._order is not None else ()
-        late = [peer for group in groups for peer in group if peer not in self._reports]
+        late = [peer for group in groups for peer in group if peer not in self.reports]
         self._stuck.update(late)
         return late
 
@@ -125,7 +128,7 @@ class AveragingRounds:
             validated: losses of the validation microbatches.
             closing: nothing was trained in this step.
         """
-        context, member_reports, order, reports = self._context, self._member_reports, self._order, self._reports
+        context, member_reports, order, reports = self._context, self._member_reports, self._order, self.reports
         assert order is not None
         if odd := dissenters(order, reports):
             return AveragingOutcome(dissenters={peer: reports[peer].parameter_hash for peer in sorted(odd)})
@@ -135,14 +138,23 @@ class AveragingRounds:
         if diverged:
             wrong = f"the gradient norm is {norm}; lower optimizer.lr"
         if wrong:
-            self._wrong += 1
-            hopeless = self._wrong > MAX_MISMATCHES
-            left_out = contradicting(context, order, reports) if hopeless else {}
-            fatal = hopeless and not left_out
-            return AveragingOutcome(error=wrong, fatal=fatal, diverged=diverged, contradicting=left_out)
+            return self._mismatch(order, wrong, diverged=diverged)
         losses = (
             [] if closing else [member_reports.counted.loss(index) for index in range(context.setup.num_microbatches)]
         )
         sources = [context.name(peer) for peer in member_reports.workers() if member_reports.reports[peer].data_ok]
         record = commit_record(context, reports, norm, losses, validated, sources, self._counted_at)
         return AveragingOutcome(step_decision(context, order, reports, record, closing=closing))
+
+    def _mismatch(self, order: StartAveraging, error: str, *, diverged: bool) -> AveragingOutcome:
+        """Repeat the round: at once without replicas that are provably wrong, in the end without the minority."""
+        self._wrong += 1
+        left_out = disproved(self._context.proofs, order, self.reports)
+        if left_out or self._wrong <= MAX_MISMATCHES:
+            return AveragingOutcome(error=error, diverged=diverged, contradicting=left_out)
+        left_out = contradicting(self._context, order, self.reports)
+        hashes = {stage: {self.reports[peer].parameter_hash for peer in group} for stage, group in order.groups.items()}
+        disputed = tuple(stage for stage, found in hashes.items() if len(found) > 1)
+        return AveragingOutcome(
+            error=error, fatal=not left_out, diverged=diverged, contradicting=left_out, disputed=disputed
+        )

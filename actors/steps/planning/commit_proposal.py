@@ -10,6 +10,7 @@ from heapq import nlargest
 from actors.steps.consensus.commit_record import CommitRecord, StepProfile
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
+from actors.steps.core.arrays import same_squares
 from actors.steps.core.step_state import StepContext
 
 MAX_PROFILES = 64
@@ -88,7 +89,7 @@ def disagreement(
             return f"the replicas of stage {stage} ({names}) hold different parameters"
         if len({report.average_hash for report in reports}) > 1:
             return f"the replicas of stage {stage} ({names}) have different averages"
-        if not _same_norm([report.sum_of_squares for report in reports]):
+        if not all(same_squares(report.sum_of_squares, reports[0].sum_of_squares) for report in reports):
             return f"the replicas of stage {stage} ({names}) have different norms"
         counts = Counter(index for report in reports for index in report.counted)
         if counts != expected:
@@ -96,11 +97,6 @@ def disagreement(
             times = ", ".join(f"{index} {counts[index]} times" for index in odd[:4])
             return f"stage {stage} ({names}) counted microbatch {times}"
     return ""
-
-
-def _same_norm(squares: Sequence[float]) -> bool:
-    """Whether sums of squares are equal, up to the order in which different processors add them."""
-    return len(set(map(repr, squares))) == 1 or all(math.isclose(one, squares[0], rel_tol=1e-6) for one in squares)
 
 
 def contradicting(context: StepContext, order: StartAveraging, prepared: Mapping[str, ReadyToCommit]) -> dict[str, str]:

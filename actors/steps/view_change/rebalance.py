@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
-from actors.steps.core.stage_assignment import allowed, pending
+from actors.steps.core.stage_assignment import allowed, held_by, pending
 from actors.steps.core.step_state import StepContext
 
 MIN_GAIN = 1.2
@@ -72,10 +72,12 @@ def due_move(context: StepContext, workers: Collection[str]) -> Move | None:
         speeds[member.stage][member.peer_id] = context.speeds.of(member.peer_id)
     if not all(speeds.values()):
         return None  # no replica could provide the state of an empty stage: the policy for lost stages applies
-    assigned = context.decision.assignments
     may = {
-        member.peer_id: [s for s in range(setup.stages) if allowed(setup, (*assigned.get(member.peer_id, ()), s))]
+        member.peer_id: [
+            s for s in range(setup.stages) if allowed(setup, (*held_by(context.decision, member.peer_id), s))
+        ]
         for member in members
+        if len(speeds[member.stage]) > 1 + context.view.tolerated  # otherwise only a liar may be left with the stage
     }
     move = best_move(speeds, may)
     if move is None or context.step - context.times.changed_step >= STEADY_STEPS:
@@ -104,11 +106,11 @@ def successor(context: StepContext, workers: Collection[str], leaving: Collectio
             staying[member.stage].append(member.peer_id)
     best: tuple[float, str, str] | None = None
     for leaver in (member for member in view.members if member.peer_id in leaving and not staying[member.stage]):
-        for peers in (peers for peers in staying.values() if len(peers) > 1):
+        for peers in (peers for peers in staying.values() if len(peers) > 1 + view.tolerated):
             for peer in peers:
                 left = sum(context.speeds.of(other) for other in peers if other != peer)
                 after = min(left, context.speeds.of(peer))
-                held = context.decision.assignments.get(peer, ())
+                held = held_by(context.decision, peer)
                 if allowed(setup, (*held, leaver.stage)) and (best is None or after > best[0]):
                     best = after, peer, leaver.peer_id
     return None if best is None else best[1:]

@@ -127,7 +127,7 @@ def _rollback(
         commit: to return to.
         checkpoint: timeline and commit to load; None to load snapshots.
     """
-    decision, view, newest = context.decision, context.view, context.saved.newest_checkpoint
+    view = context.view
     members = {member.peer_id: member for member in view.members}
     names = {member.name for member in view.members}
     for stage, peers in entering.items():
@@ -136,7 +136,14 @@ def _rollback(
             if join.name not in names:
                 members[peer] = Voter(peer, join.report.generation, join.name, stage)
                 names.add(join.name)
-    after = tuple(sorted(members.values()))
+    return rollback_to(context, tuple(sorted(members.values())), commit, checkpoint)
+
+
+def rollback_to(
+    context: StepContext, after: tuple[Voter, ...], commit: int, checkpoint: tuple[int, int] | None
+) -> Decision:
+    """Return the decision by which the members `after` continue from a checkpoint, or from snapshots if it is None."""
+    decision, view, newest = context.decision, context.view, context.saved.newest_checkpoint
     return replace(
         decision,
         slot=decision.slot + 1,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from actors.run_events.base import RunEvent
 from actors.run_events.leadership import LiarRemoved
@@ -89,16 +89,17 @@ class _Draft:
             if peer in self.assignments or peer not in context.peers.reachable or peer in context.peers.gone:
                 continue
             poor: Mapping[int, float] = {**standing_by} if wanted.spare else strength
-            stage = stage_for(context, peer, wanted, poor)
             ticket = context.peers.tickets.get(peer)
             if ticket and self.tickets.get(ticket, peer) != peer:
                 self.denied[peer] = StageDenial.TICKET_USED
                 continue
+            tickets = {**self.tickets, ticket: peer} if ticket else self.tickets
+            drafted = replace(context.decision, assignments=self.assignments, tickets=tickets)
+            stage = stage_for(context, peer, wanted, poor, drafted)
             if stage is None:
                 self.denied[peer] = StageDenial.NO_FIT
                 continue
-            if ticket:
-                self.tickets[ticket] = peer
+            self.tickets = tickets
             self.assignments[peer] = (stage,)
             if wanted.spare:
                 self.spares.add(peer)
@@ -163,7 +164,7 @@ def next_view(
         draft.assign()
     if idle and not spent:
         draft.release()
-        if draft.view == view.members:
+        if draft.view == view.members and draft.tickets == decision.tickets:  # moves count on decided shares
             (draft.succeed if waiting.leaving else draft.move)()
     after, denied = draft.view, draft.denied
     spares = tuple(sorted(draft.spares))

@@ -15,6 +15,7 @@ from actors.steps.consensus.messages import Accept
 from actors.steps.core import effects
 from actors.steps.protocol import StepProtocol
 from orchestrator.simulation.faults import WorldFault
+from orchestrator.simulation.lies.double_voter import DoubleVoter
 from orchestrator.simulation.lies.liar import RandomLiar, Tampering
 from orchestrator.simulation.network import Quality
 from orchestrator.simulation.seeds import parser, run_seeds
@@ -25,24 +26,37 @@ from orchestrator.simulation.world import Node
 
 LAYOUTS = ((7,), (3, 4), (2, 2, 3))
 """Seven participants, and without the liar at least one replica of each stage."""
+UNBALANCED = ((5, 2, 2), (2, 2, 5))
+"""Layouts in which replicas move."""
+DOUBLE_VOTES = 0.05
+"""Share of the worlds with a `DoubleVoter`."""
 THE_END = effects.Send("", Abort("it is over"))
 """No honest participant sends it while the run continues. The liar knows it from the first commit on: before, the run
 needs every participant."""
 
 
-def build(seed: int, kinds: Sequence[Tampering] = tuple(Tampering), **changes: Any) -> tuple[StepWorld, RandomLiar]:
-    """Return the world of a seed, and its liar. `changes`: to the setup of the run."""
+def build(
+    seed: int, kinds: Sequence[Tampering] = tuple(Tampering), *, moves: bool = False, **changes: Any
+) -> tuple[StepWorld, RandomLiar]:
+    """Return the world of a seed, and its liar.
+
+    moves: the run is longer, replicas move, and each may hold two of three stages.
+    changes: to the setup of the run.
+    """
     rng = random.Random(f"lies {seed}")
-    layout = rng.choice(LAYOUTS)
+    layout = rng.choice(UNBALANCED if moves else LAYOUTS)
     name = rng.choice(names_of(layout))
     quality = Quality(rng.choice([0.005, 0.02]), rng.choice([0.0, 0.02]))
-    setup = {"liars": 1, "max_share": 0.5, **changes}
+    setup = {"liars": 1, "max_share": 0.5, **({"max_share": 0.7, "steps": 12} if moves else {}), **changes}
 
     def meddle(who: str, effect: Any) -> list[Any]:
         if isinstance(effect, effects.Committed):
             liar.watch(THE_END)
         if not isinstance(effect, effects.Send):
             return [effect]
+        if double is not None and double.intercepts(who, effect):
+            liar.told["double votes"] += 1
+            return []
         liar.watch(effect)
         return list(liar.instead(effect)) if who == name else [effect]
 
@@ -55,6 +69,7 @@ def build(seed: int, kinds: Sequence[Tampering] = tuple(Tampering), **changes: A
         who = {"join": f"joins-{at:.0f}", "return": name}.get(kind) or rng.choice(honest)
         kind = "kill" if kind == "return" else kind
         world.kernel.at(at, world.begin, WorldFault(at, kind, (who,), rng.uniform(1.0, 10.0)))
+    double = DoubleVoter(world, rng) if rng.random() < DOUBLE_VOTES else None
     return world, liar
 
 
@@ -69,6 +84,8 @@ def one(seed: int, kinds: Sequence[Tampering] = tuple(Tampering), **changes: Any
     """Run the world of a seed to its end. Returns what was reached. Raises Violation."""
     world, liar = build(seed, kinds, **changes)
     outcome = world.settle(SETTLE_S)
+    if outcome and not _honest_state_lost(world):
+        raise world.violation(f"{outcome}, although each stage has an honest replica that was never killed")
     for node in world.up():
         removed = {world.nodes[peer].name for peer in node.core.context.decision.liars_removed}
         if node.name != world.liar and removed - {world.liar}:
@@ -76,8 +93,19 @@ def one(seed: int, kinds: Sequence[Tampering] = tuple(Tampering), **changes: Any
     reached = Counter(dict.fromkeys(liar.told, 1))
     reached.update({f"note {kind}": 1 for kind in world.notes})
     reached[f"ended: {outcome or 'all committed'}"] += 1
+    reached["a move"] = min(1, world.invariants.moves)
     return reached
 
 
+def _honest_state_lost(world: StepWorld) -> bool:
+    """Whether all honest replicas of some stage were killed or moved. These worlds have no snapshots."""
+    nodes = [(member.stage, world.named(member.name)) for member in world.members if member.name != world.liar]
+    kept = {stage for stage, node in nodes if node.core.stage == stage and node.generation == 0}
+    return len(kept) < world.setup.stages
+
+
 if __name__ == "__main__":
-    sys.exit(run_seeds(one, parser(__doc__, 1000).parse_args()))
+    options = parser(__doc__, 1000)
+    options.add_argument("--moves", action="store_true", help="longer runs in which replicas change their stage")
+    given = options.parse_args()
+    sys.exit(run_seeds(partial(one, moves=given.moves), given))

@@ -57,6 +57,7 @@ class Pauses:
                 self._rollbacks.add((step, commit))
                 self._history.rolled_back_at = at
                 self._history.add(Notice(at, Severity.WARNING, ended=at, text=self._rollback(step, commit)))
+                self._lost_stages = ()
             case _:
                 pass
 

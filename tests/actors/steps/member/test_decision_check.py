@@ -144,3 +144,55 @@ def test_fewer_decisions_are_kept_of_large_views() -> None:
             slot = proofs.recent[-1].decision.slot + 1 if proofs.recent else 1
             proofs.learn(ProvenDecision(decision_of(members, slot=slot), Proof(2)), ())
         assert len(proofs.recent) == kept
+
+
+def test_a_true_decision_does_not_confirm_an_earlier_one_that_only_has_the_right_voters() -> None:
+    desk, false = Desk("x", None, held=-1), replace(KNOWN, assignments={**KNOWN.assignments, "c": (1, 0)})
+    desk.hear("a", decided(proven(KNOWN.view, NEXT), ()))
+    desk.hear("c", decided(proven(KNOWN.view, false, "c"), ()))
+    assert not knows(desk, false)
+
+
+def test_decisions_without_a_proof_are_not_passed_on() -> None:
+    desk, false = desk_of(), decision_of(ABC, slot=1 << 40)
+    desk.hear("c", decided(proven(KNOWN.view, NEXT), (proven(KNOWN.view, false, "c"),)))
+    assert [one.decision for one in desk.core.context.proofs.recent] == [KNOWN, NEXT]
+
+
+FORK = decision_of(voters(y=0, z=1), slot=90, view=40)
+"""What two participants that have left sign for each other."""
+
+
+def newcomer() -> Desk:
+    """Return a participant with a ticket, which the two reach first."""
+    desk = Desk("x", None, held=-1, trusted_decision=KNOWN.reference)
+    for peer in "yz":
+        desk.hear(peer, decided(proven(FORK.view, FORK), ()))
+    assert not knows(desk, FORK)
+    return desk
+
+
+def test_a_newcomer_believes_a_single_participant_that_shows_the_way_from_its_ticket() -> None:
+    desk, second = newcomer(), decision_of(ABC[:2], slot=6, view=3)
+    newest = proven(second.view, decision_of(ABC[:2], slot=9, step=5, view=3))
+    desk.hear("a", decided(newest, (proven(KNOWN.view, KNOWN), proven(KNOWN.view, second))))
+    assert knows(desk, newest.decision)
+    desk.wait(30.0)
+    assert knows(desk, newest.decision)
+
+
+def test_a_newcomer_never_believes_a_past_without_the_decision_of_its_ticket() -> None:
+    desk, other = Desk("x", None, held=-1, trusted_decision=KNOWN.reference), replace(FORK, slot=KNOWN.slot)
+    desk.hear("y", decided(proven(FORK.view, other), ()))
+    desk.hear("z", decided(proven(FORK.view, FORK), (proven(FORK.view, other),)))
+    desk.wait(30.0)
+    assert desk.core.context.view.number < 0
+
+
+@pytest.mark.parametrize(("honest", "believed"), [("ab", False), ("abc", True)])
+def test_with_a_ticket_that_is_older_than_all_remember_most_participants_count(honest: str, believed: bool) -> None:
+    desk, true = newcomer(), decision_of(ABC, slot=80, view=30)
+    for peer in honest:
+        desk.hear(peer, decided(proven(true.view, true), ()))
+    desk.wait(11.0)
+    assert knows(desk, true) is believed and not knows(desk, FORK)

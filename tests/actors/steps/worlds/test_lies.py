@@ -9,12 +9,14 @@ from typing import Any
 
 import pytest
 
+from actors.steps.consensus.committed_view import CommittedView
 from actors.steps.consensus.leader_messages import StartAveraging
 from actors.steps.consensus.membership_messages import Abort
 from actors.steps.consensus.messages import Decided, Promise
 from actors.steps.core.effects import Send
 from actors.steps.member.decision_check import DecisionCheck
 from actors.steps.member.departure import Departure
+from actors.steps.pipeline.messages import Forward
 from orchestrator.simulation.lies import seeds
 from orchestrator.simulation.lies.liar import Tampering
 from orchestrator.simulation.seeds import many
@@ -54,6 +56,30 @@ def test_believing_one_voter_that_the_run_has_ended_is_caught(monkeypatch: pytes
 
     monkeypatch.setattr(Departure, Departure.handlers[Abort], aborted)
     assert caught(Tampering.FORGED)
+
+
+def test_a_plain_majority_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    def quorum(self: CommittedView) -> int:
+        return self.voters // 2 + 1 if self.number else self.voters
+
+    monkeypatch.setattr(seeds, "DOUBLE_VOTES", 1.0)
+    assert not many(seeds.one, range(8), 1)[1]
+    monkeypatch.setattr(CommittedView, "quorum", property(quorum))
+    assert any("commits another step" in failure for failure in many(seeds.one, range(8), 1)[1])
+
+
+def test_a_microbatch_of_an_invented_plan_does_not_keep_the_true_one_out() -> None:
+    invented: list[Send] = []
+
+    def meddle(who: str, effect: Any) -> list[Any]:
+        if who != "s0r0" or not isinstance(effect, Send) or not isinstance(effect.message, Forward):
+            return [effect]
+        route = replace(effect.message.route, plan=(1 << 40, 0, 0))
+        invented.append(replace(effect, message=replace(effect.message, route=route)))
+        return [invented[-1], effect]
+
+    world = StepWorld(3, (2, 2, 3), trace=Trace(), meddle=meddle, liar="s0r0", liars=1)
+    assert world.settle(SETTLE_S) == "" and invented and not world.notes["overdue"]
 
 
 def test_a_leader_gets_no_average_of_another_stage() -> None:

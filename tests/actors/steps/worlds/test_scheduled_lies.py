@@ -12,9 +12,9 @@ from orchestrator.simulation.trace import Trace
 
 LAYOUT = (3, 3)
 NOTICED = {
-    Lie.NORM: "continues without s1r0 (stage 1): it reports another average than the rest of its stage",
+    Lie.NORM: "continues without s1r0 (stage 1): its average is not the one that the replicas",
     Lie.GRADIENT: "continues without s1r0 (stage 1): its part of the average is missing or not finite",
-    Lie.AVERAGE: "continues without s1r0 (stage 1): it reports another average than the rest of its stage",
+    Lie.AVERAGE: "continues without s1r0 (stage 1): its average is not the one that the replicas",
     Lie.PARAMETERS: "continues without s1r0 (stage 1): it holds other parameters than the rest of its stage",
     Lie.COUNTED: "continues without s1r0 (stage 1): there is no microbatch -1",
     Lie.SPEED: "continues without s1r0 (stage 1): it computes inf tokens/s",

@@ -143,7 +143,7 @@ def test_two_leaders_that_are_followed_are_caught(planted: pytest.MonkeyPatch) -
 def test_applying_a_prepared_average_is_caught(planted: pytest.MonkeyPatch) -> None:
     right = PlanFollower.send_prepared
 
-    def eager(self: PlanFollower, order: Any, digest: str, sum_of_squares: float) -> None:
+    def eager(self: PlanFollower, order: Any, digest: str, sum_of_squares: float, sums: Any = ()) -> None:
         right(self, order, digest, sum_of_squares)
         done = self._averaging.completed
         if done is not None:

@@ -1,0 +1,122 @@
+"""Two replicas of a stage contradict each other, so that no majority can settle it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import pytest
+
+from actors.run_events.planning import MemberExcluded
+from actors.steps.averaging.messages import AllReducePhase, GradientSlice
+from actors.steps.consensus.leader_messages import ReadyToCommit
+from actors.steps.core.arrays import digest
+from actors.steps.core.effects import ApplyUpdate, Notify, Send
+from actors.steps.core.setup import LostStagePolicy
+from orchestrator.simulation.steps.exact_model import NOISE
+from orchestrator.simulation.steps.seeds import SETTLE_S
+from orchestrator.simulation.steps.world import StepWorld
+from orchestrator.simulation.trace import Trace
+
+REPORTS: dict[str, dict[str, Any]] = {
+    "hash": {"average_hash": "0" * 32},
+    "norm": {"sum_of_squares": 1e300},
+    "no proof": {"average_hash": "0" * 32, "sums": ()},
+}
+
+
+def other_sum(world: StepWorld, send: Send, *, signs: bool) -> Send:
+    """Return a slice with other values than the liar has kept."""
+    message: Any = send.message
+    values = np.asarray(send.payload)[0] + np.float32(1)
+    if signs and message.signed is not None:
+        told = replace(message.signed, digest=digest(values), squares=float(np.square(values, dtype=float).sum()))
+        proofs = world.named(world.liar).core.context.proofs
+        order = (message.slot, message.ballot, message.number)
+        message = replace(message, signed=proofs.sign_sum(order, message.chunk, told))
+    return Send(send.to, message, (values,))
+
+
+@pytest.mark.parametrize("liar", ["s1r0", "s1r1"])
+@pytest.mark.parametrize("lie", [*REPORTS, "two signed sums", "unsigned sum"])
+def test_the_step_continues_without_the_replica_that_is_wrong_about_the_average(lie: str, liar: str) -> None:
+    excluded = set()
+
+    def meddle(who: str, effect: Any) -> list[Any]:
+        if isinstance(effect, Notify) and isinstance(effect.event, MemberExcluded):
+            excluded.add(effect.event.participant)
+        match effect if who == liar and world.named(who).core.step < 6 else None:
+            case Send(message=ReadyToCommit() as report) if lie in REPORTS:
+                return [replace(effect, message=replace(report, **REPORTS[lie]))]
+            case Send(message=GradientSlice(phase=AllReducePhase.GATHER)) if lie not in REPORTS:
+                return [other_sum(world, effect, signs=lie == "two signed sums")]
+        return [effect]
+
+    world = StepWorld(1, (3, 2), trace=Trace(), meddle=meddle, liar=liar, liars=1, steps=6)
+    assert world.settle(SETTLE_S) == ""
+    assert excluded == {f"{liar} (stage 1)"}
+    assert world.committed_at[0] < 20.0, "the first step does not wait for the liar as if it were still starting"
+    assert {"s1r0", "s1r1"} <= {node.name for node in world.up() if node.core.stage == 1}, "no move leaves it alone"
+
+
+def damaged_world(broken: str, times: int, **setup: Any) -> StepWorld:
+    """Return a world in which the update of step 4 goes wrong at one replica, the first `times` times."""
+    left = [True] * times
+
+    def meddle(who: str, effect: Any) -> list[Any]:
+        if who == broken and isinstance(effect, ApplyUpdate) and effect.step == 4 and left and left.pop():
+            world.shards.engines[world.named(who).peer].parameters[NOISE] += 1
+        return [effect]
+
+    world = StepWorld(2, (2, 2), trace=Trace(), meddle=meddle, liar=broken, steps=8, rebalance=False, **setup)
+    return world
+
+
+def final_hashes(world: StepWorld) -> set[str]:
+    return {world.named(name).core.context.held.parameter_hash for name in ("s1r0", "s1r1")}
+
+
+@pytest.mark.parametrize("broken", ["s1r0", "s1r1"])
+@pytest.mark.parametrize(
+    ("times", "setup", "rollbacks"),
+    [
+        (1, {"snapshot_interval": 2}, ((5, 4),)),
+        (1, {"snapshot_interval": 1}, ((5, 4),)),  # the snapshot of commit 5 is damaged
+        (2, {"snapshot_interval": 2}, ((5, 4), (5, 2))),
+        (1, {"snapshot_interval": 2, "liars": 1}, ((5, 4),)),
+        (1, {"checkpoint_interval": 3, "on_stage_lost": LostStagePolicy.ROLLBACK}, ((5, 3),)),
+    ],
+)
+def test_replicas_with_different_parameters_repeat_the_steps_since_they_agreed(
+    broken: str, times: int, setup: dict[str, Any], rollbacks: object
+) -> None:
+    world = damaged_world(broken, times, **setup)
+    assert world.settle(SETTLE_S) == ""
+    assert world.invariants.rollbacks == rollbacks and len(final_hashes(world)) == 1
+
+
+def test_without_a_snapshot_one_replica_takes_the_parameters_of_the_other(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = damaged_world("s1r0", 1)
+    monkeypatch.setattr(world.invariants.model, "matches", lambda *_: True)  # they may be the wrong ones
+    assert world.settle(SETTLE_S) == ""
+    assert world.notes["disputed"] == 1 and len(final_hashes(world)) == 1
+
+
+def test_the_policy_stop_ends_the_run_when_all_snapshots_were_tried() -> None:
+    world = damaged_world("s1r0", 99, snapshot_interval=2, on_stage_lost=LostStagePolicy.STOP)
+    world.run(300.0)
+    assert world.named("s0r0").core.context.decision.rollbacks == ((5, 4), (5, 2), (5, 0))
+    assert "hold different parameters" in world.failures["s0r0"]
+
+
+def test_a_replica_that_always_lies_about_its_parameters_causes_few_rollbacks(monkeypatch: pytest.MonkeyPatch) -> None:
+    def meddle(who: str, effect: Any) -> list[Any]:
+        if who == "s1r0" and isinstance(effect, Send) and isinstance(effect.message, ReadyToCommit):
+            return [replace(effect, message=replace(effect.message, parameter_hash="1:00000000"))]
+        return [effect]
+
+    world = StepWorld(4, (3, 2), trace=Trace(), meddle=meddle, liar="s1r0", liars=1, steps=12, snapshot_interval=2)
+    monkeypatch.setattr(world.invariants, "_check_record", lambda record: None)  # some records have the false hash
+    assert world.settle(SETTLE_S) == ""
+    assert len(world.invariants.rollbacks) <= 3
