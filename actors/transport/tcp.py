@@ -347,7 +347,7 @@ class TcpTransport:
         if entry is None:
             connection.send_now(link.hello(hello.lane))
             self._connections.assign(connection, link, hello.lane)
-        connection.accept(hello, self._max_payload)
+        connection.accept(hello, self._max_payload, other_version=hello.protocol != self._hello.protocol)
         link.attach(connection)
 
     def on_refusal(self, connection: Connection, refusal: Refusal) -> None:

@@ -9,8 +9,10 @@ from dataclasses import dataclass
 
 from actors.transport.wire.schema import Lane, MessageRegistry
 
-PROTOCOL = 3
-"""Raised when frames or link messages change incompatibly."""
+PROTOCOL = 4
+"""Raised when messages change. Neighbouring versions understand each other; see "Upgrades" in docs/paths.md."""
+FIRST_UPGRADABLE = 4
+"""Earlier versions refuse all others."""
 SOFTWARE = "0.1.0"
 """Version of the package. It appears in refusals and is not compared."""
 
@@ -98,6 +100,16 @@ class LinkGossip:
 
 
 @dataclass(frozen=True)
+class Observed:
+    """What a participant sees of a gossip connection, for `tessera doctor`."""
+
+    address: str
+    """From which it comes."""
+    time: float
+    """Unix time at the participant."""
+
+
+@dataclass(frozen=True)
 class Goodbye:
     """The sender closes the link."""
 
@@ -112,6 +124,7 @@ LINK_MESSAGES.message(kind="link.bye", lane=Lane.CONTROL)(Goodbye)
 LINK_MESSAGES.message(kind="link.gossip", lane=Lane.CONTROL)(LinkGossip)
 LINK_MESSAGES.message(kind="link.call", lane=Lane.CONTROL)(RelayCall)
 LINK_MESSAGES.message(kind="link.answer", lane=Lane.CONTROL)(RelayAnswer)
+LINK_MESSAGES.message(kind="link.observed", lane=Lane.CONTROL)(Observed)
 
 Aside = RelayCall | RelayAnswer | LinkGossip
 """Messages that a link carries for other parts of the transport."""

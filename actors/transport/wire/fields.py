@@ -10,7 +10,7 @@ import enum
 import types
 import typing
 from collections.abc import Callable
-from dataclasses import dataclass, fields, is_dataclass
+from dataclasses import MISSING, dataclass, fields, is_dataclass
 from typing import Any, Union, get_args, get_origin
 
 from actors.transport.wire.errors import WireError
@@ -23,10 +23,14 @@ INT_MIN, INT_MAX = -(2**63), 2**63 - 1
 
 
 class Budget:
-    """Limits the container entries of one message."""
+    """Limits the container entries of one message.
 
-    def __init__(self, entries: int = MAX_ENTRIES) -> None:
-        self.left = entries
+    other_version: the sender has a neighbouring protocol version. Fields that are unknown here are ignored, and those
+    with a default may be missing.
+    """
+
+    def __init__(self, entries: int = MAX_ENTRIES, *, other_version: bool = False) -> None:
+        self.left, self.other_version = entries, other_version
 
     def take(self, count: int) -> None:
         """Count entries. Raises WireError if the message has too many."""
@@ -178,6 +182,7 @@ def _record(cls: type[Any], parents: tuple[type[Any], ...]) -> Converter:
         raise TypeError(f"{cls.__name__}: only frozen dataclasses can be messages")
     hints = typing.get_type_hints(cls)
     inners = {f.name: converter_for(hints[f.name], (*parents, cls)) for f in fields(cls)}
+    required = {f.name for f in fields(cls) if f.default is MISSING and f.default_factory is MISSING}
 
     def pack(value: Any, budget: Budget) -> dict[str, Any]:
         if type(value) is not cls:
@@ -187,10 +192,12 @@ def _record(cls: type[Any], parents: tuple[type[Any], ...]) -> Converter:
     def unpack(value: Any, budget: Budget) -> Any:
         if type(value) is not dict:
             raise _bad("map", value)
-        if value.keys() != inners.keys():
+        if value.keys() != inners.keys() and not (budget.other_version and value.keys() >= required):
             wrong = sorted(str(key)[:40] for key in value.keys() ^ inners.keys())
             raise WireError("bad-field", f"{cls.__name__} has missing or unknown fields: {', '.join(wrong[:5])}")
-        return cls(**{name: _named(inner.unpack, name, value[name], budget) for name, inner in inners.items()})
+        return cls(
+            **{name: _named(inner.unpack, name, value[name], budget) for name, inner in inners.items() if name in value}
+        )
 
     return Converter(pack, unpack)
 

@@ -52,6 +52,8 @@ class FrameParser:
         """If set, frames of the other lane are refused."""
         self.allocate: Callable[[int], Array] = new_payload
         """Returns an array of this many bytes for tensors that were admitted; may be replaced between frames."""
+        self.other_version = False
+        """Whether the sender has a neighbouring protocol version, whose messages may have other fields."""
         self.header_bytes = 0
         """Bytes of the header of the frame that the sink gets."""
         self._registry = registry
@@ -143,7 +145,7 @@ class FrameParser:
 
     def _begin_payload(self, prefix: Prefix) -> None:
         header = self._buffer[self._start : self._start + prefix.header]
-        _, self._message, self._specs = read_header(self._registry, prefix, header)
+        _, self._message, self._specs = read_header(self._registry, prefix, header, other_version=self.other_version)
         self.header_bytes = prefix.header
         self._start += prefix.header
         self._skip = self._sink.admit(self._message, self._specs) or ""

@@ -143,6 +143,7 @@ async def start(
     shape: Shape | None = None,
     run_id: str = RUN,
     protocol: int = PROTOCOL,
+    registry: MessageRegistry = REGISTRY,
     max_payload: int = 256 << 20,
     max_kept: int = 256 << 20,
 ) -> Node:
@@ -151,7 +152,7 @@ async def start(
     transport = TcpTransport(
         identity,
         run_id,
-        REGISTRY,
+        registry,
         events,
         profile,
         shape,

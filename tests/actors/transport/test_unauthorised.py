@@ -224,7 +224,7 @@ def test_both_sides_report_another_run_or_version(tmp_path: Path) -> None:
         await close(a, b)
         return a, b
 
-    for odd, reason in (({"run_id": "run-2"}, "wrong-run"), ({"protocol": PROTOCOL + 1}, "wrong-version")):
+    for odd, reason in (({"run_id": "run-2"}, "wrong-run"), ({"protocol": PROTOCOL + 2}, "wrong-version")):
         nodes = virtually(lambda odd=odd: run(**odd))
         acceptor, dialler = sorted(nodes, key=lambda node: node.peer.peer_id, reverse=True)
         assert set(acceptor.transport.refused) == {reason}

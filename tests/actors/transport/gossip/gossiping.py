@@ -67,6 +67,7 @@ async def talkers(
     owner: Owner | None = None,
     run_id: str = RUN,
     protocol: int = PROTOCOL,
+    host: str = "127.0.0.1",
     shape: Shape | None = None,
 ) -> AsyncIterator[list[GossipNode]]:
     """Participants of one run, which are closed at the end."""
@@ -75,7 +76,7 @@ async def talkers(
     for name in names:
         identity, heard = invite(owner, folder, name, run_id), GossipRecorder()
         transport = TcpTransport(identity, run_id, REGISTRY, heard, QUICK, shape, protocol=protocol, gossip=heard)
-        address = await transport.listen("127.0.0.1", 0)
+        address = await transport.listen(host, 0)
         made.append(GossipNode(transport, heard, address, identity.peer_id))
     try:
         yield made
