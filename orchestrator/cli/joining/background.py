@@ -47,7 +47,7 @@ def start_in_background(run_id: str, name: str, console: Console) -> int:
 
 def service_unit(run_id: str) -> str:
     """Return a systemd unit that runs this command after each start of the machine."""
-    command = shlex.join([os.path.realpath(sys.executable), *own_command(SERVICE)[1:]]).replace("%", "%%")
+    command = shlex.join([sys.executable, *own_command(SERVICE)[1:]]).replace("%", "%%")
     return f"""\
 [Unit]
 Description=Tessera takes part in run {run_id}

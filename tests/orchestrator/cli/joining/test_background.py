@@ -5,6 +5,7 @@ from __future__ import annotations
 import configparser
 import io
 import shlex
+import sys
 from datetime import datetime
 from pathlib import Path
 
@@ -53,6 +54,7 @@ def test_a_service_runs_the_same_command(monkeypatch: pytest.MonkeyPatch) -> Non
     unit.optionxform = str  # type: ignore[assignment, method-assign]
     unit.read_string(service_unit("a-run"))
     command = shlex.split(unit["Service"]["ExecStart"].replace("%%", "%"))
+    assert command[0] == sys.executable, "the target of this link does not have the packages of the environment"
     assert Path(command[0]).is_absolute() and command[1:] == [*given[1:4], *given[5:]]
     assert unit["Service"]["KillMode"] == "mixed", "the participant leaves before its processes end"
 
