@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import shutil
+import subprocess
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -80,3 +84,22 @@ def test_a_closed_page_is_gone(page: LivePage) -> None:
     page.close()
     with pytest.raises(urllib.error.URLError):
         get(page)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(shutil.which("chromium") is None, reason="needs the program `chromium`")
+def test_a_browser_shows_news_without_a_reload(page: LivePage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    send = page.send
+
+    def send_and_fail(request: Any) -> None:
+        send(request)
+        page._report.finish("failed", "the mesh was lost")
+        page.status(runs.status(MEMBERS, 3, 9))
+
+    monkeypatch.setattr(page, "send", send_and_fail)
+    browser = ["chromium", "--headless", "--no-sandbox", "--disable-gpu", f"--user-data-dir={tmp_path}"]
+    offline = ["--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
+    command = [*browser, *offline, "--enable-logging=stderr", "--virtual-time-budget=30000", "--dump-dom", page.url]
+    shown = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert "the mesh was lost" in shown.stdout and "Uncaught" not in shown.stderr
+    assert "<svg" in shown.stdout and all(member.name in shown.stdout for member in MEMBERS)
