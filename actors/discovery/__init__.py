@@ -1,4 +1,4 @@
-"""Finding a run whose participants have all changed: a file with current addresses, at a URL that everybody knows.
+"""Finding participants and being found: a file with addresses, the local network, and a port in the home router.
 
 Imports: actors.messaging, actors.run_events, actors.transport.connections, checkpoint.format, checkpoint.storage.
 """

@@ -34,6 +34,15 @@ class MeshConfig:
     """The same for each day. After that, others have to find another relay."""
     joins: bool = False
     """Join a run that is under way, which gives this participant a stage. `tessera join` sets it."""
+    trusted_decision: str = ""
+    """`slot:digest` of the decision from which a participant that joins checks all later ones. `tessera join` takes it
+    from the ticket."""
+    map_port: bool = False
+    """`tessera join` asks the router to forward a port, by NAT-PMP or UPnP. Others then connect directly, and this
+    machine relays for them."""
+    lan_discovery: bool = False
+    """Participants here announce themselves in their local network, and search it when they know no other. It needs
+    the extra `lan`."""
     rendezvous: str = ""
     """Folder at any URL (`s3://`, `file://`, a path) in which participants keep a file with their addresses. Whoever
     has an old ticket, or has lost all others, finds the run through it. Some participants need to write there."""

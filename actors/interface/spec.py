@@ -67,6 +67,9 @@ class ParticipantSpec:
     preemption_url: str = ""
     rendezvous: str = ""
     """URL of the folder with the run's addresses; empty for none."""
+    lan_discovery: bool = False
+    trusted_decision: str = ""
+    """Of its ticket; see `StepSetup`."""
     limits: LimitsConfig = field(default_factory=LimitsConfig)
     """What the owner of its machine lets it use."""
     spare: bool = False
@@ -113,6 +116,7 @@ def step_setup(spec: ParticipantSpec) -> StepSetup:
         config_hash=spec.config_hash,
         liars=spec.consensus.liars,
         run_id=spec.run_id,
+        trusted_decision=spec.trusted_decision,
         min_timeout_s=MIN_TIMEOUT_S[spec.profile],
         shares=tuple(share(spec.model, stage) for stage in stages),
         max_share=spec.layout.max_model_share,

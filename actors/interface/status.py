@@ -171,3 +171,5 @@ class MeshStatus:
     """Participant name -> what it spent its time on in the newest steps together."""
     codec: CodecConfig | None = None
     """How tensors travel between stages."""
+    view_decision: str = ""
+    """`Decision.reference` of the newest change of view, for tickets; empty if none is known."""

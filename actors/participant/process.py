@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 
 import ray
 
+from actors.discovery.lan import keep_announced
 from actors.discovery.rendezvous import Rendezvous, keep_rendezvous
 from actors.faults.log import FaultLog
 from actors.interface.errors import CannotStartError
@@ -40,7 +41,7 @@ from actors.run_events.storage import ReportNotWritten
 from actors.shards.ray_group import RayShardGroup
 from actors.shards.shard_room import ShardRoom
 from actors.steps.consensus.membership_messages import RemoveVoters
-from actors.transport.connections.address import join_address, split_address
+from actors.transport.connections.address import is_wildcard, join_address, split_address
 from actors.transport.connections.profile import PROFILES
 from actors.transport.emulation.shaping import Shape
 from actors.transport.relay.budget import RelayBudget
@@ -88,6 +89,8 @@ class ParticipantProcess:
         self._log = EventLog(spec.name)
         self._identity: Identity | None = None
         self._endpoint: Endpoint | None = None
+        self._lan_address = ("", 0)
+        """Host and port at which its local network reaches it."""
         self._relay_budget = RelayBudget(
             min(spec.relay_mbps, spec.limits.up_mbps or math.inf) * 125e3, spec.relay_gb_per_day * 1e9
         )
@@ -158,6 +161,7 @@ class ParticipantProcess:
                 "the program that uses this port, or choose another address with `mesh.listen`"
             ) from error
         self._endpoint = Endpoint(transport, receiver, spec.address.advertised(bound, node_host))
+        self._lan_address = (node_host if is_wildcard(host) else host, split_address(bound)[1])
         transport.relayed.forwarding.budget = self._relay_budget
         transport.relayed.hidden = not self._endpoint.address
         return self._endpoint.address
@@ -195,6 +199,9 @@ class ParticipantProcess:
         if self._spec.preemption_notice != "none":
             self._tasks.append(asyncio.create_task(self._leave_on_notice()))
         self._tasks.append(asyncio.create_task(self._keep_limits()))
+        if spec.lan_discovery:
+            announce = keep_announced(spec.run_id, *self._lan_address, runtime.gossip, self._log.add)
+            self._tasks.append(asyncio.create_task(announce))
         if spec.rendezvous:
             file = Rendezvous(spec.rendezvous, spec.run_id)
             self._tasks.append(asyncio.create_task(keep_rendezvous(file, runtime.gossip, spec.name, self._log.add)))

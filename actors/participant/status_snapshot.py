@@ -44,6 +44,7 @@ def describe_run(runtime: DescribedRuntime, protocol: StepProtocol | None) -> Me
     """Return the state of the whole run; `protocol` is None before the run has begun."""
     spec = runtime.spec
     core = runtime.gossip.core
+    changes = protocol.context.proofs.view_changes if protocol else ()
     links = tuple(
         LinkStatus(
             link.name,
@@ -79,6 +80,7 @@ def describe_run(runtime: DescribedRuntime, protocol: StepProtocol | None) -> Me
         latest=runtime.log.records[-1] if runtime.log.records else None,
         profiles=_profiles(list(runtime.log.records)[-MAX_STEPS_PROFILED:]),
         codec=spec.codec,
+        view_decision=changes[-1].decision.reference if changes else "",
     )
 
 

@@ -82,6 +82,22 @@ class RendezvousUnusable(RunEvent):
 
 
 @dataclass(frozen=True)
+class LanUnusable(RunEvent):
+    """A participant cannot use multicast DNS."""
+
+    kind: ClassVar[str] = "lan"
+    severity: ClassVar[Severity] = Severity.WARNING
+    participant: str
+    reason: str
+
+    @property
+    def sentence(self) -> str:
+        """Name the error."""
+        needs = "mesh.lan_discovery needs IPv4 and `pip install 'tessera-train[lan]'`"
+        return f"{self.participant} cannot search its local network: {self.reason}. {needs}"
+
+
+@dataclass(frozen=True)
 class MessageRefused(RunEvent):
     """A message or a connection was refused, and changed nothing."""
 

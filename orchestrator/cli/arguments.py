@@ -191,6 +191,9 @@ def _add_ticket_and_join(commands: Subcommands) -> None:
     complete_with(ticket.add_argument("run", nargs="?", default="", help=RUN_HELP), complete_run)
     ticket.add_argument("--days", type=int, default=90, metavar="N", help="how long it is valid, also after the join")
     ticket.add_argument(
+        "--machines", type=int, default=1, metavar="N", help="print N tickets with one share of the model together"
+    )
+    ticket.add_argument(
         "--owner", default="", metavar="FOLDER", help="folder with the owner's key (default: where the run created it)"
     )
     ticket.add_argument("--address", default="", help=ADDRESS_HELP)

@@ -8,6 +8,7 @@ import math
 from actors.interface.fault_schedule import parse
 from actors.interface.listen_address import AUTO, NOWHERE
 from actors.limits.allowance import hours_of
+from actors.steps.consensus.decision import REFERENCE
 from actors.steps.core.setup import LostStagePolicy
 from actors.transport.connections.address import check_reachable, split_optional_port
 from actors.transport.emulation.config import EmulateConfig
@@ -54,6 +55,8 @@ def check(config: RunConfig) -> None:
         raise ConfigError("train.on_stage_lost=spare needs layout.spares=1 or more.")
     if train.on_stage_lost == LostStagePolicy.ROLLBACK and not (config.checkpoint.url or config.checkpoint.resume):
         raise ConfigError("train.on_stage_lost=rollback needs checkpoints. Set checkpoint.url.")
+    if not REFERENCE.fullmatch(config.mesh.trusted_decision):
+        raise ConfigError("mesh.trusted_decision is not `slot:digest`. Leave it out: `tessera join` sets it.")
     check_local(config)
     _check_codec_overrides(config)
     _check_message_size(config)

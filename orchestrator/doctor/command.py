@@ -23,7 +23,8 @@ from orchestrator.doctor.machine import (
 )
 from orchestrator.doctor.network import check_proxy, check_route
 from orchestrator.doctor.participants import check_participant, other_addresses
-from orchestrator.doctor.reachability import outside_address, reachability
+from orchestrator.doctor.path import check_path, observe
+from orchestrator.doctor.reachability import reachable
 from orchestrator.doctor.software import check_devices, check_packages
 
 COLOURS = {Level.GOOD: "green", Level.WARNING: "yellow", Level.PROBLEM: "bold red"}
@@ -44,7 +45,9 @@ def examine(config: RunConfig, addresses: Sequence[str], greeter: Greeter | None
     if greeter is not None:
         yield from (greeted := greet_all(greeter, invited))
         if accepting := [one.about for one in greeted if one.level is Level.GOOD]:
-            yield reachability(outside_address(config, greeter, accepting))
+            yield from check_path(observe(greeter, accepting))
+            with reachable(config, greeter, accepting) as (_, finding):
+                yield finding
     for address in (*([] if greeter else invited), *addresses):
         yield from check_participant(address)
 

@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 from actors.transport.connections.address import is_loopback, split_address
+from actors.transport.connections.handshake import understand_each_other
 from actors.transport.connections.messages import LINK_MESSAGES, PROTOCOL, SOFTWARE, Hello, Refusal
 from actors.transport.gossip.gossip_connection import MAX_HELLO, FrameKind
 from actors.transport.security.identity import Identity
@@ -47,6 +48,11 @@ class Greeter:
     dial_back: bytes | None = None
     """A request to connect to this machine, which follows the greeting."""
 
+    @property
+    def hello(self) -> bytes:
+        """The first message of its connections."""
+        return LINK_MESSAGES.encode(Hello(PROTOCOL, SOFTWARE, self.run_id, Lane.CONTROL, self.name, "", 0, ""))
+
     def greet(self, address: str) -> Finding:
         """Connect to a participant, and return whether it accepts this one."""
         began = time.monotonic()
@@ -73,36 +79,36 @@ class Greeter:
     def _greet(self, address: str) -> tuple[str, str]:
         """Return why the participant refuses, and what to do; empty if it does not."""
         context = client_context(self.identity, gossip=True)
-        hello = Hello(PROTOCOL, SOFTWARE, self.run_id, Lane.CONTROL, self.name, "", 0, "")
         with (
             socket.create_connection(split_address(address), TIMEOUT_S) as plain,
             context.wrap_socket(plain) as connection,
         ):
-            _write(connection, FrameKind.HELLO, LINK_MESSAGES.encode(hello))
-            theirs = LINK_MESSAGES.decode(_read(connection))
+            write_frame(connection, FrameKind.HELLO, self.hello)
+            theirs = LINK_MESSAGES.decode(read_frame(connection))
             if self.dial_back is not None:
-                _write(connection, FrameKind.DIAL_BACK, self.dial_back)
-            _write(connection, FrameKind.BYE, b"")
+                write_frame(connection, FrameKind.DIAL_BACK, self.dial_back)
+            write_frame(connection, FrameKind.BYE, b"")
         if isinstance(theirs, Refusal):
             return f"it refuses: {theirs.detail}", "Ask the run's owner"
         if not isinstance(theirs, Hello):
             raise WireError("no-hello", "this is no hello")
-        if theirs.protocol != PROTOCOL:
+        if not understand_each_other(PROTOCOL, theirs.protocol):
             return f"it has Tessera {theirs.software}, and this is {SOFTWARE}", "Install the version of the run"
         if theirs.run_id != self.run_id:
             return "another run listens there", "Ask the run's owner for another ticket"
         return "", ""
 
 
-def _write(connection: ssl.SSLSocket, kind: FrameKind, body: bytes) -> None:
+def write_frame(connection: ssl.SSLSocket, kind: FrameKind, body: bytes) -> None:
+    """Send a frame of a gossip connection."""
     connection.sendall(bytes((kind, *len(body).to_bytes(3, "big"))) + body)
 
 
-def _read(connection: ssl.SSLSocket) -> bytes:
+def read_frame(connection: ssl.SSLSocket) -> bytes:
     """Return the content of the next frame. Raises ConnectionError at the end, and WireError for what is no frame."""
     head = _exactly(connection, 4)
     size = int.from_bytes(head[1:], "big")
-    if size > MAX_HELLO or head[0] not in (FrameKind.HELLO, FrameKind.REFUSAL):
+    if size > MAX_HELLO or head[0] not in (FrameKind.HELLO, FrameKind.REFUSAL, FrameKind.OBSERVED):
         raise WireError("no-hello", "this is no hello")
     return _exactly(connection, size)
 

@@ -40,8 +40,9 @@ def check_route() -> Iterator[Finding]:
     if any(ipaddress.ip_address(address).is_global for address in found.values()):
         yield good("network", listed)
     else:
-        text = f"{listed} behind a router: others reach this machine only through a port that the router forwards"
-        yield Finding("network", Level.WARNING, text, "For a run across sites, forward a port to this machine")
+        yield good(
+            "network", f"{listed} behind a router: this machine can join runs, and needs an open port to host one"
+        )
 
 
 def check_proxy() -> Iterator[Finding]:

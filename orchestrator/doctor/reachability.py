@@ -11,9 +11,11 @@ import ipaddress
 import secrets
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
+from actors.discovery.port_mapping import mapped_port
+from actors.interface.listen_address import ListenAddress
 from actors.transport.connections.address import join_address
 from actors.transport.gossip.dial_back import DIAL_BACK_S, NONCE_BYTES, answer_prefix, dial_back_request
 from orchestrator.config.run_config import RunConfig
@@ -23,27 +25,53 @@ from orchestrator.run.participants.addresses import invited_address
 from orchestrator.run.participants.invitations import read_invitation
 
 MAX_ANSWER_BYTES = 128
+ABOUT = "from outside"
+HIDDEN = "others cannot connect to this machine, so it connects to them"
 
 
-def outside_address(config: RunConfig, greeter: Greeter, addresses: Sequence[str]) -> str | None:
-    """Return the `host:port` at which participants reach the one that joins with this config.
+@contextlib.contextmanager
+def reachable(config: RunConfig, greeter: Greeter, addresses: Sequence[str]) -> Iterator[tuple[str | None, Finding]]:
+    """Yield the `host:port` at which participants reach the one that joins with this config, and what that means.
 
-    Returns None unless all that answer at `addresses` reach it at the same host. That is the safe result: a participant
-    without an address makes all its connections itself.
+    It is None unless all that answer at `addresses` reach it at the same host. That is the safe result: a participant
+    without an address makes all its connections itself. With `mesh.map_port`, the router forwards a port until the with
+    block ends.
     """
     members = read_invitation(config)[1]
     me = next(member for member in members if member.name == greeter.name)
-    listen, nonce = invited_address(config.mesh, me, members, alone=True), secrets.token_bytes(NONCE_BYTES)
+    listen = invited_address(config.mesh, me, members, alone=True)
+    with contextlib.ExitStack() as mapping:
+        port, problem = listen.port, "the router forwards a port, but a firewall or another router blocks it"
+        if config.mesh.map_port:
+            try:
+                port = mapping.enter_context(mapped_port(listen.port))
+            except OSError as error:
+                problem = f"the router forwards no port ({error})"
+        if address := _dial_back(listen, port, greeter, addresses):
+            finding = good(ABOUT, f"others can connect to this machine at {address}, so it also relays for them")
+        elif config.mesh.map_port:
+            mapping.close()
+            finding = Finding(
+                ABOUT, Level.WARNING, f"{HIDDEN}: {problem}", "Check the router, or leave mesh.map_port out"
+            )
+        else:
+            finding = good(ABOUT, HIDDEN)
+        yield address, finding
+
+
+def _dial_back(listen: ListenAddress, port: int, greeter: Greeter, addresses: Sequence[str]) -> str | None:
+    """Ask participants to connect to `port`, which leads to `listen`; return the address if all of them can."""
+    nonce = secrets.token_bytes(NONCE_BYTES)
     family = socket.AF_INET6 if ":" in listen.host else socket.AF_INET
     try:
         listener = socket.create_server((listen.host, listen.port), family=family)
     except OSError:  # the participant reports it when it starts
         return None
     with listener:
-        found = greet_all(replace(greeter, dial_back=dial_back_request(listen.port, nonce)), addresses)
+        found = greet_all(replace(greeter, dial_back=dial_back_request(port, nonce)), addresses)
         asked = sum(one.level is Level.GOOD for one in found)
         hosts = _answers(listener, answer_prefix(nonce), asked)
-    return join_address(hosts[0], listen.port) if len(hosts) == asked and len(set(hosts)) == 1 else None
+    return join_address(hosts[0], port) if len(hosts) == asked and len(set(hosts)) == 1 else None
 
 
 def _answers(listener: socket.socket, prefix: bytes, count: int) -> list[str]:
@@ -58,10 +86,3 @@ def _answers(listener: socket.socket, prefix: bytes, count: int) -> list[str]:
             if answer.startswith(prefix):
                 hosts.append(str(ipaddress.ip_address(answer.removeprefix(prefix).decode())))
     return hosts
-
-
-def reachability(address: str | None) -> Finding:
-    """Say what a result of `outside_address` means."""
-    if address is None:
-        return good("from outside", "others cannot connect to this machine, so it connects to them")
-    return good("from outside", f"others can connect to this machine at {address}, so it also relays for them")

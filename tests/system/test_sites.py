@@ -18,6 +18,7 @@ from actors.participant.storage.state_dir import participants_folder
 from actors.transport.security.identity import Identity, Owner
 from actors.transport.security.tls import client_context
 from orchestrator.run.local.local_cluster import LocalCluster
+from orchestrator.run.participants.tickets import Ticket
 from tests.ports import free_ports
 from tests.system.conftest import HANGS_S, ROOT, SMALL, Cluster, committed, committed_steps, wait_for
 from tests.system.test_ends import assert_all_gone, start_training
@@ -190,6 +191,7 @@ def test_somebody_joins_with_a_ticket_and_leaves_and_the_ticket_works_once(clust
     ticket = [*tessera, "ticket", "with-ticket", "--address", cluster.address]
     line = subprocess.run(ticket, cwd=ROOT, check=True, capture_output=True, text=True).stdout
     assert line.startswith("tessera join tessera1-")
+    assert Ticket.decode(line.split()[2]).decision.startswith("1:")
 
     def join(home: str, *settings: str) -> subprocess.Popen[str]:
         here = [f"telemetry.output={tmp_path / home}", "telemetry.progress=lines", "telemetry.wandb=disabled"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, field
 from functools import cached_property
 
@@ -13,6 +14,8 @@ from actors.steps.schema.digest import digest
 
 NO_CHECKPOINT = (-1, -1)
 """Before every (timeline, commit) of a checkpoint."""
+REFERENCE = re.compile(r"([0-9]{1,18}:[0-9a-f]{64})?")
+"""The form of `Decision.reference`, or nothing."""
 
 
 @dataclass(frozen=True)

@@ -1,6 +1,6 @@
 """One TLS connection for gossip: a hello from each side, then short messages.
 
-    u8 kind | u24 length | bytes       kinds: data, hello, refusal, bye, dial-back
+    u8 kind | u24 length | bytes       kinds: data, hello, refusal, bye, dial-back, observe, observed
 
 A frame and its TLS record fit one segment. Nothing is acknowledged or sent again, because gossip may be lost.
 """
@@ -9,17 +9,20 @@ from __future__ import annotations
 
 import asyncio
 import enum
+import time
 from itertools import count
 from typing import Protocol
 
 from actors.transport.connections.address import split_address
-from actors.transport.connections.messages import LINK_MESSAGES, Hello, Refusal
+from actors.transport.connections.messages import LINK_MESSAGES, Hello, Observed, Refusal
 from actors.transport.connections.sockets import address_of
 from actors.transport.security.tls import peer_id_of
 from actors.transport.wire.errors import IdentityError, WireError
 
 MAX_FRAME = 512 << 10
 MAX_HELLO = 8 << 10
+MAX_OBSERVATIONS = 4
+"""Of one connection: an answer is longer than its request."""
 WRITE_LIMIT = 1 << 20
 """Above this many unsent bytes, further messages to a slow peer are dropped."""
 _BUFFER = 16 << 10
@@ -34,6 +37,8 @@ class FrameKind(enum.IntEnum):
     REFUSAL = 2
     BYE = 3
     DIAL_BACK = 4
+    OBSERVE = 5
+    OBSERVED = 6
 
 
 class GossipOwner(Protocol):
@@ -77,6 +82,7 @@ class GossipConnection(asyncio.BufferedProtocol):
         """Higher for later connections."""
         self.agreed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._observations = 0
         self._owner = owner
         self._hello = hello
         self._handshake_s = handshake_s
@@ -204,6 +210,10 @@ class GossipConnection(asyncio.BufferedProtocol):
         elif kind == FrameKind.DIAL_BACK and self.accepted:
             if self._transport is not None and (source := self._transport.get_extra_info("peername")):
                 self._owner.gossip_dial_back(self, split_address(address_of(source))[0], body)
+        elif kind == FrameKind.OBSERVE and self.accepted and self._observations < MAX_OBSERVATIONS:
+            self._observations += 1
+            if self._transport is not None and (source := self._transport.get_extra_info("peername")):
+                self.send(FrameKind.OBSERVED, LINK_MESSAGES.encode(Observed(address_of(source), time.time())))
         elif kind == FrameKind.BYE:
             self.closed_orderly = True
             if self._transport is not None:

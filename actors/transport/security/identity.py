@@ -25,6 +25,7 @@ _CLOCK_SLACK = timedelta(days=1)
 """Certificates are valid from this long ago, because clocks of home machines differ."""
 DAYS = 3650
 """How long certificates are valid. They do not end a long run; the owner can revoke them."""
+GROUP_URI = "urn:tessera:group:"
 
 CERTIFICATE_ERRORS = (
     ValueError,
@@ -156,10 +157,13 @@ class Owner:
         """Return a signature of 64 bytes."""
         return self._key.sign(body)
 
-    def issue(self, public_key: bytes, name: str, run_id: str, days: int = DAYS, *, signs: bool = False) -> bytes:
+    def issue(
+        self, public_key: bytes, name: str, run_id: str, days: int = DAYS, *, signs: bool = False, group: str = ""
+    ) -> bytes:
         """Return a PEM certificate for a 32-byte public key. Raises IdentityError for an invalid key or name.
 
         signs: the key is that of a voucher, which certifies the key of a participant.
+        group: vouchers with the same one have one share of the model together.
         """
         try:
             subject_key = Ed25519PublicKey.from_public_bytes(public_key)
@@ -167,7 +171,7 @@ class Owner:
         except ValueError as error:
             raise IdentityError(f"cannot invite {name!r}: {error}") from None
         ends = datetime.now(UTC) + timedelta(days=days)
-        issued = certificate(subject, subject_key, self._authority.subject, self._key, ends, signs=signs)
+        issued = certificate(subject, subject_key, self._authority.subject, self._key, ends, signs=signs, group=group)
         return issued.public_bytes(serialization.Encoding.PEM)
 
 
@@ -179,6 +183,7 @@ def certificate(
     ends: datetime,
     *,
     signs: bool = False,
+    group: str = "",
 ) -> x509.Certificate:
     """Return a certificate that is valid until `ends`; with `signs`, for a key that certifies participants."""
     builder = (
@@ -194,6 +199,9 @@ def certificate(
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(subject_key), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer_key.public_key()), critical=False)
     )
+    if group:
+        names = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(GROUP_URI + group)])
+        builder = builder.add_extension(names, critical=False)
     if not signs:
         usages = [ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH]
         builder = builder.add_extension(x509.ExtendedKeyUsage(usages), critical=False)

@@ -15,7 +15,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
-from actors.transport.security.identity import CERTIFICATE_ERRORS, Identity, Owner, certificate
+from actors.transport.security.identity import CERTIFICATE_ERRORS, GROUP_URI, Identity, Owner, certificate
 from actors.transport.wire.errors import IdentityError
 
 _RAW = (serialization.Encoding.Raw, serialization.PublicFormat.Raw)
@@ -31,11 +31,14 @@ class Voucher:
     """The private key, 32 bytes."""
 
     @classmethod
-    def issue(cls, owner: Owner, name: str, run_id: str, days: int) -> Voucher:
-        """Return a voucher for a participant of this name. Raises IdentityError for a name that is too long."""
+    def issue(cls, owner: Owner, name: str, run_id: str, days: int, group: str = "") -> Voucher:
+        """Return a voucher for a participant of this name. Raises IdentityError for a name that is too long.
+
+        group: hex digits; vouchers with the same ones count as one holder of the model.
+        """
         key = Ed25519PrivateKey.generate()
         public = key.public_key().public_bytes(*_RAW)
-        pem = owner.issue(public, name, run_id, days, signs=True)
+        pem = owner.issue(public, name, run_id, days, signs=True, group=group)
         der = x509.load_pem_x509_certificate(pem).public_bytes(serialization.Encoding.DER)
         return cls(der, key.private_bytes_raw())
 
@@ -78,6 +81,10 @@ class Voucher:
 
 
 def ticket_of(voucher: x509.Certificate) -> str:
-    """Return what stands for a voucher in decisions: a hash of its public key, 32 hex digits."""
+    """Return what stands for a voucher in decisions: a hash of its public key, after `group/` if it has one."""
     raw = voucher.public_key().public_bytes(*_RAW)
-    return hashlib.blake2b(raw, digest_size=16).hexdigest()
+    names = [
+        name for one in voucher.extensions if isinstance(one.value, x509.SubjectAlternativeName) for name in one.value
+    ]
+    groups = [str(name.value).removeprefix(GROUP_URI) for name in names]
+    return "/".join([*groups, hashlib.blake2b(raw, digest_size=16).hexdigest()])

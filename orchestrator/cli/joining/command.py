@@ -12,7 +12,7 @@ def run_joining_command(options: argparse.Namespace, command_line: str, console:
     if options.command == "ticket":
         from orchestrator.cli.joining.ticket import print_ticket
 
-        return print_ticket(options.run, options.address, options.owner, options.days)
+        return print_ticket(options.run, options.address, options.owner, options.days, options.machines)
     if options.command == "revoke":
         from orchestrator.cli.joining.revoke import revoke
 

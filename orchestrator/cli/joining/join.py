@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import dataclasses
 import os
@@ -17,11 +18,14 @@ from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from rich.console import Console
 
+from actors.discovery.lan import search
 from actors.discovery.rendezvous import Rendezvous
+from actors.interface.config import MeshConfig
 from actors.interface.listen_address import NOWHERE
 from actors.limits.allowance import Allowance
 from actors.membership.view import Member
 from actors.messaging.gossip_driver import read_saved
+from actors.run_events.participant import LanUnusable
 from actors.transport.connections.address import is_loopback, join_address, split_address
 from actors.transport.security.identity import Identity
 from checkpoint.format.errors import StoreError
@@ -39,7 +43,7 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.doctor.greeting import Greeter, check_reachable
 from orchestrator.doctor.network import own_addresses, source_address
-from orchestrator.doctor.reachability import outside_address, reachability
+from orchestrator.doctor.reachability import reachable
 from orchestrator.run.local.local_cluster import use_token
 from orchestrator.run.participants.invitations import write_roster
 from orchestrator.run.participants.run_settings import check_free, may_share
@@ -48,6 +52,7 @@ from orchestrator.run.resolve import resolve_data
 
 REPORTS = "outputs/joined"
 """Reports of joined runs, so that the run's own driver may use the same working folder."""
+WHAT_IS_SENT = "Other participants get what this machine computes, and its address, speed and memory size."
 
 
 class How(StrEnum):
@@ -79,25 +84,33 @@ def join_run(text: str, settings: Sequence[str], how: How, command_line: str, co
     if how is How.SERVICE:
         sys.stdout.write(service_unit(ticket.run_id))
         return 0
-    accepting = check_reachable(greeter(ticket, folder), known_addresses(ticket, folder, config.mesh.rendezvous))
+    accepting = check_reachable(greeter(ticket, folder), known_addresses(ticket, folder, config.mesh))
     if how is How.BACKGROUND:
         return start_in_background(ticket.run_id, ticket.name, console)
-    if not any("mesh.advertise" in from_argument(setting) for setting in settings):
-        address = outside_address(config, greeter(ticket, folder), accepting)
-        console.print(f"{reachability(address).text.capitalize()}.", highlight=False, markup=False, soft_wrap=True)
-        config = dataclasses.replace(config, mesh=dataclasses.replace(config.mesh, advertise=address or NOWHERE))
     allowance = Allowance(config.limits, folder)
-    wait_until_allowed(allowance, console)
+    with contextlib.ExitStack() as stack:
+        if not any("mesh.advertise" in from_argument(setting) for setting in settings):
+            address, found = stack.enter_context(reachable(config, greeter(ticket, folder), accepting))
+            console.print(f"{found.text[0].upper()}{found.text[1:]}.", highlight=False, markup=False, soft_wrap=True)
+            config = dataclasses.replace(config, mesh=dataclasses.replace(config.mesh, advertise=address or NOWHERE))
+        wait_until_allowed(allowance, console)
+        code, stopped = _work(ticket, config, command_line, console)
+    if stopped and allowance.reason(datetime.now()):
+        start_again()
+    return code
+
+
+def _work(ticket: Ticket, config: RunConfig, command_line: str, console: Console) -> tuple[int, bool]:
+    """Take part; return the exit code, and whether the participant has left before the run's end."""
     starts_cluster = not (config.ray.address or os.environ.get("RAY_ADDRESS"))
     if starts_cluster:
         use_token()
     from orchestrator.run import driver
 
     console.print(f"Joining run {ticket.run_id} as {ticket.name}. Ctrl+C leaves it.", highlight=False)
+    console.print(WHAT_IS_SENT, highlight=False, soft_wrap=True)
     code = driver.run(with_corpus_if_there(config, console), command_line, local=starts_cluster, console=console)
-    if code == driver.EXIT_CODES["stopped"] and allowance.reason(datetime.now()):
-        start_again()
-    return code
+    return code, code == driver.EXIT_CODES["stopped"]
 
 
 def prepare(ticket: Ticket) -> Path:
@@ -125,7 +138,7 @@ def joining_config(ticket: Ticket, folder: Path, settings: Sequence[str]) -> Run
     path = folder / "run.yaml"
     path.write_text(_as_yaml(ticket))
     given = [f"telemetry.output={REPORTS}", f"mesh.advertise={NOWHERE}", *settings]
-    given += [f"mesh.invitation_dir={folder}", "mesh.joins=true"]
+    given += [f"mesh.invitation_dir={folder}", "mesh.joins=true", f"mesh.trusted_decision='{ticket.decision}'"]
     config = load(str(path), [*given, f"mesh.participants=[{ticket.name}]"])
     return with_absolute_paths(dataclasses.replace(config, run_id=ticket.run_id))
 
@@ -135,13 +148,18 @@ def greeter(ticket: Ticket, folder: Path) -> Greeter:
     return Greeter(Identity.load_or_create(folder / ticket.name), ticket.run_id, ticket.name)
 
 
-def known_addresses(ticket: Ticket, folder: Path, rendezvous: str) -> list[str]:
-    """Return addresses of participants: of the ticket, found by an earlier process, and in the run's rendezvous."""
+def known_addresses(ticket: Ticket, folder: Path, mesh: MeshConfig) -> list[str]:
+    """Return addresses of participants: of the ticket, found by an earlier process, in the rendezvous, and nearby."""
     known = [address for _, address in ticket.addresses]
     known += [one.removeprefix("tcp:") for one in read_saved(folder / ticket.name).addresses]
-    if rendezvous:
+    if mesh.rendezvous:
         with contextlib.suppress(StoreError):  # the others are tried, too
-            known += Rendezvous(rendezvous, ticket.run_id).read()[0]
+            known += Rendezvous(mesh.rendezvous, ticket.run_id).read()[0]
+    if mesh.lan_discovery:
+        try:
+            known += asyncio.run(search(ticket.run_id, _own_host(ticket)))
+        except (OSError, ImportError) as error:
+            raise ConfigError(f"{LanUnusable(ticket.name, str(error)).sentence}.") from None
     return list(dict.fromkeys(known))
 
 

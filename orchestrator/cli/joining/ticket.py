@@ -12,6 +12,7 @@ from cryptography.hazmat.primitives import serialization
 
 from actors.interface.status import MeshStatus
 from actors.transport.connections.address import is_loopback, split_address
+from actors.transport.security.identity import DAYS
 from actors.transport.security.vouchers import Voucher
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.participants.invitations import RunData
@@ -21,9 +22,10 @@ from orchestrator.run.participants.tickets import MAX_ADDRESSES, Ticket
 from orchestrator.run.run_connection import RunConnection, connect, load_owner
 
 ANSWER_S = 10.0
+MAX_MACHINES = 64
 
 
-def print_ticket(run_id: str, address: str, owner: str, days: int) -> int:
+def print_ticket(run_id: str, address: str, owner: str, days: int, machines: int = 1) -> int:
     """Print the command with which somebody joins the run; return the exit code.
 
     Args:
@@ -31,26 +33,33 @@ def print_ticket(run_id: str, address: str, owner: str, days: int) -> int:
         address: of its Ray cluster; empty to look it up by the run id.
         owner: folder with the owner's key; empty for the folder in which the run created it.
         days: that the ticket is valid.
+        machines: number of tickets. Together they get the share of the model that one participant may hold.
 
     Raises ConfigError without the owner's key, or if no participant answers.
     """
+    if not (1 <= machines <= MAX_MACHINES and 1 <= days <= DAYS):
+        raise ConfigError(f"--machines has to be from 1 to {MAX_MACHINES}, and --days from 1 to {DAYS}.")
     with connect(run_id, address) as connection:
         status = connection.status()
         found = load_owner(connection.run_id, owner, "let others join")
         config_text = _config_text(connection)
-    name = _new_name(connection.run_id, {one.name for one in status.participants})
+    taken = {one.name for one in status.participants}
     config = yaml.safe_load(config_text)
-    ticket = Ticket(
-        connection.run_id,
-        name,
-        shared_settings(config_text),
-        RunData(config["data"]["fingerprint"], config["model"]["vocab_size"], config["data"]["tokenizer_hash"]),
-        _addresses(status),
-        x509.load_pem_x509_certificate(found.ca_pem).public_bytes(serialization.Encoding.DER),
-        Voucher.issue(found, name, connection.run_id, days),
-    )
-    _explain(ticket)
-    sys.stdout.write(f"tessera join {ticket.encode()}\n")
+    group = secrets.token_hex(8) if machines > 1 else ""
+    for _ in range(machines):
+        taken.add(name := _new_name(connection.run_id, taken))
+        ticket = Ticket(
+            connection.run_id,
+            name,
+            shared_settings(config_text),
+            RunData(config["data"]["fingerprint"], config["model"]["vocab_size"], config["data"]["tokenizer_hash"]),
+            _addresses(status),
+            x509.load_pem_x509_certificate(found.ca_pem).public_bytes(serialization.Encoding.DER),
+            Voucher.issue(found, name, connection.run_id, days, group),
+            status.view_decision,
+        )
+        _explain(ticket)
+        sys.stdout.write(f"tessera join {ticket.encode()}\n")
     return 0
 
 

@@ -132,5 +132,7 @@ def participant_spec(
         preemption_notice=config.mesh.preemption_notice,
         preemption_url=config.mesh.preemption_url,
         rendezvous=config.mesh.rendezvous,
+        lan_discovery=config.mesh.lan_discovery,
+        trusted_decision=config.mesh.trusted_decision,
         limits=config.limits,
     )

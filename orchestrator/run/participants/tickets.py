@@ -17,6 +17,7 @@ from typing import Any
 
 import msgpack
 
+from actors.steps.consensus.decision import REFERENCE
 from actors.transport.connections.address import split_address
 from actors.transport.security.vouchers import Voucher
 from checkpoint.format.names import WRITER_NAME
@@ -56,6 +57,8 @@ class Ticket:
     authority: bytes
     """Certificate of the run's owner, DER."""
     voucher: Voucher
+    decision: str = ""
+    """`Decision.reference` of a recent change of view, so that keys that have left cannot show another past."""
 
     def encode(self) -> str:
         """Return the ticket as a text without spaces."""
@@ -68,6 +71,7 @@ class Ticket:
             self.authority,
             self.voucher.certificate,
             self.voucher.key,
+            self.decision,
         ]
         packed = zlib.compress(msgpack.packb(values), 9)
         return PREFIX + base64.urlsafe_b64encode(_checksum(packed) + packed).decode().rstrip("=")
@@ -82,7 +86,9 @@ class Ticket:
             raise ConfigError(f"This is no ticket: one begins with {PREFIX}. `tessera ticket` prints it.")
         try:
             values = _unpack(text.removeprefix(PREFIX))
-            run_id, name, settings, data, addresses, authority, certificate, key = values
+            run_id, name, settings, data, addresses, authority, certificate, key, decision = values
+            if not REFERENCE.fullmatch(decision):
+                raise ValueError("its decision")
             ticket = cls(
                 checked_name(run_id, "The run id"),
                 checked_name(name, "The participant's name"),
@@ -91,6 +97,7 @@ class Ticket:
                 _addresses(addresses),
                 _typed(authority, bytes),
                 Voucher(_typed(certificate, bytes), _typed(key, bytes)),
+                decision,
             )
             ticket.voucher.check(ticket.authority)
             beginning, expiry = ticket.voucher.beginning, ticket.voucher.expiry

@@ -6,6 +6,7 @@ import subprocess
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from pathlib import Path
 
 from orchestrator.testbed.netlab.router import SiteConfig
 
@@ -60,6 +61,37 @@ def cut_between(some: Sequence[SiteConfig], others: Sequence[SiteConfig]) -> Ite
         yield
     finally:
         change_rules("-D")
+
+
+@contextmanager
+def mapping_ports(site: SiteConfig, folder: Path, *, upnp: bool) -> Iterator[None]:
+    """Let a site's router forward ports on request, by UPnP or else by NAT-PMP. Needs miniupnpd for nftables."""
+    inside = ("ip", "netns", "exec", site.edge)
+    _run(*inside, "iptables", "-I", "FORWARD", "-m", "conntrack", "--ctstate", "DNAT", "-j", "ACCEPT")
+    chains = "chain in { type nat hook prerouting priority -101; }; chain out {}; chain pass {};"
+    _run(*inside, "nft", f"table inet ports {{ {chains} }}")
+    settings = {
+        "ext_ifname": "wan",
+        "listening_ip": "lan",
+        "ext_ip": "1.2.3.4",  # it refuses to work with a private address; no packet goes to this one
+        "enable_upnp": "yes" if upnp else "no",
+        "enable_natpmp": "no" if upnp else "yes",
+        "upnp_table_name": "ports",
+        "upnp_nat_table_name": "ports",
+        "upnp_nat_chain": "in",
+        "upnp_nat_postrouting_chain": "out",
+        "upnp_forward_chain": "pass",
+    }
+    config = folder / f"{site.name}.conf"
+    config.write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
+    command = [*inside, "miniupnpd", "-d", "-f", str(config), "-P", str(folder / f"{site.name}.pid")]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as daemon:
+        try:
+            if not any("listening" in line.lower() for line in daemon.stderr or ()):
+                raise RuntimeError("miniupnpd has not started")
+            yield
+        finally:
+            daemon.kill()
 
 
 def _connect(inner: str, device: str, address: str, outer: str, gateway: str) -> None:

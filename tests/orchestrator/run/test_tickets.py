@@ -15,6 +15,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 
+from actors.interface.spec import step_setup
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity, Owner
 from actors.transport.security.vouchers import Voucher
@@ -66,6 +67,7 @@ def issue(run: RunConfig, folder: Path, days: int = 90) -> Ticket:
         (("calm-crane", "203.0.113.5:7000"), ("dusky-newt", "[2001:db8::5]:7000")),
         x509.load_pem_x509_certificate(owner.ca_pem).public_bytes(serialization.Encoding.DER),
         Voucher.issue(owner, "amber-otter", run.run_id, days),
+        f"7:{bytes(32).hex()}",
     )
 
 
@@ -91,6 +93,7 @@ def test_a_joiner_keeps_its_key_and_gets_a_stage_from_the_run(ticket: Ticket) ->
     run_id, members = read_invitation(config)
     (spec,) = invited_specs(config, members)
     assert (run_id, spec.name, spec.stage.assigned) == ("a-run", "amber-otter", False)
+    assert step_setup(spec).trusted_decision == ticket.decision
     assert [member.address for member in members[1:]] == ["203.0.113.5:7000", "[2001:db8::5]:7000"]
     identity = Identity.load_or_create(Path(spec.folder))
     crypto = RunCrypto(identity, "a-run")

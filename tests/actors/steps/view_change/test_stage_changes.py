@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from actors.run_events.planning import ReplicaMoved, ReplicaSucceeds, StageAssigned
 from actors.steps.consensus.membership_messages import LeaveRequest
+from actors.steps.core.stage_assignment import groups_error
 from actors.steps.view_change.admission_queue import StageDenial
 from tests.actors.steps.support.builders import enlist_of, report_of, voters
 from tests.actors.steps.view_change.test_view_change import LOG, MEMBERS, Table
@@ -108,6 +110,20 @@ def test_of_two_participants_with_one_ticket_the_first_gets_a_stage() -> None:
     later.context.peers.tickets = {"y": "t"}
     later.waiting.receive("y", enlist_of("y"))
     assert later.change().denied == {"y": StageDenial.TICKET_USED}
+
+
+@pytest.mark.parametrize(("second", "stage"), [("g/2", 0), ("h/2", 1)])
+def test_machines_with_tickets_of_one_group_have_one_share_together(second: str, stage: int) -> None:
+    table = Table(ALONE, max_share=0.5)
+    table.context.peers.tickets = {"z": "g/1", "y": second}
+    table.waiting.receive("z", enlist_of("z", wish=0))
+    table.waiting.receive("y", enlist_of("y", wish=1))
+    after = table.after()
+    assert (after.assignments["z"], after.assignments["y"]) == ((0,), (stage,))
+    both = replace(after, assignments={**after.assignments, "y": (1,)})
+    assert bool(groups_error(table.context.setup, table.context.decision, both)) is (second == "g/2"), (
+        "voters refuse it"
+    )
 
 
 def test_a_preferred_stage_is_assigned() -> None:

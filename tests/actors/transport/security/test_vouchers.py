@@ -131,3 +131,11 @@ def test_thousands_of_mutated_certificates_are_refused_without_an_error(owner: O
             mutated[rng.randrange(len(mutated))] = rng.randrange(256)
             if bytes(mutated) != credential:
                 assert not here.certified(newcomer.peer_id, bytes(mutated))
+
+
+def test_vouchers_of_a_group_are_different_tickets_with_the_same_beginning(owner: Owner, tmp_path: Path) -> None:
+    machines = [
+        RunCrypto(joined(owner, tmp_path / one, Voucher.issue(owner, one, RUN, 9, "ab12")), RUN) for one in "xy"
+    ]
+    tickets = {machines[0].ticket(one.credential) for one in machines}
+    assert len(tickets) == 2 and all(ticket.startswith("ab12/") for ticket in tickets)

@@ -1,0 +1,104 @@
+"""Checks of the path to the participants of a run, from what they see of this machine: router, clock, packet size."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from statistics import median
+
+from actors.transport.connections.address import split_address
+from actors.transport.connections.messages import LINK_MESSAGES, Observed
+from actors.transport.connections.sockets import address_of
+from actors.transport.gossip.gossip_connection import FrameKind
+from actors.transport.security.tls import client_context
+from actors.transport.wire.errors import WireError
+from orchestrator.doctor.finding import Finding, Level, good
+from orchestrator.doctor.greeting import TIMEOUT_S, Greeter, read_frame, write_frame
+
+MAX_OBSERVERS = 3
+MAX_CLOCK_ERROR_S = 60.0
+"""The protocols need no common clock. Certificates, times in reports and `limits.hours` do."""
+LARGE_REQUEST = bytes(8000)
+"""Takes several full packets, which a path with a wrong MTU drops."""
+
+
+@dataclass(frozen=True)
+class Observation:
+    """One connection, seen from both ends."""
+
+    inside: tuple[str, int]
+    outside: tuple[str, int]
+    clock_ahead_s: float
+    round_trip_s: float
+    segment_bytes: int | None
+    """Payload of a full packet; None if these do not arrive."""
+
+
+def observe(greeter: Greeter, addresses: Sequence[str]) -> list[Observation]:
+    """Connect to participants from one port, and ask what they see. Those that do not say it are left out."""
+    found: list[Observation] = []
+    for address in addresses[:MAX_OBSERVERS]:
+        with contextlib.suppress(OSError, ValueError, WireError):
+            found.append(_observe(greeter, address, found[0].inside[1] if found else 0))
+    return found
+
+
+def _observe(greeter: Greeter, address: str, own_port: int) -> Observation:
+    host, port = split_address(address)
+    plain = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
+    with client_context(greeter.identity, gossip=True).wrap_socket(plain) as connection:
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        connection.settimeout(TIMEOUT_S)
+        connection.bind(("", own_port))
+        connection.connect((host, port))
+        write_frame(connection, FrameKind.HELLO, greeter.hello)
+        read_frame(connection)
+        began = time.time()
+        write_frame(connection, FrameKind.OBSERVE, b"")
+        seen, ended = LINK_MESSAGES.decode(read_frame(connection)), time.time()
+        if not isinstance(seen, Observed):
+            raise ValueError("another answer")
+        segment = None
+        with contextlib.suppress(TimeoutError):
+            write_frame(connection, FrameKind.OBSERVE, LARGE_REQUEST)
+            read_frame(connection)
+            segment = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG)
+            write_frame(connection, FrameKind.BYE, b"")
+        inside = split_address(address_of(connection.getsockname()))
+    return Observation(inside, split_address(seen.address), (began + ended) / 2 - seen.time, ended - began, segment)
+
+
+def check_path(seen: Sequence[Observation]) -> Iterator[Finding]:
+    """Say what the observations mean."""
+    if not seen:
+        return
+    yield _router(seen)
+    ahead = median(one.clock_ahead_s for one in seen)
+    if abs(ahead) > MAX_CLOCK_ERROR_S:
+        text = f"it is {abs(ahead):.0f} s {'ahead of' if ahead > 0 else 'behind'} those of the participants"
+        yield Finding("clock", Level.WARNING, text, "Let this machine get its time from the internet")
+    else:
+        yield good("clock", f"it differs by {abs(ahead):.1f} s from those of the participants")
+    if segment := min(one.segment_bytes or 0 for one in seen):
+        round_trip_ms = 1000 * median(one.round_trip_s for one in seen)
+        yield good("packets", f"they carry up to {segment} bytes, and a round trip takes {round_trip_ms:.0f} ms")
+    else:
+        yield Finding(
+            "packets", Level.PROBLEM, "small ones arrive, large ones do not", "Set this machine's MTU to 1280"
+        )
+
+
+def _router(seen: Sequence[Observation]) -> Finding:
+    """Classify the NAT by its mapping behaviour (RFC 4787), on which hole punching depends."""
+    first = seen[0]
+    if all(one.inside == one.outside for one in seen):
+        return good("router", "no NAT is between this machine and the run")
+    alike = [one.outside for one in seen if one.inside == first.inside]  # not those over another interface
+    if len(set(alike)) == 1 and (len(alike) > 1 or first.inside[1] == first.outside[1]):
+        return good("router", "its NAT uses one port for all destinations, so most other homes can connect directly")
+    certainty = "is" if len(alike) > 1 else "may be"
+    text = f"its NAT {certainty} symmetric, so connections to other homes take a relay"
+    return Finding("router", Level.WARNING, text, "Join with mesh.map_port=true, or forward a port")
