@@ -23,14 +23,12 @@ LAYOUTS = (
     replace(ONE, data_parallel=2, zero_stage=3),
     replace(ONE, tensor_parallel=2),
 )
-IN_FLIGHT = 2
-"""As in `tasks.peak_memory`, which imports torch."""
 
 
 def estimate_error(local: LocalConfig) -> float:
     """Return the relative error of the estimate for the largest rank, without what imports take."""
     settings = RankSettings(LARGE, stages=3, local=local, batch=4, tokens=256)
-    work = Microbatches(settings.batch, settings.tokens, IN_FLIGHT)
+    work = Microbatches(settings.batch, settings.tokens, settings.in_flight)
     estimate = estimate_memory(LARGE, partition(LARGE, 3)[1], OptimizerConfig(), local, work).machine.total - IMPORTS
     with Ranks("peak_memory", settings) as ranks:
         measured = max(float(answer["bytes"]) for answer in ranks.round())

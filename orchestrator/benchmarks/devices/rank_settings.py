@@ -21,6 +21,8 @@ class RankSettings:
     """Sequences of a microbatch, of all ranks together."""
     tokens: int = 256
     """Of each sequence."""
+    in_flight: int = 2
+    """Microbatches between their passes, where peak memory is measured."""
     fused_attention: bool = True
     """False: compute scores, softmax and weighted sum one after the other."""
     rendezvous: str = ""

@@ -24,8 +24,6 @@ from sharding.plan.partition import StageSpec, partition
 
 Round = Callable[[], dict[str, Any]]
 STEPS = 100
-IN_FLIGHT = 2
-"""Microbatches between their passes, where peak memory is measured."""
 
 
 def build_engine(settings: RankSettings, rank: int) -> StageEngine:
@@ -75,11 +73,16 @@ class EngineDriver:
         self.engine.finish_weight_gradients(key)
 
     def run_together(self, count: int) -> None:
-        """Compute the forward passes of some microbatches, and then their backward passes."""
+        """Compute the forward passes of some microbatches, and then their backward passes, as 1F1B does."""
+        if self._stage.head:
+            for index in range(count):
+                self.run(index)
+            return
         for index in range(count):
             self.keep(index)
         for index in range(count):
             self.engine.backward((self._step, index), self._gradient)
+            self.engine.finish_weight_gradients((self._step, index))
 
     def keep(self, index: int) -> None:
         """Compute only forward, and keep the activations."""
@@ -197,7 +200,7 @@ def peak_memory(settings: RankSettings, rank: int) -> Round:
     def run() -> dict[str, Any]:
         batches = EngineDriver(build_engine(settings, rank), settings)
         for _ in range(2):
-            batches.run_together(IN_FLIGHT)
+            batches.run_together(settings.in_flight)
             batches.update()
         return {"bytes": peak_memory_of("cpu") - after_imports}
 
