@@ -25,7 +25,7 @@ KILL_INTERVAL = 5
 def options(parser: argparse.ArgumentParser) -> None:
     """Add the options of this benchmark."""
     parser.add_argument("--grid", action="store_true", help="inject every kind of fault in every phase")
-    parser.add_argument("--cells", default="", metavar="TEXT", help="with --grid: only cells whose name contains this")
+    parser.add_argument("--cells", default="", metavar="REGEX", help="with --grid: only cells whose name matches")
     parser.add_argument(
         "--docs",
         metavar="FILE",

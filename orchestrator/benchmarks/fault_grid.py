@@ -6,6 +6,8 @@ Cells that differ only in their phase share a run, one after the other. Each run
 from __future__ import annotations
 
 import argparse
+import os
+import re
 import sys
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -47,6 +49,10 @@ With a learning rate of 0.1, gradients grow after 150 steps and amplify rounding
 """
 CELL_STEPS = 28
 """Steps from one fault to the next: enough for the target to recover."""
+LAST_STEPS = 14
+"""Further steps after the last cell of a run."""
+CORES_PER_RUN = 2
+"""With fewer, a killed process takes so long to import torch that it is not back before the next fault."""
 TABLE_MARKS = ("<!-- grid -->", "<!-- /grid -->")
 
 
@@ -90,7 +96,7 @@ def run_cells(
 ) -> list[tuple[bool, str]]:
     """Run cells one after the other in one run. Return for each whether it succeeded, and the text for the table."""
     starts = [FIRST_FAULT_STEP + CELL_STEPS * number for number in range(len(wanted))]
-    steps, faults = starts[-1] + CELL_STEPS, ", ".join(map(Cell.fault_at, wanted, starts))
+    steps, faults = starts[-1] + CELL_STEPS + LAST_STEPS, ", ".join(map(Cell.fault_at, wanted, starts))
     process = bench.start("simulate", [*SETTINGS, f"train.steps={steps}", f"faults=[{faults}]"], run_id)
     output, _ = process.communicate(timeout=900)
     report = bench.wait_for_report(run_id, 180.0 if wanted[0].victim == "driver" else 0.0, output)
@@ -114,15 +120,15 @@ def find_cell_problems(report: dict[str, Any], reference: dict[str, Any], steps:
 
 
 def grid(given: argparse.Namespace) -> dict[str, float]:
-    """Make the runs, two at a time; print each result and update the table."""
-    wanted = [cell for cell in cells() if given.cells in cell.name]
+    """Make the runs; print each result and update the table."""
+    wanted = [cell for cell in cells() if re.search(given.cells, cell.name)]
     runs: dict[tuple[str, str], list[Cell]] = {}
     for cell in wanted:
         runs.setdefault((cell.victim, cell.fault), []).append(cell)
     results: dict[str, str] = {}
     good = 0
     with bench_cluster() as bench:
-        longest = FIRST_FAULT_STEP + CELL_STEPS * max(map(len, runs.values()))
+        longest = FIRST_FAULT_STEP + CELL_STEPS * max(map(len, runs.values())) + LAST_STEPS
         reference = bench.run("reference", [*SETTINGS, f"train.steps={longest}"], "plain")
 
         def one(number: int, group: list[Cell]) -> dict[Cell, tuple[bool, str]]:
@@ -131,7 +137,7 @@ def grid(given: argparse.Namespace) -> dict[str, float]:
             except (Exception, SystemExit) as error:  # this run failed; the others continue
                 return dict.fromkeys(group, (False, f"{type(error).__name__}: {error}"))
 
-        with ThreadPoolExecutor(2) as pool:
+        with ThreadPoolExecutor(max(1, (os.cpu_count() or 1) // CORES_PER_RUN)) as pool:
             for outcomes in pool.map(one, count(), runs.values()):
                 for cell, (well, text) in outcomes.items():
                     good += well
