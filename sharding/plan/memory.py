@@ -1,7 +1,7 @@
 """How much memory a shard needs at most, from the model and the settings. Does not import torch.
 
-The factors for working memory and activations were measured on CPUs, as the peak of a process's own memory; in 12
-layouts, the estimate was within 10 % of it. In those of `scripts/bench local`, it is up to 25 % too high.
+The factors for working memory and activations were measured on CPUs, as the peak of a process's own memory, in the
+layouts of `tests/sharding/plan/test_memory.py`. `scripts/bench local` checks them with another model.
 
 Legend: D hidden size, F intermediate size, V vocabulary.
 """
@@ -21,9 +21,9 @@ IMPORTS = 300 << 20
 """Memory of a process that has imported torch and DeepSpeed."""
 GPU_CONTEXT = 500 << 20
 """What CUDA takes on a GPU for each process."""
-WORKING_COPIES = {0: 3, 1: 4, 2: 4, 3: 5}
-"""ZeRO stage -> fp32 copies of the rank's parameters that exist at once while gradients are computed, exchanged and
-applied."""
+WORKING_COPIES = {0: (2.5, 0.0), 1: (1.5, 1.3), 2: (1.5, 1.3), 3: (4.2, 0.0)}
+"""ZeRO stage -> fp32 copies that exist at once while gradients are computed, exchanged and applied: of the rank's
+parameters, and of its ZeRO partition of them."""
 LOGIT_COPIES = 4
 """fp32 copies of a microbatch's logits in the loss and its gradient."""
 
@@ -38,6 +38,8 @@ class Microbatches:
     """Of a sequence."""
     in_flight: int
     """Microbatches whose backward pass is still to come."""
+    weights_apart: bool = False
+    """Whether weight gradients wait, as with the zero-bubble schedule."""
 
 
 @dataclass(frozen=True)
@@ -91,12 +93,12 @@ def estimate_memory(
         optimizer_state=kinds * (part if zero else copy),
         gradients=part + (part if zero else copy),
         activations=_activations(model, stage, local, work, share, is_bf16=is_bf16),
-        working=WORKING_COPIES[zero] * copy,
+        working=round(WORKING_COPIES[zero][0] * copy + WORKING_COPIES[zero][1] * part),
     )
     offloaded = MemoryParts(master_weights=computing.master_weights, optimizer_state=computing.optimizer_state)
     if local.offload != "none":
         computing = dataclasses.replace(computing, master_weights=0, optimizer_state=0)
-    buffers = MemoryParts(working=2 * part if local.offload != "none" else 0)
+    buffers = MemoryParts(working=part if local.offload != "none" else 0)
     machine = _sum(buffers, offloaded if local.offload == "cpu" else MemoryParts(), MemoryParts(imports=IMPORTS))
     if on_gpu:
         return MemoryEstimate(machine, _sum(computing, MemoryParts(imports=GPU_CONTEXT)))
@@ -107,7 +109,7 @@ def _activations(
     model: ModelConfig, stage: StageSpec, local: LocalConfig, work: Microbatches, share: float, *, is_bf16: bool
 ) -> int:
     """Return the bytes that microbatches in flight keep for their backward pass. The last stage has one at a time, but
-    others wait for their weight gradients there."""
+    others may wait for their weight gradients there."""
     tokens = -(-work.sequences // local.data_parallel) * work.tokens
     flying = 1 if stage.head else work.in_flight
     # Norms and attention keep 12 values of D for a token, in fp32 with both types, and the feed-forward 4 of F.
@@ -120,7 +122,7 @@ def _activations(
         kept = flying * layers * FP32 * model.hidden_size + 2 * block
     else:
         # Inputs and output gradients of the linear layers keep 8 values of D for a token, and 5 of F.
-        recorded = FP32 * (8 * model.hidden_size + 5 * columns)
+        recorded = FP32 * (8 * model.hidden_size + 5 * columns) if work.weights_apart else 0
         kept = layers * (flying * block + (work.in_flight - flying) * recorded)
     logits = LOGIT_COPIES * FP32 * round(model.vocab_size * share) if stage.head else 0
     return tokens * (kept + logits)

@@ -39,7 +39,7 @@ def participant_memory(spec: ParticipantSpec) -> MemoryEstimate:
     """Return what each shard of a participant needs."""
     train, layout = spec.train, spec.layout
     flying = min(schedule_of(train).in_flight(layout.stages), math.ceil(train.num_microbatches / layout.replicas))
-    work = Microbatches(train.microbatch_size, train.seq_len, flying)
+    work = Microbatches(train.microbatch_size, train.seq_len, flying, schedule_of(train).weights_apart)
     return estimate_memory(spec.model, spec.stage, spec.optimizer, spec.local, work, on_gpu=spec.needs.gpus > 0)
 
 

@@ -12,36 +12,39 @@ from sharding.local_config import LocalConfig
 from sharding.plan.memory import IMPORTS, MemoryEstimate, Microbatches, estimate_memory
 from sharding.plan.partition import partition
 
-MODEL = ModelConfig(vocab_size=4000, hidden_size=768, num_layers=4, num_heads=8, num_kv_heads=8, intermediate_size=2048)
+MODEL = ModelConfig(vocab_size=4000, hidden_size=768, num_layers=9, num_heads=8, num_kv_heads=8, intermediate_size=2048)
 SMALL, LARGE = Microbatches(2, 8, 1), Microbatches(4, 256, 4)
 
 
-def estimated(local: LocalConfig, work: Microbatches = SMALL, stage: int = 0, **settings: Any) -> MemoryEstimate:
-    return estimate_memory(MODEL, partition(MODEL, 2)[stage], OptimizerConfig(), local, work, **settings)
+def estimated(local: LocalConfig, work: Microbatches = SMALL, stages: int = 3, **settings: Any) -> MemoryEstimate:
+    return estimate_memory(MODEL, partition(MODEL, stages)[1], OptimizerConfig(), local, work, **settings)
 
 
 MEASURED: list[tuple[dict[str, Any], Microbatches, int, int]] = [
-    ({}, SMALL, 0, 663),
-    ({"zero_stage": 0}, SMALL, 0, 536),
-    ({"zero_stage": 2}, SMALL, 0, 642),
-    ({"zero_stage": 3}, SMALL, 0, 719),
-    ({}, LARGE, 0, 1108),
-    ({"activation_checkpointing": True}, LARGE, 0, 753),
-    ({}, LARGE, 1, 1274),
-    ({"dtype": "bf16"}, SMALL, 0, 611),
-    ({"dtype": "bf16"}, LARGE, 0, 950),
-    ({"offload": "cpu"}, SMALL, 0, 752),
-    ({"zero_stage": 3, "data_parallel": 2}, SMALL, 0, 563),
-    ({"zero_stage": 2, "data_parallel": 2}, SMALL, 0, 481),
+    ({}, SMALL, 3, 724),
+    ({"zero_stage": 0}, SMALL, 3, 605),
+    ({"zero_stage": 2}, SMALL, 3, 724),
+    ({"zero_stage": 3}, SMALL, 3, 798),
+    ({}, LARGE, 3, 1569),
+    ({}, Microbatches(4, 256, 1), 3, 839),
+    ({"zero_stage": 0}, LARGE, 3, 1533),
+    ({"activation_checkpointing": True}, LARGE, 3, 925),
+    ({}, Microbatches(4, 256, 2), 2, 1419),
+    ({"dtype": "bf16"}, SMALL, 3, 682),
+    ({"offload": "cpu"}, SMALL, 3, 786),
+    ({"zero_stage": 3, "data_parallel": 2}, SMALL, 3, 648),
+    ({"zero_stage": 2, "data_parallel": 2}, SMALL, 3, 469),
+    ({"tensor_parallel": 2}, SMALL, 3, 388),
+    ({"tensor_parallel": 2}, LARGE, 3, 1029),
 ]
-"""Settings, work, stage -> peak of a rank's own memory in MiB, less that after the imports."""
+"""Settings, work, number of stages -> peak memory of a rank of stage 1 in MiB, less that after the imports."""
 
 
-@pytest.mark.parametrize(("settings", "work", "stage", "mebibytes"), MEASURED)
+@pytest.mark.parametrize(("settings", "work", "stages", "mebibytes"), MEASURED)
 def test_the_estimate_is_close_to_what_processes_have_needed(
-    settings: dict[str, Any], work: Microbatches, stage: int, mebibytes: int
+    settings: dict[str, Any], work: Microbatches, stages: int, mebibytes: int
 ) -> None:
-    found = estimated(LocalConfig(**settings), work, stage)
+    found = estimated(LocalConfig(**settings), work, stages)
     assert (found.machine.total - IMPORTS) / 2**20 == pytest.approx(mebibytes, rel=0.1)
     assert found.gpu.total == 0
 
@@ -60,3 +63,9 @@ def test_more_ranks_need_less_memory_each(larger: dict[str, Any]) -> None:
         for ranks in ({}, {"data_parallel": 2}, {"data_parallel": 2, "tensor_parallel": 2})
     ]
     assert totals == sorted(totals, reverse=True)
+
+
+def test_the_last_stage_keeps_several_microbatches_only_if_weight_gradients_wait() -> None:
+    works = (Microbatches(4, 256, 1), LARGE, dataclasses.replace(LARGE, weights_apart=True))
+    one, several, waiting = (estimated(LocalConfig(), work, 2).machine.activations for work in works)
+    assert one == several < waiting
