@@ -49,8 +49,9 @@ MARKER = "not system"
 WITHOUT = (
     "tests/system/*",
     "tests/mutation/*",  # tests of this tool itself
-    # needs root, and names that two workers on one machine would share
+    # need root, and names that two workers on one machine would share
     "tests/actors/transport/emulation/test_against_netlab.py",
+    *_in("tests", "integration/test_homes", "integration/test_two_machines", "orchestrator/doctor/test_path"),
 )
 """Test files that are not run."""
 
