@@ -39,6 +39,14 @@ MEANINGS = {
     ("train", "seed"): "the samples come in another order, so some are repeated in this epoch and others left out",
 }
 """What it means to resume with another value."""
+BOUNDARIES = {
+    ("layout", "stages"),
+    ("layout", "layers_per_stage"),
+    ("codec", "name"),
+    ("codec", "ratio"),
+    ("codec", "overrides"),
+}
+"""They say where and how `transform` changes activations."""
 OPTIMIZER_MEANING = "the optimizer uses it from now on"
 
 
@@ -88,7 +96,7 @@ def changed_settings(manifest: Manifest, config: RunConfig) -> Iterator[SettingC
                 f"checkpoint.resume: {section}.{key}={new}, but checkpoint {manifest.id.folder} was written with "
                 f"{section}.{key}={old}. Set it to {old}, or start a new run without checkpoint.resume."
             )
-    for section in ("model", "optimizer", "train"):
+    for section in ("model", "optimizer", "train", "layout", "codec"):
         for key, old in before.get(section, {}).items():
             new = now[section].get(key, old)
             if new != old and (meaning := _meaning(section, key, before, now)):
@@ -103,7 +111,14 @@ def _meaning(section: str, key: str, before: Settings, now: Settings) -> str:
         return f"a step trains on {samples_per_step(now['train'])} samples, not {samples_per_step(before['train'])}"
     if (section, key) == ("train", "steps"):
         return SCHEDULE if now["optimizer"]["schedule"] == "cosine" else ""
+    if (section, key) in BOUNDARIES and (_transforms(before) or _transforms(now)):
+        return "with `transform` above 8x, a model depends on its boundaries, so the loss may rise until it has adapted"
     return MEANINGS.get((section, key), OPTIMIZER_MEANING if section == "optimizer" else "")
+
+
+def _transforms(settings: Settings) -> bool:
+    codec = settings.get("codec", {})
+    return any(one.get("name") == "transform" for one in (codec, *codec.get("overrides", ())))
 
 
 def _changed_corpus(before: dict[str, Any], now: dict[str, Any]) -> SettingChanged:
