@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import re
 import secrets
 import socket
 from collections.abc import AsyncIterator, Callable
@@ -43,11 +44,12 @@ async def search(run_id: str, host: str) -> list[str]:
     """Return `host:port` of the participants in the network of `host`, an address of this machine. Raises OSError."""
     from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
 
+    socket.inet_aton(host)  # raises OSError unless it is an IPv4 address
     service, names = _service(run_id), set[str]()
     async with AsyncZeroconf([host]) as network:
         async with AsyncServiceBrowser(network.zeroconf, service, [lambda name, **_: names.add(name)]):
             await asyncio.sleep(SEARCH_S)
-        ours = [name for name in sorted(names) if name.removesuffix(f".{service}").isalnum()]
+        ours = [name for name in sorted(names) if re.fullmatch("[0-9a-f]{16}", name.removesuffix(f".{service}"))]
         found = [AsyncServiceInfo(service, name) for name in ours[:MAX_ADDRESSES]]
         await asyncio.gather(*(one.async_request(network.zeroconf, SEARCH_S * 1000) for one in found))
     return [join_address(address, one.port) for one in found if one.port for address in one.parsed_addresses()[:1]]

@@ -86,7 +86,8 @@ class Ticket:
             raise ConfigError(f"This is no ticket: one begins with {PREFIX}. `tessera ticket` prints it.")
         try:
             values = _unpack(text.removeprefix(PREFIX))
-            run_id, name, settings, data, addresses, authority, certificate, key, decision = values
+            run_id, name, settings, data, addresses, authority, certificate, key, *later = values
+            decision = later[0] if later else ""
             if not REFERENCE.fullmatch(decision):
                 raise ValueError("its decision")
             ticket = cls(
