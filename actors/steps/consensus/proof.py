@@ -221,16 +221,6 @@ class DecisionProofs:
                 view = one.decision.view
                 yield one
 
-    def leading_to(
-        self, newest: ProvenDecision, earlier: Iterable[ProvenDecision], view: CommittedView
-    ) -> list[ProvenDecision]:
-        """Return those of the earlier decisions that are worth passing on: all proven ones, if a view is known.
-
-        A newcomer cannot check them. Those who get them from it do.
-        """
-        before = [one for one in earlier if one.decision.slot < newest.decision.slot]
-        return before if view.number < 0 else list(self.missed(view, before))
-
 
 def _continued(known: tuple[ProvenDecision, ...], later: Iterable[ProvenDecision]) -> tuple[ProvenDecision, ...]:
     """Append decisions that are newer than the last one."""

@@ -74,6 +74,10 @@ class KnownPeers:
     generations: dict[str, int] = field(default_factory=dict)
     """Newest generation of each peer that asked to be admitted."""
 
+    def holder(self, peer: str) -> str:
+        """Return who speaks through a peer: one ticket, or a group of them, can bring several keys."""
+        return self.tickets.get(peer, peer).partition("/")[0]
+
 
 @dataclass
 class FollowedPlan:

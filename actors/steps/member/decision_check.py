@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from actors.run_events.leadership import DecisionRefused
+from actors.steps.consensus.committed_view import CommittedView
 from actors.steps.consensus.messages import Decided, DecisionRequest
+from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.core.step_state import StepContext
 
 ALONE_HEARTBEATS = 10
@@ -27,7 +29,7 @@ class DecisionCheck:
     def __init__(self, context: StepContext) -> None:
         self._context = context
         self._heard: dict[str, Decided] = {}
-        """Peer -> the newest decision that it knows, while none of them can be checked."""
+        """Holder of keys -> the newest decision that it knows, while none of them can be checked."""
 
     def believes(self, peer: str, message: Decided) -> bool:
         """Whether a decision that is newer than the known one was made by the run."""
@@ -64,7 +66,7 @@ class DecisionCheck:
             return True
         slot = int(wanted.partition(":")[0])
         if message.decision.slot > slot and (trusted is not None or shown[0].slot > slot):
-            self._heard[peer] = message  # the peer may have missed or forgotten a change of view
+            self._heard[context.peers.holder(peer)] = message  # the peer may have missed or forgotten a change of view
             self._wait_for_others()
         else:
             context.ignore("a decision that does not follow on that in the ticket")
@@ -77,13 +79,14 @@ class DecisionCheck:
 
     def _agreed(self, peer: str, message: Decided) -> bool:
         """Whether another participant confirms a decision whose view is not known here."""
-        context = self._context
-        self._heard[peer] = message
+        context, holder = self._context, self._context.peers.holder(peer)
+        self._heard[holder] = message
         # A later decision confirms only the voters of an earlier one, and not what else that says.
         others = [
-            one for name, one in self._heard.items() if name != peer and one.decision.slot <= message.decision.slot
+            one for name, one in self._heard.items() if name != holder and one.decision.slot <= message.decision.slot
         ]
-        if context.setup.stages == 1 or any(self._confirms(other, message) for other in others):
+        nothing_at_stake = context.setup.stages == 1 and not context.setup.liars
+        if nothing_at_stake or any(self._confirms(other, message) for other in others):
             self._heard.clear()
             context.timeouts.cancel(("newcomer",))
             return True
@@ -96,6 +99,15 @@ class DecisionCheck:
             return earlier.decision.digest == later.decision.digest
         proofs = self._context.proofs
         return proofs.proves(proofs.follow(earlier.decision.view, later.earlier or ()), later.proven)
+
+    def proven_before(self, view: CommittedView, message: Decided) -> list[ProvenDecision]:
+        """Return the earlier decisions in a message that follow from a known view, or from the ticket."""
+        proofs, wanted = self._context.proofs, self._context.setup.trusted_decision
+        before = [one for one in message.earlier or () if one.decision.slot < message.decision.slot]
+        if view.number >= 0:
+            return list(proofs.missed(view, before))
+        trusted = next((one for one in before if one.decision.reference == wanted), None)
+        return [] if trusted is None else [trusted, *proofs.missed(trusted.decision.view, before)]
 
     def most_say(self) -> Decided | None:
         """Return the newest decision that follows on what more than half of those who have answered say, if any."""

@@ -94,7 +94,7 @@ class DecisionLog(Part):
             return
         if context.finished or not context.paxos.on_decided(decision):
             return
-        before = context.proofs.leading_to(message.proven, message.earlier or (), view)
+        before = self._check.proven_before(view, message)
         for missed in before:
             if 0 <= known.slot < missed.decision.slot:
                 context.out.append(DecisionTaken(missed))

@@ -7,6 +7,7 @@ from actors.steps.averaging.replica_round import ReplicaRound
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
+from actors.steps.core.stage_assignment import may_hold
 from actors.steps.core.step_state import StepContext
 from actors.steps.planning.commit_proposal import clip_factor
 from actors.steps.view_change.admission_queue import AdmissionQueue
@@ -23,8 +24,8 @@ class ProposalCheck:
 
     def __init__(self, context: StepContext, averaging: ReplicaRound, admission_queue: AdmissionQueue) -> None:
         self._context, self._averaging, self._admission_queue = context, averaging, admission_queue
-        self._rollbacks: dict[tuple[int, int], set[str]] = {}
-        """Step that would be given up, and commit to return to -> leaders that have proposed it."""
+        self._rollbacks: dict[object, set[str]] = {}
+        """Step that would be given up, commit to return to, and its checkpoint -> leaders that have proposed it."""
 
     def slot_begun(self) -> None:
         """Forget what was proposed for the last slot."""
@@ -36,16 +37,21 @@ class ProposalCheck:
         if wrong or not self._context.view.tolerated:
             return wrong
         if decision.rollbacks != self._context.decision.rollbacks:
-            return self._rollback_error(leader, decision)
+            return self._members_error(decision) or self._rollback_error(leader, decision)
         if decision.record is not None:
             return self._average_error(decision, decision.record)
-        return self._members_error(decision)
+        return self._members_error(decision) or self._assignments_error(decision)
 
     def _form_error(self, decision: Decision) -> str:
         """What every voter can see, whatever it has missed."""
         context, known, view = self._context, self._context.decision, self._context.view
         if decision.liars != known.liars or decision.view_number != view.number + (decision.members != view.members):
             return "it does not follow on the committed view"
+        if any(
+            decision.assignments.get(one.peer_id, ())[-1:] != (one.stage,)
+            for one in set(decision.members) - set(view.members)
+        ):
+            return "a member would serve a stage that it is not assigned to"  # and get all its averages
         if decision.finished and known.step < context.setup.steps:
             return "it ends the run before its last step"
         if decision.rollbacks != known.rollbacks:
@@ -56,7 +62,10 @@ class ProposalCheck:
 
     def _rollback_error(self, leader: str, decision: Decision) -> str:
         """No voter knows alone that a stage is lost. So more leaders than may lie have to say so."""
-        leaders = self._rollbacks.setdefault(decision.rollbacks[-1], set())
+        known = self._context.decision
+        if (decision.assignments, decision.tickets, decision.record) != (known.assignments, known.tickets, None):
+            return "it changes assignments or commits a step with a rollback"
+        leaders = self._rollbacks.setdefault((decision.rollbacks[-1], decision.resumed_from), set())
         leaders.add(leader)
         if len(leaders) > self._context.view.tolerated:
             return ""
@@ -102,24 +111,47 @@ class ProposalCheck:
         return "" if done.sum_of_squares <= norm * norm * (1 + 1e-6) else "the norm is smaller than that of one stage"
 
     def _members_error(self, decision: Decision) -> str:
-        context, known, waiting = self._context, self._context.decision, self._admission_queue
+        context = self._context
         after = {member.peer_id: member for member in decision.members}
         if context.view.number == 0:
             return "" if after.get(context.me.peer_id) == context.me else "it has another entry for this participant"
         for member in context.view.members:
+            if (
+                member.peer_id in after
+                and after[member.peer_id] != member
+                and not self._has_asked(after[member.peer_id])
+            ):
+                return f"{member.name} has not asked for another vote"
             if after.get(member.peer_id) != member and not self._may_go(member, decision):
                 return f"{member.name} would lose its vote, and can be reached"
         for peer in sorted(after.keys() - {member.peer_id for member in context.view.members}):
-            join = waiting.joiners.get(peer)
-            if join is None or after[peer] != Voter(peer, join.report.generation, join.name, join.stage):
+            if not self._has_asked(after[peer]):
                 return f"{after[peer].name} has not asked for a vote"
+        return ""
+
+    def _assignments_error(self, decision: Decision) -> str:
+        context, known, waiting = self._context, self._context.decision, self._admission_queue
+        moved = [peer for peer, stages in known.assignments.items() if decision.assignments.get(peer) != stages]
+        if len(moved) > 1:
+            return "it moves several participants at once"
+        if moved and len(decision.view.replicas(known.assignments[moved[0]][-1])) <= context.view.tolerated:
+            return "a move leaves too few replicas behind"
+        for ticket, peer in sorted(decision.tickets.items() - known.tickets.items()):
+            if context.peers.tickets.get(peer) != ticket:
+                return f"peer {peer[:12]} has not come with this ticket"
         for peer in sorted(decision.assignments.keys() - known.assignments.keys()):
             if peer not in waiting.stage_requests:
                 return f"peer {peer[:12]} has not asked for a stage"
-            ticket = context.peers.tickets.get(peer)
+            ticket = context.peers.tickets.get(peer, "")
             if ticket and decision.tickets.get(ticket) != peer:
                 return f"peer {peer[:12]} has a ticket that another participant has used"
         return ""
+
+    def _has_asked(self, voter: Voter) -> bool:
+        """Whether a participant wants this vote, for the stage that it is assigned to."""
+        join = self._admission_queue.joiners.get(voter.peer_id)
+        asked = join is not None and voter == Voter(voter.peer_id, join.report.generation, join.name, join.stage)
+        return asked and may_hold(self._context, voter.peer_id, voter.stage)
 
     def _may_go(self, member: Voter, decision: Decision) -> bool:
         context, waiting, peer = self._context, self._admission_queue, member.peer_id

@@ -145,7 +145,7 @@ class SelfReport(Part):
     def denied(self, peer: str, message: RequestDenied) -> None:
         """Report each reason once. This participant gives up if it can never get a stage, or is removed for good."""
         if message.final:
-            self._denied_by.add(peer)
+            self._denied_by.add(self._context.peers.holder(peer))
         if message.final and self._context.me.stage < 0:
             self._context.fail(message.reason, alone=True, tell=False)
         elif not self._context.paxos.is_voter and len(self._denied_by) > max(1, self._context.view.tolerated):

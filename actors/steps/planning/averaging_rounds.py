@@ -61,6 +61,8 @@ class AveragingRounds:
         self.reports: dict[str, ReadyToCommit] = {}
         self._stuck: Counter[str] = Counter()
         """Member -> how often it has stalled averaging in this slot."""
+        self._accused: dict[str, set[str]] = {}
+        """Member -> those whose parts it has reported missing in this slot."""
         self._wrong = 0
         """How often the reports did not match in this slot."""
         self._counted_at = 0.0
@@ -106,9 +108,16 @@ class AveragingRounds:
 
     def stalled(self, sender: str, message: AveragingStalled) -> str:
         """Handle a report that parts are missing; returns the member that has stalled too often, or an empty string."""
-        self._stuck.update(sorted(set(message.missing)))  # sorted, as a set's order differs between processes
-        worst, times = self._stuck.most_common(1)[0] if self._stuck else (sender, 1)
-        return worst if times >= MAX_STALLS else ""
+        stage_of, members = self._member_reports.stage_of, self.members
+        missing = {peer for peer in message.missing if peer in members and stage_of(peer) == stage_of(sender)}
+        accused = self._accused.setdefault(sender, set())
+        accused.update(missing)
+        # A liar could otherwise have all other replicas of its stage left out, one after the other.
+        doubted = 0 < self._context.view.tolerated <= len(accused & self._member_reports.excluded)
+        blamed = [sender] if doubted or not missing else sorted(missing)  # a set's order differs between processes
+        self._stuck.update(blamed)
+        worst = max(blamed, key=lambda peer: self._stuck[peer])
+        return worst if self.stalls_too_often(worst) else ""
 
     def not_ready(self) -> list[str]:
         """The round has timed out: return the members that are not ready."""
@@ -153,6 +162,9 @@ class AveragingRounds:
         if left_out or self._wrong <= MAX_MISMATCHES:
             return AveragingOutcome(error=error, diverged=diverged, contradicting=left_out)
         left_out = contradicting(self._context, order, self.reports)
+        infinite = [peer for peer, report in self.reports.items() if not math.isfinite(report.sum_of_squares)]
+        if diverged and len(infinite) <= self._context.view.tolerated:
+            left_out = dict.fromkeys(infinite, "it alone reports a gradient that is not finite")
         hashes = {stage: {self.reports[peer].parameter_hash for peer in group} for stage, group in order.groups.items()}
         disputed = tuple(stage for stage, found in hashes.items() if len(found) > 1)
         return AveragingOutcome(

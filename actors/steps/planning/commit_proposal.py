@@ -115,6 +115,9 @@ def contradicting(context: StepContext, order: StartAveraging, prepared: Mapping
         said = {peer: _average_of(prepared[peer]) for peer in group if peer not in wrong}
         if not said:
             continue
+        squares = {peer: prepared[peer].sum_of_squares for peer in said}
+        if len(set(said.values())) == 1 and not same_squares(min(squares.values()), max(squares.values())):
+            said = {peer: ("", "", repr(squares[peer])) for peer in said}  # rounding has hidden the difference
         usual, times = Counter(said.values()).most_common(1)[0]
         if 2 * times <= len(said) and len(said) > 1:
             finite = [peer for peer in said if math.isfinite(prepared[peer].sum_of_squares)] or list(said)

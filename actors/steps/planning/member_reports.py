@@ -27,6 +27,7 @@ class MemberReports:
         """How often a worker was told so in this slot."""
         self.excluded: set[str] = set()
         """Excluded from this step, as they stalled averaging or hold wrong parameters."""
+        self._excluded_last = ""
         self.disconnected: set[str] = set()
         """Excluded as long as they cannot reach others that they need."""
 
@@ -81,6 +82,7 @@ class MemberReports:
     def exclude(self, peer: str) -> None:
         """Leave a member out of this step."""
         self.excluded.add(peer)
+        self._excluded_last = peer
         self.resetting.pop(peer, None)
         self.counted.forget(peer)
 
@@ -118,6 +120,10 @@ class MemberReports:
         cannot pass; returns them."""
         needed = self.missing_stages() or ([] if self.has_route else range(self._context.setup.stages))
         back = {peer for peer in self.excluded if self.stage_of(peer) in needed and peer in self.reports}
+        last, step = self._excluded_last, self._context.step
+        others = {self.stage_of(peer) for peer in back - {last} if self.reports[peer].commit == step}
+        if self._context.view.tolerated and self.stage_of(last) in others.intersection(self.missing_stages()):
+            back.discard(last)  # it may have accused the others, and would do so again
         if not self.origins():
             back |= {peer for peer in self.excluded if peer in self.reports and self.reports[peer].data_ok}
         self.excluded -= back

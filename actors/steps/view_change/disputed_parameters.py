@@ -28,6 +28,8 @@ def agreed_rollback(context: StepContext, reports: Mapping[str, ReadyToCommit]) 
     common = set.intersection(*(_snapshots(context, stage, reports) for stage in range(setup.stages)))
     if usable := [commit for commit in common if setup.first_commit <= commit < before]:
         return rollback_to(context, context.view.members, max(usable), None)
+    if context.view.tolerated:  # a liar may have announced a checkpoint that does not exist
+        return None
     checkpoint = context.saved.newest_checkpoint
     if setup.on_stage_lost is LostStagePolicy.ROLLBACK and context.may_exist(checkpoint) and checkpoint[1] < before:
         return rollback_to(context, context.view.members, checkpoint[1], checkpoint)

@@ -196,3 +196,21 @@ def test_with_a_ticket_that_is_older_than_all_remember_most_participants_count(h
         desk.hear(peer, decided(proven(true.view, true), ()))
     desk.wait(11.0)
     assert knows(desk, true) is believed and not knows(desk, FORK)
+
+
+@pytest.mark.parametrize("stages", [1, 2])
+def test_keys_of_one_ticket_do_not_confirm_each_other(stages: int) -> None:
+    known = decision_of(voters(a=0, b=0, c=stages - 1))
+    desk, false = Desk("b", known, stages=stages), decision_of(voters(y=0), slot=90, view=40)
+    desk.core.context.setup = replace(desk.core.context.setup, liars=1)
+    desk.core.context.peers.tickets = {"x": "g/1", "y": "g/1", "z": "g/2"}
+    for peer in "xyz":
+        desk.hear(peer, decided(proven(false.view, false), ()))
+    assert knows(desk, known)
+
+
+def test_a_newcomer_keeps_only_those_changes_of_view_that_follow_from_its_ticket() -> None:
+    desk, true = newcomer(), ProvenDecision(KNOWN, Proof(KNOWN.view_number - 1))
+    invented = ProvenDecision(replace(FORK, slot=6, view_number=1), Proof(0))
+    desk.hear("c", decided(proven(KNOWN.view, replace(NEXT, slot=9)), (true, invented)))
+    assert desk.core.context.proofs.view_changes == (true,)

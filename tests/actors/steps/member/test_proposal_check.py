@@ -62,13 +62,26 @@ def test_a_member_that_can_be_reached_keeps_its_vote_unless_it_wants_to_leave_or
     assert check_of().error("a", without) == "D would lose its vote, and can be reached"
     assert check_of(up="abc").error("a", without) == ""
     moved = replace(without, assignments={**KNOWN.assignments, "d": (1, 0)})
-    assert check_of().error("a", moved) == ""
+    assert check_of().error("a", moved) == "a move leaves too few replicas behind"
+    five = decision_of(voters(a=0, b=0, c=1, d=1, e=1), liars=1)
+    moved = replace(CHANGE, assignments={**five.assignments, "e": (1, 0)})
+    assert check_of(five, "abcde").error("a", moved) == ""
+    all_moved = replace(moved, members=FOUR[1:], assignments={**moved.assignments, "a": (0, 1)})
+    assert check_of(five, "abcde").error("c", all_moved) == "it moves several participants at once"
+
+
+@pytest.mark.parametrize("liars", [0, 1])
+def test_a_leader_cannot_give_itself_another_stage_in_the_view(liars: int) -> None:
+    """It would get that stage's averages, and from them the parameters."""
+    other = replace(CHANGE, members=(replace(FOUR[0], stage=1, generation=2), *FOUR[1:]), liars=liars)
+    assert "not assigned" in check_of(replace(KNOWN, liars=liars)).error("a", other)
 
 
 def test_who_has_not_asked_gets_neither_a_vote_nor_a_stage() -> None:
-    joined = replace(CHANGE, members=(*FOUR, *voters(x=1)))
-    assert check_of().error("a", joined) == "X has not asked for a vote"
-    assert check_of(x=join_of("x", 1)).error("a", joined) == ""
+    known = replace(KNOWN, assignments={**KNOWN.assignments, "x": (1,)})
+    joined = replace(CHANGE, members=(*FOUR, *voters(x=1)), assignments=known.assignments)
+    assert check_of(known).error("a", joined) == "X has not asked for a vote"
+    assert check_of(known, x=join_of("x", 1)).error("a", joined) == ""
     assigned = replace(CHANGE, view_number=2, assignments={**KNOWN.assignments, "x": (1,)})
     assert check_of().error("a", assigned) == "peer x has not asked for a stage"
     assert check_of(x=enlist_of("x")).error("a", assigned) == ""
@@ -79,7 +92,7 @@ def test_who_has_come_with_a_ticket_gets_a_stage_by_this_ticket_only() -> None:
     check = check_of(x=enlist_of("x"))
     check._context.peers.tickets["x"] = "t"
     assert check.error("a", assigned) == "peer x has a ticket that another participant has used"
-    assert check.error("a", replace(assigned, tickets={"t": "y"})).endswith("that another participant has used")
+    assert check.error("a", replace(assigned, tickets={"t": "x", "t/c": "c"})) == "peer c has not come with this ticket"
     assert check.error("a", replace(assigned, tickets={"t": "x"})) == ""
     assert check.error("a", replace(COMMIT, tickets={"t": "x"})) == "it changes members or assignments with a commit"
 
@@ -90,3 +103,18 @@ def test_a_return_to_an_earlier_commit_needs_the_proposals_of_two_leaders() -> N
         assert bool(check.error(leader, back)) is refused
     check.slot_begun()
     assert check.error("c", back)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"members": FOUR[2:3], "view_number": 3},
+        {"assignments": {**KNOWN.assignments, "x": (0,)}},
+        {"tickets": {"g/a": "a"}},
+        {"resumed_from": (0, 1)},
+    ],
+)
+def test_the_second_leader_cannot_add_anything_to_a_rollback(changes: dict[str, Any]) -> None:
+    check, back = check_of(), replace(KNOWN, slot=6, step=1, rollbacks=((3, 1),))
+    check.error("a", back)
+    assert check.error("c", replace(back, **changes)) and not check.error("c", back)

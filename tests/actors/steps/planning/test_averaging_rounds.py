@@ -187,7 +187,7 @@ def test_a_member_that_stalls_averaging_twice_is_returned() -> None:
     assert one.stalls_too_often("b") and not one.stalls_too_often("d")
 
 
-def test_a_member_named_twice_in_one_message_counts_once_and_an_empty_message_counts_for_none() -> None:
+def test_a_member_named_twice_in_one_message_counts_once_and_one_empty_message_excludes_none() -> None:
     _, _, one = table()
     one.begin(2)
     assert one.stalled("a", AveragingStalled(6, 0, 2, ("b", "b", "b"))) == ""

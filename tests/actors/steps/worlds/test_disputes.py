@@ -10,7 +10,7 @@ import pytest
 
 from actors.run_events.planning import MemberExcluded
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
-from actors.steps.consensus.leader_messages import ReadyToCommit
+from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit
 from actors.steps.core.arrays import digest
 from actors.steps.core.effects import ApplyUpdate, Notify, Send
 from actors.steps.core.setup import LostStagePolicy
@@ -58,6 +58,37 @@ def test_the_step_continues_without_the_replica_that_is_wrong_about_the_average(
     assert excluded == {f"{liar} (stage 1)"}
     assert world.committed_at[0] < 20.0, "the first step does not wait for the liar as if it were still starting"
     assert {"s1r0", "s1r1"} <= {node.name for node in world.up() if node.core.stage == 1}, "no move leaves it alone"
+
+
+@pytest.mark.parametrize("accuses", [False, True])
+def test_no_false_norm_ends_the_run(accuses: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It is wrong by very little, or infinite after the liar has had the other replica left out."""
+    monkeypatch.setattr("actors.steps.averaging.replica_round.MAX_SIGNED_CHUNKS", 0)
+
+    def meddle(who: str, effect: Any) -> list[Any]:
+        if who != "s1r0" or not isinstance(effect, Send) or not isinstance(report := effect.message, ReadyToCommit):
+            return [effect]
+        other = world.named("s1r1").peer
+        if accuses and len(report.counted) < world.setup.num_microbatches:
+            return [replace(effect, message=AveragingStalled(report.slot, report.ballot, report.number, (other,)))]
+        squares = float("inf") if accuses else report.sum_of_squares * (1 + 2e-6)
+        return [replace(effect, message=replace(report, sum_of_squares=squares))]
+
+    world = StepWorld(1, (3, 2), trace=Trace(), meddle=meddle, liar="s1r0", liars=1)
+    assert world.settle(SETTLE_S) == "" and world.notes["excluded"]
+
+
+def test_a_replica_that_accuses_all_others_is_left_out_and_never_holds_a_commit_alone() -> None:
+    def meddle(who: str, effect: Any) -> list[Any]:
+        if who != "s1r0" or not isinstance(effect, Send) or not isinstance(report := effect.message, ReadyToCommit):
+            return [effect]
+        others = tuple(member.peer_id for member in world.members if member.name != who)
+        return [replace(effect, message=AveragingStalled(report.slot, report.ballot, report.number, others))]
+
+    world = StepWorld(1, (2, 3), trace=Trace(), meddle=meddle, liar="s1r0", liars=1, rebalance=False)
+    assert world.settle(SETTLE_S) == ""
+    for record in world.decided.values():
+        assert {"s0r0", "s0r1"} <= record.hashes.keys() and {"s1r1", "s1r2"} & record.hashes.keys()
 
 
 def damaged_world(broken: str, times: int, **setup: Any) -> StepWorld:
