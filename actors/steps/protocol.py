@@ -94,7 +94,7 @@ class StepProtocol:
         decisions = DecisionLog(context, leader, departure)
         follower = PlanFollower(context, worker, origin, averaging, report, election, traffic, profile)
         stage_state = StageState(context, worker, averaging, provider, fetcher, report)
-        check = ProposalCheck(context, averaging, leader.admission_queue)
+        check = ProposalCheck(context, leader.admission_queue)
         acceptor = PaxosAcceptor(context, election, report, check)
         joiner_check = JoinerCheck(context, leader, election)
         parts = (quorum, saver, decisions, leader, election, report, worker, origin, follower, stage_state, averaging)

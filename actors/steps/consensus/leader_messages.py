@@ -96,6 +96,8 @@ class ReadyToCommit(SlotMessage):
     """In a signed round: one for each chunk of the average."""
     snapshots: tuple[int, ...] = ()
     """In a signed round: commits of its stage that are on its disk."""
+    signed: SignedSum | None = None
+    """If voters may lie: its signature of the average."""
 
 
 @dataclass(frozen=True)

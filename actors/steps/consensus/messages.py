@@ -8,6 +8,7 @@ from actors.steps.consensus.acceptor_state import Proposal
 from actors.steps.consensus.decision import Decision, MemberReport, SignedProposal
 from actors.steps.consensus.proof import Proof, ProvenDecision
 from actors.steps.schema.message import Message, SlotMessage
+from actors.steps.schema.signed_sum import SignedSum
 
 
 @dataclass(frozen=True)
@@ -51,6 +52,8 @@ class Accept(SlotMessage):
     """If voters may lie: a quorum has endorsed the decision, with this ballot or with an earlier one."""
     signed: SignedProposal | None = field(default=None, compare=False)
     """If voters may lie: the proposal, signed by the leader."""
+    averages: dict[str, SignedSum] = field(default_factory=dict, compare=False)
+    """If voters may lie: holder -> the average that it has signed."""
 
 
 @dataclass(frozen=True)

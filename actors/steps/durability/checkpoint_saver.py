@@ -37,12 +37,15 @@ class CheckpointSaver(Part):
         self._now: CheckpointProgress | None = None
         self._reorder_buffer: deque[tuple[str, PartWritten | StageComplete]] = deque(maxlen=MAX_EARLY)
         """Messages about a checkpoint that has not begun here."""
+        self._announced: dict[str, tuple[int, int]] = {}
+        """Peer -> the newest checkpoint that was looked for in the store because of it."""
 
     # Beginning and ending
 
     def decided(self, change: DecisionChange) -> None:
         """A checkpoint may be due. The decision determines the writers, regardless of later changes."""
-        saved, places = self._context.saved, (self._context.saved.newest_checkpoint, change.decision.newest_checkpoint)
+        saved, doubts = self._context.saved, self._context.view.tolerated
+        places = (saved.newest_checkpoint, NO_CHECKPOINT if doubts else change.decision.newest_checkpoint)
         saved.newest_checkpoint = max(filter(self._context.may_exist, places), default=NO_CHECKPOINT)
         if change.rolled_back or change.stage_changed:
             self.forget()
@@ -228,7 +231,7 @@ class CheckpointSaver(Part):
     def receive(self, peer: str, message: PartWritten | StageComplete | CheckpointAnnounced) -> None:
         """Another participant reports progress."""
         if isinstance(message, CheckpointAnnounced):
-            self._stored(message)
+            self._stored(peer, message)
             return
         now, place = self._now, (message.timeline, message.commit)
         if now is None or place != now.place:
@@ -253,14 +256,18 @@ class CheckpointSaver(Part):
                 self._context.timeouts.done(self._context.now, ("save",))
                 self._await("stages")
 
-    def _stored(self, message: CheckpointAnnounced) -> None:
-        """A checkpoint exists, or a participant cannot write its part."""
+    def _stored(self, peer: str, message: CheckpointAnnounced) -> None:
+        """A checkpoint exists, or a participant cannot write its part. If voters may lie, the store is asked."""
         context, place = self._context, (message.timeline, message.commit)
         if not context.may_exist(place) or place <= context.saved.newest_checkpoint:
             context.ignore("an impossible or known checkpoint")
             return
         if message.failure:
             context.saved.failed_checkpoint = max(context.saved.failed_checkpoint, place)
+        elif context.view.tolerated and peer != context.me.peer_id:
+            if context.setup.checkpoint_interval and place > self._announced.get(peer, NO_CHECKPOINT):
+                self._announced[peer] = place
+                context.out.append(effects.ListCheckpoints())
         else:
             context.saved.newest_checkpoint = place
             if self._now is not None and place >= self._now.place:
@@ -274,6 +281,8 @@ class CheckpointSaver(Part):
         context.saved.listed_at = context.now
         context.saved.listed_checkpoints = tuple(place for place in event.found if context.may_exist(place))
         context.saved.newest_checkpoint = max([context.saved.newest_checkpoint, *context.saved.listed_checkpoints])
+        if self._now is not None and self._now.place <= context.saved.newest_checkpoint:
+            self.forget()
         context.everyone.checkpoints_changed()
 
     @property

@@ -42,9 +42,11 @@ class AveragePhase(Phase):
         slot.member_reports.update(sender, report)
         excluded, averaging = slot.exclude_unreachable(), slot.averaging
         if excluded & averaging.members:
+            slot.disrupted_by(sender)
             return self._break_off(f"{context.names(excluded)} cannot take part")
         fits = report.commit == context.step and set(report.counted) == averaging.expected(sender)
         if sender in averaging.members and not fits:
+            slot.disrupted_by(sender)
             return self._break_off(f"{context.name(sender)} has counted other microbatches than planned")
         return self.name
 
@@ -80,6 +82,7 @@ class AveragePhase(Phase):
         outcome = averaging.outcome(planner.validated, closing=planner.closing)
         if outcome.decision is not None:
             self._slot.proposal = outcome.decision
+            self._slot.broadcast.averages = {peer: one.signed for peer, one in averaging.reports.items() if one.signed}
             return LeaderPhase.VOTE
         if outcome.dissenters:
             return self._exclude_dissenters(outcome.dissenters)

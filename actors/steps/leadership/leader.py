@@ -248,6 +248,7 @@ class Leader(Part):
             return
         slot.broadcast.heartbeat(wants_reports=slot.paused is not None, steps_down=steps_down)
         if steps_down:
-            context.notify(LeaderSteppedDown(context.me.name, context.step, self.why_paused or context.why_no_quorum()))
+            why = "too few voters endorse its proposal" if slot.is_refused else self.why_paused
+            context.notify(LeaderSteppedDown(context.me.name, context.step, why or context.why_no_quorum()))
             self.stop()
             self.stepped_down_at = context.now

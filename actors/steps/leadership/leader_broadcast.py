@@ -8,6 +8,7 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.leader_messages import Heartbeat, Plan, StartAveraging
 from actors.steps.consensus.messages import Accept, Decided, Prepare
 from actors.steps.core.step_state import StepContext
+from actors.steps.schema.signed_sum import SignedSum
 
 MAX_ORDERS = 1 << 32
 """Of one process in one slot."""
@@ -23,6 +24,8 @@ class LeaderBroadcast:
         self.number = self._first
         """Number of the last order."""
         self.order: Plan | StartAveraging | Accept | Prepare | None = None
+        self.averages: dict[str, SignedSum] = {}
+        """If voters may lie: what the holders of the proposed commit have signed."""
 
     def next(self) -> int:
         """Return the number of the next order."""
@@ -39,7 +42,8 @@ class LeaderBroadcast:
         context = self._context
         order = context.paxos.propose(decision)
         if context.view.tolerated:
-            order = replace(order, signed=context.proofs.propose(order.slot, order.ballot, order.decision))
+            signed = context.proofs.propose(order.slot, order.ballot, order.decision)
+            order = replace(order, signed=signed, averages={} if order.endorsement else self.averages)
         self.send_order(order)
 
     def resend(self, peer: str) -> None:

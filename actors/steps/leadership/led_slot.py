@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+from collections import Counter
 from dataclasses import dataclass
 
 from actors.run_events.leadership import StepPaused, StepResumed
@@ -19,6 +20,8 @@ from actors.steps.view_change.view_change import next_view
 
 STEP_DOWN_HEARTBEATS = 4
 """A leader that is stuck for this many heartbeats steps down, if another member may do better."""
+MAX_DISRUPTIONS = 12
+"""If voters may lie, a member whose reports force this many new plans in a slot is excluded from the step."""
 
 
 class PauseReason(enum.Enum):
@@ -61,7 +64,8 @@ class LedSlot:
         self.paused: Pause | None = None
         self.proposal: Decision | None = None
         """The decision to vote on."""
-        self._stuck_heartbeats = 0
+        self._stuck_heartbeats = self._unendorsed_heartbeats = 0
+        self._disruptions: Counter[str] = Counter()
 
     def pause(self, reason: PauseReason, detail: str = "", *, silent: bool = False) -> None:
         """Stop planning; reported if the reason is a new one."""
@@ -84,6 +88,13 @@ class LedSlot:
         self.member_reports.exclude(peer)
         self._notify_excluded(peer, why)
 
+    def disrupted_by(self, peer: str) -> None:
+        """A member's report forces a new plan."""
+        self._disruptions[peer] += 1
+        too_often = self.context.view.tolerated and self._disruptions[peer] >= MAX_DISRUPTIONS
+        if too_often and peer not in self.member_reports.excluded:
+            self.exclude(peer, "it keeps changing its report")
+
     def exclude_unreachable(self) -> set[str]:
         """Leave out replicas that others cannot reach; returns those that took part until now."""
         excluded = self.member_reports.exclude_unreachable()
@@ -98,6 +109,8 @@ class LedSlot:
     def propose_view_change(self, *, averaging: bool) -> bool:
         """Whether a change of view or stages is due, which is then the slot's proposal."""
         context, planner = self.context, self.planner
+        if self._commits_first():
+            return False
         spent = planner.planned or bool(self.member_reports.counted.ever_counted)
         change = next_view(context, self.admission_queue, self.member_reports, idle=not averaging, spent=spent)
         for peer, denial in change.denied.items():
@@ -109,12 +122,39 @@ class LedSlot:
         self.proposal = change.decision
         return True
 
+    def _commits_first(self) -> bool:
+        """Whether changes wait for the next slot, because voters may have refused them to an earlier leader.
+
+        A liar can tell each leader something that no voter knows, for example that it leaves.
+        """
+        context, reports = self.context, self.member_reports
+        if not context.view.tolerated or context.view.number == 0 or context.paxos.promised == 0:
+            return False
+        liar = any(context.view.member(peer) for peer in context.proven_liars)
+        return not liar and not reports.missing_stages() and bool(reports.origins()) and reports.has_route
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether no quorum has endorsed the proposal in time. Each later ballot has longer, as links may be slow."""
+        return self._unendorsed_heartbeats >= STEP_DOWN_HEARTBEATS + self.context.paxos.promised
+
     def should_step_down(self) -> bool:
         """Whether another member should try to lead; asked with every heartbeat.
 
-        That is so when this leader has been stuck for a while, and another member reaches one that it misses.
+        That is so when this leader has been stuck for a while, and another member reaches one that it misses, or
+        when voters refuse its proposal: a ballot cannot have another one.
         """
-        context = self.context
+        context, proposer = self.context, self.context.paxos.proposer
+        if (
+            context.view.tolerated
+            and context.has_quorum
+            and proposer
+            and proposer.proposal
+            and not proposer.endorsement
+        ):
+            self._unendorsed_heartbeats += 1
+            if self.is_refused:
+                return True
         paused = self.paused is not None and self.paused.reason is not PauseReason.STARTING
         stuck = paused or not context.has_quorum
         self._stuck_heartbeats = self._stuck_heartbeats + 1 if stuck else 0

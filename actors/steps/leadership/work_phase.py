@@ -120,7 +120,9 @@ class WorkPhase(Phase):
         before = slot.member_reports.known_of(sender)
         slot.member_reports.update(sender, report)
         slot.exclude_unreachable()
-        if before == slot.member_reports.known_of(sender) and slot.paused is None:
+        if before != slot.member_reports.known_of(sender):
+            slot.disrupted_by(sender)
+        elif slot.paused is None:
             return self.name
         slot.planner.planned = False
         return self.consider()

@@ -100,4 +100,4 @@ class PaxosAcceptor(Part):
         wrong = wrong or removals_error(context, known.liars_removed, decision.liars_removed, members)
         if wrong or message.endorsement is not None:
             return wrong
-        return self._check.error(peer, decision)
+        return self._check.error(peer, decision, message.averages)

@@ -18,6 +18,7 @@ from actors.steps.leadership.leader_election import LeaderElection
 from actors.steps.member.self_report import SelfReport
 from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin
 from actors.steps.pipeline.stage_worker import StageWorker
+from actors.steps.planning.signed_averages import sign_average, statement
 from actors.steps.schema.signed_sum import SignedSum
 
 Order = Plan | StartAveraging | Heartbeat
@@ -164,6 +165,10 @@ class PlanFollower(Part):
         """Tell the leader that the average is here and can be applied."""
         context, worker = self._context, self._worker
         confirmed = digest and worker.confirms(order.counted)
+        signed = None
+        if digest and context.view.tolerated:
+            group = order.groups[context.me.stage]
+            signed = sign_average(context, statement(digest, sum_of_squares, group, order.counted))
         report = ReadyToCommit(
             slot=order.slot,
             ballot=order.ballot,
@@ -176,6 +181,7 @@ class PlanFollower(Part):
             traffic=self._traffic(),
             profile=self._profile(),
             receipt=context.proofs.confirm(order.slot, order.counted) if confirmed else b"",
+            signed=signed,
             sums=sums,
             snapshots=context.rollback_candidates if order.signed else (),
         )

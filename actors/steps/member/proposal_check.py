@@ -3,14 +3,19 @@ this voter knows."""
 
 from __future__ import annotations
 
-from actors.steps.averaging.replica_round import ReplicaRound
+from collections.abc import Mapping
+
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
 from actors.steps.core.stage_assignment import may_hold
 from actors.steps.core.step_state import StepContext
 from actors.steps.planning.commit_proposal import clip_factor
+from actors.steps.planning.signed_averages import averages_error
+from actors.steps.schema.signed_sum import SignedSum
 from actors.steps.view_change.admission_queue import AdmissionQueue
+
+CARRIED = ("averages", "holders", "clip_factor", "resumed_from")
 
 
 class ProposalCheck:
@@ -18,12 +23,11 @@ class ProposalCheck:
 
     Args:
         context: shared state.
-        averaging: has the averages of this participant's stage.
         admission_queue: who has asked to join, for a stage, or to leave.
     """
 
-    def __init__(self, context: StepContext, averaging: ReplicaRound, admission_queue: AdmissionQueue) -> None:
-        self._context, self._averaging, self._admission_queue = context, averaging, admission_queue
+    def __init__(self, context: StepContext, admission_queue: AdmissionQueue) -> None:
+        self._context, self._admission_queue = context, admission_queue
         self._rollbacks: dict[object, set[str]] = {}
         """Step that would be given up, commit to return to, and its checkpoint -> leaders that have proposed it."""
 
@@ -31,28 +35,27 @@ class ProposalCheck:
         """Forget what was proposed for the last slot."""
         self._rollbacks.clear()
 
-    def error(self, leader: str, decision: Decision) -> str:
-        """Return what is wrong with a proposal; empty if nothing is."""
+    def error(self, leader: str, decision: Decision, averages: Mapping[str, SignedSum] | None = None) -> str:
+        """Return what is wrong with a proposal; empty if nothing is. `averages`: as in `Accept`."""
         wrong = self._form_error(decision)
         if wrong or not self._context.view.tolerated:
             return wrong
         if decision.rollbacks != self._context.decision.rollbacks:
-            return self._members_error(decision) or self._rollback_error(leader, decision)
+            return self._rollback_error(leader, decision) or self._members_error(decision)
         if decision.record is not None:
-            return self._average_error(decision, decision.record)
-        return self._members_error(decision) or self._assignments_error(decision)
+            return "" if decision.finished else averages_error(self._context, leader, decision, averages or {})
+        return self._members_error(decision) or self._assignments_error(decision) or self._carried_error(decision)
 
     def _form_error(self, decision: Decision) -> str:
         """What every voter can see, whatever it has missed."""
         context, known, view = self._context, self._context.decision, self._context.view
         if decision.liars != known.liars or decision.view_number != view.number + (decision.members != view.members):
             return "it does not follow on the committed view"
-        if any(
-            decision.assignments.get(one.peer_id, ())[-1:] != (one.stage,)
-            for one in set(decision.members) - set(view.members)
-        ):
+        if not decision.is_plausible(context.setup.stages):
+            return "it cannot be a decision of this run"
+        if any(decision.assignments.get(one.peer_id, ())[-1:] != (one.stage,) for one in decision.members):
             return "a member would serve a stage that it is not assigned to"  # and get all its averages
-        if decision.finished and known.step < context.setup.steps:
+        if decision.finished and min(known.step, decision.step) < context.setup.steps:
             return "it ends the run before its last step"
         if decision.rollbacks != known.rollbacks:
             return ""
@@ -65,6 +68,8 @@ class ProposalCheck:
         known = self._context.decision
         if (decision.assignments, decision.tickets, decision.record) != (known.assignments, known.tickets, None):
             return "it changes assignments or commits a step with a rollback"
+        if decision.spares != known.spares or decision.averages or decision.holders:
+            return "it changes spares or names averages with a rollback"
         leaders = self._rollbacks.setdefault((decision.rollbacks[-1], decision.resumed_from), set())
         leaders.add(leader)
         if len(leaders) > self._context.view.tolerated:
@@ -81,7 +86,7 @@ class ProposalCheck:
         )
         if not same:
             return "it changes members or assignments with a commit"
-        if record.step != known.step or decision.step != known.step + (not decision.finished):
+        if record.step != known.step or decision.step != known.step + (not decision.finished) or decision.resumed_from:
             return "its record is about another step"
         if decision.finished:
             return ""
@@ -95,20 +100,14 @@ class ProposalCheck:
             return "its clip factor does not follow from the norm"
         return ""
 
-    def _average_error(self, decision: Decision, record: CommitRecord) -> str:
-        """This replica knows the average of its stage, if it has made it."""
-        context, held, norm = self._context, self._averaging.completed, record.grad_norm or 0.0
-        if held is None or held.step != context.step or decision.finished:
-            return ""
-        made_by = {
-            peer for peer in decision.holders if (one := context.view.member(peer)) and one.stage == context.me.stage
-        }
-        if context.me.peer_id not in made_by and len(made_by) > context.view.tolerated:
-            return ""  # the others have averaged again without this one, and one of them is honest
-        done = self._averaging.known(decision.averages[context.me.stage])
-        if done is None:
-            return f"the average of stage {context.me.stage} is another one"
-        return "" if done.sum_of_squares <= norm * norm * (1 + 1e-6) else "the norm is smaller than that of one stage"
+    def _carried_error(self, decision: Decision) -> str:
+        """A change of view keeps what replicas that are behind need, and only joiners become spares."""
+        known, waiting = self._context.decision, self._admission_queue
+        if any(getattr(decision, name) != getattr(known, name) for name in CARRIED):
+            return "it changes the last commit"
+        asked = {peer for peer, one in waiting.stage_requests.items() if one.spare}
+        asked |= {peer for peer, one in waiting.joiners.items() if one.report.spare}
+        return "" if set(decision.spares) - set(known.spares) <= asked else "a participant has not asked to be a spare"
 
     def _members_error(self, decision: Decision) -> str:
         context = self._context
@@ -132,6 +131,8 @@ class ProposalCheck:
     def _assignments_error(self, decision: Decision) -> str:
         context, known, waiting = self._context, self._context.decision, self._admission_queue
         moved = [peer for peer, stages in known.assignments.items() if decision.assignments.get(peer) != stages]
+        if any(decision.assignments.get(peer, ())[-1:] == known.assignments[peer][-1:] for peer in moved):
+            return "it moves a participant to its own stage"
         if len(moved) > 1:
             return "it moves several participants at once"
         if moved and len(decision.view.replicas(known.assignments[moved[0]][-1])) <= context.view.tolerated:

@@ -159,12 +159,19 @@ class StageState(Part):
         """A replica holds other parameters of the same commit: fetch its parameters if it is right.
 
         If voters may lie, more of them than that have to say so, each as the leader of a slot: a single one could make
-        all replicas of a stage drop their parameters.
+        all replicas of a stage drop their parameters. A joiner asks the same of the replicas of its stage.
         """
         context = self._context
         if context.paxos.is_voter and peer == context.leader.peer_id:
             self._doubted_by.add(peer)
             if len(self._doubted_by) <= context.view.tolerated:
+                return
+        elif context.view.tolerated and not context.paxos.is_voter:
+            replicas = {member.peer_id for member in context.view.replicas(context.me.stage)} - {context.me.peer_id}
+            self._doubted_by |= {peer} & replicas
+            if peer not in replicas or len(self._doubted_by & replicas) < min(
+                len(replicas), context.view.tolerated + 1
+            ):
                 return
         if self._fetcher.state_mismatch(peer, message):
             self._doubted_by.clear()

@@ -19,6 +19,7 @@ from actors.steps.planning.commit_proposal import (
 )
 from actors.steps.planning.disputed_averages import disproved
 from actors.steps.planning.member_reports import MemberReports
+from actors.steps.planning.signed_averages import has_signed, statement
 
 MAX_MISMATCHES = 2
 """A step is averaged again this often when the replicas' reports do not match. Then it continues without those that
@@ -142,18 +143,31 @@ class AveragingRounds:
         if odd := dissenters(order, reports):
             return AveragingOutcome(dissenters={peer: reports[peer].parameter_hash for peer in sorted(odd)})
         wrong = disagreement(context, order, reports, closing=closing)
-        norm = math.sqrt(math.fsum(reports[group[0]].sum_of_squares for group in order.groups.values()))
+        norm = math.sqrt(sum(reports[group[0]].sum_of_squares for group in order.groups.values()))
         diverged = not wrong and not math.isfinite(norm)
         if diverged:
             wrong = f"the gradient norm is {norm}; lower optimizer.lr"
         if wrong:
             return self._mismatch(order, wrong, diverged=diverged)
+        if context.view.tolerated and not closing and (unsigned := self._unsigned(order)):
+            reasons = dict.fromkeys(unsigned, "it has not signed the average that it reports")
+            return AveragingOutcome(error=f"{context.names(unsigned)} cannot take part", contradicting=reasons)
         losses = (
             [] if closing else [member_reports.counted.loss(index) for index in range(context.setup.num_microbatches)]
         )
         sources = [context.name(peer) for peer in member_reports.workers() if member_reports.reports[peer].data_ok]
         record = commit_record(context, reports, norm, losses, validated, sources, self._counted_at)
         return AveragingOutcome(step_decision(context, order, reports, record, closing=closing))
+
+    def _unsigned(self, order: StartAveraging) -> list[str]:
+        found = []
+        for group in order.groups.values():
+            for peer in group:
+                report = self.reports[peer]
+                said = statement(report.average_hash, report.sum_of_squares, group, order.counted)
+                if not has_signed(self._context, peer, said, report.signed, 0.0):
+                    found.append(peer)
+        return found
 
     def _mismatch(self, order: StartAveraging, error: str, *, diverged: bool) -> AveragingOutcome:
         """Repeat the round: at once without replicas that are provably wrong, in the end without the minority."""

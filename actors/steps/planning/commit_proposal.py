@@ -185,4 +185,4 @@ def _highest_loads(profiles: Mapping[str, StepProfile]) -> dict[str, StepProfile
 
 
 def _mean(values: Sequence[float]) -> float | None:
-    return math.fsum(values) / len(values) if values else None
+    return sum(values) / len(values) if values else None  # math.fsum raises an error for huge values

@@ -294,7 +294,8 @@ class StateFetcher(Part):
         average, decided = fetch.values, context.decision
         del self._transfers.averages[offer.commit]
         named = decided.averages.get(context.me.stage, offer.proof) if decided.step == offer.commit else offer.proof
-        if average_digest(offer.chunks) != offer.proof or offer.proof != named:
+        other_factor = decided.step == offer.commit and decided.averages and decided.clip_factor != offer.clip_factor
+        if average_digest(offer.chunks) != offer.proof or offer.proof != named or other_factor:
             self._report_damage(offer.commit, "the average, which is not the decided one,", fetch.providers)
             self._bad |= set(fetch.providers)
             self._restart()

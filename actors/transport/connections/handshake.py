@@ -14,7 +14,7 @@ NOT_READY = "not-ready"
 
 def understand_each_other(one: int, other: int) -> bool:
     """Whether participants with these protocol versions can be in one run."""
-    return abs(one - other) <= 1 and min(one, other) >= FIRST_UPGRADABLE
+    return one == other or (abs(one - other) == 1 and min(one, other) >= FIRST_UPGRADABLE)
 
 
 def check_compatible(ours: Hello, theirs: Hello, peer_id: str) -> Refusal | None:

@@ -20,6 +20,7 @@ from sharding.plan.partition import partition
 from tests.actors.interface.test_spec import MODEL, spec
 from tests.actors.membership.support.helpers import SmallMesh
 from tests.actors.steps.support.builders import commit_record
+from tests.actors.steps.support.signatures import proofs_of
 
 VOTERS = (Voter("p0", 3, "n0", 0), Voter("p1", 4, "n1", 1), Voter("p2", 5, "n2", 1))
 
@@ -64,6 +65,7 @@ class Context:
     """The committed view, and voters that cannot vote."""
 
     view: CommittedView
+    proofs = proofs_of("p0")
 
     def lost_votes(self) -> dict[str, str]:
         """By identity."""

@@ -7,9 +7,10 @@ from typing import Any
 
 import pytest
 
-from actors.steps.averaging.replica_round import CompletedAverage, ReplicaRound
 from actors.steps.consensus.decision import Decision
 from actors.steps.member.proposal_check import ProposalCheck
+from actors.steps.planning.signed_averages import sign_average, statement
+from actors.steps.schema.signed_sum import SignedSum
 from tests.actors.steps.support.builders import (
     commit_of,
     commit_record,
@@ -20,41 +21,73 @@ from tests.actors.steps.support.builders import (
     voters,
     waiting_of,
 )
-from tests.actors.steps.support.parts import vector
 
 FOUR = voters(a=0, b=0, c=1, d=1)
 KNOWN = decision_of(FOUR, liars=1)
-COMMIT = commit_of(FOUR, slot=6, step=4, liars=1)
+RECORD = commit_record(3, grad_norm=0.5, counted={"A": [0, 1, 2, 3], "B": [], "C": [0, 1], "D": [2, 3]})
+COMMIT = replace(commit_of(FOUR, slot=6, step=4, liars=1), record=RECORD)
 CHANGE = replace(KNOWN, slot=6, view_number=3)
 
 
 def check_of(known: Decision = KNOWN, up: str = "abcd", **asked: Any) -> ProposalCheck:
     context = context_of(known, "b", usable=up)
-    averaging = ReplicaRound(context)
-    averaging._rounds["x"] = CompletedAverage(3, "x", 0.25, vector(0.5), (), 2)
-    return ProposalCheck(context, averaging, waiting_of(context, **asked))
+    return ProposalCheck(context, waiting_of(context, **asked))
+
+
+def signed(known: Decision, commit: Decision, *groups: str) -> dict[str, SignedSum]:
+    """Return what the replicas of each stage sign. The norm is 0.5."""
+    said = {group: statement(commit.averages[stage], 0.125, group, commit.work) for stage, group in enumerate(groups)}
+    return {peer: sign_average(context_of(known, peer), said[group]) for group in groups for peer in group}
 
 
 @pytest.mark.parametrize(
     ("changes", "wrong"),
     [
         ({}, ""),
-        ({"averages": {0: "z", 1: "y"}}, "the average of stage 0 is another one"),
+        ({"averages": {0: "z", 1: "y"}}, "the replicas of stage 0 have not signed this average"),
+        ({"averages": {0: "x", 1: "z"}}, "the replicas of stage 1 have not signed this average"),
+        ({"holders": ("a", "c", "d")}, "the replicas of stage 0 have not signed this average"),
+        ({"holders": ("a", "b", "c")}, "stage 1 has not counted each microbatch once"),
+        ({"members": FOUR[::-1], "view_number": 3}, "it cannot be a decision of this run"),
+        ({"resumed_from": (0, 4)}, "its record is about another step"),
+        ({"record": replace(RECORD, grad_norm=1e9)}, "its norm does not follow from the signed averages"),
         ({"averages": {0: "x"}}, "it has no average for some stage"),
         ({"holders": ("a", "b")}, "no participant holds the average of some stage"),
-        ({"record": commit_record(3, grad_norm=0.4)}, "the norm is smaller than that of one stage"),
+        ({"record": replace(RECORD, grad_norm=0.4)}, "its norm does not follow from the signed averages"),
         ({"record": commit_record(3, grad_norm=float("nan"))}, "its clip factor does not follow from the norm"),
         ({"clip_factor": 0.5}, "its clip factor does not follow from the norm"),
         ({"record": commit_record(2)}, "its record is about another step"),
         ({"finished": True}, "it ends the run before its last step"),
-        ({"assignments": {**KNOWN.assignments, "d": (1, 0)}}, "it changes members or assignments with a commit"),
+        ({"assignments": {**KNOWN.assignments, "x": (0,)}}, "it changes members or assignments with a commit"),
         ({"liars": 0}, "it does not follow on the committed view"),
         ({"members": FOUR[:3]}, "it does not follow on the committed view"),
     ],
     ids=lambda value: str(value)[:40],
 )
-def test_a_commit_agrees_with_what_the_voter_holds(changes: dict[str, Any], wrong: str) -> None:
-    assert check_of().error("a", replace(COMMIT, **changes)) == wrong
+def test_a_commit_agrees_with_what_its_holders_have_signed(changes: dict[str, Any], wrong: str) -> None:
+    assert check_of().error("a", replace(COMMIT, **changes), signed(KNOWN, COMMIT, "ab", "cd")) == wrong
+
+
+def test_a_leader_does_not_commit_as_the_only_holder_of_a_stage_with_three_replicas() -> None:
+    five = decision_of(voters(a=0, b=0, c=1, d=1, e=0), liars=1)
+    alone = replace(COMMIT, members=five.members, assignments=five.assignments, holders=("a", "c", "d"))
+    errors = [check_of(five).error(leader, alone, signed(five, alone, "a", "cd")) for leader in "ac"]
+    assert errors == ["its leader would be the only holder of stage 0", ""]
+
+
+@pytest.mark.parametrize(
+    ("changes", "wrong"),
+    [
+        ({"assignments": {**KNOWN.assignments, "d": (1, 0)}}, "not assigned"),
+        ({"assignments": {**KNOWN.assignments, "d": (1, 1)}}, "its own stage"),
+        ({"averages": {0: "z"}}, "changes the last commit"),
+        ({"clip_factor": 0.1}, "changes the last commit"),
+        ({"resumed_from": (0, 3)}, "changes the last commit"),
+        ({"spares": ("b",)}, "not asked to be a spare"),
+    ],
+)
+def test_a_change_has_nothing_but_what_was_asked_for(changes: dict[str, Any], wrong: str) -> None:
+    assert wrong in check_of().error("a", replace(KNOWN, slot=6, **changes))
 
 
 def test_a_member_that_can_be_reached_keeps_its_vote_unless_it_wants_to_leave_or_moves() -> None:

@@ -114,7 +114,13 @@ def test_nothing_is_loaded_while_a_decided_update_is_applied() -> None:
 
 
 def decided(hashes: dict[int, str], step: int = STEP) -> dict[str, Any]:
-    return {"averages": hashes, "step": step}
+    return {"averages": hashes, "step": step, "clip_factor": average_offer(step).clip_factor}
+
+
+def test_an_average_is_not_applied_with_another_clip_factor_than_was_decided() -> None:
+    one, made = seeking(held=2, decided=decided({0: average_offer(STEP).proof}) | {"clip_factor": 0.001})
+    give_average(made, STEP)
+    assert not applied(one) and "damaged" in notes(one)
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,57 @@
+"""If voters may lie, replicas sign the average that they hold, so that voters of other stages can check a commit.
+
+Otherwise a leader could name an average that does not exist: the replicas of one stage are too few to outvote it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.proof import Work
+from actors.steps.core.arrays import same_squares
+from actors.steps.core.step_state import StepContext
+from actors.steps.schema.digest import digest
+from actors.steps.schema.signed_sum import SignedSum
+
+TOLERANCE = 1e-5
+"""Between sums of squares. A leader is stricter."""
+
+
+def statement(average_hash: str, squares: float, group: Iterable[str], counted: Work) -> SignedSum:
+    """Return what a replica signs: the average, who has made it, and from which microbatches."""
+    return SignedSum(0, digest((average_hash, {peer: sorted(counted.get(peer, ())) for peer in group})), squares)
+
+
+def sign_average(context: StepContext, said: SignedSum) -> SignedSum:
+    """Sign a statement for the present slot. No round has its number."""
+    return context.proofs.sign_sum((context.paxos.slot, -1, -1), 0, said)
+
+
+def has_signed(context: StepContext, peer: str, said: SignedSum, signed: SignedSum | None, tolerance: float) -> bool:
+    """Whether a replica has signed a statement in the present slot."""
+    if signed is None or signed.digest != said.digest or not same_squares(signed.squares, said.squares, tolerance):
+        return False
+    return context.proofs.is_sum((context.paxos.slot, -1, -1), 0, peer, signed)
+
+
+def averages_error(context: StepContext, leader: str, decision: Decision, signed: Mapping[str, SignedSum]) -> str:
+    """Return why a commit does not follow from what its holders have signed; empty if it does.
+
+    Of each stage, one signature more is checked than voters may lie.
+    """
+    assert decision.record is not None
+    enough, work, total = context.view.tolerated + 1, decision.work, 0.0
+    for stage, average_hash in decision.averages.items():
+        replicas = context.view.replicas(stage)
+        group = [one.peer_id for one in replicas if one.peer_id in decision.holders]
+        if group == [leader] and len(replicas) > enough:
+            return f"its leader would be the only holder of stage {stage}"
+        if sorted(index for peer in group for index in work.get(peer, ())) != [*range(context.setup.num_microbatches)]:
+            return f"stage {stage} has not counted each microbatch once"
+        said = statement(average_hash, signed[group[0]].squares if group[0] in signed else 0.0, group, work)
+        if not all(has_signed(context, peer, said, signed.get(peer), TOLERANCE) for peer in group[:enough]):
+            return f"the replicas of stage {stage} have not signed this average"
+        total += said.squares
+    norm = decision.record.grad_norm or 0.0
+    return "" if same_squares(total, norm * norm, TOLERANCE) else "its norm does not follow from the signed averages"
