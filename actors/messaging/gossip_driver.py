@@ -113,10 +113,10 @@ class GossipDriver:
         self._handle(events.Update(changes))
 
     def report_throughput(self, tokens_per_s: float) -> None:
-        """Publish the measured throughput, if it changed enough."""
+        """Publish the measured throughput, if it changed enough and a record can have it."""
         now, published = self._loop.time(), self.core.record.throughput
         changed = abs(tokens_per_s - published) > MIN_THROUGHPUT_CHANGE * published
-        if changed and now - self._throughput_at >= THROUGHPUT_INTERVAL_S:
+        if changed and 0 <= tokens_per_s < 1e18 and now - self._throughput_at >= THROUGHPUT_INTERVAL_S:
             self._throughput_at = now
             self.update(throughput=tokens_per_s)
 

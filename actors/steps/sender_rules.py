@@ -6,7 +6,6 @@ checked where it is used: votes by `PaxosInstance`, decisions by `DecisionCheck`
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterable
 from typing import Any
 
@@ -20,6 +19,7 @@ from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.durability import messages as durability
 from actors.steps.pipeline import messages as pipeline
+from actors.steps.planning.record_bounds import MAX_TEXT, are_counts, is_profile
 from actors.steps.schema.message import Message
 from actors.steps.state_transfer import messages as transfer
 
@@ -28,7 +28,7 @@ Rule = Callable[[StepContext, str, Any], str]
 
 
 def _report(context: StepContext, report: MemberReport) -> str:
-    if not 0 <= report.tokens_per_s < math.inf:
+    if not are_counts([report.tokens_per_s]):
         return f"it computes {report.tokens_per_s} tokens/s"
     return _indices(context, report.counted)
 
@@ -45,10 +45,13 @@ def _reports(context: StepContext, sender: str, message: Any) -> str:
 
 
 def _ready(context: StepContext, sender: str, message: leading.ReadyToCommit) -> str:
-    if not 0 <= message.tokens_per_s < math.inf:
+    if not are_counts([message.tokens_per_s]):
         return f"it computes {message.tokens_per_s} tokens/s"
     if any(not 0 <= boundary < context.last_stage for boundary in message.traffic.boundary):
         return "it sent something over a boundary that does not exist"
+    sent = (*message.traffic.boundary.values(), message.traffic.averaging, message.traffic.control)
+    if not (are_counts(sent) and is_profile(message.profile) and len(message.parameter_hash) <= MAX_TEXT):
+        return "its figures are impossible"
     return _indices(context, message.counted)
 
 

@@ -249,7 +249,7 @@ def _loss_check(config: RunConfig) -> Callable[[CommitRecord], None]:
     def check(record: CommitRecord) -> None:
         if expected is None or resumed is None or record.step != resumed.commit or record.loss is None:
             return
-        if is_far_above(record.loss, expected):
+        if is_far_above(record.loss, expected) and not config.consensus.liars:  # a liar can report any loss
             raise RunFailedError(
                 f"the parameters of the checkpoint of commit {resumed.commit} have diverged: their loss is "
                 f"{record.loss:.3g}, but was {expected:.3g} one step before",

@@ -301,9 +301,11 @@ class StepContext:
         if number <= plan.last_plan:
             return
         plan.last_plan, plan.routes = number, {}
+        validations = self.setup.validation_microbatches if self.setup.validate_every else 0
         for purpose, rows in ((Purpose.VALIDATE, table.validate), (Purpose.TRAIN, table.train)):
+            count = self.setup.num_microbatches if purpose is Purpose.TRAIN else validations
             for index, row in rows.items():
-                if len(row) == 4 + self.setup.stages and row[:3] <= number:
+                if 0 <= index < count and len(row) == 4 + self.setup.stages and row[:3] <= number:
                     origin, *replicas = self.view.route(row[3:])
                     plan.routes[purpose, index] = PlannedRoute((row[0], row[1], row[2]), origin, tuple(replicas))
 

@@ -42,11 +42,11 @@ class AveragePhase(Phase):
         slot.member_reports.update(sender, report)
         excluded, averaging = slot.exclude_unreachable(), slot.averaging
         if excluded & averaging.members:
-            slot.disrupted_by(sender)
+            slot.disruptions.count(sender)
             return self._break_off(f"{context.names(excluded)} cannot take part")
         fits = report.commit == context.step and set(report.counted) == averaging.expected(sender)
         if sender in averaging.members and not fits:
-            slot.disrupted_by(sender)
+            slot.disruptions.miscounted(sender, averaging.expected(sender) - report.counted.keys())
             return self._break_off(f"{context.name(sender)} has counted other microbatches than planned")
         return self.name
 

@@ -182,12 +182,14 @@ class Leader(Part):
     @on_message(MicrobatchDone)
     def microbatch_done(self, sender: str, message: MicrobatchDone) -> None:
         """A microbatch has passed forward and backward through all stages."""
-        self._continue(self._phase.microbatch_done(message))
+        if self.phase is LeaderPhase.WORK and self._slot.disruptions.believes_done(sender, message):
+            self._continue(self._phase.microbatch_done(message))
 
     @on_message(MicrobatchLate)
     def microbatch_late(self, sender: str, message: MicrobatchLate) -> None:
         """A microbatch did not come back from a participant in time."""
-        self._continue(self._phase.microbatch_late(message))
+        if self.phase is LeaderPhase.WORK and self._slot.disruptions.believes_late(sender, message):
+            self._continue(self._phase.microbatch_late(message))
 
     @on_message(ReadyToCommit)
     def ready_to_commit(self, sender: str, message: ReadyToCommit) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import enum
-from collections import Counter
 from dataclasses import dataclass
 
 from actors.run_events.leadership import StepPaused, StepResumed
@@ -12,6 +11,7 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.core.step_state import StepContext
 from actors.steps.leadership.leader_broadcast import LeaderBroadcast
 from actors.steps.planning.averaging_rounds import AveragingRounds
+from actors.steps.planning.disruptions import Disruptions
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.planning.planner import Planner
 from actors.steps.view_change.admission_queue import AdmissionQueue
@@ -20,8 +20,6 @@ from actors.steps.view_change.view_change import next_view
 
 STEP_DOWN_HEARTBEATS = 4
 """A leader that is stuck for this many heartbeats steps down, if another member may do better."""
-MAX_DISRUPTIONS = 12
-"""If voters may lie, a member whose reports force this many new plans in a slot is excluded from the step."""
 
 
 class PauseReason(enum.Enum):
@@ -65,7 +63,7 @@ class LedSlot:
         self.proposal: Decision | None = None
         """The decision to vote on."""
         self._stuck_heartbeats = self._unendorsed_heartbeats = 0
-        self._disruptions: Counter[str] = Counter()
+        self.disruptions = Disruptions(context, self.member_reports, self._exclude_disruptor)
 
     def pause(self, reason: PauseReason, detail: str = "", *, silent: bool = False) -> None:
         """Stop planning; reported if the reason is a new one."""
@@ -88,12 +86,9 @@ class LedSlot:
         self.member_reports.exclude(peer)
         self._notify_excluded(peer, why)
 
-    def disrupted_by(self, peer: str) -> None:
-        """A member's report forces a new plan."""
-        self._disruptions[peer] += 1
-        too_often = self.context.view.tolerated and self._disruptions[peer] >= MAX_DISRUPTIONS
-        if too_often and peer not in self.member_reports.excluded:
-            self.exclude(peer, "it keeps changing its report")
+    def _exclude_disruptor(self, peer: str, why: str) -> None:
+        self.exclude(peer, why)
+        self.exclude_unreachable()  # those that only it had called unreachable take part again
 
     def exclude_unreachable(self) -> set[str]:
         """Leave out replicas that others cannot reach; returns those that took part until now."""

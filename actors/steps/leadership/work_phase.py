@@ -121,7 +121,7 @@ class WorkPhase(Phase):
         slot.member_reports.update(sender, report)
         slot.exclude_unreachable()
         if before != slot.member_reports.known_of(sender):
-            slot.disrupted_by(sender)
+            slot.disruptions.count(sender)
         elif slot.paused is None:
             return self.name
         slot.planner.planned = False
@@ -145,7 +145,7 @@ class WorkPhase(Phase):
     def microbatch_late(self, message: MicrobatchLate) -> LeaderPhase:
         """Choose another route for it."""
         self._slot.planner.late(message)
-        return self._advance()
+        return self._after_exclusions()
 
     def timeout(self, timer: str, text: str) -> LeaderPhase:
         """When no microbatch comes through, other origins drive what is left."""
@@ -153,6 +153,11 @@ class WorkPhase(Phase):
             return self.consider()
         self._context.notify(NoMicrobatchDone(self._context.step, text))
         self._slot.planner.stalled()
+        self._slot.disruptions.overdue(self._slot.member_reports.workers())
         for peer in list(self._slot.member_reports.resetting):
             self._slot.exclude(peer, "it does not confirm that it has discarded its gradients")
-        return self._advance()
+        return self._after_exclusions()
+
+    def _after_exclusions(self) -> LeaderPhase:
+        """Plan; if members are excluded, see first whether the step needs them."""
+        return self.consider() if self._slot.member_reports.excluded else self._advance()

@@ -11,6 +11,7 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.core.stage_assignment import may_hold
 from actors.steps.core.step_state import StepContext
 from actors.steps.planning.commit_proposal import clip_factor
+from actors.steps.planning.record_bounds import is_record
 from actors.steps.planning.signed_averages import averages_error
 from actors.steps.schema.signed_sum import SignedSum
 from actors.steps.view_change.admission_queue import AdmissionQueue
@@ -43,6 +44,8 @@ class ProposalCheck:
         if decision.rollbacks != self._context.decision.rollbacks:
             return self._rollback_error(leader, decision) or self._members_error(decision)
         if decision.record is not None:
+            if not is_record(self._context, decision, decision.record):
+                return "its record has impossible figures"
             return "" if decision.finished else averages_error(self._context, leader, decision, averages or {})
         return self._members_error(decision) or self._assignments_error(decision) or self._carried_error(decision)
 
@@ -68,7 +71,7 @@ class ProposalCheck:
         known = self._context.decision
         if (decision.assignments, decision.tickets, decision.record) != (known.assignments, known.tickets, None):
             return "it changes assignments or commits a step with a rollback"
-        if decision.spares != known.spares or decision.averages or decision.holders:
+        if decision.spares != known.spares or decision.averages or decision.holders or decision.receipts:
             return "it changes spares or names averages with a rollback"
         leaders = self._rollbacks.setdefault((decision.rollbacks[-1], decision.resumed_from), set())
         leaders.add(leader)
@@ -103,10 +106,12 @@ class ProposalCheck:
     def _carried_error(self, decision: Decision) -> str:
         """A change of view keeps what replicas that are behind need, and only joiners become spares."""
         known, waiting = self._context.decision, self._admission_queue
-        if any(getattr(decision, name) != getattr(known, name) for name in CARRIED):
+        if any(getattr(decision, name) != getattr(known, name) for name in CARRIED) or decision.receipts:
             return "it changes the last commit"
         asked = {peer for peer, one in waiting.stage_requests.items() if one.spare}
         asked |= {peer for peer, one in waiting.joiners.items() if one.report.spare}
+        if len(set(decision.spares)) < len(decision.spares):
+            return "it names a spare twice"
         return "" if set(decision.spares) - set(known.spares) <= asked else "a participant has not asked to be a spare"
 
     def _members_error(self, decision: Decision) -> str:
@@ -133,6 +138,11 @@ class ProposalCheck:
         moved = [peer for peer, stages in known.assignments.items() if decision.assignments.get(peer) != stages]
         if any(decision.assignments.get(peer, ())[-1:] == known.assignments[peer][-1:] for peer in moved):
             return "it moves a participant to its own stage"
+        if any(
+            len(held) > len(known.assignments.get(peer, ())) + 1 or not held
+            for peer, held in decision.assignments.items()
+        ):
+            return "it does not assign one stage at a time"
         if len(moved) > 1:
             return "it moves several participants at once"
         if moved and len(decision.view.replicas(known.assignments[moved[0]][-1])) <= context.view.tolerated:

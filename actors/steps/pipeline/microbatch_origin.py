@@ -75,7 +75,7 @@ class MicrobatchOrigin(Part):
 
     def _fill(self) -> None:
         context = self._context
-        while self._queue and len(self._flying) < context.setup.max_in_flight:
+        while context.held.data_ok and self._queue and len(self._flying) < context.setup.max_in_flight:
             key = purpose, index = self._queue.popleft()
             route = self._flying[key] = context.plan.routes[key]
             self._await_result(key, route)

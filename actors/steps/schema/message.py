@@ -68,6 +68,5 @@ class StepMessage(Message):
     kept until then."""
 
     step_id: int
-    members_only = True
     needs_parameters: ClassVar[bool] = False
     """Whether it is kept until the shards hold the step's parameters."""

@@ -79,13 +79,19 @@ def test_routes_arrive_as_they_were_sent() -> None:
         (Purpose.TRAIN, 3): way("s0a", "s1b", origin="s1a"),
         (Purpose.VALIDATE, 3): way("s0b", "s1a", plan=(9, 1, 7)),
     }
-    one = context()
+    one = context(validate_every=1, validation_microbatches=4)
     table = one.route_table(routes)
     assert table == RouteTable({3: (9, 0, 1, 2, 0, 3)}, {3: (9, 1, 7, 0, 1, 2)})
     one.adopt_plan((9, 1, 7), table)
     assert (one.plan.last_plan, one.plan.routes) == ((9, 1, 7), routes)
     one.adopt_plan((9, 1, 6), RouteTable())
     assert one.plan.routes == routes, "an older plan changes nothing"
+    for other in (
+        context(validate_every=0, validation_microbatches=4),
+        context(validate_every=1, validation_microbatches=3),
+    ):
+        other.adopt_plan((9, 1, 7), table)
+        assert list(other.plan.routes) == [(Purpose.TRAIN, 3)], "the run has no such validation"
 
 
 def test_a_member_that_has_left_the_view_is_missing_in_a_route() -> None:

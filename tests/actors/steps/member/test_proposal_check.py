@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from actors.steps.consensus.commit_record import StepProfile
 from actors.steps.consensus.decision import Decision
 from actors.steps.member.proposal_check import ProposalCheck
 from actors.steps.planning.signed_averages import sign_average, statement
@@ -24,8 +25,19 @@ from tests.actors.steps.support.builders import (
 
 FOUR = voters(a=0, b=0, c=1, d=1)
 KNOWN = decision_of(FOUR, liars=1)
-RECORD = commit_record(3, grad_norm=0.5, counted={"A": [0, 1, 2, 3], "B": [], "C": [0, 1], "D": [2, 3]})
+RECORD = commit_record(
+    3, grad_norm=0.5, slot=6, leader="A", counted={"A": [0, 1, 2, 3], "B": [], "C": [0, 1], "D": [2, 3]}
+)
 COMMIT = replace(commit_of(FOUR, slot=6, step=4, liars=1), record=RECORD)
+ODD_RECORDS: list[dict[str, Any]] = [
+    {"throughput": {"A": -1.0}},
+    {"era": 99},
+    {"hashes": {"Z": "p"}},
+    {"sources": ["A"] * 9},
+    {"seconds": float("nan")},
+    {"stages": {"A": 7}},
+    {"profiles": {"A": StepProfile(arriving={"x" * 1000: 0.0})}},
+]
 CHANGE = replace(KNOWN, slot=6, view_number=3)
 
 
@@ -55,6 +67,7 @@ def signed(known: Decision, commit: Decision, *groups: str) -> dict[str, SignedS
         ({"holders": ("a", "b")}, "no participant holds the average of some stage"),
         ({"record": replace(RECORD, grad_norm=0.4)}, "its norm does not follow from the signed averages"),
         ({"record": commit_record(3, grad_norm=float("nan"))}, "its clip factor does not follow from the norm"),
+        *(({"record": replace(RECORD, **odd)}, "its record has impossible figures") for odd in ODD_RECORDS),
         ({"clip_factor": 0.5}, "its clip factor does not follow from the norm"),
         ({"record": commit_record(2)}, "its record is about another step"),
         ({"finished": True}, "it ends the run before its last step"),

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from actors.steps.consensus.commit_record import Traffic
+from actors.steps.consensus.commit_record import StepProfile, Traffic
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
 from actors.steps.core.step_state import StepContext
 from actors.steps.planning.commit_proposal import clip_factor, commit_record, disagreement, dissenters, step_decision
@@ -217,3 +217,9 @@ def test_the_closing_decision_applies_nothing_and_ends_the_run() -> None:
     one = context()
     decision = step_decision(one, ORDER, reports(), record_of(one, closing=True), closing=True)
     assert (decision.step, decision.averages, decision.finished) == (3, {}, True)
+
+
+def test_the_load_by_which_profiles_are_chosen_is_that_of_the_busiest_resource() -> None:
+    assert StepProfile(seconds=4.0, forward=1.0, backward=1.0, uplink=1.0).load == 0.5
+    assert StepProfile(seconds=4.0, forward=1.0, arriving={"A": 3.0}).load == 0.75
+    assert StepProfile().load == 0.0

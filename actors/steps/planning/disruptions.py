@@ -1,0 +1,82 @@
+"""If voters may lie: members whose messages make the leader plan again and again are excluded from the step.
+
+Each such message could be true, so they are counted. Among friends, all of them are believed.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable
+
+from actors.steps.core.shard_jobs import Purpose
+from actors.steps.core.step_state import StepContext
+from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
+from actors.steps.planning.member_reports import MemberReports
+
+MAX_DISRUPTIONS = 12
+"""Of one member in one slot. With fewer, honest members are excluded on bad links; more let a liar waste time."""
+FALSE_COMPLETION = 4
+"""Disruptions that it counts for. So a member that reports one is excluded before those that correct it."""
+
+
+class Disruptions:
+    """The disruptions of one slot.
+
+    Args:
+        context: shared state.
+        member_reports: who works in this slot.
+        exclude: leaves a member out of the step, with a reason.
+    """
+
+    def __init__(
+        self, context: StepContext, member_reports: MemberReports, exclude: Callable[[str, str], None]
+    ) -> None:
+        self._context, self._member_reports, self._exclude = context, member_reports, exclude
+        self._counts: Counter[str] = Counter()
+        self._completed: dict[tuple[Purpose, int], tuple[str, object]] = {}
+        """Microbatch -> who has reported it done last, and on which route."""
+
+    def count(self, peer: str, times: int = 1) -> None:
+        """A member forces a new plan."""
+        self._counts[peer] += times
+        too_often = self._context.view.tolerated and self._counts[peer] >= MAX_DISRUPTIONS
+        if too_often and peer not in self._member_reports.excluded:
+            self._exclude(peer, "its reports keep forcing new plans")
+
+    def miscounted(self, peer: str, missing: Iterable[int]) -> None:
+        """A member has counted other microbatches than the leader was told; it lacks `missing`."""
+        self.count(peer)
+        keys = {(Purpose.TRAIN, index) for index in missing} & self._completed.keys()
+        for reporter in sorted({self._completed[key][0] for key in keys}):
+            self.count(reporter, FALSE_COMPLETION)
+
+    def believes_done(self, sender: str, message: MicrobatchDone) -> bool:
+        """Whether a completion counts: once for each planned route."""
+        if not self._context.view.tolerated:
+            return True
+        key = (message.purpose, message.index)
+        if not self._is_planned(message) or self._completed.get(key, ("", None))[1] == message.route:
+            return False
+        self._completed[key] = (sender, message.route)
+        return True
+
+    def believes_late(self, sender: str, message: MicrobatchLate) -> bool:
+        """Whether a complaint counts. It is a disruption by its sender."""
+        if not self._context.view.tolerated:
+            return True
+        if not self._is_planned(message):
+            return False
+        self.count(sender)
+        self.overdue([message.peer])
+        return True
+
+    def overdue(self, peers: Iterable[str]) -> None:
+        """These workers may hold up the step. One that has displaced another replica changes places with it."""
+        reports = self._member_reports
+        waiting = {reports.stage_of(peer) for peer in reports.disconnected} if self._context.view.tolerated else set()
+        for peer in peers:
+            if reports.stage_of(peer) in waiting and reports.unreachable.get(peer) and peer in reports.workers():
+                self._exclude(peer, "it is late, and says that it cannot reach others")
+
+    def _is_planned(self, message: MicrobatchDone | MicrobatchLate) -> bool:
+        return self._context.plan.routes.get((message.purpose, message.index)) == message.route

@@ -1,0 +1,50 @@
+"""Bounds of the figures that go into a commit record. Within them, a decision can be sent, stored and shown."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from actors.steps.consensus.commit_record import SUMMED, CommitRecord, StepProfile
+from actors.steps.consensus.decision import Decision
+from actors.steps.core.step_state import StepContext
+
+MAX_COUNT = 2**48
+"""Bytes that a participant sends in a step, and its tokens/s. The sum over all participants fits 64 bits."""
+MAX_FIGURE = 1e30
+"""FLOPs and seconds."""
+MAX_TEXT = 128
+"""Length of a name, a hash or a signature."""
+MAX_SENDERS = 64
+"""In a profile."""
+
+
+def are_counts(values: Iterable[float]) -> bool:
+    """Whether these can be bytes or speeds of a participant."""
+    return all(0 <= value <= MAX_COUNT for value in values)
+
+
+def is_profile(profile: StepProfile) -> bool:
+    """Whether a profile is small and has only numbers."""
+    figures = (*(getattr(profile, name) for name in SUMMED), *profile.arriving.values(), profile.peak_flops)
+    small = len(profile.arriving) <= MAX_SENDERS and all(len(name) <= MAX_TEXT for name in profile.arriving)
+    return small and all(abs(value) <= MAX_FIGURE for value in figures)
+
+
+def is_record(context: StepContext, decision: Decision, record: CommitRecord) -> bool:
+    """Whether an honest leader can have made the record of a proposed commit, from reports within these bounds."""
+    stages = {member.name: member.stage for member in decision.members}
+    named = {record.leader, *record.counted, *record.hashes, *record.throughput, *record.sources, *record.profiles}
+    lists = (record.sources, decision.holders, decision.receipts)
+    return (
+        (record.commit, record.slot, record.era) == (decision.step, decision.slot, len(decision.rollbacks))
+        and named <= stages.keys()
+        and record.stages.items() <= stages.items()
+        and all(len(one) <= len(stages) for one in lists)
+        and all(len(one) <= context.setup.num_microbatches for one in record.counted.values())
+        and all(len(one) <= MAX_TEXT for one in (*record.hashes.values(), *decision.holders))
+        and all(len(one) <= MAX_TEXT for one in decision.receipts.values())
+        and len(record.boundary_bytes) < context.setup.stages
+        and len(decision.averages) <= context.setup.stages
+        and are_counts((*record.throughput.values(), record.tokens, record.seconds, record.work_seconds))
+        and all(map(is_profile, record.profiles.values()))
+    )
