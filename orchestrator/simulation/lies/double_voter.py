@@ -17,7 +17,8 @@ from actors.steps.core.step_state import StepContext
 from orchestrator.simulation.faults import WorldFault
 from orchestrator.simulation.steps.world import StepWorld
 
-SPLIT_S = 120.0
+SPLIT_S = 80.0
+"""A world gives up after 100 s if no participant holds the newest commit, which only the liar may know of."""
 
 
 class DoubleVoter:
