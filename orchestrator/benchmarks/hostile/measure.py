@@ -1,4 +1,4 @@
-"""`scripts/bench hostile`: what participants achieve while others attack them. Takes three minutes.
+"""`scripts/bench hostile`: what participants achieve while others attack them. Takes eight minutes.
 
 Four participants train over TCP on this machine, without Ray. A fifth member floods one of them, and strangers connect
 to it. Times of computation pass without use of the processor, so that a slow participant is one that was disturbed.
