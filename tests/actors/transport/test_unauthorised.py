@@ -109,7 +109,7 @@ async def no_certificate(owner: Owner, folder: Path, a: Node, b: Node) -> None:
 async def plain_garbage(owner: Owner, folder: Path, a: Node, b: Node) -> None:
     host, port = split_address(b.peer.address)
     reader, writer = await asyncio.open_connection(host, port)
-    writer.write(os.urandom(4000))
+    writer.write(b"\0" + os.urandom(4000))  # some first bytes begin a request to a relay
     with contextlib.suppress(ConnectionError):
         await reader.read()
     await shut(writer)
