@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import gc
+import importlib
 import os
 import threading
 import time
@@ -64,6 +65,8 @@ class ShardActor:
         from sharding.engine.engine import EngineSpec, StageEngine
 
         spec = self._spec
+        if spec.checkpoint.url:  # it takes seconds, in which the first checkpoint would be overtaken by the next
+            importlib.import_module("torch.distributed.checkpoint")
         device = "cpu" if spec.local.device == "auto" and not spec.needs.gpus else spec.local.device
         offload_dir = spec.local.offload_dir or str(Path(spec.folder) / "offload")
         engine = self._engine = StageEngine(
