@@ -13,7 +13,7 @@ from actors.steps.core.arrays import Float32, same_squares
 from actors.steps.core.effects import ExportGradient, GiveWay
 from actors.steps.core.events import Resumed
 from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.part import Part, on_event, on_timer
+from actors.steps.core.part import Part, on_timer
 from actors.steps.core.step_state import StepContext
 from actors.steps.schema.signed_sum import MAX_SIGNED_CHUNKS, SignedSum
 
@@ -128,7 +128,6 @@ class ReplicaRound(Part):
                 self.slice(*one)
         self._sum_more()
 
-    @on_event(Resumed)
     def resumed(self, event: Resumed) -> None:
         """Other events were handled: continue."""
         if self._reduce is not None and (self._begun < self._reduce.chunks or self._early):

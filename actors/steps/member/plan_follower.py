@@ -9,7 +9,7 @@ from actors.steps.averaging.replica_round import ReplicaRound
 from actors.steps.consensus.commit_record import StepProfile, Traffic
 from actors.steps.consensus.leader_messages import Heartbeat, Plan, ReadyToCommit, ResendOrder, StartAveraging
 from actors.steps.consensus.messages import BallotRejected
-from actors.steps.core.events import GradientExported
+from actors.steps.core.events import GradientExported, Resumed
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event, on_message
 from actors.steps.core.shard_jobs import Tensors
@@ -150,6 +150,12 @@ class PlanFollower(Part):
     def slice(self, peer: str, message: GradientSlice, tensors: Tensors) -> None:
         """Take a part of the average from another replica."""
         self._averaging.slice(peer, message, tensors[0])
+        self.report_average()
+
+    @on_event(Resumed)
+    def resumed(self, event: Resumed) -> None:
+        """A long gradient is added in several events, of which this may be the last."""
+        self._averaging.resumed(event)
         self.report_average()
 
     def report_average(self) -> None:
