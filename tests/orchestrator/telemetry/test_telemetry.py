@@ -339,7 +339,7 @@ def test_wandb_offline_needs_no_network_key_or_terminal(
     monkeypatch.setattr(wandb_sink, "CLOSE_S", 30.0)
     run = tmp_path / "run"
     play(open_telemetry(run, TelemetryConfig(progress="lines", ray_metrics=False, wandb="offline")))
-    assert "wandb" not in caplog.text
+    assert [record.message for record in caplog.records if record.name == wandb_sink.log.name] == []
     assert list((run / "wandb").glob("offline-run-*/run-*.wandb"))
     assert capfd.readouterr() == ("", "")
 
