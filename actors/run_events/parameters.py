@@ -114,6 +114,26 @@ class TransferDamaged(RunEvent):
 
 
 @dataclass(frozen=True)
+class FetchOutrun(RunEvent):
+    """The run commits steps faster than a participant can fetch their averages."""
+
+    kind: ClassVar[str] = "outrun"
+    severity: ClassVar[Severity] = Severity.WARNING
+    participant: str
+    steps: int
+    average_bytes: int
+
+    @property
+    def sentence(self) -> str:
+        """Say why it does not work yet, and what helps."""
+        return (
+            f"{self.participant} is {self.steps} steps behind and begins again: it has to fetch "
+            f"{self.average_bytes / 1e6:.1f} MB for each step, which takes most of a step, or longer. It needs "
+            "a faster connection to its stage, or a run with more `train.num_microbatches`"
+        )
+
+
+@dataclass(frozen=True)
 class ParametersDiffer(RunEvent):
     """A replica holds other parameters than the rest of its stage, and fetches the right ones."""
 

@@ -1,7 +1,7 @@
 """How long it takes from the command `tessera join TICKET` to the newcomer's first counted microbatch.
 
 The newcomer has a Ray cluster of its own and no training data. Its stage has a state of about 50 MB, which comes over
-an uplink of 80 Mbit/s.
+an uplink of 80 Mbit/s. A step takes 5 s, of which the newcomer needs a third to fetch its average.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ SETTINGS = [
     "layout.replicas=1",
     "layout.max_model_share=0.7",
     "layout.rebalance=false",
-    "train.num_microbatches=8",
+    "train.num_microbatches=32",
     "train.microbatch_size=1",
     "train.seq_len=64",
     "train.validate_every=0",
@@ -107,12 +107,12 @@ def _wait(condition: Callable[[], object], what: str, process: subprocess.Popen[
 
 
 def _end(process: subprocess.Popen[str]) -> str:
-    """End a command as Ctrl+C does, and return its output."""
-    for number in (signal.SIGINT, signal.SIGINT, signal.SIGKILL):
+    """End a command, and return its output. One in the background of a shell would ignore SIGINT."""
+    for number in (signal.SIGTERM, signal.SIGTERM, signal.SIGKILL):
         if process.poll() is None:
             process.send_signal(number)
             try:
                 return process.communicate(timeout=40)[0]
             except subprocess.TimeoutExpired:
                 continue
-    return process.communicate()[0]
+    return process.communicate(timeout=40)[0]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from actors.run_events.parameters import ParametersDiffer, StateFetched, TransferDamaged
+from actors.run_events.parameters import FetchOutrun, ParametersDiffer, StateFetched, TransferDamaged
 from actors.steps.core.arrays import average_digest, chunk_size
 from actors.steps.core.effects import ApplyUpdate, LoadState, StoreChunk
 from actors.steps.core.events import ChunkStored, ShardsReady, StateLoaded, StateNotLoaded
@@ -44,6 +44,8 @@ class StateFetcher(Part):
         self._asking = False
         self._asked = 0
         """Requests since the parameters were last complete."""
+        self._outrun = False
+        """The user was told that steps come faster than they are fetched."""
         self._bad: set[str] = set()
         """Providers of something damaged, until the state is complete."""
         self._transfers = Transfers()
@@ -245,6 +247,9 @@ class StateFetcher(Part):
         elif following is not None and following.complete:
             self._replay(following)
         elif len(averages) > MAX_AHEAD:
+            if any(one.begun for one in self._transfers) and not self._outrun:
+                self._outrun = True
+                context.notify(FetchOutrun(context.me.name, MAX_AHEAD, 4 * self.gradient_length))
             self._restart()
 
     def _load(self, state: ChunkFetch) -> None:

@@ -168,3 +168,14 @@ def test_averages_that_arrive_after_catching_up_are_ignored() -> None:
     made.parameters_ready()
     send(made, "s0b", *chunk_of(average_offer(2), update(2).average, 0))
     assert one.ignored.total() == 1
+
+
+def test_the_user_hears_once_that_steps_come_faster_than_they_are_fetched() -> None:
+    one, made = behind()
+    made.seek()
+    for _ in range(2):
+        made.offer("s0b", state_offer())
+        send(made, "s0b", *chunk_of(state_offer(), STATE, 0))
+        for commit in range(5, 22):
+            made.offer("s0b", average_offer(commit))
+    assert notes(one) == ["outrun"]
