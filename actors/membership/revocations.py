@@ -42,22 +42,27 @@ class Revocations:
             context.table.revoke(name, statement.wire)
             context.broadcasts.add(_subject(name), statement.wire)
             context.report(InvitationRevoked(name))
-            for peer in [peer for peer in context.table.live if context.table.records[peer].name == name]:
+            for peer in [peer for peer in context.table.live if name in _revoked_by(context.table.records[peer])]:
                 context.send(peer, Gossip((statement.wire,)))
                 self._detector.expel(peer)
-            if context.table.local.name == name:
+            if name in _revoked_by(context.table.local):
                 context.changed(context.local_id, MemberChange.REVOKED)
 
     def refuses(self, record: MemberRecord) -> str:
         """Return why a record changes nothing; empty if its member may take part."""
         context, table = self._context, self._context.table
-        if record.name in table.revoked:
-            context.effects.append(Send(record.peer_id, (), Gossip((table.revoked[record.name],))))  # so that it ends
+        if name := next((name for name in _revoked_by(record) if name in table.revoked), ""):
+            context.effects.append(Send(record.peer_id, (), Gossip((table.revoked[name],))))  # so that it ends
             return "revoked"
         if record.ticket and not table.is_live(record.peer_id):
             others = sum(table.records[peer].ticket == record.ticket for peer in table.live)
             return "ticket-crowded" if others >= MAX_CANDIDATES else ""
         return ""
+
+
+def _revoked_by(record: MemberRecord) -> tuple[str, str]:
+    """Return the name of a member, and that of the delegate that has made its ticket."""
+    return record.name, record.name.partition("_")[0]
 
 
 def _subject(name: str) -> str:

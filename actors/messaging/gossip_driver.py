@@ -72,7 +72,7 @@ class GossipDriver:
     ) -> None:
         self._on_broken = broken
         self._folder = folder
-        self._links = links
+        self._links, self._signer = links, signer
         self._on_change, self._report = on_change, report
         self._loop = asyncio.get_running_loop()
         saved = read_saved(folder)
@@ -111,6 +111,11 @@ class GossipDriver:
     def update(self, **changes: Any) -> None:
         """Change this member's record: stage, addresses, capacity, throughput or state."""
         self._handle(events.Update(changes))
+
+    def show_credential(self, credential: bytes) -> None:
+        """Publish a record with renewed certificates."""
+        self._signer.credential = credential
+        self.update()
 
     def report_throughput(self, tokens_per_s: float) -> None:
         """Publish the measured throughput, if it changed enough and a record can have it."""

@@ -59,7 +59,9 @@ class PeerLinks:
         self._peers: dict[str, Peer] = {}
         """Participants to which the transport keeps links."""
         self._up: set[str] = set()
-        """Participants whose link is up."""
+        """Participants whose link is up or on standby."""
+        self._presumed: set[str] = set()
+        """Those of them whose link has not formed yet."""
         self._began = self._left = False
         self._counted = Traffic()
         """Bytes that `traffic` has returned already."""
@@ -103,7 +105,7 @@ class PeerLinks:
     def _peer_up(self, peer_id: str) -> events.PeerUp:
         peer, record = self._peers.get(peer_id), self._gossip.core.records.get(peer_id)
         name, ticket = peer.name if peer is not None else "", record.ticket if record is not None else ""
-        return events.PeerUp(peer_id, name, ticket)
+        return events.PeerUp(peer_id, name, ticket, presumed=peer_id in self._presumed)
 
     def _refresh(self) -> None:
         """Keep links to all participants in the view that serve a stage or wait for one."""
@@ -111,21 +113,28 @@ class PeerLinks:
             return
         peers = {m.peer_id: Peer(m.peer_id, m.name, m.address) for m in self._gossip.view.members if m.takes_part}
         before, self._peers = self._peers, peers
-        self._transport.set_members(peers)
+        on_standby = self._transport.set_members(peers)
         for peer_id in sorted(peer for peer in self._up if peers.get(peer) != before.get(peer)):
             self.down(peer_id, "its address has changed" if peer_id in peers else "it is not in the view any more")
+        for peer_id in on_standby:
+            if peer_id not in self._up and peer_id in self._peers:
+                self._up.add(peer_id)
+                self._presumed.add(peer_id)
+                self._tell(self._peer_up(peer_id))
 
     # Called by the transport
 
     def up(self, peer_id: str) -> None:
         """The link to a peer is up."""
         self._up.add(peer_id)
+        self._presumed.discard(peer_id)
         if peer_id not in self._gossip.core.departed:
             self._tell(self._peer_up(peer_id))
 
     def down(self, peer_id: str, reason: str) -> None:
         """The link to a peer is lost."""
         self._up.discard(peer_id)
+        self._presumed.discard(peer_id)
         self._queues.drop(peer_id)
         self._gossip.hint(peer_id, f"its link is lost: {reason}")
         self._tell(events.PeerLost(peer_id, reason))

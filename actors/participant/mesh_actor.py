@@ -114,6 +114,14 @@ class MeshActor:
         """Revoke invitations; the run's owner has signed each statement."""
         self._call(lambda: self._process.revoke(statements))
 
+    def ticket_credentials(self) -> dict[str, bytes]:
+        """Return name -> certificates of the voters that have come with a ticket."""
+        return dict(self._call(self._process.ticket_credentials))
+
+    def send_renewals(self, certificates: dict[str, bytes]) -> None:
+        """Pass on renewed certificates to the voters of these names."""
+        self._call(lambda: self._process.send_renewals(certificates))
+
     def remove_voters(self, view_number: int, voters: dict[str, int], signature: str) -> None:
         """Remove permanently lost voters from the quorum; signed by the run's owner."""
         self._call(lambda: self._process.remove_voters(view_number, voters, signature))

@@ -42,12 +42,15 @@ from actors.shards.ray_group import RayShardGroup
 from actors.shards.shard_room import ShardRoom
 from actors.steps.consensus.membership_messages import RemoveVoters
 from actors.transport.connections.address import is_wildcard, join_address, split_address
+from actors.transport.connections.messages import Renewal
 from actors.transport.connections.profile import PROFILES
 from actors.transport.emulation.shaping import Shape
 from actors.transport.relay.budget import RelayBudget
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity
+from actors.transport.security.renewal import install_renewal
 from actors.transport.tcp import TcpTransport
+from actors.transport.wire.errors import IdentityError
 
 log = logging.getLogger("tessera.participant")
 Part = TypeVar("Part")
@@ -89,6 +92,7 @@ class ParticipantProcess:
         self._log = EventLog(spec.name)
         self._identity: Identity | None = None
         self._endpoint: Endpoint | None = None
+        self._tcp: TcpTransport | None = None
         self._lan_address = ("", 0)
         """Host and port at which its local network reaches it."""
         self._relay_budget = RelayBudget(
@@ -163,6 +167,8 @@ class ParticipantProcess:
         self._endpoint = Endpoint(transport, receiver, spec.address.advertised(bound, node_host))
         self._lan_address = (node_host if is_wildcard(host) else host, split_address(bound)[1])
         transport.relayed.forwarding.budget = self._relay_budget
+        transport.gossip.speed_tests.allowed = not (spec.limits.up_mbps or spec.limits.gb_per_day)
+        transport.on_renewal, self._tcp = self._take_renewal, transport
         transport.relayed.hidden = not self._endpoint.address
         return self._endpoint.address
 
@@ -314,6 +320,27 @@ class ParticipantProcess:
     def revoke(self, statements: list[bytes]) -> None:
         """Revoke invitations; the run's owner has signed each statement."""
         _opened(self._runtime).revoke(statements)
+
+    def ticket_credentials(self) -> dict[str, bytes]:
+        """Return name -> certificates of the voters that have come with a ticket."""
+        return {record.name: record.credential for record in _opened(self._runtime).voters_with_tickets()}
+
+    def send_renewals(self, certificates: dict[str, bytes]) -> None:
+        """Pass on renewed certificates to the voters of these names."""
+        for record in _opened(self._runtime).voters_with_tickets():
+            if record.name == self._spec.name and record.name in certificates:
+                self._take_renewal(certificates[record.name])
+            elif record.name in certificates:
+                _opened(self._tcp).asides.tell(record.peer_id, Renewal(certificates[record.name]))
+
+    def _take_renewal(self, certificate: bytes) -> None:
+        identity = _opened(self._identity)
+        try:
+            install_renewal(identity, certificate)
+            _opened(self._tcp).tls.reload()
+            _opened(self._runtime).gossip.show_credential(RunCrypto(identity, self._spec.run_id).credential)
+        except (IdentityError, OSError) as error:  # any member can send one, and the owner tries again
+            log.debug("%s does not take a renewed certificate: %s", self._spec.name, error)
 
     def remove_voters(self, view_number: int, voters: dict[str, int], signature: str) -> None:
         """Remove permanently lost voters from the quorum; signed by the run's owner."""

@@ -10,7 +10,7 @@ import asyncio
 import logging
 import random
 from collections.abc import Callable, Coroutine, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -23,7 +23,7 @@ from actors.interface.spec import ParticipantSpec, step_setup
 from actors.interface.status import MeshStatus, RunPhase
 from actors.membership.state.events import MemberChange
 from actors.membership.state.profile import MEMBERSHIP_PROFILES
-from actors.membership.state.statements import Crypto, LocalMember, MemberState, StatementSigner
+from actors.membership.state.statements import Crypto, LocalMember, MemberRecord, MemberState, StatementSigner
 from actors.membership.view import complete, missing
 from actors.messaging.gossip_driver import GossipDriver
 from actors.messaging.peer_links import MeshTransport, PeerLinks
@@ -357,6 +357,13 @@ class ParticipantRuntime:
         context = self._steps.protocol.context
         here = [member.peer_id for member in context.view.members if member.peer_id in context.peers.reachable]
         return bool(here) and here[0] == self.transport.peer_id
+
+    def voters_with_tickets(self) -> list[MemberRecord]:
+        """Return the records of the live voters that have come with a ticket."""
+        core = self.gossip.core
+        own = replace(core.record, ticket=self._crypto.ticket(self._crypto.credential))
+        records = [record for record in (own, *(core.records[peer] for peer in core.live)) if record.ticket]
+        return [one for one in records if self.protocol and self.protocol.context.view.member(one.peer_id)]
 
     def status(self) -> MeshStatus:
         """Return the state of the whole run as this participant sees it."""

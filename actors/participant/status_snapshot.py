@@ -15,6 +15,7 @@ from actors.messaging.peer_links import MeshTransport
 from actors.participant.event_log import EventLog
 from actors.steps.consensus.commit_record import CommitRecord, StepProfile, add_profiles
 from actors.steps.protocol import StepProtocol
+from actors.transport.wire.values import LinkState
 from sharding.plan.partition import partition, share, stage_parameters
 
 MAX_EVENTS_SHOWN = 20
@@ -57,6 +58,7 @@ def describe_run(runtime: DescribedRuntime, protocol: StepProtocol | None) -> Me
             link.received_bytes,
         )
         for link in runtime.transport.links()
+        if link.state is not LinkState.STANDBY
     )
     return MeshStatus(
         run_id=spec.run_id,

@@ -148,8 +148,8 @@ class Dispatcher:
             self._receive(event.peer, event.message, event.tensors)
             return
         match event:
-            case events.PeerUp(peer, name, ticket):
-                self._peer_up(peer, name, ticket)
+            case events.PeerUp(peer, name, ticket, presumed):
+                self._peer_up(peer, name, ticket, presumed=presumed)
             case events.PeerLost():
                 self._peer_lost(event)
             case events.Tick(stalled_s) if not self._context.finished:
@@ -163,14 +163,15 @@ class Dispatcher:
 
     # Peers and time
 
-    def _peer_up(self, peer: str, name: str, ticket: str) -> None:
+    def _peer_up(self, peer: str, name: str, ticket: str, *, presumed: bool) -> None:
         known = self._context.peers
         if name:
             known.names[peer] = name
         if ticket:
             known.tickets[peer] = ticket
-        if peer in known.reachable:
+        if peer in known.reachable and (presumed or peer not in known.presumed):
             return
+        (known.presumed.add if presumed else known.presumed.discard)(peer)
         known.reachable.add(peer)
         known.gone.pop(peer, None)
         if not self._context.finished:
@@ -186,7 +187,9 @@ class Dispatcher:
         context = self._context
         if stalled_s:
             context.timeouts.extend_after_stall(stalled_s)
-            context.send_members(DecisionRequest(context.decision.slot))
+            for member in context.view.members:
+                if member.peer_id in context.peers.reachable:
+                    context.greet(member.peer_id, DecisionRequest(context.decision.slot))
         for peer, reason in context.timeouts.overdue_peers(context.now).items():
             if peer != context.me.peer_id:
                 context.out.append(SuspectPeer(peer, reason))

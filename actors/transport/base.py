@@ -51,8 +51,11 @@ class Transport(Protocol):
     async def listen(self, host: str, port: int) -> str:
         """Listen, with port 0 on any free port. Returns the bound `host:port`."""
 
-    def set_members(self, members: Mapping[str, Peer]) -> None:
-        """Keep links to exactly these members, and refuse all others. This participant itself is skipped."""
+    def set_members(self, members: Mapping[str, Peer]) -> Sequence[str]:
+        """Keep links to exactly these members, and refuse all others. This participant itself is skipped.
+
+        Returns the members whose links are on standby: they form when a message is sent.
+        """
 
     async def send(self, peer_id: str, message: object, tensors: Sequence[Array] = (), *, deadline: Deadline) -> int:
         """Queue a message and return its bytes on the wire. Waits while the queue is full.

@@ -14,6 +14,7 @@ from actors.transport.connections.refusals import Refusals
 from actors.transport.connections.sockets import connect, secure
 from actors.transport.links.link import PeerLink
 from actors.transport.open_connections import OpenConnections
+from actors.transport.relay.forwarding import REPEAT_S
 from actors.transport.relay.relayed import CONNECT_S, RelayedCall, RelayedConnections
 from actors.transport.wire.schema import Lane
 from actors.transport.wire.values import Path
@@ -50,6 +51,11 @@ class Dialer:
 
     async def dial(self, link: PeerLink, lane: Lane) -> bool:
         """Connect a lane, and return whether that succeeded."""
+        if not (link.peer.address or self._relayed.hidden):
+            if lane is Lane.CONTROL:
+                self._relayed.ask_to_dial(link.peer)
+            await asyncio.sleep(REPEAT_S)
+            return False
         try:
             sock = await self._connect_directly(link)
             if sock is None:
@@ -73,7 +79,7 @@ class Dialer:
 
     async def _connect_directly(self, link: PeerLink) -> socket.socket | None:
         """Return a connection to the peer's address, or None if it takes a relay. Raises OSError or ValueError."""
-        if self._relayed.hidden and not link.peer.address:
+        if not link.peer.address:
             return None
         try:
             async with asyncio.timeout(min(self._handshake_s, CONNECT_S)):

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
+from actors.transport.aside_router import AsideRouter
 from actors.transport.base import TransportEvents
 from actors.transport.connections.acceptor import Acceptor
 from actors.transport.connections.address import join_address
@@ -21,10 +22,12 @@ from actors.transport.connections.messages import (
     PROTOCOL,
     SOFTWARE,
     Aside,
+    Envelope,
     Goodbye,
     Hello,
     LinkGossip,
     Refusal,
+    Renewal,
 )
 from actors.transport.connections.peer_usage import MAX_KEPT, PeerUsage, PeerUsages
 from actors.transport.connections.profile import LinkProfile
@@ -34,16 +37,17 @@ from actors.transport.dialer import Dialer
 from actors.transport.emulation.shaper import Shaper
 from actors.transport.emulation.shaping import Shape
 from actors.transport.gossip.gossip_links import GossipEvents, GossipLinks
+from actors.transport.link_table import LinkTable
 from actors.transport.links.busy_time import BusyTime
 from actors.transport.links.byte_counter import SentCounter
 from actors.transport.links.link import PeerLink
-from actors.transport.links.ticker import tick_links
 from actors.transport.links.uplink_scheduler import UplinkScheduler
 from actors.transport.notifications import Notifications
 from actors.transport.open_connections import OpenConnections
+from actors.transport.overlay.envelopes import Envelopes
 from actors.transport.relay.relayed import RelayedConnections
 from actors.transport.security.identity import Identity
-from actors.transport.security.tls import client_context, server_context
+from actors.transport.security.tls import TlsContexts
 from actors.transport.wire.deadline import Deadline
 from actors.transport.wire.errors import LinkError, WireError
 from actors.transport.wire.frame import MAX_PAYLOAD, Frame, build
@@ -78,7 +82,9 @@ class TcpTransport:
         self._registry = registry.merged(LINK_MESSAGES)
         self._max_payload = max_payload
         self._hello = Hello(protocol, SOFTWARE, run_id, Lane.CONTROL, identity.name, "", 0, "")
-        self._server_context = server_context(identity)
+        self.tls = TlsContexts(identity)
+        self.on_renewal: Callable[[bytes], None] = lambda certificate: None
+        """Takes a certificate that a member has sent for this participant."""
         self._refusals = Refusals(events.on_refused)
         self._notifications = Notifications(events, self._refusals)
         self._sent = SentCounter()
@@ -86,38 +92,32 @@ class TcpTransport:
         self._shaper = Shaper(shape) if shape is not None and shape.changes_anything else None
         self._uplink = UplinkScheduler(asyncio.get_running_loop())
         self.transfers = BusyTime()
-        self._gossip = (
-            GossipLinks(
-                identity.peer_id,
-                self._hello,
-                client_context(identity, gossip=True),
-                profile,
-                gossip,
-                self._refusals,
-                self._usages,
-                shape,
-                self._tell,
+        self._table = LinkTable(self._peer_id, profile, self._make_link)
+        self._links = self._table.links
+        envelopes = Envelopes(identity, run_id)
+        self.asides = AsideRouter(self._table, envelopes, self._dial_envelope, self._take_aside, self._refusals)
+        self._gossip: GossipLinks | None = None
+        if gossip is not None:
+            context = self.tls.gossip
+            self._gossip = GossipLinks(
+                self._peer_id, self._hello, context, profile, gossip, self._refusals, self._usages, shape, self.asides
             )
-            if gossip is not None
-            else None
-        )
         self._acceptor: Acceptor | None = None
-        self._members: Mapping[str, Peer] | None = None
-        self._links: dict[str, PeerLink] = {}
         self._connections = OpenConnections(self._refusals)
         self.relayed = RelayedConnections(
-            identity, run_id, self._links, self._tell, profile.handshake_s, self._refusals
+            identity, run_id, self._links, self.asides.tell, profile.handshake_s, self._refusals
         )
-        self._dialer = self._make_dialer(identity)
-        self._closing_links: set[asyncio.Task[None]] = set()
+        self._dialer = self._make_dialer()
         self._blocked: frozenset[str] = frozenset()
         self._blocks_incoming = True
         self._closing = False
-        self._ticker = asyncio.get_running_loop().create_task(tick_links(self._links, profile.ping_s))
 
-    def _make_dialer(self, identity: Identity) -> Dialer:
+    def _make_link(self, peer: Peer) -> PeerLink:
+        return PeerLink(peer, self, self._shaper, self._uplink, dials=self._peer_id < peer.peer_id)
+
+    def _make_dialer(self) -> Dialer:
         return Dialer(
-            client_context(identity),
+            self.tls.client,
             self._new_connection,
             self.profile.handshake_s,
             self._shaper.socket_buffer if self._shaper is not None else None,
@@ -181,7 +181,7 @@ class TcpTransport:
         listener = await open_listener(host, port, buffer)
         self._acceptor = Acceptor(
             listener,
-            self._server_context,
+            self.tls.server,
             self._new_connection,
             self.profile.handshake_s,
             self._refusals,
@@ -192,17 +192,11 @@ class TcpTransport:
         bound = listener.getsockname()
         return join_address(bound[0], bound[1])
 
-    def set_members(self, members: Mapping[str, Peer]) -> None:
-        """Keep links to exactly these members. A changed address replaces the link."""
+    def set_members(self, members: Mapping[str, Peer]) -> list[str]:
+        """See `base.Transport.set_members`."""
         assert not self._closing
-        self._members = dict(members)
-        for peer_id, link in list(self._links.items()):
-            if members.get(peer_id) != link.peer:
-                self._close_link(self._links.pop(peer_id))
-        for peer_id, peer in members.items():
-            if peer_id != self._peer_id and peer_id not in self._links:
-                dials = self._peer_id < peer_id
-                self._links[peer_id] = PeerLink(peer, self, self._shaper, self._uplink, dials=dials)
+        self.asides.envelopes.keep_only(members)
+        return self._table.set_members(members)
 
     async def send(self, peer_id: str, message: object, tensors: Sequence[Array] = (), *, deadline: Deadline) -> int:
         """Queue a message; see `base.Transport.send`."""
@@ -219,7 +213,7 @@ class TcpTransport:
         if self._closing:
             return
         self._closing = True
-        self._ticker.cancel()
+        self._table.stop_timer()
         await self.relayed.close()
         if self._acceptor is not None:
             await self._acceptor.close()
@@ -232,25 +226,12 @@ class TcpTransport:
             await asyncio.sleep(0.01)
         if self._shaper is not None:
             await self._shaper.drained(flush)
-        links = list(self._links.values())
-        for link in links:
-            for connection in link.stop():
-                connection.close("closed here")
-            await link.join()
-        await asyncio.gather(self._ticker, *self._closing_links, return_exceptions=True)
+        await self._table.close()
         await self._dialer.close()
         await self._connections.close()
         self._uplink.close()
         if self._shaper is not None:
             self._shaper.close()
-
-    def _close_link(self, link: PeerLink) -> None:
-        """Close the link to a peer that is not a member."""
-        for connection in link.stop():
-            connection.close("the peer is not a member")
-        task = asyncio.get_running_loop().create_task(link.join())
-        self._closing_links.add(task)
-        task.add_done_callback(self._closing_links.discard)
 
     # Called by links
 
@@ -275,20 +256,24 @@ class TcpTransport:
         """Pass a message to the owner."""
         self._notifications.message(link.peer, message, tensors)
 
-    def on_aside(self, link: PeerLink, message: Aside) -> None:
-        """A message arrived for the relayed connections, or for gossip."""
-        if not isinstance(message, LinkGossip):
-            self.relayed.on_message(link.peer, message)
-        elif self._gossip is not None:
-            self._gossip.on_data(link.peer.peer_id, message.data)
+    def on_aside(self, link: PeerLink, message: Aside | Envelope) -> None:
+        """A message arrived for another part of the transport."""
+        if isinstance(message, Envelope):
+            self.asides.on_envelope(link.peer.peer_id, message)
+        elif not link.closed:
+            self._take_aside(link.peer, message)
 
-    def _tell(self, peer_id: str, message: Aside) -> bool:
-        """Send a link message to a member; return whether there is a link to it."""
-        link = self._links.get(peer_id)
-        if link is None or not link.info().up:
-            return False
-        link.tell(message)
-        return True
+    def _take_aside(self, sender: Peer, message: Aside) -> None:
+        if isinstance(message, Renewal):
+            self.on_renewal(message.certificate)
+        elif not isinstance(message, LinkGossip):
+            self.relayed.on_message(sender, message)
+        elif self._gossip is not None:
+            self._gossip.on_data(sender.peer_id, message.data)
+
+    def _dial_envelope(self, peer: Peer, envelope: Envelope) -> None:
+        if self._gossip is not None:
+            self._gossip.pass_on(peer, envelope)
 
     def peer_up(self, link: PeerLink) -> None:
         """Report that the link is up."""
@@ -327,7 +312,7 @@ class TcpTransport:
             return
         entry = self._connections.place_of(connection)
         dialled = entry[1] if entry is not None else None
-        refusal = check_hello(self._hello, hello, connection.peer_id, self._peer_id, self._members, dialled)
+        refusal = check_hello(self._hello, hello, connection.peer_id, self._peer_id, self._table.members, dialled)
         link = self._links.get(connection.peer_id)
         if refusal is None and (link is None or self._closing):
             refusal = Refusal(NOT_READY, "the transport is closing")

@@ -19,6 +19,7 @@ EPILOG = """examples:
   tessera config train                                   explain the settings of the section `train`
 
 `tessera COMMAND --help` explains a command and shows an example."""
+OWNER_HELP = "folder with the owner's key (default: where the run created it)"
 RUN_HELP = "run id (default: the newest run)"
 ADDRESS_HELP = "address of the run's Ray cluster (default: found by the run id)"
 
@@ -39,7 +40,7 @@ def argument_parser() -> argparse.ArgumentParser:
     _add_plan(commands)
     _add_invite(commands)
     _add_ticket_and_join(commands)
-    _add_revoke(commands)
+    _add_owner_commands(commands)
     _add_doctor(commands)
     _add_status(commands)
     _add_stop_and_leave(commands)
@@ -185,17 +186,16 @@ def _add_ticket_and_join(commands: Subcommands) -> None:
     ticket = _add(
         commands,
         "ticket",
-        "Print a command with which one more participant joins a run that is under way (run owner only).",
+        "Print a command with which one more participant joins a run that is under way (owner or delegate).",
         "tessera ticket 1217-093000-otter",
     )
     complete_with(ticket.add_argument("run", nargs="?", default="", help=RUN_HELP), complete_run)
-    ticket.add_argument("--days", type=int, default=90, metavar="N", help="how long it is valid, also after the join")
+    ticket.add_argument("--days", type=int, default=90, metavar="N", help="how long it is valid unless it is renewed")
     ticket.add_argument(
         "--machines", type=int, default=1, metavar="N", help="print N tickets with one share of the model together"
     )
-    ticket.add_argument(
-        "--owner", default="", metavar="FOLDER", help="folder with the owner's key (default: where the run created it)"
-    )
+    ticket.add_argument("--owner", default="", metavar="FOLDER", help=OWNER_HELP)
+    ticket.add_argument("--delegate", default="", metavar="FOLDER", help="what `tessera delegate` has written")
     ticket.add_argument("--address", default="", help=ADDRESS_HELP)
     join = _add(
         commands,
@@ -226,7 +226,7 @@ def _mbit(text: str) -> str:
     return text.lower().removesuffix("/s").removesuffix("mbit")
 
 
-def _add_revoke(commands: Subcommands) -> None:
+def _add_owner_commands(commands: Subcommands) -> None:
     revoke = _add(
         commands,
         "revoke",
@@ -234,11 +234,22 @@ def _add_revoke(commands: Subcommands) -> None:
         "tessera revoke 1217-093000-otter amber-bear",
     )
     complete_with(revoke.add_argument("run", help="run id"), complete_run)
-    revoke.add_argument("names", nargs="+", metavar="NAME", help="participant, as `tessera ticket` has named it")
-    revoke.add_argument(
-        "--owner", default="", metavar="FOLDER", help="folder with the owner's key (default: where the run created it)"
+    revoke.add_argument("names", nargs="+", metavar="NAME", help="of a participant, or of a delegate")
+    renew = _add(commands, "renew", "Extend the tickets of all participants now (run owner only).", "tessera renew")
+    complete_with(renew.add_argument("run", nargs="?", default="", help=RUN_HELP), complete_run)
+    delegate = _add(
+        commands,
+        "delegate",
+        "Let another person print tickets (run owner only).",
+        "tessera delegate 1217-093000-otter lab",
     )
-    revoke.add_argument("--address", default="", help=ADDRESS_HELP)
+    complete_with(delegate.add_argument("run", help="run id"), complete_run)
+    delegate.add_argument("name", metavar="NAME", help="the names of that person's tickets begin with it")
+    delegate.add_argument("--out", default="", metavar="FOLDER", help="new folder for the key (default: NAME)")
+    for command in (revoke, renew, delegate):
+        command.add_argument("--owner", default="", metavar="FOLDER", help=OWNER_HELP)
+    for command in (revoke, renew):
+        command.add_argument("--address", default="", help=ADDRESS_HELP)
 
 
 def _add_doctor(commands: Subcommands) -> None:

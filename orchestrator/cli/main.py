@@ -85,7 +85,7 @@ def _run(options: argparse.Namespace, command_line: str, console: Console) -> in
             from orchestrator.cli.leave import leave_run
 
             return leave_run(options.run, options.names, options.address, console)
-        case "ticket" | "join" | "revoke" | "pause" | "resume":
+        case "ticket" | "join" | "delegate" | "renew" | "revoke" | "pause" | "resume":
             from orchestrator.cli.joining.command import run_joining_command
 
             return run_joining_command(options, command_line, console)

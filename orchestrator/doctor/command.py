@@ -26,6 +26,7 @@ from orchestrator.doctor.participants import check_participant, other_addresses
 from orchestrator.doctor.path import check_path, observe
 from orchestrator.doctor.reachability import reachable
 from orchestrator.doctor.software import check_devices, check_packages
+from orchestrator.doctor.speed import check_speed, measure_speed
 
 COLOURS = {Level.GOOD: "green", Level.WARNING: "yellow", Level.PROBLEM: "bold red"}
 
@@ -46,6 +47,7 @@ def examine(config: RunConfig, addresses: Sequence[str], greeter: Greeter | None
         yield from (greeted := greet_all(greeter, invited))
         if accepting := [one.about for one in greeted if one.level is Level.GOOD]:
             yield from check_path(observe(greeter, accepting))
+            yield from check_speed(measure_speed(greeter, accepting))
             with reachable(config, greeter, accepting) as (_, finding):
                 yield finding
     for address in (*([] if greeter else invited), *addresses):

@@ -13,7 +13,8 @@ from dataclasses import dataclass
 from actors.transport.connections.address import is_loopback, split_address
 from actors.transport.connections.handshake import understand_each_other
 from actors.transport.connections.messages import LINK_MESSAGES, PROTOCOL, SOFTWARE, Hello, Refusal
-from actors.transport.gossip.gossip_connection import MAX_HELLO, FrameKind
+from actors.transport.gossip.gossip_connection import FrameKind
+from actors.transport.gossip.speed_test import FRAME_BYTES
 from actors.transport.security.identity import Identity
 from actors.transport.security.tls import client_context
 from actors.transport.wire.errors import WireError
@@ -108,7 +109,7 @@ def read_frame(connection: ssl.SSLSocket) -> bytes:
     """Return the content of the next frame. Raises ConnectionError at the end, and WireError for what is no frame."""
     head = _exactly(connection, 4)
     size = int.from_bytes(head[1:], "big")
-    if size > MAX_HELLO or head[0] not in (FrameKind.HELLO, FrameKind.REFUSAL, FrameKind.OBSERVED):
+    if size > FRAME_BYTES or head[0] not in (FrameKind.HELLO, FrameKind.REFUSAL, FrameKind.OBSERVED, FrameKind.SPEED):
         raise WireError("no-hello", "this is no hello")
     return _exactly(connection, size)
 

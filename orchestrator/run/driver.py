@@ -46,6 +46,7 @@ from orchestrator.run.participants.launcher import (
     fault_folder,
     launch,
 )
+from orchestrator.run.participants.renewals import PeriodicRenewal
 from orchestrator.run.participants.report import (
     LIBRARY_LOG,
     ReportOpener,
@@ -204,7 +205,9 @@ def _train_once(
         telemetry.begin(genesis)
     churn = ScheduledChurn(config, report, started, churn_schedule(config))
     faults = DriverFaults(fault_schedule(config), initial_participants(config), FaultLog(fault_folder(report.folder)))
-    monitor = RunMonitor(started, config.checkpoint.first_commit, telemetry, faults, churn, check_commit)
+    monitor = RunMonitor(
+        started, config.checkpoint.first_commit, telemetry, faults, churn, check_commit, PeriodicRenewal(config)
+    )
     try:
         outcome = monitor.wait_for_end()
     except KeyboardInterrupt as interrupt:

@@ -69,6 +69,7 @@ class RunMonitor:
         faults: faults that hit the driver.
         churn: scheduled joins and leaves.
         check_commit: called with each commit; may raise RunFailedError.
+        renew: called about once a second with a MeshActor that answers.
     """
 
     def __init__(
@@ -79,7 +80,9 @@ class RunMonitor:
         faults: DriverFaults,
         churn: ScheduledChurn,
         check_commit: Callable[[CommitRecord], None] = lambda record: None,
+        renew: Callable[[Any], None] = lambda actor: None,
     ) -> None:
+        self._renew = renew
         self._started, self._telemetry = started, telemetry
         self._faults, self._churn, self._check_commit = faults, churn, check_commit
         self._polled: list[PolledParticipant] = []
@@ -210,3 +213,4 @@ class RunMonitor:
             ready, _ = ray.wait([call], timeout=1.0)
             if ready:
                 self._telemetry.status(ray.get(call))
+                self._renew(present.launched.actor)

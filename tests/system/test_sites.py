@@ -17,6 +17,7 @@ import pytest
 from actors.participant.storage.state_dir import participants_folder
 from actors.transport.security.identity import Identity, Owner
 from actors.transport.security.tls import client_context
+from orchestrator.cli.main import main
 from orchestrator.run.local.local_cluster import LocalCluster
 from orchestrator.run.participants.tickets import Ticket
 from tests.ports import free_ports
@@ -188,7 +189,8 @@ def test_somebody_joins_with_a_ticket_and_leaves_and_the_ticket_works_once(clust
     training = cluster.start("simulate", *run, "emulate.tokens_per_s=1500", run_id="with-ticket")
     wait_for(lambda: committed(cluster.output, "with-ticket") > 0, "the first step")
     tessera = [sys.executable, "-m", "orchestrator"]
-    ticket = [*tessera, "ticket", "with-ticket", "--address", cluster.address]
+    assert main(["delegate", "with-ticket", "lab", f"--out={tmp_path / 'lab'}"]) == 0
+    ticket = [*tessera, "ticket", "with-ticket", "--address", cluster.address, f"--delegate={tmp_path / 'lab'}"]
     line = subprocess.run(ticket, cwd=ROOT, check=True, capture_output=True, text=True).stdout
     assert line.startswith("tessera join tessera1-")
     assert Ticket.decode(line.split()[2]).decision.startswith("1:")
@@ -205,6 +207,8 @@ def test_somebody_joins_with_a_ticket_and_leaves_and_the_ticket_works_once(clust
 
     first = join("first", f"ray.address={cluster.address}")
     wait_for(lambda: len(committed_steps(cluster.output, "with-ticket")[-1]["counted"]) == 3, "the newcomer's work")
+    renew = [*tessera, "renew", "with-ticket", "--address", cluster.address]
+    assert "The ticket of lab_" in subprocess.check_output(renew, cwd=ROOT, text=True)
     output, _ = (second := join("second")).communicate(timeout=HANGS_S)  # with a Ray cluster of its own
     assert second.returncode == 1 and "another participant has used this ticket" in " ".join(output.split())
     first.send_signal(signal.SIGINT)

@@ -95,6 +95,11 @@ class MemberRecord:
     ticket: str = ""
     """With which it has come, by its certificate; empty if the run's owner has invited it itself."""
 
+    @property
+    def credential(self) -> bytes:
+        """Its certificates."""
+        return bytes(unpack_list(self.wire)[3])
+
 
 @dataclass(frozen=True, slots=True)
 class FailureStatement:
@@ -187,7 +192,7 @@ class StatementSigner:
     def __init__(self, run_id: str, crypto: Crypto, credential: bytes) -> None:
         self._domain = _domain(run_id)
         self._crypto = crypto
-        self._credential = credential
+        self.credential = credential
         self.cache: OrderedDict[bytes, Statement] = OrderedDict()
 
     def sign_record(self, member: LocalMember, generation: int, incarnation: int) -> MemberRecord:
@@ -206,7 +211,7 @@ class StatementSigner:
         ]
         body: bytes = msgpack.packb(values)
         signature = self._crypto.sign(self._domain + body)
-        return _read_record(body, signature, self._credential)
+        return _read_record(body, signature, self.credential)
 
     def sign_failure(
         self, subject: str, incarnation: int, state: FailureState, evidence: Evidence, reporter: str

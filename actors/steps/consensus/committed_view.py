@@ -8,6 +8,10 @@ from functools import cached_property
 
 from actors.steps.schema.digest import digest
 
+MANY_MEMBERS, LONG_TURN = 32, 16
+"""Among more members, a leader stays for this many slots, because it has to connect to all of them first. With more
+slots, a slow leader costs more steps in a row."""
+
 
 @dataclass(frozen=True, order=True)
 class Voter:
@@ -104,8 +108,9 @@ class CommittedView:
         return {member.peer_id: number for number, member in enumerate(self.members)}
 
     def ballot_owner(self, slot: int, ballot: int) -> Voter:
-        """Return the member that may lead with this ballot. Members take turns; each slot begins with another."""
-        return self.members[(slot + ballot) % len(self.members)] if self.members else NO_VOTER
+        """Return the member that may lead with this ballot. Members take turns of one slot, or of `LONG_TURN`."""
+        turn = slot // LONG_TURN if len(self.members) > MANY_MEMBERS else slot
+        return self.members[(turn + ballot) % len(self.members)] if self.members else NO_VOTER
 
 
 Route = tuple[str, ...]

@@ -198,6 +198,8 @@ class PeerUp:
     """For messages; empty if it is not known."""
     ticket: str = ""
     """With which it has come, by its certificate; empty if the run's owner has invited it itself."""
+    presumed: bool = False
+    """The link has not formed yet, and does with the first message. This event is then repeated."""
 
 
 @dataclass(frozen=True)

@@ -65,6 +65,8 @@ class KnownPeers:
 
     reachable: set[str] = field(default_factory=set)
     """Peers that can be reached, and this participant itself."""
+    presumed: set[str] = field(default_factory=set)
+    """Reachable ones whose link has not formed yet; see `PeerUp`."""
     gone: dict[str, str] = field(default_factory=dict)
     """Peers that the mesh holds dead, or that left -> why."""
     names: dict[str, str] = field(default_factory=dict)
@@ -329,6 +331,7 @@ class StepContext:
         if gone:
             self.peers.gone.setdefault(peer, reason)
         self.peers.reachable.discard(peer)
+        self.peers.presumed.discard(peer)
         if not self.finished:
             self.everyone.peer_lost(peer)
 
@@ -338,6 +341,11 @@ class StepContext:
             self.inbox.append((message, payload))
         else:
             self.out.append(Send(to, message, payload))
+
+    def greet(self, peer: str, message: object) -> None:
+        """Send to a peer unless its link has never formed. For what all send to all, which would link each two."""
+        if peer not in self.peers.presumed:
+            self.send(peer, message)
 
     def send_newer_decision(self, peer: str, slot: int) -> None:
         """Send the newest decision to a peer that knows that of `slot`, if there is a newer one."""

@@ -296,7 +296,7 @@ class CheckpointSaver(Part):
     def peer_up(self, peer: str) -> None:
         """It may have missed the newest checkpoint, and progress of the one under way."""
         if self._context.saved.newest_checkpoint[1] >= 0:
-            self._context.send(peer, CheckpointAnnounced(*self._context.saved.newest_checkpoint))
+            self._context.greet(peer, CheckpointAnnounced(*self._context.saved.newest_checkpoint))
         self.peers_changed()
 
     def peer_lost(self, peer: str) -> None:

@@ -77,5 +77,5 @@ class Quorum(Part):
     def peer_up(self, peer: str) -> None:
         """It may have missed the removal."""
         for removal in self._context.proofs.removals if self._context.view.removed else ():
-            self._context.send(peer, removal)
+            self._context.greet(peer, removal)
         self.review()

@@ -43,7 +43,7 @@ class DecisionLog(Part):
 
     def peer_up(self, peer: str) -> None:
         """It may know decisions that this participant has missed."""
-        self._context.send(peer, DecisionRequest(self._context.decision.slot))
+        self._context.greet(peer, DecisionRequest(self._context.decision.slot))
 
     @on_message(DecisionRequest)
     def requested(self, peer: str, message: DecisionRequest) -> None:

@@ -60,6 +60,8 @@ class SelfReport(Part):
 
     def peer_up(self, peer: str) -> None:
         """The leader may have missed the last report; a member may let this participant in."""
+        if self._context.peers.presumed and self._context.timeouts.is_running(("join",)):
+            return  # the timer asks all members of a large mesh; this would ask each of them once for every other
         if not self._context.paxos.is_voter or self._context.view.member(peer) is not None:
             self.send()
 

@@ -54,6 +54,8 @@ class LinkPing:
     """Messages received over the control lane in this session. The receiver may drop them from its outbox."""
     bulk: int
     """The same for the bulk lane."""
+    unused: bool = False
+    """The sender does not need the link. If the receiver does not either, it closes the connections."""
 
 
 @dataclass(frozen=True)
@@ -93,10 +95,35 @@ class RelayAnswer:
 
 
 @dataclass(frozen=True)
+class DialRequest:
+    """The sender needs its link to the receiver, to which it cannot connect."""
+
+
+@dataclass(frozen=True)
 class LinkGossip:
     """A message of the gossip protocol, to a participant that others cannot connect to."""
 
     data: bytes
+
+
+@dataclass(frozen=True)
+class Renewal:
+    """The run's owner has extended the receiver's ticket."""
+
+    certificate: bytes
+
+
+@dataclass(frozen=True)
+class Envelope:
+    """An `Aside` for a member to which its sender has no link."""
+
+    sender: str
+    to: str
+    number: int
+    """Higher in each envelope of a sender."""
+    content: bytes
+    signature: bytes
+    hops_left: int
 
 
 @dataclass(frozen=True)
@@ -124,7 +151,10 @@ LINK_MESSAGES.message(kind="link.bye", lane=Lane.CONTROL)(Goodbye)
 LINK_MESSAGES.message(kind="link.gossip", lane=Lane.CONTROL)(LinkGossip)
 LINK_MESSAGES.message(kind="link.call", lane=Lane.CONTROL)(RelayCall)
 LINK_MESSAGES.message(kind="link.answer", lane=Lane.CONTROL)(RelayAnswer)
+LINK_MESSAGES.message(kind="link.envelope", lane=Lane.CONTROL)(Envelope)
+LINK_MESSAGES.message(kind="link.renewal", lane=Lane.CONTROL)(Renewal)
+LINK_MESSAGES.message(kind="link.dial", lane=Lane.CONTROL)(DialRequest)
 LINK_MESSAGES.message(kind="link.observed", lane=Lane.CONTROL)(Observed)
 
-Aside = RelayCall | RelayAnswer | LinkGossip
+Aside = RelayCall | RelayAnswer | DialRequest | LinkGossip | Renewal
 """Messages that a link carries for other parts of the transport."""

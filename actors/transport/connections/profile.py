@@ -36,6 +36,13 @@ class LinkProfile:
     dial_s: float = 2.0
     """Time limit for a gossip connection; its messages are then dropped. Four round trips and a busy machine."""
 
+    full_mesh: int = 32
+    """Up to this many members, each two keep a link. With more, routers and relays hold more connections; with fewer,
+    more messages wait for one."""
+
+    standby_s: float = 120.0
+    """In a larger mesh, a link without messages for this long closes its connections."""
+
 
 _LAN = LinkProfile(
     name="lan", ping_s=1.0, idle_ping_s=5.0, silence_s=15.0, redial_s=3.0, connect_s=60.0, handshake_s=10.0

@@ -1,6 +1,6 @@
 """One TLS connection for gossip: a hello from each side, then short messages.
 
-    u8 kind | u24 length | bytes       kinds: data, hello, refusal, bye, dial-back, observe, observed
+    u8 kind | u24 length | bytes       kinds: see `FrameKind`
 
 A frame and its TLS record fit one segment. Nothing is acknowledged or sent again, because gossip may be lost.
 """
@@ -14,8 +14,9 @@ from itertools import count
 from typing import Protocol
 
 from actors.transport.connections.address import split_address
-from actors.transport.connections.messages import LINK_MESSAGES, Hello, Observed, Refusal
+from actors.transport.connections.messages import LINK_MESSAGES, Envelope, Hello, Observed, Refusal
 from actors.transport.connections.sockets import address_of
+from actors.transport.gossip.speed_test import MAX_BYTES
 from actors.transport.security.tls import peer_id_of
 from actors.transport.wire.errors import IdentityError, WireError
 
@@ -39,6 +40,8 @@ class FrameKind(enum.IntEnum):
     DIAL_BACK = 4
     OBSERVE = 5
     OBSERVED = 6
+    ENVELOPE = 7
+    SPEED = 8
 
 
 class GossipOwner(Protocol):
@@ -55,6 +58,12 @@ class GossipOwner(Protocol):
 
     def gossip_data(self, connection: GossipConnection, data: bytes) -> None:
         """A message arrived from an accepted peer."""
+
+    def gossip_envelope(self, connection: GossipConnection, envelope: Envelope) -> None:
+        """An accepted peer passes on a message."""
+
+    def gossip_speed_test(self, connection: GossipConnection, request: bytes) -> bytes:
+        """Return the answer to an accepted peer that measures its connection; see `speed_test`."""
 
     def gossip_dial_back(self, connection: GossipConnection, host: str, request: bytes) -> None:
         """An accepted peer, whose connection comes from `host`, asks whether it can be reached. Raises WireError."""
@@ -83,6 +92,8 @@ class GossipConnection(asyncio.BufferedProtocol):
         self.agreed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._observations = 0
+        self._free_bytes = 0
+        """Of speed tests, which have their own limit."""
         self._owner = owner
         self._hello = hello
         self._handshake_s = handshake_s
@@ -100,10 +111,10 @@ class GossipConnection(asyncio.BufferedProtocol):
         if not self.agreed.done():
             self.agreed.set_result(None)
 
-    def send(self, kind: FrameKind, body: bytes) -> bool:
-        """Write a frame. Returns False if it was dropped."""
+    def send(self, kind: FrameKind, body: bytes, limit: int = WRITE_LIMIT) -> bool:
+        """Write a frame, unless more than `limit` bytes wait. Returns False if it was dropped."""
         transport = self._transport
-        if transport is None or transport.is_closing() or transport.get_write_buffer_size() > WRITE_LIMIT:
+        if transport is None or transport.is_closing() or transport.get_write_buffer_size() > limit:
             return False
         transport.write(bytes((kind, *len(body).to_bytes(3, "big"))) + body)
         return True
@@ -164,7 +175,9 @@ class GossipConnection(asyncio.BufferedProtocol):
             self._read()
         except WireError as error:
             self._malformed(error)
-        self._owner.gossip_read(self, nbytes)
+        free = min(nbytes, self._free_bytes)
+        self._free_bytes -= free
+        self._owner.gossip_read(self, nbytes - free)
 
     def connection_lost(self, exc: Exception | None) -> None:
         """The connection closed."""
@@ -197,6 +210,11 @@ class GossipConnection(asyncio.BufferedProtocol):
     def _frame(self, kind: int, body: bytes) -> None:
         if kind == FrameKind.DATA and self.accepted:
             self._owner.gossip_data(self, body)
+        elif kind == FrameKind.ENVELOPE and self.accepted:
+            envelope = LINK_MESSAGES.decode(body)
+            if not isinstance(envelope, Envelope):
+                raise WireError("bad-envelope", f"{type(envelope).__name__} arrived instead of an envelope")
+            self._owner.gossip_envelope(self, envelope)
         elif kind == FrameKind.HELLO and not self.accepted:
             hello = LINK_MESSAGES.decode(body)
             if not isinstance(hello, Hello):
@@ -214,6 +232,10 @@ class GossipConnection(asyncio.BufferedProtocol):
             self._observations += 1
             if self._transport is not None and (source := self._transport.get_extra_info("peername")):
                 self.send(FrameKind.OBSERVED, LINK_MESSAGES.encode(Observed(address_of(source), time.time())))
+        elif kind == FrameKind.SPEED and self.accepted:
+            if answer := self._owner.gossip_speed_test(self, body):
+                self._free_bytes += len(body)
+            self.send(FrameKind.SPEED, answer, limit=MAX_BYTES if answer else WRITE_LIMIT)
         elif kind == FrameKind.BYE:
             self.closed_orderly = True
             if self._transport is not None:

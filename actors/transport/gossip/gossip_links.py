@@ -11,11 +11,10 @@ import logging
 import random
 import ssl
 from collections import deque
-from collections.abc import Callable
 from typing import Protocol
 
 from actors.transport.connections.handshake import check_compatible
-from actors.transport.connections.messages import Hello, LinkGossip
+from actors.transport.connections.messages import LINK_MESSAGES, Envelope, Hello
 from actors.transport.connections.peer_usage import PeerUsages
 from actors.transport.connections.profile import LinkProfile
 from actors.transport.connections.refusals import Refusals
@@ -23,6 +22,8 @@ from actors.transport.connections.sockets import dial
 from actors.transport.emulation.shaping import Shape
 from actors.transport.gossip.dial_back import DialBacks
 from actors.transport.gossip.gossip_connection import FrameKind, GossipConnection
+from actors.transport.gossip.speed_test import SpeedTests
+from actors.transport.wire.values import Peer
 
 logger = logging.getLogger("tessera.transport")
 
@@ -58,6 +59,16 @@ class GossipEvents(Protocol):
         there."""
 
 
+class GossipDetour(Protocol):
+    """The way to members without a gossip connection: over links and relays."""
+
+    def tell_gossip(self, peer_id: str, data: bytes, *, has_address: bool) -> bool:
+        """Send gossip, unless a connection to the member's address is the better way; return whether it was sent."""
+
+    def on_envelope(self, source: str, envelope: Envelope) -> None:
+        """Take an envelope that a peer has passed on."""
+
+
 class GossipLinks:
     """All gossip connections of one participant."""
 
@@ -71,17 +82,16 @@ class GossipLinks:
         refusals: Refusals,
         usages: PeerUsages,
         shape: Shape | None,
-        tell: Callable[[str, LinkGossip], bool],
+        detour: GossipDetour,
     ) -> None:
-        self._tell = tell
-        """Sends a message over the link to a peer; returns whether there is one."""
+        self._detour = detour
         self._own_id, self._hello, self._context, self._profile = own_id, hello, context, profile
         self._events, self._refusals, self._usages = events, refusals, usages
         self._delay = (shape.delay_ms / 1e3, shape.jitter_ms / 1e3) if shape is not None else (0.0, 0.0)
         self._random = random.Random(shape.seed if shape is not None else 0)
         self._loop = asyncio.get_running_loop()
         self._links: dict[str, list[GossipConnection]] = {}
-        self._queues: dict[str, deque[bytes]] = {}
+        self._queues: dict[str, deque[tuple[FrameKind, bytes]]] = {}
         """peer id or address -> messages that wait for the connection"""
         self._tasks: set[asyncio.Task[None]] = set()
         self._all: set[GossipConnection] = set()
@@ -93,6 +103,7 @@ class GossipLinks:
         self._blocks_incoming = True
         """Whether messages from blocked peers are dropped, too."""
         self._dial_backs = DialBacks()
+        self.speed_tests = SpeedTests()
         self._closing = False
         self.dropped = 0
         """Messages that were not sent: no address, a full queue, or a slow peer."""
@@ -107,9 +118,17 @@ class GossipLinks:
             return
         connections = self._links.get(peer_id)
         if connections:
-            self._write(connections[0], data)
-        elif addresses or len(data) > MAX_OVER_LINK or not self._tell(peer_id, LinkGossip(data)):
-            self._dial(peer_id, peer_id, addresses, data)
+            self._write(connections[0], FrameKind.DATA, data)
+        elif len(data) > MAX_OVER_LINK or not self._detour.tell_gossip(peer_id, data, has_address=bool(addresses)):
+            self._dial(peer_id, peer_id, addresses, FrameKind.DATA, data)
+
+    def pass_on(self, peer: Peer, envelope: Envelope) -> None:
+        """Send an envelope to a member with an address."""
+        data = LINK_MESSAGES.encode(envelope)
+        if connections := self._links.get(peer.peer_id):
+            self._write(connections[0], FrameKind.ENVELOPE, data)
+        elif peer.peer_id not in self._blocked:
+            self._dial(peer.peer_id, peer.peer_id, (_PREFIX + peer.address,), FrameKind.ENVELOPE, data)
 
     def contact(self, address: str, data: bytes) -> None:
         """Send to the participant that answers at an address."""
@@ -119,7 +138,7 @@ class GossipLinks:
         if known is not None and known in self._links:
             self.send(known, (), data)
         else:
-            self._dial(address, "", (address,), data)
+            self._dial(address, "", (address,), FrameKind.DATA, data)
 
     def block(self, peers: set[str], *, incoming: bool = True) -> None:
         """Fault injection: drop messages to these peers, and from them if `incoming`. An empty set ends the fault."""
@@ -152,7 +171,7 @@ class GossipLinks:
         self._all.add(connection)
         return connection
 
-    def _dial(self, key: str, peer_id: str, addresses: tuple[str, ...], data: bytes) -> None:
+    def _dial(self, key: str, peer_id: str, addresses: tuple[str, ...], kind: FrameKind, data: bytes) -> None:
         usable = [address for address in addresses if address.startswith(_PREFIX)]
         if self._closing or not usable:
             self.dropped += 1
@@ -163,7 +182,7 @@ class GossipLinks:
             task = self._loop.create_task(self._connect(key, peer_id, usable))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
-        queue.append(data)
+        queue.append((kind, data))
         if len(queue) > MAX_QUEUED:
             queue.popleft()
             self.dropped += 1
@@ -179,8 +198,8 @@ class GossipLinks:
         finally:
             queue = self._queues.pop(key)
         if connection is not None:
-            for data in queue:
-                self._write(connection, data)
+            for kind, data in queue:
+                self._write(connection, kind, data)
         elif self._peer_at.get(addresses[0]) != self._own_id:
             self.dropped += len(queue)
             self._unreachable(peer_id, addresses[0], refused)
@@ -221,19 +240,19 @@ class GossipLinks:
         if not self._closing:
             self._events.on_gossip_unreachable(peer_id, address, refused)
 
-    def _write(self, connection: GossipConnection, data: bytes) -> None:
+    def _write(self, connection: GossipConnection, kind: FrameKind, data: bytes) -> None:
         connection.used_at = self._loop.time()
         delay, jitter = self._delay
         if not delay and not jitter:
-            self._write_now(connection, data)
+            self._write_now(connection, kind, data)
             return
         now = self._loop.time()
         due = max(now + delay + jitter * self._random.random(), self._last_due_at.get(connection, 0.0) + _MIN_SPACING_S)
         self._last_due_at[connection] = due
-        self._loop.call_at(due, self._write_now, connection, data)
+        self._loop.call_at(due, self._write_now, connection, kind, data)
 
-    def _write_now(self, connection: GossipConnection, data: bytes) -> None:
-        if connection.peer_id in self._blocked or not connection.send(FrameKind.DATA, data):
+    def _write_now(self, connection: GossipConnection, kind: FrameKind, data: bytes) -> None:
+        if connection.peer_id in self._blocked or not connection.send(kind, data):
             self.dropped += 1
 
     # Called by connections
@@ -299,6 +318,12 @@ class GossipLinks:
         connection.used_at = self._loop.time()
         self.on_data(connection.peer_id, data)
 
+    def gossip_envelope(self, connection: GossipConnection, envelope: Envelope) -> None:
+        """An envelope arrived."""
+        connection.used_at = self._loop.time()
+        if not (connection.peer_id in self._blocked and self._blocks_incoming):
+            self._detour.on_envelope(connection.peer_id, envelope)
+
     def on_data(self, peer_id: str, data: bytes) -> None:
         """Pass on what has arrived from a peer, over a gossip connection or over its link."""
         if peer_id in self._blocked and self._blocks_incoming:
@@ -308,6 +333,10 @@ class GossipLinks:
         except Exception:
             logger.exception("the handler for gossip from %s failed", peer_id[:8])
             self._refusals.count("handler-failed", f"gossip from {peer_id[:8]}", peer_id)
+
+    def gossip_speed_test(self, connection: GossipConnection, request: bytes) -> bytes:
+        """Return the answer to a peer that measures its connection."""
+        return self.speed_tests.answer(request, self._loop.time())
 
     def gossip_dial_back(self, connection: GossipConnection, host: str, request: bytes) -> None:
         """Show a peer whether it can be reached. Raises WireError for a malformed request."""

@@ -2,33 +2,35 @@
 
     connecting --both hellos--> up --a lane breaks--> broken --both hellos--> up     no message is lost or repeated
                                  +--- silent, or broken for too long ---> lost --both hellos--> up in another session
+                                 +--- unused, in a large mesh ---> standby --a message--> up
 
 Both sides count messages within a session. A side that restarted, or gave the link up, names another session in its
 hello. The other side then drops its queue and reports that the peer was lost and is back.
 
 Where to look: `backpressure` admits messages to the queue, `outbox` keeps them until they are acknowledged, `liveness`
-decides when the peer is lost.
+decides when the peer is lost, `redial` when to dial.
 """
 
 from __future__ import annotations
 
 import asyncio
 import dataclasses
-import logging
 import math
 import secrets
 from typing import Protocol
 
 from actors.transport.connections.connection import Connection
-from actors.transport.connections.messages import Aside, Goodbye, Hello, LinkAck, LinkPing, LinkPong
+from actors.transport.connections.messages import Aside, Envelope, Goodbye, Hello, LinkAck, LinkPing, LinkPong
 from actors.transport.connections.profile import LinkProfile
 from actors.transport.connections.sockets import loss_of
 from actors.transport.emulation.shaper import Shaper
 from actors.transport.links.backpressure import OutboxDropped, OutboxFull
 from actors.transport.links.busy_time import BusyTime
+from actors.transport.links.delayed_ack import DelayedAck
 from actors.transport.links.lane import LinkLane
 from actors.transport.links.liveness import Liveness
 from actors.transport.links.rate import RateMeter
+from actors.transport.links.redial import Redial
 from actors.transport.links.uplink_scheduler import UplinkScheduler
 from actors.transport.wire.deadline import Deadline
 from actors.transport.wire.errors import LinkError, WireError
@@ -36,21 +38,11 @@ from actors.transport.wire.frame import Frame
 from actors.transport.wire.schema import Lane
 from actors.transport.wire.values import Array, LinkInfo, Path, Peer
 
-logger = logging.getLogger("tessera.transport")
-_ACK_BYTES = 1 << 20
-"""Received bytes after which an acknowledgement is sent at once."""
-_ACK_MESSAGES = 64
-_ACK_DELAY_S = 0.1
 _IN_USE_S = 10.0
 """Seconds after a message for which a link counts as in use, and is pinged often."""
-_OTHER_DIALS_S = 2.0
-"""Without a connection for this long, the participant with the larger id dials, too: a router may keep the other one
-from reaching it. With less, both dial each time; with more, such a participant takes part later."""
 _SILENT = 0.2
 """Other connections are tried after this share of `silence_s` without an answer. With less, a busy peer has to accept
 more of them; with more, messages wait for longer when a relay dies or an address changes."""
-_MIN_REDIAL_S, _MAX_REDIAL_S = 0.05, 1.0
-"""The pause between two dials doubles from the first to the second."""
 
 
 class LinkHost(Protocol):
@@ -72,7 +64,7 @@ class LinkHost(Protocol):
     def deliver(self, link: PeerLink, message: object, tensors: tuple[Array, ...]) -> None:
         """Pass a message to the owner of the transport."""
 
-    def on_aside(self, link: PeerLink, message: Aside) -> None:
+    def on_aside(self, link: PeerLink, message: Aside | Envelope) -> None:
         """A message arrived for another part of the transport."""
 
     def peer_up(self, link: PeerLink) -> None:
@@ -98,19 +90,16 @@ class PeerLink:
         self._rtt: float | None = None
         self._rate = RateMeter()
         self._pinged_at = -math.inf
-        self._used_at = self._loop.time()
+        self._used_at = -math.inf
         """When the last message was sent or received, link messages excluded."""
         self._peer_closing = False
         """The peer sent a Goodbye."""
-        self._unacked_bytes = self._unacked_messages = 0
-        self._ack_timer: asyncio.TimerHandle | None = None
+        self._acks = DelayedAck(lambda: self.tell(LinkAck(*self._received())))
         self.closed = False
         self._reported_up = False
         """The last report to the owner was that the peer is up."""
-        self._dials_first = dials
-        self._silent: asyncio.Future[None] = self._loop.create_future()
-        """Done while pings are not answered."""
-        self._tasks = [self._loop.create_task(self._keep_connected(lane)) for lane in self.lanes.values()]
+        self._permanent = True
+        self._redial = Redial(self.lanes.values(), lambda lane: host.dial(self, lane), peer.name, first=dials)
 
     # Connections
 
@@ -145,13 +134,12 @@ class PeerLink:
         dialled: by this participant.
         """
         old = self.lanes[lane].connection
-        if dialled or not self._dials_first:  # what was dialled here was needed, or would have been closed by `attach`
+        if dialled or not self._redial.first:  # what was dialled here was needed, or `attach` would have closed it
             return False
         if old is None:
             return self.lanes[lane].pending is not None
         better = old.path is Path.RELAYED and new.path is not Path.RELAYED
-        silent = self._loop.time() - self.lanes[lane].heard_at > _OTHER_DIALS_S / 2
-        return not better and not silent
+        return not better and not self._redial.is_stale(self.lanes[lane])
 
     def _go_live(self) -> None:
         """Start both lanes when both have a connection and their hellos name the same session."""
@@ -167,7 +155,8 @@ class PeerLink:
         self._peer_session = session
         self._peer_closing = False
         self._liveness.on_up(self._loop.time())
-        self._heard()
+        self._redial.silent = False
+        self._redial.wanted.set()
         if not self._reported_up:
             self._reported_up = True
             self._host.peer_up(self)
@@ -190,6 +179,8 @@ class PeerLink:
             if lane.connection is connection:
                 lane.disconnect()
                 self._liveness.on_broken(self._loop.time())
+                if lane.pending is None:
+                    self._stand_by_if_unused()
         if self._peer_closing and not self.closed and all(lane.connection is None for lane in self.lanes.values()):
             self._declare_lost("it closed its links")
 
@@ -207,28 +198,42 @@ class PeerLink:
             if connection is not None:
                 connection.abort(reason)
 
-    async def _keep_connected(self, lane: LinkLane) -> None:
-        """Dial whenever the lane has no connection, or the peer is silent: its address or its relay may be gone."""
-        pause = _MIN_REDIAL_S
-        while not self.closed:
-            if lane.connection is None and not self._dials_first:
-                await asyncio.sleep(_OTHER_DIALS_S)
-            if lane.connection is not None and not self._silent.done():
-                await asyncio.wait({lane.connection.closed, self._silent}, return_when=asyncio.FIRST_COMPLETED)
-                pause = _MIN_REDIAL_S
-            elif not await self._try_dial(lane):
-                await asyncio.sleep(pause)
-                pause = min(2 * pause, _MAX_REDIAL_S)
+    # Standby
 
-    async def _try_dial(self, lane: LinkLane) -> bool:
-        """Dial once, if it is still needed. An unexpected error is logged, so that dialling continues."""
-        try:
-            async with lane.changing:
-                connected = lane.connection is not None and not self._silent.done()
-                return connected or await self._host.dial(self, lane.lane)
-        except Exception:
-            logger.exception("unexpected error while dialling %s", self.peer.name)
-            return False
+    @property
+    def on_standby(self) -> bool:
+        """Whether the link has no connections because neither side needs it."""
+        return not self._redial.wanted.is_set()
+
+    def set_permanent(self, *, permanent: bool) -> None:
+        """Keep the link connected even without messages, or not."""
+        self._permanent = permanent
+        if permanent:
+            self._wake()
+        elif not (self.up or self.on_standby):
+            self._stand_by_if_unused()
+
+    @property
+    def _unused(self) -> bool:
+        recent = self._loop.time() - self._used_at < self._host.profile.standby_s
+        return not (self._permanent or recent or any(lane.outbox.queued_bytes for lane in self.lanes.values()))
+
+    def _stand_by_if_unused(self) -> None:
+        """Close the connections, but keep the session. If the peer needs the link after all, it dials again."""
+        if self._unused and not (self._liveness.lost or self._peer_closing or self.closed):
+            self._redial.wanted.clear()
+            self._liveness.on_standby()
+            self._abort("the link is not needed")
+
+    def use(self) -> None:
+        """One side has messages for the other."""
+        self._used_at = self._loop.time()
+        self._wake()
+
+    def _wake(self) -> None:
+        if self.on_standby:
+            self._liveness.on_wanted(self._loop.time())
+            self._redial.wanted.set()
 
     # Liveness
 
@@ -255,14 +260,10 @@ class PeerLink:
         interval = self._host.profile.ping_s if busy else self._host.profile.idle_ping_s
         if now >= self._pinged_at + interval and self.lanes[Lane.CONTROL].live:
             self._pinged_at = now
-            self._send_unsequenced(LinkPing(now, *self._received()))
+            self._send_unsequenced(LinkPing(now, *self._received(), self._unused))
         unanswered = now - self._liveness.heard_at - interval
-        if self._liveness.up and unanswered > _SILENT * self._host.profile.silence_s and not self._silent.done():
-            self._silent.set_result(None)
-
-    def _heard(self) -> None:
-        if self._silent.done():
-            self._silent = self._loop.create_future()
+        if self.up and unanswered > _SILENT * self._host.profile.silence_s:
+            self._redial.silent = True
 
     def on_bytes(self, connection: Connection, nbytes: int) -> None:
         """The peer sent bytes."""
@@ -270,14 +271,14 @@ class PeerLink:
         if connection.hello is not None:
             self.lanes[connection.hello.lane].on_bytes(nbytes, now, in_payload=connection.in_payload)
         self._liveness.on_bytes(now)
-        self._heard()
+        self._redial.silent = False
 
     # Messages
 
     async def send(self, frame: Frame, deadline: Deadline) -> None:
         """Queue a message. Raises LinkError."""
         name, lane = self.peer.name, self.lanes[frame.kind.lane]
-        self._used_at = self._loop.time()
+        self.use()
         if self._liveness.lost or self.closed:
             raise LinkError(name, f"the peer is lost; {frame.kind.kind} was not sent")
         if deadline.expired:
@@ -301,11 +302,13 @@ class PeerLink:
             self.lanes[Lane.BULK].on_ack(message.bulk)
             if isinstance(message, LinkPing):
                 self._send_unsequenced(LinkPong(message.sent_at, *self._received()))
+                if message.unused:
+                    self._stand_by_if_unused()
             elif isinstance(message, LinkPong):
                 self._update_rtt(message.sent_at)
         elif isinstance(message, Goodbye):
             self._peer_closing = True
-        elif isinstance(message, Aside):
+        elif isinstance(message, Aside | Envelope):
             self._host.on_aside(self, message)
         else:
             self.count_received(connection, sum(tensor.nbytes for tensor in tensors))
@@ -317,22 +320,10 @@ class PeerLink:
             return
         self._used_at = self._loop.time()
         self.lanes[connection.hello.lane].received += 1
-        self._unacked_messages += 1
-        self._unacked_bytes += nbytes
-        if self._unacked_bytes >= _ACK_BYTES or self._unacked_messages >= _ACK_MESSAGES:
-            self._acknowledge()
-        elif self._ack_timer is None:
-            self._ack_timer = self._loop.call_later(_ACK_DELAY_S, self._acknowledge)
-
-    def _acknowledge(self) -> None:
-        if self._ack_timer is not None:
-            self._ack_timer.cancel()
-            self._ack_timer = None
-        if self.lanes[Lane.CONTROL].live:
-            self._send_unsequenced(LinkAck(*self._received()))
+        self._acks.add(nbytes)
 
     def _received(self) -> tuple[int, int]:
-        self._unacked_bytes = self._unacked_messages = 0
+        self._acks.clear()
         return self.lanes[Lane.CONTROL].received, self.lanes[Lane.BULK].received
 
     def _send_unsequenced(self, message: object) -> None:
@@ -348,6 +339,11 @@ class PeerLink:
 
     # State and closing
 
+    @property
+    def up(self) -> bool:
+        """Whether both lanes work."""
+        return self._liveness.up
+
     def info(self) -> LinkInfo:
         """Return the state of the link."""
         lanes = self.lanes.values()
@@ -361,12 +357,12 @@ class PeerLink:
             sum(lane.received_bytes for lane in lanes),
             sum(lane.outbox.queued_bytes for lane in lanes),
             self.lanes[Lane.BULK].arriving_s,
-            self._liveness.state(paths, silent=self._silent.done(), formed=self._reported_up),
+            self._liveness.state(paths, silent=self._redial.silent, formed=self._reported_up),
             loss_of(bulk.socket) if (bulk := self.lanes[Lane.BULK].connection) is not None else None,
             self._rate.bytes_per_s,
         )
 
-    def tell(self, message: Goodbye | Aside) -> None:
+    def tell(self, message: Goodbye | LinkAck | Aside | Envelope) -> None:
         """Send a message of the link itself, if the link is up."""
         if self.lanes[Lane.CONTROL].live:
             self._send_unsequenced(message)
@@ -379,14 +375,12 @@ class PeerLink:
     def stop(self) -> list[Connection]:
         """Stop sending and dialling. Returns the connections, which the caller closes."""
         self.closed = True
-        for task in self._tasks:
-            task.cancel()
-        if self._ack_timer is not None:
-            self._ack_timer.cancel()
+        self._redial.stop()
+        self._acks.clear()
         for lane in self.lanes.values():
             lane.stop()
         return [lane.connection for lane in self.lanes.values() if lane.connection is not None]
 
     async def join(self) -> None:
         """Wait until dialling has stopped."""
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._redial.join()

@@ -27,6 +27,8 @@ class Liveness:
         self.heard_at = now
         """When the peer sent something last."""
         self._refused_at = -math.inf
+        self._standby = False
+        self._redial_s = profile.redial_s
         self.up = False
         """Both lanes work."""
         self.lost = False
@@ -35,6 +37,16 @@ class Liveness:
     def on_up(self, now: float) -> None:
         """Both lanes work."""
         self.up, self.lost, self._broken_at, self.heard_at = True, False, None, now
+        self._standby, self._redial_s = False, self._profile.redial_s
+
+    def on_standby(self) -> None:
+        """The link is not needed, so the peer cannot be lost."""
+        self.up, self._standby = False, True
+
+    def on_wanted(self, now: float) -> None:
+        """The link is needed again. It has more time than a broken one, because many may form at once."""
+        self._standby, self._broken_at = False, now
+        self._redial_s = self._profile.redial_s + self._profile.handshake_s
 
     def on_broken(self, now: float) -> None:
         """A lane broke. The timeout runs from the first of several breaks."""
@@ -64,6 +76,8 @@ class Liveness:
         if self.up:
             path = next((path for path in (Path.RELAYED, Path.PUNCHED) if path in paths), Path.DIRECT)
             return LinkState.DEGRADED if silent else LinkState(path)
+        if self._standby:
+            return LinkState.STANDBY
         if self.lost:
             return LinkState.LOST
         return LinkState.BROKEN if formed else LinkState.DIALING
@@ -78,7 +92,7 @@ class Liveness:
     def reason_lost(self, now: float) -> str | None:
         """Return why the peer is lost; None if it is not, or if the loss was reported."""
         profile = self._profile
-        if self.lost:
+        if self.lost or self._standby:
             return None
         if self.up:
             silent = now - self.heard_at
@@ -87,7 +101,7 @@ class Liveness:
             if self._refused_at > self._broken_at - REFUSAL_LEAD_S:
                 return "its connections broke, and its machine refuses further ones"
             broken = now - self._broken_at
-            if broken <= profile.redial_s:
+            if broken <= self._redial_s:
                 return None
             return f"its connection broke and did not form again within {broken:.1f} s"
         waited = now - self._wanted_at

@@ -142,11 +142,12 @@ class MemoryTransport:
 
     # Members and links
 
-    def set_members(self, members: Mapping[str, Peer]) -> None:
-        """Keep links to members that list this one, too."""
+    def set_members(self, members: Mapping[str, Peer]) -> Sequence[str]:
+        """Keep links to members that list this one, too. None is on standby."""
         self._members = {peer_id: peer for peer_id, peer in members.items() if peer_id != self._peer_id}
         self._up = {peer_id: other for peer_id, other in self._up.items() if peer_id in self._members}
         self._hub.changed()
+        return ()
 
     def knows(self, peer_id: str) -> bool:
         """Whether that peer is a member."""

@@ -20,6 +20,8 @@ files of this process, of which many systems allow 1,024."""
 MAX_PER_CALLER = 64
 ANSWER_S = 10.0
 """A call waits this long for its answer. With less, a slow line is given up; with more, places are taken for longer."""
+REPEAT_S = 1.0
+"""A call without an answer is repeated: other relays may have had to pass it on."""
 CHUNK_BYTES = 64 << 10
 BULK_BYTES, GATHER_S = 1 << 10, 0.002
 """After this many bytes at once, others are gathered for this time. With less, a relay wakes up for every packet, which
@@ -39,7 +41,7 @@ class Forwarding:
         run_id: of the run.
         is_member: whether a peer belongs to the run.
         verify: checks a peer's signature.
-        tell: sends a link message to a member; returns whether there is a link to it.
+        tell: sends a link message to a member; returns whether there is a way to it.
         refusals: counts what is refused.
     """
 
@@ -84,20 +86,20 @@ class Forwarding:
         if budget.is_spent(asyncio.get_running_loop().time()):
             return  # the caller asks another relay
         call = _Call(request, asyncio.get_running_loop().create_future())
-        if request.token in self._calls or not self._tell(
-            request.to, RelayCall(request.token, _addresses(request, sock))
-        ):
+        message = RelayCall(request.token, _addresses(request, sock))
+        if request.token in self._calls or not self._tell(request.to, message):
             return
         self._calls[request.token] = call
         budget.open(caller)
         try:
             async with asyncio.timeout(ANSWER_S):
-                other = await call.answer
-            await splice(sock, other, budget, caller)
+                while not (await asyncio.wait([call.answer], timeout=REPEAT_S))[0]:
+                    self._tell(request.to, message)
+            await splice(sock, call.answer.result(), budget, caller)
         except TimeoutError:
             return
         finally:
-            if call.answer.done() and not call.answer.cancelled():
+            if not call.answer.cancel():
                 call.answer.result().close()
             budget.close(caller)
             del self._calls[request.token]

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import random
 import secrets
 import socket
 from collections.abc import Callable, Mapping
@@ -14,7 +15,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
-from actors.transport.connections.messages import Aside, RelayAnswer, RelayCall
+from actors.transport.connections.messages import Aside, DialRequest, RelayAnswer, RelayCall
 from actors.transport.connections.refusals import Refusals
 from actors.transport.connections.sockets import address_of, connect
 from actors.transport.links.link import PeerLink
@@ -71,7 +72,7 @@ class RelayedConnections:
         identity: of this participant.
         run_id: of the run.
         links: to all members, by peer id.
-        tell: sends a link message to a member; returns whether there is a link to it.
+        tell: sends a link message to a member; returns whether there is a way to it.
         seconds: time limit for the connection to a relay that calls.
         refusals: counts what is refused.
     """
@@ -95,12 +96,14 @@ class RelayedConnections:
         self._choices: dict[tuple[str, Lane], RelayChoice] = {}
         self._calls: dict[str, asyncio.Future[tuple[str, ...]]] = {}
         """Token -> the answer to a call, as long as it may come."""
-        self._answers: set[asyncio.Task[None]] = set()
+        self._answers: dict[str, asyncio.Task[None]] = {}
+        self._tell = tell
 
     async def call(self, peer: Peer, lane: Lane, seconds: float) -> RelayedCall:
         """Connect to a peer through a relay; through another one each time. Raises OSError."""
-        links = [link.info() for link in self._links.values() if link.peer.address and link.peer != peer]
-        round_trips = {link.peer_id: link.rtt_s or UNKNOWN_S for link in links if link.up}
+        links = [link for link in self._links.values() if link.peer.address and link.peer != peer]
+        round_trips = {link.peer.peer_id: link.info().rtt_s or UNKNOWN_S for link in links if link.up}
+        round_trips |= {link.peer.peer_id: UNKNOWN_S + random.random() for link in links if link.on_standby}
         if not round_trips:
             raise ConnectionError(f"no participant can relay to {peer.name}")
         loop = asyncio.get_running_loop()
@@ -116,9 +119,15 @@ class RelayedConnections:
             raise ConnectionAbortedError(f"{relay.name} cannot relay to {peer.name}") from None
         return RelayedCall(sock, sock.getsockname()[:2], answer)
 
-    def on_message(self, relay: Peer, message: RelayCall | RelayAnswer) -> None:
-        """Somebody calls this participant through a relay, or has answered."""
-        if isinstance(message, RelayCall):
+    def ask_to_dial(self, peer: Peer) -> None:
+        """Ask a peer behind a router to connect to this participant's address. Its link may be on standby."""
+        self._tell(peer.peer_id, DialRequest())
+
+    def on_message(self, relay: Peer, message: RelayCall | RelayAnswer | DialRequest) -> None:
+        """A member calls this participant, itself or through a relay, or has answered."""
+        if isinstance(message, DialRequest):
+            self._links[relay.peer_id].use()
+        elif isinstance(message, RelayCall):
             self.answer(relay, message)
         else:
             answer = self._calls.pop(message.token, None)
@@ -128,7 +137,7 @@ class RelayedConnections:
     def answer(self, relay: Peer, call: RelayCall) -> None:
         """Connect to the participant that calls through a relay, and try to do so directly."""
         adopt = self.adopt
-        if adopt is None or len(self._answers) >= MAX_ANSWERS or not relay.address:
+        if adopt is None or len(self._answers) >= MAX_ANSWERS or call.token in self._answers or not relay.address:
             return
 
         async def connect_back() -> None:
@@ -140,15 +149,15 @@ class RelayedConnections:
                 await punch(local, call.addresses[:MAX_ADDRESSES], direct)
 
         task = asyncio.get_running_loop().create_task(connect_back())
-        self._answers.add(task)
-        task.add_done_callback(self._answers.discard)
+        self._answers[call.token] = task
+        task.add_done_callback(lambda _: self._answers.pop(call.token))
 
     async def close(self) -> None:
         """Answer no more calls."""
         self.adopt = None
-        for task in self._answers:
+        for task in self._answers.values():
             task.cancel()
-        await asyncio.gather(*self._answers, return_exceptions=True)
+        await asyncio.gather(*self._answers.values(), return_exceptions=True)
 
     async def _send(self, relay: Peer, to: str, token: str, seconds: float) -> socket.socket:
         """Connect to a relay and send a request."""

@@ -12,11 +12,13 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
-from actors.transport.security.identity import CERTIFICATE_ERRORS, Identity, is_signed
+from actors.transport.security.identity import CERTIFICATE_ERRORS, Identity, chain_as_der, is_signed, read_chain
 from actors.transport.security.vouchers import ticket_of
 from actors.transport.wire.errors import IdentityError
 
 _MAX_CACHED = 4096
+_CONSTRAINTS = [x509.BasicConstraints(length is not None, length) for length in (None, 0, 1)]
+"""Of the certificates of a participant, its voucher, and the delegate that has made this."""
 
 
 @dataclass(frozen=True)
@@ -41,8 +43,7 @@ class RunCrypto:
     def __init__(self, identity: Identity, run_id: str) -> None:
         if not identity.has_certificate:
             raise IdentityError(f"{identity.folder} has no certificate yet; install the owner's invitation first")
-        chain = x509.load_pem_x509_certificates(identity.cert_path.read_bytes())
-        self.credential = b"".join(one.public_bytes(serialization.Encoding.DER) for one in chain)
+        self.credential = chain_as_der(identity.cert_path.read_bytes())
         """This participant's certificate in DER form, which its record carries, and that of its voucher, if any."""
         self._identity = identity
         self._run_id = run_id
@@ -96,31 +97,21 @@ class RunCrypto:
 
     def _read(self, credential: bytes) -> _Certificate | None:
         try:
-            chain = [x509.load_der_x509_certificate(der) for der in _split(credential)]
+            chain = read_chain(credential)
             for issued, issuer in pairwise([*chain, self._authority]):
                 issued.verify_directly_issued_by(issuer)
-            subjects = {tuple(str(attribute.value) for attribute in one.subject) for one in chain}
-            key = chain[0].public_key()
-            may_sign = [one.extensions.get_extension_for_class(x509.BasicConstraints).value.ca for one in chain]
+            subjects = [tuple(str(attribute.value) for attribute in one.subject) for one in chain]
+            key, ticket = chain[0].public_key(), ticket_of(chain[1]) if len(chain) > 1 else ""
+            constraints = [one.extensions.get_extension_for_class(x509.BasicConstraints).value for one in chain]
         except CERTIFICATE_ERRORS:
             return None
-        if not isinstance(key, Ed25519PublicKey) or may_sign not in ([False], [False, True]) or len(subjects) != 1:
+        if not isinstance(key, Ed25519PublicKey) or constraints != _CONSTRAINTS[: len(chain)]:
             return None
-        name, *runs = subjects.pop()
-        if runs != [self._run_id]:
+        if any(subject[1:] != (self._run_id,) for subject in subjects):
+            return None
+        name, *issuers = (subject[0] for subject in subjects)
+        if issuers != [name, name.partition("_")[0]][: len(issuers)]:  # so the name of a delegate revokes its tickets
             return None
         raw = key.public_bytes(serialization.Encoding.Raw, serialization.PublicFormat.Raw)
         begin, end = max(one.not_valid_before_utc for one in chain), min(one.not_valid_after_utc for one in chain)
-        return _Certificate(raw.hex(), name, begin, end, ticket_of(chain[1]) if len(chain) > 1 else "")
-
-
-def _split(credential: bytes) -> list[bytes]:
-    """Return the DER certificates that follow each other, at most two. Raises ValueError."""
-    found: list[bytes] = []
-    while credential:
-        if len(found) == 2 or credential[:2] != b"\x30\x82":  # a sequence with a length of two bytes
-            raise ValueError("not one or two certificates")
-        length = 4 + int.from_bytes(credential[2:4], "big")
-        found.append(credential[:length])
-        credential = credential[length:]
-    return found
+        return _Certificate(raw.hex(), name, begin, end, ticket)

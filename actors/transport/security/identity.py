@@ -20,8 +20,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from actors.transport.wire.errors import IdentityError
 from checkpoint.storage.atomic_file import atomic_write
 
-_RAW = (serialization.Encoding.Raw, serialization.PublicFormat.Raw)
-_CLOCK_SLACK = timedelta(days=1)
+RAW = (serialization.Encoding.Raw, serialization.PublicFormat.Raw)
+CLOCK_SLACK = timedelta(days=1)
 """Certificates are valid from this long ago, because clocks of home machines differ."""
 DAYS = 3650
 """How long certificates are valid. They do not end a long run; the owner can revoke them."""
@@ -53,12 +53,12 @@ class Identity:
         path = folder / "identity.key"
         if not path.exists():
             _write_key(path)
-        return cls(folder, _read_key(path))
+        return cls(folder, read_key(path))
 
     @property
     def public_key(self) -> bytes:
         """32 raw bytes."""
-        return self._key.public_key().public_bytes(*_RAW)
+        return self._key.public_key().public_bytes(*RAW)
 
     @property
     def peer_id(self) -> str:
@@ -97,6 +97,11 @@ class Identity:
         subject = x509.load_pem_x509_certificate(self.cert_path.read_bytes()).subject
         return str(subject.get_attributes_for_oid(NameOID.COMMON_NAME)[0].value)
 
+    @property
+    def expiry(self) -> datetime:
+        """When the first of the installed certificates ends, in UTC. Raises OSError or ValueError without any."""
+        return min(one.not_valid_after_utc for one in x509.load_pem_x509_certificates(self.cert_path.read_bytes()))
+
     def install(self, cert_pem: bytes, ca_pem: bytes) -> None:
         """Store an invitation: a certificate, and after it that of a voucher if this has signed it.
 
@@ -108,7 +113,7 @@ class Identity:
         except ValueError as error:
             raise IdentityError(f"the invitation is not a PEM certificate: {error}") from None
         key = chain[0].public_key()
-        if not isinstance(key, Ed25519PublicKey) or key.public_bytes(*_RAW) != self.public_key:
+        if not isinstance(key, Ed25519PublicKey) or key.public_bytes(*RAW) != self.public_key:
             raise IdentityError("this certificate is for another key; ask the owner for one for this key")
         try:
             for issued, issuer in pairwise([*chain, authority]):
@@ -135,7 +140,7 @@ class Owner:
         if path.exists():
             raise IdentityError(f"{path} exists; another owner key would invalidate all its invitations")
         _write_key(path)
-        key = _read_key(path)
+        key = read_key(path)
         _write(folder / "ca.pem", _self_signed(key), 0o644)
         return cls.load(folder)
 
@@ -146,7 +151,7 @@ class Owner:
             ca_pem = (folder / "ca.pem").read_bytes()
         except FileNotFoundError:
             raise IdentityError(f"{folder} has no ca.pem; create an owner there first") from None
-        return cls(folder, _read_key(folder / "owner.key"), ca_pem)
+        return cls(folder, read_key(folder / "owner.key"), ca_pem)
 
     @classmethod
     def load_or_create(cls, folder: Path) -> Owner:
@@ -158,20 +163,20 @@ class Owner:
         return self._key.sign(body)
 
     def issue(
-        self, public_key: bytes, name: str, run_id: str, days: int = DAYS, *, signs: bool = False, group: str = ""
+        self, public_key: bytes, name: str, run_id: str, days: int = DAYS, *, levels: int = 0, group: str = ""
     ) -> bytes:
         """Return a PEM certificate for a 32-byte public key. Raises IdentityError for an invalid key or name.
 
-        signs: the key is that of a voucher, which certifies the key of a participant.
+        levels: of certificates below this one: 1 for a voucher, 2 for a delegate.
         group: vouchers with the same one have one share of the model together.
         """
         try:
             subject_key = Ed25519PublicKey.from_public_bytes(public_key)
-            subject = _name(name, run_id)
+            subject = subject_name(name, run_id)
         except ValueError as error:
             raise IdentityError(f"cannot invite {name!r}: {error}") from None
         ends = datetime.now(UTC) + timedelta(days=days)
-        issued = certificate(subject, subject_key, self._authority.subject, self._key, ends, signs=signs, group=group)
+        issued = certificate(subject, subject_key, self._authority.subject, self._key, ends, levels=levels, group=group)
         return issued.public_bytes(serialization.Encoding.PEM)
 
 
@@ -182,19 +187,20 @@ def certificate(
     issuer_key: Ed25519PrivateKey,
     ends: datetime,
     *,
-    signs: bool = False,
+    levels: int = 0,
     group: str = "",
 ) -> x509.Certificate:
-    """Return a certificate that is valid until `ends`; with `signs`, for a key that certifies participants."""
+    """Return a certificate that is valid until `ends`; see `Owner.issue`."""
+    signs = levels > 0
     builder = (
         x509.CertificateBuilder()
         .subject_name(subject)
         .issuer_name(issuer)
         .public_key(subject_key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(datetime.now(UTC) - _CLOCK_SLACK)
+        .not_valid_before(datetime.now(UTC) - CLOCK_SLACK)
         .not_valid_after(ends)
-        .add_extension(x509.BasicConstraints(ca=signs, path_length=0 if signs else None), critical=True)
+        .add_extension(x509.BasicConstraints(ca=signs, path_length=levels - 1 if signs else None), critical=True)
         .add_extension(_key_usage(signs_certificates=signs), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(subject_key), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer_key.public_key()), critical=False)
@@ -208,9 +214,26 @@ def certificate(
     return builder.sign(issuer_key, algorithm=None)
 
 
+def read_chain(data: bytes) -> list[x509.Certificate]:
+    """Return the one to three DER certificates that follow each other. Raises one of `CERTIFICATE_ERRORS`."""
+    found: list[x509.Certificate] = []
+    while data or not found:
+        if len(found) == 3 or data[:2] != b"\x30\x82":  # a sequence with a length of two bytes
+            raise ValueError("not one to three certificates")
+        length = 4 + int.from_bytes(data[2:4], "big")
+        found.append(x509.load_der_x509_certificate(data[:length]))
+        data = data[length:]
+    return found
+
+
+def chain_as_der(pem: bytes) -> bytes:
+    """Return PEM certificates as `read_chain` takes them."""
+    return b"".join(one.public_bytes(serialization.Encoding.DER) for one in x509.load_pem_x509_certificates(pem))
+
+
 def _self_signed(key: Ed25519PrivateKey) -> bytes:
     public = key.public_key()
-    name = _name("tessera run owner", public.public_bytes(*_RAW).hex()[:16])
+    name = subject_name("tessera run owner", public.public_bytes(*RAW).hex()[:16])
     now = datetime.now(UTC)
     builder = (
         x509.CertificateBuilder()
@@ -218,7 +241,7 @@ def _self_signed(key: Ed25519PrivateKey) -> bytes:
         .issuer_name(name)
         .public_key(public)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - _CLOCK_SLACK)
+        .not_valid_before(now - CLOCK_SLACK)
         .not_valid_after(now + timedelta(days=DAYS))
         .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
         .add_extension(_key_usage(signs_certificates=True), critical=True)
@@ -227,7 +250,8 @@ def _self_signed(key: Ed25519PrivateKey) -> bytes:
     return builder.sign(key, algorithm=None).public_bytes(serialization.Encoding.PEM)
 
 
-def _name(common: str, organisation: str) -> x509.Name:
+def subject_name(common: str, organisation: str) -> x509.Name:
+    """Return the subject of a certificate. Raises ValueError for a name that is too long."""
     return x509.Name(
         [
             x509.NameAttribute(NameOID.COMMON_NAME, common),
@@ -263,7 +287,8 @@ def _write_key(path: Path) -> None:
     _write(path, pem, 0o600)
 
 
-def _read_key(path: Path) -> Ed25519PrivateKey:
+def read_key(path: Path) -> Ed25519PrivateKey:
+    """Read a private key. Raises IdentityError."""
     check_private(path)
     try:
         key = serialization.load_pem_private_key(path.read_bytes(), password=None)

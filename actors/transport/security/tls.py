@@ -35,6 +35,20 @@ def client_context(identity: Identity, *, gossip: bool = False) -> ssl.SSLContex
     return context
 
 
+class TlsContexts:
+    """All contexts of one participant. Raises IdentityError without an installed certificate."""
+
+    def __init__(self, identity: Identity) -> None:
+        self._identity = identity
+        self.server, self.client = server_context(identity), client_context(identity)
+        self.gossip = client_context(identity, gossip=True)
+
+    def reload(self) -> None:
+        """Show the installed certificate in all further handshakes."""
+        for context in (self.server, self.client, self.gossip):
+            context.load_cert_chain(self._identity.cert_path, self._identity.key_path)
+
+
 def _context(identity: Identity, side: int) -> ssl.SSLContext:
     if not identity.has_certificate:
         raise IdentityError(f"{identity.folder} has no certificate yet; install the owner's invitation first")

@@ -1,6 +1,6 @@
-"""Vouchers: the run's owner lets somebody join whose key does not exist yet.
+"""Vouchers: the run's owner lets a participant join whose key does not exist yet.
 
-A voucher is an intermediate certificate with its private key. Whoever has it signs a certificate for a key of its own,
+A voucher is an intermediate certificate with its private key. Its holder signs a certificate for a key of its own,
 which never leaves its machine. All keys that are certified with one voucher have its name, and count as one ticket: the
 run gives a stage to the first of them only.
 """
@@ -8,17 +8,28 @@ run gives a stage to the first of them only.
 from __future__ import annotations
 
 import hashlib
+import re
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from itertools import pairwise
 
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
-from actors.transport.security.identity import CERTIFICATE_ERRORS, GROUP_URI, Identity, Owner, certificate
+from actors.transport.security.delegate import Delegate
+from actors.transport.security.identity import (
+    CERTIFICATE_ERRORS,
+    DAYS,
+    GROUP_URI,
+    RAW,
+    Identity,
+    Owner,
+    certificate,
+    chain_as_der,
+    read_chain,
+)
 from actors.transport.wire.errors import IdentityError
-
-_RAW = (serialization.Encoding.Raw, serialization.PublicFormat.Raw)
 
 
 @dataclass(frozen=True)
@@ -26,21 +37,20 @@ class Voucher:
     """Lets its holder join a run once."""
 
     certificate: bytes
-    """Of the voucher's key, signed by the run's owner; DER."""
+    """Of the voucher's key, and after it that of the delegate that has signed it, if any; DER."""
     key: bytes
     """The private key, 32 bytes."""
 
     @classmethod
-    def issue(cls, owner: Owner, name: str, run_id: str, days: int, group: str = "") -> Voucher:
+    def issue(cls, owner: Owner | Delegate, name: str, run_id: str, days: int, group: str = "") -> Voucher:
         """Return a voucher for a participant of this name. Raises IdentityError for a name that is too long.
 
-        group: hex digits; vouchers with the same ones count as one holder of the model.
+        group: up to 16 hex digits; vouchers with the same ones count as one holder of the model.
         """
         key = Ed25519PrivateKey.generate()
-        public = key.public_key().public_bytes(*_RAW)
-        pem = owner.issue(public, name, run_id, days, signs=True, group=group)
-        der = x509.load_pem_x509_certificate(pem).public_bytes(serialization.Encoding.DER)
-        return cls(der, key.private_bytes_raw())
+        public = key.public_key().public_bytes(*RAW)
+        pem = owner.issue(public, name, run_id, days, levels=1, group=group)
+        return cls(chain_as_der(pem), key.private_bytes_raw())
 
     @property
     def expiry(self) -> datetime:
@@ -53,16 +63,17 @@ class Voucher:
         return self._read().not_valid_before_utc
 
     def check(self, authority: bytes) -> None:
-        """Raise ValueError unless the run's owner has issued it, whose certificate is `authority` (DER)."""
+        """Raise ValueError unless it goes back to the run's owner, whose certificate is `authority` (DER)."""
         try:
-            self._read().verify_directly_issued_by(x509.load_der_x509_certificate(authority))
+            for issued, issuer in pairwise([*read_chain(self.certificate), x509.load_der_x509_certificate(authority)]):
+                issued.verify_directly_issued_by(issuer)
         except CERTIFICATE_ERRORS:
             raise ValueError("the run's owner has not made it") from None
 
     def _read(self) -> x509.Certificate:
         """Return its certificate. Raises ValueError."""
         try:
-            return x509.load_der_x509_certificate(self.certificate)
+            return read_chain(self.certificate)[0]
         except CERTIFICATE_ERRORS as error:
             raise ValueError(str(error)) from None
 
@@ -74,17 +85,23 @@ class Voucher:
         except ValueError as error:
             raise IdentityError(f"the voucher is damaged: {error}") from None
         subject_key = Ed25519PublicKey.from_public_bytes(identity.public_key)
-        ends = min(own.not_valid_after_utc, datetime.now(UTC) + timedelta(days=3650))
-        issued = certificate(own.subject, subject_key, own.subject, key, ends)
-        chain = [issued, own]
+        ends = datetime.now(UTC) + timedelta(days=DAYS)  # the voucher ends earlier, and can be renewed
+        chain = [certificate(own.subject, subject_key, own.subject, key, ends), *read_chain(self.certificate)]
         identity.install(b"".join(one.public_bytes(serialization.Encoding.PEM) for one in chain), ca_pem)
 
 
 def ticket_of(voucher: x509.Certificate) -> str:
-    """Return what stands for a voucher in decisions: a hash of its public key, after `group/` if it has one."""
-    raw = voucher.public_key().public_bytes(*_RAW)
+    """Return what stands for a voucher in decisions: a hash of its public key, after `group/` if it has one.
+
+    Raises ValueError for a key or a group that `Voucher.issue` does not make: a delegate can sign anything.
+    """
+    if not isinstance(key := voucher.public_key(), Ed25519PublicKey):
+        raise ValueError("the voucher has no Ed25519 key")
+    raw = key.public_bytes(*RAW)
     names = [
         name for one in voucher.extensions if isinstance(one.value, x509.SubjectAlternativeName) for name in one.value
     ]
     groups = [str(name.value).removeprefix(GROUP_URI) for name in names]
+    if groups and not re.fullmatch("[0-9a-f]{1,16}", "/".join(groups)):
+        raise ValueError("the voucher has an invalid group")
     return "/".join([*groups, hashlib.blake2b(raw, digest_size=16).hexdigest()])

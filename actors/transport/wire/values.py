@@ -70,6 +70,8 @@ class LinkState(StrEnum):
     """Up, but the peer does not answer. Another connection is tried."""
     BROKEN = "broken"
     """Without a connection. Messages wait for the next one."""
+    STANDBY = "standby"
+    """Without a connection until the next message. Only in a large mesh."""
     LOST = "lost"
     """The peer was given up, and its messages were dropped."""
 

@@ -1,4 +1,5 @@
 """A benchmark of participants at home, on a small internet in network namespaces.
 
-Imports: orchestrator.run.participants, orchestrator.testbed, orchestrator.testbed.netlab.
+Imports: actors.membership.state, actors.transport.overlay, orchestrator.run.participants,
+    orchestrator.simulation.membership, orchestrator.testbed, orchestrator.testbed.netlab.
 """

@@ -12,6 +12,7 @@ import time
 from pathlib import Path
 from statistics import median
 
+from orchestrator.benchmarks.homes.large_mesh import large_meshes
 from orchestrator.benchmarks.homes.whole_run import measure_run
 from orchestrator.testbed.netlab.homes import SiteProcess, introduce, participants
 from orchestrator.testbed.netlab.lab import sent_and_received, unavailable
@@ -29,6 +30,8 @@ def options(parser: argparse.ArgumentParser) -> None:
     """Add the options of the benchmark."""
     parser.add_argument("--mbytes", type=int, default=40, metavar="N", help="10**6 bytes of each transfer")
     parser.add_argument("--run", action="store_true", help="train with six homes through failures (about 10 minutes)")
+    parser.add_argument("--large", action="store_true", help="1,000 homes in virtual time, and 10,000 as a graph")
+    parser.add_argument("--seed", type=int, default=0, help="of --large")
 
 
 def sites(nat: str, mbps: float = MBPS, loss: float = 0.0) -> list[SiteConfig]:
@@ -103,6 +106,8 @@ def relay_cost(folder: Path, mbytes: int) -> float:
 
 def run(arguments: argparse.Namespace) -> dict[str, float]:
     """Measure and return the figures."""
+    if arguments.large:
+        return large_meshes(arguments.seed)
     if (why_not := unavailable(nat=True)) is not None:
         raise SystemExit(f"bench homes {why_not}")
     if arguments.run:

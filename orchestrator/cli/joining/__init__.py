@@ -2,6 +2,6 @@
 
 Imports: actors.discovery, actors.interface, actors.limits, actors.membership, actors.membership.state,
     actors.messaging, actors.participant.storage, actors.run_events, actors.transport.connections,
-    actors.transport.security, checkpoint.format, orchestrator.config, orchestrator.data, orchestrator.doctor,
-    orchestrator.run, orchestrator.run.local, orchestrator.run.participants.
+    actors.transport.security, actors.transport.wire, checkpoint.format, checkpoint.storage, orchestrator.config,
+    orchestrator.data, orchestrator.doctor, orchestrator.run, orchestrator.run.local, orchestrator.run.participants.
 """

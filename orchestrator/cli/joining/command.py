@@ -1,4 +1,4 @@
-"""`tessera ticket`, `join`, `revoke`, `pause` and `resume`."""
+"""`tessera ticket`, `join`, `delegate`, `renew`, `revoke`, `pause` and `resume`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,17 @@ def run_joining_command(options: argparse.Namespace, command_line: str, console:
     if options.command == "ticket":
         from orchestrator.cli.joining.ticket import print_ticket
 
-        return print_ticket(options.run, options.address, options.owner, options.days, options.machines)
+        return print_ticket(
+            options.run, options.address, options.owner, options.days, options.machines, options.delegate
+        )
+    if options.command == "delegate":
+        from orchestrator.cli.joining.delegate import delegate
+
+        return delegate(options.run, options.name, options.out, options.owner, console)
+    if options.command == "renew":
+        from orchestrator.cli.joining.renew import renew
+
+        return renew(options.run, options.address, options.owner, console)
     if options.command == "revoke":
         from orchestrator.cli.joining.revoke import revoke
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from rich.console import Console
 
-from orchestrator.cli.joining.join import greeter, joining_config, prepare
+from orchestrator.cli.joining.join import greeter, is_renewed, joining_config, prepare
 from orchestrator.doctor.command import show_findings
 from orchestrator.run.participants.tickets import Ticket
 
@@ -18,7 +18,7 @@ def examine_ticket(
 
     The ticket stays unused. Raises ConfigError for one that cannot be used.
     """
-    ticket = Ticket.decode(text)
+    ticket = Ticket.decode(text, is_renewed)
     folder = prepare(ticket)
     config = joining_config(ticket, folder, settings)
     return show_findings(config, addresses, greeter(ticket, folder), as_json=as_json, console=console)

@@ -9,7 +9,7 @@ import os
 import socket
 import sys
 from collections.abc import Sequence
-from datetime import datetime
+from datetime import UTC, datetime
 from enum import StrEnum
 from itertools import chain
 from pathlib import Path
@@ -78,7 +78,7 @@ def join_run(text: str, settings: Sequence[str], how: How, command_line: str, co
 
     Raises ConfigError for a ticket or a setting that cannot be used.
     """
-    ticket = Ticket.decode(text)
+    ticket = Ticket.decode(text, is_renewed)
     folder = prepare(ticket)
     config = joining_config(ticket, folder, settings)
     if how is How.SERVICE:
@@ -111,6 +111,12 @@ def _work(ticket: Ticket, config: RunConfig, command_line: str, console: Console
     console.print(WHAT_IS_SENT, highlight=False, soft_wrap=True)
     code = driver.run(with_corpus_if_there(config, console), command_line, local=starts_cluster, console=console)
     return code, code == driver.EXIT_CODES["stopped"]
+
+
+def is_renewed(ticket: Ticket) -> bool:
+    """Whether this machine has joined with a ticket, and its certificates are still valid."""
+    folder = joined_folder(ticket.run_id, ticket.name) / ticket.name
+    return (folder / "cert.pem").exists() and Identity.load_or_create(folder).expiry > datetime.now(UTC)
 
 
 def prepare(ticket: Ticket) -> Path:

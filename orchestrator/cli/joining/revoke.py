@@ -27,6 +27,7 @@ def revoke(run_id: str, names: Sequence[str], address: str, owner: str, console:
         import ray
 
         taking_part = {one.name for one in connection.status().participants}
+        taking_part |= {name.partition("_")[0] for name in taking_part}  # delegates
         sign = load_owner(connection.run_id, owner, "revoke invitations").sign
         statements = [revocation(connection.run_id, name, sign) for name in names]
         for actor in connection.actors().values():

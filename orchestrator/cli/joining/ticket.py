@@ -12,8 +12,11 @@ from cryptography.hazmat.primitives import serialization
 
 from actors.interface.status import MeshStatus
 from actors.transport.connections.address import is_loopback, split_address
-from actors.transport.security.identity import DAYS
+from actors.transport.security.delegate import Delegate
+from actors.transport.security.identity import DAYS, Owner
 from actors.transport.security.vouchers import Voucher
+from actors.transport.wire.errors import IdentityError
+from checkpoint.storage.user_folders import absolute_path
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.participants.invitations import RunData
 from orchestrator.run.participants.names import participant_names
@@ -25,7 +28,7 @@ ANSWER_S = 10.0
 MAX_MACHINES = 64
 
 
-def print_ticket(run_id: str, address: str, owner: str, days: int, machines: int = 1) -> int:
+def print_ticket(run_id: str, address: str, owner: str, days: int, machines: int = 1, delegate: str = "") -> int:
     """Print the command with which somebody joins the run; return the exit code.
 
     Args:
@@ -34,6 +37,7 @@ def print_ticket(run_id: str, address: str, owner: str, days: int, machines: int
         owner: folder with the owner's key; empty for the folder in which the run created it.
         days: that the ticket is valid.
         machines: number of tickets. Together they get the share of the model that one participant may hold.
+        delegate: folder with a delegate's key, which signs instead of the owner's.
 
     Raises ConfigError without the owner's key, or if no participant answers.
     """
@@ -41,13 +45,13 @@ def print_ticket(run_id: str, address: str, owner: str, days: int, machines: int
         raise ConfigError(f"--machines has to be from 1 to {MAX_MACHINES}, and --days from 1 to {DAYS}.")
     with connect(run_id, address) as connection:
         status = connection.status()
-        found = load_owner(connection.run_id, owner, "let others join")
+        found = _issuer(connection.run_id, owner, delegate)
         config_text = _config_text(connection)
     taken = {one.name for one in status.participants}
     config = yaml.safe_load(config_text)
     group = secrets.token_hex(8) if machines > 1 else ""
     for _ in range(machines):
-        taken.add(name := _new_name(connection.run_id, taken))
+        taken.add(name := _new_name(connection.run_id, taken, f"{found.name}_" if isinstance(found, Delegate) else ""))
         ticket = Ticket(
             connection.run_id,
             name,
@@ -63,6 +67,15 @@ def print_ticket(run_id: str, address: str, owner: str, days: int, machines: int
     return 0
 
 
+def _issuer(run_id: str, owner: str, delegate: str) -> Owner | Delegate:
+    if not delegate:
+        return load_owner(run_id, owner, "let others join")
+    try:
+        return Delegate(absolute_path(delegate, "--delegate"), run_id)
+    except IdentityError as error:
+        raise ConfigError(f"--delegate: {error}. The run's owner makes this folder with `tessera delegate`.") from None
+
+
 def _config_text(connection: RunConnection) -> str:
     import ray
 
@@ -74,11 +87,11 @@ def _config_text(connection: RunConnection) -> str:
     return text
 
 
-def _new_name(run_id: str, taken: Collection[str]) -> str:
+def _new_name(run_id: str, taken: Collection[str], prefix: str = "") -> str:
     while True:
         (name,) = participant_names(f"{run_id} {secrets.token_hex(8)}", 1)
-        if name not in taken:
-            return name
+        if prefix + name not in taken:
+            return prefix + name
 
 
 def _addresses(status: MeshStatus) -> tuple[tuple[str, str], ...]:

@@ -10,7 +10,7 @@ import base64
 import hashlib
 import re
 import zlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
@@ -77,8 +77,11 @@ class Ticket:
         return PREFIX + base64.urlsafe_b64encode(_checksum(packed) + packed).decode().rstrip("=")
 
     @classmethod
-    def decode(cls, text: str) -> Ticket:
-        """Read a ticket. Raises ConfigError, which says what is wrong with it."""
+    def decode(cls, text: str, is_renewed: Callable[[Ticket], bool] = lambda ticket: False) -> Ticket:
+        """Read a ticket. Raises ConfigError, which says what is wrong with it.
+
+        is_renewed: whether this machine has a valid certificate for a ticket whose own has ended.
+        """
         text = "".join(text.split())  # a mail program may have broken the line
         if is_ticket(text) and not text.startswith(PREFIX):
             raise ConfigError("This ticket is for another version of Tessera. Install the version that has printed it.")
@@ -111,7 +114,7 @@ class Ticket:
             raise ConfigError(
                 f"This ticket was made later than now, {now:%Y-%m-%d %H:%M} UTC, as this machine says. Set its clock."
             )
-        if expiry < now:
+        if expiry < now and not is_renewed(ticket):
             raise ConfigError(
                 f"This ticket has expired on {expiry:%Y-%m-%d}. Ask the owner of run {run_id} for another one, or set "
                 "the clock of this machine."

@@ -1,4 +1,5 @@
 """Worlds of gossip meshes.
 
-Imports: actors.membership, actors.membership.state, actors.run_events, orchestrator.simulation.
+Imports: actors.membership, actors.membership.state, actors.run_events, actors.transport.overlay,
+    orchestrator.simulation.
 """

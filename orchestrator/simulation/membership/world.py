@@ -97,17 +97,21 @@ class MembershipWorld(World[Membership]):
         self.give(node, Join(tuple(addresses)))
         return node
 
+    def address_of(self, number: int) -> str:
+        """Return the address of a member."""
+        return f"tcp:home-{number}:1"
+
     def _new_core(self, number: int) -> Membership:
         peer = self.kernel.rng.randbytes(32).hex()
         self._secrets[peer] = self.kernel.rng.randbytes(16)
-        address = f"tcp:home-{number}:1"
+        address = self.address_of(number)
         self._addresses[address] = peer
         return self._make(peer, f"n{number}", address, 1)
 
     def _make(self, peer: str, name: str, address: str, generation: int) -> Membership:
         signer = StatementSigner(RUN, StubCrypto(self._secrets, peer), credential_of(peer))
         signer.cache = self._cache
-        member = LocalMember(peer, name, 0, (address,), state=MemberState.ACTIVE)
+        member = LocalMember(peer, name, 0, (address,) if address else (), state=MemberState.ACTIVE)
         rng = random.Random(self.kernel.rng.random())
         return Membership(member, signer, self.profile, rng, self.kernel.now, generation)
 

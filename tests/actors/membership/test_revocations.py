@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from actors.membership.revocations import MAX_CANDIDATES
-from actors.membership.state.events import Revoke
+from actors.membership.state.events import Revoke, Update
 from actors.membership.state.messages import Gossip, Sync
 from actors.membership.state.statements import revocation
 from actors.run_events.membership import InvitationRevoked
@@ -79,3 +79,14 @@ def test_one_ticket_brings_a_few_keys_into_the_view_at_most() -> None:
     for number in range(1, MAX_CANDIDATES + 3):
         small.give(0, _sync(small, number))
     assert len(core.live) == MAX_CANDIDATES and core.refused["ticket-crowded"] == 2
+
+
+def test_the_name_of_a_delegate_revokes_all_its_tickets() -> None:
+    small = mesh(5)
+    for number, name in ((2, "lab_ann"), (3, "labs_bob")):
+        small.give(number, Update({"name": name}))
+    small.run(5.0)
+    small.give(0, revoke(small, "lab"))
+    small.run(60.0)
+    assert set(small.cores[1].live) == {small.peer(number) for number in (0, 3, 4)}
+    assert small.changed(2, "revoked")

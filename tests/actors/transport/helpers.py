@@ -5,8 +5,11 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
+from datetime import datetime, timedelta
 from pathlib import Path
+from unittest import mock
 
 from actors.transport.connections.messages import PROTOCOL
 from actors.transport.connections.profile import LinkProfile
@@ -122,6 +125,12 @@ def invite(owner: Owner, folder: Path, name: str, run_id: str = RUN) -> Identity
     identity = Identity.load_or_create(folder / name)
     identity.install(owner.issue(identity.public_key, name, run_id), owner.ca_pem)
     return identity
+
+
+def made_days_ago(days: int) -> AbstractContextManager[object]:
+    """Certificates that are issued meanwhile are that old."""
+    clock = mock.Mock(now=lambda zone: datetime.now(zone) - timedelta(days))
+    return mock.patch("actors.transport.security.identity.datetime", clock)
 
 
 @dataclass

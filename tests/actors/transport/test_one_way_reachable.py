@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from actors.transport.links import link
+from actors.transport.links import redial
 from actors.transport.security.identity import Owner
 from tests.actors.transport.helpers import Node, chat, close, introduce, start
 
@@ -25,7 +25,7 @@ async def pair_of(folder: Path) -> tuple[Node, Node]:
 def test_a_participant_that_nobody_can_dial_connects_to_the_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hidden: int
 ) -> None:
-    monkeypatch.setattr(link, "_OTHER_DIALS_S", 0.05)
+    monkeypatch.setattr(redial, "OTHER_DIALS_S", 0.05)
 
     async def run() -> None:
         nodes = await pair_of(tmp_path)
@@ -46,7 +46,7 @@ def test_a_participant_that_nobody_can_dial_connects_to_the_others(
 def test_two_participants_that_dial_at_the_same_time_agree_on_a_connection(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(link, "_OTHER_DIALS_S", 0.0)
+    monkeypatch.setattr(redial, "OTHER_DIALS_S", 0.0)
 
     async def run() -> None:
         for number in range(15):

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 from actors.transport.connections.sockets import connect
-from actors.transport.links import link
+from actors.transport.links import redial
 from actors.transport.relay import punching
 from actors.transport.relay.budget import RelayBudget
 from actors.transport.relay.request import RelayRequest
@@ -24,7 +24,7 @@ from tests.actors.transport.helpers import RUN, Bulk, Node, chat, close, soon, s
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(link, "_OTHER_DIALS_S", 0.05)
+    monkeypatch.setattr(redial, "OTHER_DIALS_S", 0.05)
 
 
 async def mesh(folder: Path, hidden: int, public: int) -> tuple[list[Node], list[Node]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import shutil
 import subprocess
 from dataclasses import replace
@@ -10,8 +11,10 @@ from pathlib import Path
 
 import pytest
 
+from actors.transport.gossip.speed_test import SpeedTests
 from orchestrator.doctor.finding import Level
 from orchestrator.doctor.path import Observation, check_path
+from orchestrator.doctor.speed import PathSpeed, check_speed
 from orchestrator.testbed.netlab.lab import ROOT, inside, lab, unavailable
 from orchestrator.testbed.netlab.nat import PORT_RESTRICTED, SYMMETRIC, mapping_ports
 from tests.actors.transport.helpers import RUN
@@ -50,10 +53,32 @@ def test_what_observations_mean(seen: list[Observation], level: Level, text: str
     assert [one.level for one in check_path(seen) if text in one.text] == [level]
 
 
+@pytest.mark.parametrize(
+    ("speed", "warned"),
+    [
+        (PathSpeed(20, 80, 0.001), []),
+        (PathSpeed(1, 80, None), ["rates"]),
+        (PathSpeed(20, 80, 0.05), ["loss"]),
+        (None, ["rates"]),
+    ],
+)
+def test_what_a_speed_means(speed: PathSpeed | None, warned: list[str]) -> None:
+    assert [one.about for one in check_speed(speed) if one.level is Level.WARNING] == warned
+
+
+def test_a_participant_gives_32_mebibytes_an_hour_to_speed_tests() -> None:
+    tests = SpeedTests()
+    assert sum(len(tests.answer(b"\1", second)) for second in range(3600)) == 32 << 20
+    assert len(tests.answer(bytes(1000), 3600)) == 1
+    tests.allowed = False
+    assert not tests.answer(b"\1", 3600)
+
+
 @pytest.mark.slow
 @pytest.mark.skipif(WHY_NOT is not None, reason=f"netlab: {WHY_NOT}")
 def test_homes_learn_their_kind_of_router_and_map_a_port(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     hub, *homes = sites({"hub": "", "upnp": SYMMETRIC, "pmp": PORT_RESTRICTED, "none": PORT_RESTRICTED})
+    homes = [replace(home, up_mbps=4.0, down_mbps=16.0) for home in homes]
     with lab(hub, *homes), contextlib.ExitStack() as stack:
 
         def start(namespace: str, *arguments: str) -> subprocess.Popen[str]:
@@ -71,6 +96,9 @@ def test_homes_learn_their_kind_of_router_and_map_a_port(tmp_path: Path, monkeyp
         assert "is symmetric" in upnp and f"connect to this machine at {homes[0].address}" in upnp, upnp
         assert "one port for all" in pmp and f"connect to this machine at {homes[1].address}" in pmp, pmp
         assert "the router forwards no port (NAT-PMP: " in none, none
+        up, down = map(float, re.findall(r"([\d.]+) Mbit/s", none))
+        assert 0 < up < 2 * 4 and 0 < down < 2 * 16, none
+        assert "of the packets had to be sent again" in none
         for home in homes[:2]:
             rules = subprocess.check_output(["ip", "netns", "exec", home.edge, "nft", "list table inet ports"])
             assert b"dport" not in rules, "the port is closed again"

@@ -130,3 +130,9 @@ def test_a_decision_names_each_member_once_in_order_and_with_a_stage_of_the_run(
 ) -> None:
     decision = decision_of((), rollbacks=rollbacks)
     assert type(decision)(5, 2, members, 3, rollbacks=rollbacks).is_plausible(2) is plausible
+
+
+def test_among_more_than_32_members_a_leader_stays_for_16_slots() -> None:
+    assert [view_of(32).ballot_owner(slot, 0).name for slot in (0, 15, 16)] == ["n0", "n15", "n16"]
+    assert [view_of(33).ballot_owner(slot, 0).name for slot in (0, 15, 16)] == ["n0", "n0", "n1"]
+    assert view_of(33).ballot_owner(16, 2).name == "n3"

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 
 from actors.transport.connections.messages import PROTOCOL
+from actors.transport.connections.profile import LinkProfile
 from actors.transport.emulation.shaping import Shape
 from actors.transport.gossip.gossip_links import GossipLinks
 from actors.transport.security.identity import Owner
@@ -69,13 +70,14 @@ async def talkers(
     protocol: int = PROTOCOL,
     host: str = "127.0.0.1",
     shape: Shape | None = None,
+    profile: LinkProfile = QUICK,
 ) -> AsyncIterator[list[GossipNode]]:
     """Participants of one run, which are closed at the end."""
     owner = owner or Owner.load_or_create(folder / "owner")
     made: list[GossipNode] = []
     for name in names:
         identity, heard = invite(owner, folder, name, run_id), GossipRecorder()
-        transport = TcpTransport(identity, run_id, REGISTRY, heard, QUICK, shape, protocol=protocol, gossip=heard)
+        transport = TcpTransport(identity, run_id, REGISTRY, heard, profile, shape, protocol=protocol, gossip=heard)
         address = await transport.listen(host, 0)
         made.append(GossipNode(transport, heard, address, identity.peer_id))
     try:

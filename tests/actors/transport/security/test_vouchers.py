@@ -75,9 +75,7 @@ def test_all_keys_of_one_voucher_have_its_ticket(owner: Owner, tmp_path: Path) -
 
 def test_a_key_is_certified_for_as_long_as_its_voucher_is_valid(owner: Owner, tmp_path: Path) -> None:
     voucher = Voucher.issue(owner, "bob", RUN, 9)
-    credential = RunCrypto(joined(owner, tmp_path / "n", voucher), RUN).credential
-    own = x509.load_der_x509_certificate(credential.removesuffix(voucher.certificate))
-    assert own.not_valid_after_utc == voucher.expiry
+    assert joined(owner, tmp_path / "n", voucher).expiry == voucher.expiry
     assert timedelta(days=8) < voucher.expiry - datetime.now(UTC) <= timedelta(days=9)
 
 
@@ -91,7 +89,7 @@ def forged(owner: Owner, voucher: Voucher, identity: Identity, kind: str) -> lis
         return [certificate(name, subject, own.subject, key, ends), own]
     if kind == "a voucher of a voucher":
         second = Ed25519PrivateKey.generate()
-        middle = certificate(own.subject, second.public_key(), own.subject, key, ends, signs=True)
+        middle = certificate(own.subject, second.public_key(), own.subject, key, ends, levels=1)
         return [certificate(own.subject, subject, own.subject, second, ends), middle, own]
     if kind == "signed by nobody":
         return [certificate(own.subject, subject, own.subject, Ed25519PrivateKey.generate(), ends), own]

@@ -20,18 +20,21 @@ from actors.transport.connections.address import join_address
 from actors.transport.connections.messages import LINK_MESSAGES, PROTOCOL, Hello, Refusal
 from actors.transport.gossip.gossip_connection import FrameKind
 from actors.transport.security import identity as identities
+from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity, Owner
+from actors.transport.security.renewal import install_renewal, renewal_for
 from actors.transport.security.tls import server_context
 from actors.transport.security.vouchers import Voucher
 from actors.transport.wire.errors import IdentityError
 from actors.transport.wire.schema import Lane
 from checkpoint.storage.user_folders import UnusableFolderError
-from orchestrator.cli.joining.join import greeter, joining_config, prepare
+from orchestrator.cli.joining.join import greeter, is_renewed, joining_config, prepare
 from orchestrator.config.run_config import ConfigError
 from orchestrator.doctor import greeting
 from orchestrator.doctor.greeting import check_reachable
 from orchestrator.run.participants.invitations import RunData
 from orchestrator.run.participants.tickets import PREFIX, Ticket
+from tests.actors.transport.helpers import made_days_ago
 
 HELLO = Hello(PROTOCOL, "0.1.0", "a-run", Lane.CONTROL, "calm-crane", "s", 0, "")
 
@@ -252,3 +255,17 @@ def test_one_participant_that_answers_is_enough(tmp_path: Path) -> None:
     with listening(participant(tmp_path, frame(HELLO))) as address:
         one = ticket(tmp_path, address, "127.0.0.1:9")
         check_reachable(greeter(one, prepare(one)), ["127.0.0.1:9", address])
+
+
+def test_an_expired_ticket_works_on_the_machine_that_has_got_its_renewal(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    with made_days_ago(91):
+        old = ticket(tmp_path)
+    identity = Identity.load_or_create(prepare(old) / old.name)
+    with pytest.raises(ConfigError, match="has expired"):
+        Ticket.decode(old.encode(), is_renewed)
+    credential = RunCrypto(identity, old.run_id).credential
+    install_renewal(identity, renewal_for(Owner.load(tmp_path / "owner"), credential, datetime.now(UTC), 0.5))
+    assert Ticket.decode(old.encode(), is_renewed) == old

@@ -1,0 +1,86 @@
+"""The links of one participant to all members: which of them stay connected, and one timer for all."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+
+from actors.transport.connections.profile import LinkProfile
+from actors.transport.links.link import PeerLink
+from actors.transport.overlay.routes import Overlay
+from actors.transport.wire.values import Peer
+
+
+class LinkTable:
+    """In a small mesh all links stay connected. In a large one, only those to relays and those in use do.
+
+    Args:
+        own_id: of this participant.
+        profile: says what a large mesh is.
+        make_link: makes the link to a member.
+    """
+
+    def __init__(self, own_id: str, profile: LinkProfile, make_link: Callable[[Peer], PeerLink]) -> None:
+        self.own_id, self._profile, self._make_link = own_id, profile, make_link
+        self.members: Mapping[str, Peer] | None = None
+        """None until they are known."""
+        self.links: dict[str, PeerLink] = {}
+        self.overlay = Overlay(frozenset())
+        self._loop = asyncio.get_running_loop()
+        self._closing: set[asyncio.Task[None]] = set()
+        self._ticker = self._loop.create_task(self._tick())
+
+    @property
+    def is_large(self) -> bool:
+        """Whether there are too many members for a link between each two."""
+        return len(self.links) >= self._profile.full_mesh
+
+    def is_linked(self, peer_id: str) -> bool:
+        """Whether the link to a member is up."""
+        return peer_id in self.links and self.links[peer_id].up
+
+    def set_members(self, members: Mapping[str, Peer]) -> list[str]:
+        """See `base.Transport.set_members`. A changed address replaces the link."""
+        self.members = dict(members)
+        for peer_id, link in list(self.links.items()):
+            if members.get(peer_id) != link.peer:
+                self._close(self.links.pop(peer_id), "the peer is not a member")
+        for peer_id, peer in members.items():
+            if peer_id != self.own_id and peer_id not in self.links:
+                self.links[peer_id] = self._make_link(peer)
+        public = frozenset(peer_id for peer_id, peer in members.items() if peer.address)
+        if public != self.overlay.public:
+            self.overlay = Overlay(public, lambda peer_id: members[peer_id].name)
+        kept = self.overlay.relays_of(self.own_id) if self.is_large else self.links
+        for peer_id, link in self.links.items():
+            link.set_permanent(permanent=peer_id in kept)
+        return [peer_id for peer_id, link in self.links.items() if link.on_standby]
+
+    def stop_timer(self) -> None:
+        """Send no more pings, and report no more losses."""
+        self._ticker.cancel()
+
+    async def close(self) -> None:
+        """Close all links, after `stop_timer`."""
+        for link in self.links.values():
+            self._close(link, "closed here")
+        await asyncio.gather(self._ticker, *self._closing, return_exceptions=True)
+
+    def _close(self, link: PeerLink, reason: str) -> None:
+        for connection in link.stop():
+            connection.close(reason)
+        task = self._loop.create_task(link.join())
+        self._closing.add(task)
+        task.add_done_callback(self._closing.discard)
+
+    async def _tick(self) -> None:
+        """Let links send pings and notice lost peers. If this process did not run, the peers get more time."""
+        interval = min(0.25, self._profile.ping_s / 4)
+        while True:
+            due = self._loop.time() + interval
+            await asyncio.sleep(interval)
+            late = self._loop.time() - due
+            for link in [link for link in self.links.values() if not link.on_standby]:
+                if late > interval:
+                    link.extend_after_stall(late)
+                link.tick(self._loop.time())

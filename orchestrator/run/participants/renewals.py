@@ -1,0 +1,56 @@
+"""The run's owner renews the tickets of participants that serve a stage."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+import ray
+
+from actors.participant.storage.state_dir import owner_folder
+from actors.transport.security.identity import Owner
+from actors.transport.security.renewal import renewal_for
+from actors.transport.wire.errors import IdentityError
+from orchestrator.config.run_config import RunConfig
+
+INTERVAL_S = 1800.0
+"""Between two looks. A home that works for one hour a day is found."""
+DUE_SHARE = 0.5
+"""Of a ticket's time. The owner may be away for the rest of it."""
+ANSWER_S = 5.0
+
+
+def credentials_of(actor: Any) -> dict[str, bytes]:
+    """Ask a MeshActor for name -> certificates of the voters with a ticket. Raises RayError."""
+    found: dict[str, bytes] = ray.get(actor.ticket_credentials.remote(), timeout=ANSWER_S)
+    return found
+
+
+def send_renewals(actor: Any, owner: Owner, share: float) -> dict[str, bytes]:
+    """Renew tickets of which this share of the time is over; return name -> the old certificates. Raises RayError."""
+    old, new = credentials_of(actor), {}
+    for name, credential in old.items():
+        with contextlib.suppress(IdentityError):  # an odd name from a delegate does not stop the others
+            if pem := renewal_for(owner, credential, datetime.now(UTC), share):
+                new[name] = pem
+    ray.get(actor.send_renewals.remote(new), timeout=ANSWER_S)
+    return {name: old[name] for name in new}
+
+
+class PeriodicRenewal:
+    """Called often, with a MeshActor that answers. Does nothing on machines without the owner's key."""
+
+    def __init__(self, config: RunConfig) -> None:
+        invitation = config.mesh.invitation_dir
+        self._folder = Path(invitation, "owner") if invitation else owner_folder(config.run_id)
+        self._due_at = time.monotonic() + INTERVAL_S
+
+    def __call__(self, actor: Any) -> None:
+        """Renew what is due. What fails is tried again next time."""
+        if time.monotonic() >= self._due_at:
+            self._due_at = time.monotonic() + INTERVAL_S
+            with contextlib.suppress(IdentityError, OSError, ray.exceptions.RayError):
+                send_renewals(actor, Owner.load(self._folder), DUE_SHARE)

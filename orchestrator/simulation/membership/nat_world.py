@@ -1,0 +1,106 @@
+"""A large gossip mesh in which most members are behind routers, so that their messages pass through relays."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Container
+from functools import lru_cache, partial
+from typing import Any
+
+from actors.membership.membership import Membership
+from actors.membership.state.events import Changed, Received, Send
+from actors.membership.state.messages import Message
+from actors.membership.state.profile import MembershipProfile
+from actors.transport.overlay.routes import MAX_HOPS, Overlay
+from orchestrator.simulation.membership.message_sizes import size_of
+from orchestrator.simulation.membership.world import MembershipWorld
+from orchestrator.simulation.world import DOWN, Node
+
+CONNECT_S = 1.0
+"""Until the link to a new relay is up."""
+ENVELOPE_BYTES = 270
+_overlay = lru_cache(256)(Overlay)
+
+
+class NatWorld(MembershipWorld):
+    """Each member routes by its own view, with the `Overlay` of real participants. Links are not simulated in detail.
+
+    Args:
+        seed: replays everything.
+        nodes: members.
+        profile: their timing.
+        public: numbers of the members that have an address.
+    """
+
+    def __init__(self, seed: int, nodes: int, profile: MembershipProfile, public: Container[int]) -> None:
+        self._public = public
+        super().__init__(seed, nodes, profile)
+        self.public = frozenset(peer for peer, node in self.nodes.items() if node.core.record.addresses)
+        self._overlays = dict.fromkeys(self.nodes, _overlay(self.public))
+        self._up_at = {peer: dict.fromkeys(self._overlays[peer].relays_of(peer), 0.0) for peer in self.nodes}
+        """Member -> its relays -> from when the link is up."""
+        self.neighbours: defaultdict[str, set[str]] = defaultdict(set)
+        """With whom each member has ever had a connection."""
+        self.forwarded: Counter[str] = Counter()
+        """Bytes that each relay has passed on."""
+        self.falsely_dead: set[str] = set()
+
+    def address_of(self, number: int) -> str:
+        """Return the address of a member; empty behind a router."""
+        return super().address_of(number) if number in self._public else ""
+
+    def relays_of(self, peer: str) -> list[str]:
+        """Return the relays to which a member's links are up."""
+        return [relay for relay in self._up_at[peer] if self._is_linked(peer, relay)]
+
+    def note_change(self, node: Node[Membership], change: Changed) -> None:
+        """Choose the relays again."""
+        super().note_change(node, change)
+        if change.what == "dead" and self.nodes[change.peer].condition not in DOWN:
+            self.falsely_dead.add(change.peer)
+        if change.peer in self.public:
+            overlay = self._overlays[node.peer] = _overlay(self.public.intersection([node.peer, *node.core.live]))
+            before, soon = self._up_at[node.peer], self.now + CONNECT_S
+            self._up_at[node.peer] = {relay: before.get(relay, soon) for relay in overlay.relays_of(node.peer)}
+
+    def perform(self, node: Node[Membership], effect: Any) -> None:
+        """Send through relays, unless a connection can be made directly, or has been."""
+        if type(effect) is not Send:
+            super().perform(node, effect)
+            return
+        dials = node.peer in self.public or not self._knows(node.peer, effect.peer) or not self.relays_of(node.peer)
+        if (effect.peer in self.public and dials) or effect.peer in node.linked:
+            self._connect(node.peer, effect.peer)
+            super().perform(node, effect)
+        else:
+            self._pass_on(node, node.peer, effect.peer, effect.message, MAX_HOPS)
+
+    def _pass_on(self, node: Node[Membership], sender: str, to: str, message: Message, hops_left: int) -> None:
+        here = node.peer
+        if node.condition in DOWN or not (self._knows(here, sender) and self._knows(here, to)):
+            return
+        if here == to:
+            self.deliver(node, node.generation, Received(sender, message))
+            return
+        hop = self._overlays[here].next_hop(here, to, partial(self._is_linked, here), self.kernel.rng)
+        if hop is None or not hops_left:
+            return
+        self._connect(here, hop)
+        if here != sender:
+            self.forwarded[here] += size_of(message) + ENVELOPE_BYTES
+        for at in self.network.arrivals(self.now, here, hop):
+            self.kernel.at(at, self._pass_on, self.nodes[hop], sender, to, message, hops_left - 1)
+
+    def _connect(self, one: str, other: str) -> None:
+        self.neighbours[one].add(other)
+        self.neighbours[other].add(one)
+
+    def _knows(self, one: str, other: str) -> bool:
+        core = self.nodes[one].core
+        return one == other or (other in core.records and other not in core.departed)
+
+    def _is_linked(self, one: str, other: str) -> bool:
+        """A link to a machine that has lost power looks intact until gossip finds it dead."""
+        since = min(self._up_at[one].get(other, math.inf), self._up_at[other].get(one, math.inf))
+        return since <= self.now and self._knows(one, other) and self._knows(other, one)

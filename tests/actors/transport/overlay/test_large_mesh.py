@@ -1,0 +1,91 @@
+"""Real connections of a mesh that counts as large: links form on demand, and gossip passes through relays."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from itertools import permutations
+from pathlib import Path
+from unittest import mock
+
+from actors.transport.wire.values import LinkState, Peer
+from tests.actors.transport.gossip.gossiping import GossipNode, in_loop, talkers
+from tests.actors.transport.helpers import QUICK, Note, soon
+from tests.actors.transport.virtual import passes
+
+LARGE = replace(QUICK, full_mesh=2, standby_s=1.0, ping_s=0.5)
+
+
+@contextlib.asynccontextmanager
+async def mesh(folder: Path, homes: int, public: int) -> AsyncIterator[list[GossipNode]]:
+    """Homes come first."""
+    async with talkers(folder, *(f"n{number}" for number in range(homes + public)), profile=LARGE) as nodes:
+        for home in nodes[:homes]:
+            home.transport.relayed.hidden, home.address = True, ""
+        members = {one.peer: Peer(one.peer, one.peer[:8], one.address.removeprefix("tcp:")) for one in nodes}
+        on_standby = [node.transport.set_members(members) for node in nodes]
+        assert len(on_standby[0]) == len(nodes) - 1 - min(3, public)
+        await passes(4.0)
+        yield nodes
+
+
+def state(one: GossipNode, other: GossipNode) -> LinkState:
+    return next(link.state for link in one.transport.links() if link.peer_id == other.peer)
+
+
+@in_loop
+async def test_all_gossip_with_all_although_homes_have_three_links(tmp_path: Path) -> None:
+    async with mesh(tmp_path, 3, 6) as nodes:
+        for number, (one, other) in enumerate(permutations(nodes, 2)):
+            one.links.send(other.peer, (other.address,) if other.address else (), b"%d" % number)
+            assert await other.hears(b"%d" % number) == one.peer
+        for home in nodes[:3]:
+            assert sum(link.up for link in home.transport.links()) == 3 and not home.links._all
+
+
+@in_loop
+async def test_a_link_forms_with_a_message_and_closes_without_any(tmp_path: Path) -> None:
+    async with mesh(tmp_path, 2, 4) as (ann, bob, *public):
+        far = next(one for one in public if state(ann, one) is LinkState.STANDBY)
+        for one, other in ((ann, bob), (bob, ann), (far, ann), (ann, far)):
+            other.heard.messages.clear()
+            await one.transport.send(other.peer, Note("hello"), deadline=soon())
+            await other.heard.message_count(1)
+            assert state(one, other) is LinkState.DIRECT or bob in (one, other)
+            await passes(3.0)
+            assert state(one, other) is state(other, one) is LinkState.STANDBY
+        assert not ann.heard.downs and ann.heard.ups.count(bob.peer) == 1
+
+
+@in_loop
+async def test_no_message_is_lost_or_repeated_while_a_link_closes(tmp_path: Path) -> None:
+    async with mesh(tmp_path, 2, 1) as (ann, bob, _):
+        sent = [Note(str(number)) for number in range(16)]
+        for number, note in enumerate(sent):
+            await ann.transport.send(bob.peer, note, deadline=soon())
+            await bob.transport.send(ann.peer, note, deadline=soon())
+            await passes(LARGE.standby_s + number / 16)
+        for one in (ann, bob):
+            await one.heard.message_count(len(sent))
+            assert [message for _, message, _ in one.heard.messages] == sent and not one.heard.downs
+
+
+@in_loop
+async def test_a_peer_on_standby_is_lost_only_when_it_is_needed(tmp_path: Path) -> None:
+    async with mesh(tmp_path, 2, 1) as (ann, bob, _):
+        await bob.transport.close()
+        await passes(2 * LARGE.connect_s)
+        assert not ann.heard.downs
+        await ann.transport.send(bob.peer, Note("hello"), deadline=soon())
+        await ann.heard.until(lambda: [peer for peer, _ in ann.heard.downs] == [bob.peer])
+
+
+@in_loop
+async def test_a_call_that_is_lost_on_its_way_is_repeated(tmp_path: Path) -> None:
+    async with mesh(tmp_path, 2, 1) as (ann, bob, _):
+        with mock.patch.object(bob.transport.relayed, "answer"):
+            await ann.transport.send(bob.peer, Note("hello"), deadline=soon())
+            await passes(0.5)
+        await passes(1.0)
+        assert len(bob.heard.messages) == 1
