@@ -72,7 +72,7 @@ def _codec(codec: CodecConfig, model: ModelConfig, direction: Direction, dtype: 
         case DenseFormat():
             return DenseCodec(format_, dtype)
         case QuantizedFormat():
-            return QuantizedCodec(format_, dtype)
+            return QuantizedCodec(format_, dtype, dither=direction is Direction.BACKWARD and format_.bits < 8)
         case TransformFormat():
             return TransformCodec(format_, dtype, model.vocab_size)
 

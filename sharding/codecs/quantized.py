@@ -10,12 +10,13 @@ import torch
 from torch import Tensor
 
 from sharding.codecs.base import NOTHING, Array, Arrays, Known, check_arrays
+from sharding.codecs.coefficients.fixed_random import fixed_dither
 from sharding.codecs.formats import QuantizedFormat
 from sharding.codecs.shared_memory import share_memory
 
 MARGIN = 1 + 2**-7
 """Ranges are this much wider than the values, so that their rounding and that of the offset cannot push a code out of
-its integers. Codes therefore need no clamping."""
+its integers. Codes therefore need no clamping without dither."""
 SMALLEST_RANGE = 1e-30
 """Narrower blocks get inaccurate codes instead of a division by zero."""
 OFFSETS = 255
@@ -32,10 +33,12 @@ class QuantizedCodec:
     Args:
         format_: of the messages.
         dtype: type of the decoded tensors.
+        dither: add noise before rounding, which the receiver subtracts again (Schuchman, 1964). It depends on the
+            position in the sequence, so the errors of similar tokens cancel in the gradient of a weight.
     """
 
-    def __init__(self, format_: QuantizedFormat, dtype: torch.dtype) -> None:
-        self.format, self._dtype = format_, dtype
+    def __init__(self, format_: QuantizedFormat, dtype: torch.dtype, *, dither: bool = False) -> None:
+        self.format, self._dtype, self._dither = format_, dtype, dither
         self._levels = (1 << format_.bits) - 1
 
     def encode(self, tensor: Tensor, known: Known = NOTHING) -> Arrays:
@@ -49,6 +52,8 @@ class QuantizedCodec:
         offset_RN1 = (low_RN1 * per_value_RN1 * -OFFSETS).round_()
         codes_RNS = x_RNS * (per_value_RN1 * self._levels)
         codes_RNS += offset_RN1 * (self._levels / OFFSETS) + 0.5  # the conversion to integers rounds down
+        if self._dither:
+            codes_RNS.view(tensor.shape).add_(fixed_dither(rows[-1], width, tensor.device)).clamp_(0, self._levels)
         codes = codes_RNS.to(torch.uint8).reshape(*rows, width)
         if self.format.bits == 4:
             first, second = codes.chunk(2, dim=-1)
@@ -65,6 +70,8 @@ class QuantizedCodec:
             codes = torch.cat((codes & 15, codes >> 4), dim=-1)
         range_RN1 = ranges.view(torch.bfloat16).float().unsqueeze(-1)
         x_RNS = codes.reshape(*ranges.shape, -1).float()
+        if self._dither:
+            x_RNS.view(codes.shape).sub_(fixed_dither(codes.shape[-2], codes.shape[-1], codes.device))
         x_RNS -= offsets.unsqueeze(-1).float() * (self._levels / OFFSETS)
         x_RNS *= range_RN1 / self._levels
         return x_RNS.reshape(codes.shape).to(self._dtype)

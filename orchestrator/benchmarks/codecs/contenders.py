@@ -9,6 +9,7 @@ from functools import partial
 import numpy as np
 from torch import Tensor
 
+from orchestrator.benchmarks.codecs.bottleneck import insert_bottlenecks
 from orchestrator.benchmarks.codecs.subspace import SubspaceCodec
 from orchestrator.benchmarks.codecs.training import STAGES, Insert, StudySize
 from sharding.codecs.boundary import build_boundaries
@@ -20,7 +21,8 @@ from sharding.plan.partition import partition
 
 DENSE_NAME = "dense"
 SUBSPACE, SUBSPACE_QUANTIZED = "subspace-16x", "subspace-quantized-16x"
-CONTROLS = frozenset({SUBSPACE, SUBSPACE_QUANTIZED})
+BOTTLENECK = "bottleneck-16x"
+CONTROLS = frozenset({BOTTLENECK, SUBSPACE, SUBSPACE_QUANTIZED})
 """Published codecs, for comparison."""
 
 
@@ -63,6 +65,7 @@ CONFIGURED: dict[str, CodecConfig] = {
 """Codecs that runs can use, by their name in the study."""
 CODECS: dict[str, Insert] = {
     **{name: partial(ConfiguredCodec, codec=codec) for name, codec in CONFIGURED.items()},
+    BOTTLENECK: partial(insert_bottlenecks, ratio=16),
     SUBSPACE: partial(SubspaceCodec, bits=None, ratio=16),
     SUBSPACE_QUANTIZED: partial(SubspaceCodec, bits=4.0, ratio=16),
 }

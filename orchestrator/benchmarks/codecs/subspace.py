@@ -10,14 +10,13 @@ Legend: B batch, T tokens, D hidden size, K coefficients, V vocabulary, F inputs
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 
 import numpy as np
 import torch
 import torch.nn.functional as functional
 from torch import Tensor, nn
 
-from orchestrator.benchmarks.codecs.training import STAGES, StudySize
+from orchestrator.benchmarks.codecs.training import STAGES, StatelessCodec, StudySize
 from sharding.codecs.base import Codec
 from sharding.codecs.boundary import Boundary
 from sharding.codecs.dense import DenseCodec
@@ -60,7 +59,7 @@ class SubspaceEmbedding(nn.Module):
         return self.fixed_BTD + functional.embedding(tokens_BT, self.weight) @ self.basis_DK.T
 
 
-class SubspaceCodec:
+class SubspaceCodec(StatelessCodec):
     """Sends the coefficients of an activation, and of its gradient.
 
     There are as many coefficients as fit into the bytes of bf16 divided by `ratio`.
@@ -81,7 +80,7 @@ class SubspaceCodec:
             for count, one in formats.items()
         }
         coefficients = max(count for count, one in sizes.items() if ids + 2 * one <= budget)
-        self._bytes_per_token = ids + sizes[coefficients], sizes[coefficients]
+        super().__init__(ids + sizes[coefficients], sizes[coefficients])
         generator = torch.Generator().manual_seed(0)
         basis_DK, _ = torch.linalg.qr(torch.randn(model.hidden_size, coefficients, generator=generator))
         assert whole.embedding is not None
@@ -103,20 +102,6 @@ class SubspaceCodec:
                 block.attention.out = SubspaceLinear(block.attention.out.weight, basis_DK)  # type: ignore[assignment]
                 block.ffn.down = SubspaceLinear(block.ffn.down.weight, basis_DK)  # type: ignore[assignment]
             whole.layers[str(stage.last_layer - 1)].register_forward_hook(exchange)
-
-    def bytes_per_token(self) -> tuple[float, float]:
-        """Return the bytes of the coefficients, and forward those of the token id."""
-        return self._bytes_per_token
-
-    def begin_step(self, step: int) -> None:
-        """Nothing changes: the subspace is fixed."""
-
-    def state(self) -> list[Tensor]:
-        """Nothing was learned."""
-        return []
-
-    def load(self, state: Sequence[Tensor]) -> None:
-        """Nothing was learned."""
 
 
 def _format(coefficients: int, bits: float | None) -> DenseFormat | TransformFormat:

@@ -90,6 +90,27 @@ class InsertedCodec(Protocol):
         """Continue with what `state` returned."""
 
 
+class StatelessCodec:
+    """An `InsertedCodec` that learns nothing but parameters of the model."""
+
+    def __init__(self, forward_bytes: float, backward_bytes: float) -> None:
+        self._bytes_per_token = forward_bytes, backward_bytes
+
+    def bytes_per_token(self) -> tuple[float, float]:
+        """Return the bytes forward and backward."""
+        return self._bytes_per_token
+
+    def begin_step(self, step: int) -> None:
+        """Nothing changes."""
+
+    def state(self) -> list[Tensor]:
+        """Nothing was learned."""
+        return []
+
+    def load(self, state: Sequence[Tensor]) -> None:
+        """Nothing was learned."""
+
+
 Insert = Callable[[Stage, ModelConfig, StudySize], InsertedCodec]
 """Puts a codec at every boundary of a new model."""
 

@@ -16,6 +16,12 @@ def fixed_signs(rows: int, columns: int, device: torch.device) -> Tensor:
     return _uniform(b"signs", rows, columns).sign().to(device, torch.float32)
 
 
+@lru_cache(maxsize=4)
+def fixed_dither(rows: int, columns: int, device: torch.device) -> Tensor:
+    """Return uniform values between -0.5 and 0.5, fp32 [rows, columns]."""
+    return (_uniform(b"dither", rows, columns) / 256).to(device, torch.float32)
+
+
 @lru_cache(maxsize=8)
 def fixed_rotation(size: int, device: torch.device) -> Tensor:
     """Return an orthogonal matrix, fp32 [size, size]."""

@@ -18,7 +18,7 @@ TINY = StudySize("tiny-1.5m", steps=4, seeds=1, sequences=2, seq_len=64, validat
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("codec", ["transform-16x", "subspace-16x", "subspace-quantized-16x"])
+@pytest.mark.parametrize("codec", ["transform-16x", "subspace-16x", "subspace-quantized-16x", "bottleneck-16x"])
 def test_a_model_learns_with_every_kind_of_codec(codec: str) -> None:
     training = train_with(codec, CODECS[codec], TINY, 0, threads=1)
     (_, first), *_, (tokens, last) = training.losses

@@ -45,6 +45,16 @@ def test_the_error_on_normal_values_is_that_of_asymmetric_levels(bits: int, bloc
     assert (sent(quantized(bits, block_size), x) - x).square().mean().item() == pytest.approx(published, rel=0.05)
 
 
+def test_errors_of_equal_gradients_cancel_and_are_no_larger_for_it() -> None:
+    torch.manual_seed(0)
+    g = torch.randn(8, 1, 128).repeat(1, 400, 1)
+    dithered = build_boundary(CodecConfig(backward="int4"), ModelConfig()).backward
+    plain, error = sent(quantized(4), g) - g, sent(dithered, g) - g
+    assert error.mean(1).norm() < 0.1 * plain.mean(1).norm() and error.norm() < 1.1 * plain.norm()
+    assert torch.equal(sent(dithered, g[3:]), sent(dithered, g)[3:]), "data parallel ranks encode parts of a batch"
+    assert not sent(dithered, 0 * g).any()
+
+
 def test_zeros_stay_zero_and_other_blocks_do_not_matter() -> None:
     x = torch.zeros(1, 2, 128)
     x[0, 0, :3] = torch.tensor([-1.0, 0.0, 2.0])
