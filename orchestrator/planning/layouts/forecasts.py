@@ -20,6 +20,10 @@ from sharding.plan.partition import stage_parameters
 
 HANDLING_S = 0.004
 """A message is handled by two processes on its way from shard to shard, in addition to the network's delay."""
+HEADER_BYTES, ROUTE_BYTES = 350, 66
+"""Of a message between stages, besides its tensors; and more for each stage of its route."""
+DECISION_BYTES, MEMBER_BYTES = 1000, 400
+"""Of a decision, and more for each member (`scripts/bench hostile --only proofs`)."""
 UPDATE_FLOPS = 200.0
 """Exporting the gradient of a parameter and updating it takes as long as this many FLOPs of a matrix product."""
 
@@ -74,8 +78,9 @@ class LayoutForecasts:
     def step(self, layout: RunLayout) -> PlannedStep:
         """Return the step of a layout."""
         config, costs, tokens = self._config, self.costs, layout.microbatch_size * self._config.train.seq_len
+        header = HEADER_BYTES + ROUTE_BYTES * layout.stages
         boundaries = [
-            BoundaryBytes(*(float(tokens * boundary_bytes_per_token(codec, costs.model, way)) for way in Direction))
+            BoundaryBytes(*(header + tokens * boundary_bytes_per_token(codec, costs.model, way) for way in Direction))
             for codec in map(config.codec.at, range(layout.stages - 1))
         ]
         replicas, updates = list[StageReplica](), list[float]()
@@ -94,6 +99,7 @@ class LayoutForecasts:
             [costs.gradient_bytes(stage) for stage in stages_of(layout.layers)],
             schedule_of(config.train),
             max(updates),
+            DECISION_BYTES + MEMBER_BYTES * len(replicas),
         )
 
     def fits_message(self, microbatch_size: int) -> bool:

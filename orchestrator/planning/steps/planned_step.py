@@ -37,6 +37,8 @@ class PlannedStep:
     schedule: PipelineSchedule
     update_s: float = 0.0
     """Longest time to export a gradient and to apply an update."""
+    decision_bytes: float = 0.0
+    """The leader sends them to each other member twice: as its proposal, and when it is decided."""
 
     @cached_property
     def stages(self) -> tuple[tuple[int, ...], ...]:
@@ -53,6 +55,8 @@ class PlannedStep:
             for group, nbytes in zip(self.stages, self.gradient_bytes, strict=True)
         )
         agreement = agreement_s([replica.connection.delay_s for replica in self.replicas])
+        sent = 2 * self.decision_bytes * (len(self.replicas) - 1)
+        agreement += fmean(sent / replica.connection.up for replica in self.replicas)
         return StepForecast(self._pipeline(record), averaging, agreement + self.update_s)
 
     def _pipeline(self, record: bool) -> PipelineTimes:

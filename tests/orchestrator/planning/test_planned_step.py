@@ -47,6 +47,11 @@ def test_a_step_is_its_microbatches_the_slowest_average_and_the_votes() -> None:
     assert forecast.seconds == 9.5 + 4.5 + 7 * 0.25 + 0.5
 
 
+def test_the_leader_uploads_a_decision_twice_to_each_other_member() -> None:
+    replicas = [StageReplica(0, 3.0, HomeConnection(up=100.0))] * 4
+    assert PlannedStep(replicas, 4, [], [0.0], ONE_F_ONE_B, decision_bytes=50.0).forecast().agreement_s == 3.0
+
+
 def test_published_step_times_of_another_system_are_predicted_from_each_other() -> None:
     assert DENSE.predict(SUBSPACE.stage_seconds()) == pytest.approx(DENSE.seconds, rel=0.01)
     assert SUBSPACE.predict(DENSE.stage_seconds()) == pytest.approx(SUBSPACE.seconds, rel=0.01)
