@@ -23,7 +23,7 @@ GPU_FLOPS: Final = {
 that assume sparsity). The first match counts. The speed of other devices and types is measured."""
 MATRIX: Final = {"cpu": 384, "cuda": 4096}
 """Size of the square matrices whose product is measured: milliseconds, and large enough for full speed."""
-REPEATS = 5
+REPEATS = 3
 
 
 def peak_flops(device: str, dtype: torch.dtype) -> float:
@@ -41,10 +41,10 @@ def _measured_flops(device: str, dtype: torch.dtype) -> float:
     size = MATRIX["cpu" if device == "cpu" else "cuda"]
     matrix = torch.ones(size, size, dtype=dtype, device=device)
     fastest = float("inf")
-    for _ in range(REPEATS):
+    for other in (matrix, matrix.T) * REPEATS:  # without bf16 instructions, one order is many times as fast
         synchronize(device)
         began = time.perf_counter()
-        torch.mm(matrix, matrix)
+        torch.mm(matrix, other)
         synchronize(device)
         fastest = min(fastest, time.perf_counter() - began)
     return 2 * size**3 / fastest

@@ -60,5 +60,10 @@ def _figures(preset: PresetName, device: DeviceKind) -> Iterator[tuple[str, floa
         both = [stack.enter_context(Ranks("stage_speed", each)) for each in (settings, unfused)]
         ratios = [both[0].round()[0]["tokens_per_s"] / both[1].round()[0]["tokens_per_s"] for _ in range(ROUNDS)]
     yield "fused_attention_speedup", median(ratios)
+    held = []
+    for layout in (replace(local, zero_stage=2, offload="cpu"), replace(local, zero_stage=2)):
+        with Ranks("held_bytes", replace(settings, local=layout, batch=1, tokens=8)) as ranks:
+            held.append(float(ranks.round()[0]["bytes"]))
+    yield "offload_bytes_ratio", held[0] / held[1]
     with Ranks("difference_to_fp32", replace(settings, batch=1)) as ranks:
         yield "gradient_error", float(ranks.round()[0]["error"])

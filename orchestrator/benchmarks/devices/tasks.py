@@ -96,7 +96,7 @@ class EngineDriver:
 
 
 def held_bytes(settings: RankSettings, rank: int) -> Round:
-    """Return the bytes of the parameters and the optimizer state that the rank holds between steps."""
+    """Return the bytes of the parameters and the optimizer state that the rank holds on its device between steps."""
     engine = build_engine(settings, rank)
     batches = EngineDriver(engine, settings)
 
@@ -108,7 +108,9 @@ def held_bytes(settings: RankSettings, rank: int) -> Round:
         optimizer = getattr(engine._optimizer, "optimizer", engine._optimizer)
         held += [master for group in optimizer.param_groups for master in group["params"]]
         held += [value for state in optimizer.state.values() for value in state.values()]
-        storages = [one.untyped_storage() for one in held if isinstance(one, torch.Tensor)]
+        storages = [
+            one.untyped_storage() for one in held if isinstance(one, torch.Tensor) and one.device.type == engine.device
+        ]
         return {"bytes": sum({storage.data_ptr(): storage.nbytes() for storage in storages}.values())}
 
     return run
