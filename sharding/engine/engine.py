@@ -47,6 +47,7 @@ from sharding.plan.lr_schedule import learning_rate
 from sharding.plan.partition import StageSpec, stage_parameters
 from sharding.zero.deepspeed_config import deepspeed_config
 from sharding.zero.disk_memory import keep_on_disk
+from sharding.zero.heap import trim_heap
 
 Key = tuple[int, int]
 """(step, index) of a microbatch."""
@@ -251,6 +252,7 @@ class StageEngine:
     def export_gradient(self) -> Array:
         """Return a copy of this rank's part of the flat gradient, fp32; see `Accumulator`. A collective call."""
         self._weights.finish()
+        trim_heap(self.parameters_count)
         flat: Array = self._accumulator.export().cpu().numpy()
         return flat
 
@@ -260,8 +262,10 @@ class StageEngine:
         with self.stopwatch.during(Activity.OPTIMIZER):
             self._open_boundary()
             self._set_gradients(share_memory(average).to(self.device), clip_factor)
+            trim_heap(self.parameters_count)
             self._engine.step()
         self.discard()
+        trim_heap(self.parameters_count)
 
     def _set_gradients(self, average: Tensor, clip_factor: float) -> None:
         for name, gradient in self._accumulator.all_gather(average):

@@ -21,9 +21,13 @@ IMPORTS = 300 << 20
 """Memory of a process that has imported torch and DeepSpeed."""
 GPU_CONTEXT = 500 << 20
 """What CUDA takes on a GPU for each process."""
-WORKING_COPIES = {0: (2.5, 0.0), 1: (1.5, 1.3), 2: (1.5, 1.3), 3: (4.2, 0.0)}
-"""ZeRO stage -> fp32 copies that exist at once while gradients are computed, exchanged and applied: of the rank's
+UPDATE_COPIES = {0: (3.2, 0.0), 1: (1.3, 2.6), 2: (1.3, 2.6), 3: (2.4, 2.0)}
+"""ZeRO stage -> further fp32 copies that exist at once while gradients are exchanged and applied: of the rank's
 parameters, and of its ZeRO partition of them."""
+PASS_OVERHEAD = 0.4
+"""Temporary tensors and gaps between tensors during the passes, as a share of the activations."""
+CHECKPOINT_SHARE = 0.25
+"""Of a block's activations, which a CPU's heap keeps in spite of activation checkpointing."""
 LOGIT_COPIES = 4
 """fp32 copies of a microbatch's logits in the loss and its gradient."""
 
@@ -87,13 +91,15 @@ def estimate_memory(
     values = round(stage_parameters(model, stage) * share)
     copy, part = FP32 * values, FP32 * values // ranks
     kinds = 2 if optimizer.name != "sgd" else int(optimizer.momentum > 0)
+    activations = _activations(model, stage, local, work, share, is_bf16=is_bf16, on_gpu=on_gpu)
+    update = UPDATE_COPIES[zero][0] * copy + UPDATE_COPIES[zero][1] * part
     computing = MemoryParts(
         parameters=copy // 2 if is_bf16 else copy,
         master_weights=part if zero else 0,
         optimizer_state=kinds * (part if zero else copy),
-        gradients=part + (part if zero else copy),
-        activations=_activations(model, stage, local, work, share, is_bf16=is_bf16),
-        working=round(WORKING_COPIES[zero][0] * copy + WORKING_COPIES[zero][1] * part),
+        gradients=part,
+        activations=activations,
+        working=round(max(PASS_OVERHEAD * activations, update - activations)),  # the update comes after the passes
     )
     offloaded = MemoryParts(master_weights=computing.master_weights, optimizer_state=computing.optimizer_state)
     if local.offload != "none":
@@ -106,7 +112,14 @@ def estimate_memory(
 
 
 def _activations(
-    model: ModelConfig, stage: StageSpec, local: LocalConfig, work: Microbatches, share: float, *, is_bf16: bool
+    model: ModelConfig,
+    stage: StageSpec,
+    local: LocalConfig,
+    work: Microbatches,
+    share: float,
+    *,
+    is_bf16: bool,
+    on_gpu: bool,
 ) -> int:
     """Return the bytes that microbatches in flight keep for their backward pass. The last stage has one at a time, but
     others may wait for their weight gradients there."""
@@ -119,7 +132,7 @@ def _activations(
     block = round(wide * FP32 * model.hidden_size) + 4 * (2 if is_bf16 else FP32) * columns
     layers = len(stage.layers)
     if local.activation_checkpointing:  # inputs of the blocks; one block is computed again, and has gradients
-        kept = flying * layers * FP32 * model.hidden_size + 2 * block
+        kept = flying * layers * (FP32 * model.hidden_size if on_gpu else round(CHECKPOINT_SHARE * block)) + 2 * block
     else:
         # Inputs and output gradients of the linear layers keep 8 values of D for a token, and 5 of F.
         recorded = FP32 * (8 * model.hidden_size + 5 * columns) if work.weights_apart else 0

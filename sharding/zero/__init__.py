@@ -1,4 +1,4 @@
-"""How DeepSpeed's ZeRO is set up: its config, and optimizer state on disk.
+"""How DeepSpeed's ZeRO is set up: its config, optimizer state on disk, and memory for its updates.
 
 Imports: sharding.
 """

@@ -21,21 +21,21 @@ def estimated(local: LocalConfig, work: Microbatches = SMALL, stages: int = 3, *
 
 
 MEASURED: list[tuple[dict[str, Any], Microbatches, int, int]] = [
-    ({}, SMALL, 3, 724),
-    ({"zero_stage": 0}, SMALL, 3, 605),
-    ({"zero_stage": 2}, SMALL, 3, 724),
-    ({"zero_stage": 3}, SMALL, 3, 798),
-    ({}, LARGE, 3, 1569),
-    ({}, Microbatches(4, 256, 1), 3, 839),
-    ({"zero_stage": 0}, LARGE, 3, 1533),
-    ({"activation_checkpointing": True}, LARGE, 3, 925),
-    ({}, Microbatches(4, 256, 2), 2, 1419),
-    ({"dtype": "bf16"}, SMALL, 3, 682),
-    ({"offload": "cpu"}, SMALL, 3, 786),
-    ({"zero_stage": 3, "data_parallel": 2}, SMALL, 3, 648),
-    ({"zero_stage": 2, "data_parallel": 2}, SMALL, 3, 469),
-    ({"tensor_parallel": 2}, SMALL, 3, 388),
-    ({"tensor_parallel": 2}, LARGE, 3, 1029),
+    ({}, SMALL, 3, 709),
+    ({"zero_stage": 0}, SMALL, 3, 585),
+    ({"zero_stage": 2}, SMALL, 3, 713),
+    ({"zero_stage": 3}, SMALL, 3, 757),
+    ({}, LARGE, 3, 1544),
+    ({}, Microbatches(4, 256, 1), 3, 726),
+    ({"zero_stage": 0}, LARGE, 3, 1501),
+    ({"activation_checkpointing": True}, LARGE, 3, 934),
+    ({}, Microbatches(4, 256, 2), 2, 1083),
+    ({"dtype": "bf16"}, SMALL, 3, 662),
+    ({"offload": "cpu"}, SMALL, 3, 774),
+    ({"zero_stage": 3, "data_parallel": 2}, SMALL, 3, 516),
+    ({"zero_stage": 2, "data_parallel": 2}, SMALL, 3, 443),
+    ({"tensor_parallel": 2}, SMALL, 3, 373),
+    ({"tensor_parallel": 2}, LARGE, 3, 1014),
 ]
 """Settings, work, number of stages -> peak memory of a rank of stage 1 in MiB, less that after the imports."""
 
