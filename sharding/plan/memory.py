@@ -21,7 +21,7 @@ IMPORTS = 300 << 20
 """Memory of a process that has imported torch and DeepSpeed."""
 GPU_CONTEXT = 500 << 20
 """What CUDA takes on a GPU for each process."""
-UPDATE_COPIES = {0: (3.2, 0.0), 1: (1.3, 2.6), 2: (1.3, 2.6), 3: (2.4, 2.0)}
+UPDATE_COPIES = {0: (3.2, 0.0), 1: (1.3, 2.6), 2: (1.3, 2.6), 3: (2.4, 0.0)}
 """ZeRO stage -> further fp32 copies that exist at once while gradients are exchanged and applied: of the rank's
 parameters, and of its ZeRO partition of them."""
 PASS_OVERHEAD = 0.4
@@ -93,11 +93,12 @@ def estimate_memory(
     kinds = 2 if optimizer.name != "sgd" else int(optimizer.momentum > 0)
     activations = _activations(model, stage, local, work, share, is_bf16=is_bf16, on_gpu=on_gpu)
     update = UPDATE_COPIES[zero][0] * copy + UPDATE_COPIES[zero][1] * part
+    buffer = part if zero == 3 else 0  # it keeps its partitions of parameters and gradients besides the gathered ones
     computing = MemoryParts(
-        parameters=copy // 2 if is_bf16 else copy,
+        parameters=(copy + buffer) // (2 if is_bf16 else 1),
         master_weights=part if zero else 0,
         optimizer_state=kinds * (part if zero else copy),
-        gradients=part,
+        gradients=part + buffer,
         activations=activations,
         working=round(max(PASS_OVERHEAD * activations, update - activations)),  # the update comes after the passes
     )
