@@ -58,9 +58,10 @@ def run(given: argparse.Namespace) -> dict[str, float]:
         training = bench.start("simulate", [*SETTINGS, *given.set], RUN_ID)
         try:
             _wait(lambda: _counted(bench), "the first step")
-            return _join(bench) | {"cpu_busy": cpu.busy_share}
+            figures = _join(bench)
         finally:
             _end(training)
+    return figures | {"cpu_busy": cpu.busy_share}
 
 
 def _join(bench: BenchCluster) -> dict[str, float]:
