@@ -49,7 +49,7 @@ class AsideRouter:
         """Send gossip to a member, unless a connection to its address is the better way; return whether it was sent."""
         if has_address and (not self._table.is_large or self._table.own_id in self._table.overlay.public):
             return False
-        if has_address and not any(map(self._table.is_linked, self._table.overlay.relays_of(self._table.own_id))):
+        if has_address and not self._table.overlay.answering_relays(self._table.own_id, self._table.quiet_s):
             return False  # others may not know this participant, and then take no envelope from it
         return self.tell(peer_id, LinkGossip(data))
 
@@ -74,12 +74,11 @@ class AsideRouter:
         table = self._table
         if envelope.to not in table.links or not envelope.hops_left:
             return False
-        hop = table.overlay.next_hop(table.own_id, envelope.to, table.is_linked, self._random)
-        if hop is None:
-            return False
-        link, envelope = table.links[hop], replace(envelope, hops_left=envelope.hops_left - 1)
-        if link.up:
-            link.tell(envelope)
-        else:
-            self._dial(link.peer, envelope)
-        return True
+        hops = table.overlay.next_hops(table.own_id, envelope.to, table.quiet_s, self._random)
+        envelope = replace(envelope, hops_left=envelope.hops_left - 1)
+        for link in (table.links[hop] for hop in hops):
+            if link.up:
+                link.tell(envelope)
+            else:
+                self._dial(link.peer, envelope)
+        return bool(hops)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Mapping
 
 from actors.transport.connections.profile import LinkProfile
@@ -38,6 +39,12 @@ class LinkTable:
     def is_linked(self, peer_id: str) -> bool:
         """Whether the link to a member is up."""
         return peer_id in self.links and self.links[peer_id].up
+
+    def quiet_s(self, peer_id: str) -> float:
+        """Return the seconds since a member has sent anything over its link; infinite unless this is up."""
+        if not self.is_linked(peer_id):
+            return math.inf
+        return self._loop.time() - max(lane.heard_at for lane in self.links[peer_id].lanes.values())
 
     def set_members(self, members: Mapping[str, Peer]) -> list[str]:
         """See `base.Transport.set_members`. A changed address replaces the link."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import heapq
+import math
 import random
 from collections.abc import Callable
 
@@ -15,6 +16,9 @@ RELAYS = 3
 """Of each member. With fewer, it is cut off when they die together; with more, each relay has more links."""
 MAX_HOPS = 4
 """Of a message: to a relay of its sender, to one of its receiver, to another if that has no link, to the receiver."""
+MAX_QUIET_S = 5.0
+"""A home sends nothing through a relay that is quiet for longer. With more, a dead relay loses more messages; with
+less, homes dial others between two probes."""
 _MAX_CACHED = 1 << 15
 
 
@@ -40,23 +44,27 @@ class Overlay:
             self._relays[member] = tuple(relay for _, relay in heapq.nlargest(RELAYS, weights))
         return self._relays[member]
 
-    def next_hop(self, here: str, to: str, is_linked: Callable[[str], bool], rng: random.Random) -> str | None:
-        """Return the member that takes a message next: one with a link or an address. None if there is no way.
+    def answering_relays(self, here: str, quiet_s: Callable[[str], float]) -> list[str]:
+        """Return the relays of a member that it has just heard from; see `next_hops`."""
+        return [relay for relay in self.relays_of(here) if quiet_s(relay) < MAX_QUIET_S]
+
+    def next_hops(self, here: str, to: str, quiet_s: Callable[[str], float], rng: random.Random) -> list[str]:
+        """Return the members that take a message next. Each has a link to this one, or an address.
+
+        A home gets a copy through each of its relays. With only one, the death of a relay would lose so many probes
+        that its homes are declared dead, too.
 
         Args:
             here: the member that has the message.
             to: its receiver.
-            is_linked: whether the link from here to a member is up.
-            rng: chooses among relays, so that a dead one loses only a part of the messages.
+            quiet_s: seconds since anything came over the link to a member; infinite unless it is up.
+            rng: chooses among relays.
         """
-        if is_linked(to):
-            return to
-        if here not in self.public and (own := [relay for relay in self.relays_of(here) if is_linked(relay)]):
-            return rng.choice(own)  # if homes dialled, each relay would get a connection from each of them
-        if to in self.public:
-            return to
-        theirs = [relay for relay in self.relays_of(to) if relay != here]
-        return rng.choice(theirs) if theirs else None
+        if quiet_s(to) < math.inf:
+            return [to]
+        if here not in self.public and (own := self.answering_relays(here, quiet_s)):
+            return [rng.choice(own)]  # if homes dialled, each relay would get a connection from each of them
+        return [to] if to in self.public else [relay for relay in self.relays_of(to) if relay != here]
 
 
 def _weight(member: str, relay: str) -> bytes:

@@ -6,7 +6,7 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Container
 from functools import lru_cache, partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from actors.membership.membership import Membership
 from actors.membership.state.events import Changed, Received, Send
@@ -21,6 +21,16 @@ CONNECT_S = 1.0
 """Until the link to a new relay is up."""
 ENVELOPE_BYTES = 270
 _overlay = lru_cache(256)(Overlay)
+
+
+class _SentEnvelope(NamedTuple):
+    """What all copies of an envelope have in common."""
+
+    sender: str
+    to: str
+    message: Message
+    nbytes: int
+    seen_by: set[str]
 
 
 class NatWorld(MembershipWorld):
@@ -40,6 +50,7 @@ class NatWorld(MembershipWorld):
         self._overlays = dict.fromkeys(self.nodes, _overlay(self.public))
         self._up_at = {peer: dict.fromkeys(self._overlays[peer].relays_of(peer), 0.0) for peer in self.nodes}
         """Member -> its relays -> from when the link is up."""
+        self._heard_at: dict[tuple[str, str], float] = {}
         self.neighbours: defaultdict[str, set[str]] = defaultdict(set)
         """With whom each member has ever had a connection."""
         self.forwarded: Counter[str] = Counter()
@@ -59,7 +70,7 @@ class NatWorld(MembershipWorld):
         super().note_change(node, change)
         if change.what == "dead" and self.nodes[change.peer].condition not in DOWN:
             self.falsely_dead.add(change.peer)
-        if change.peer in self.public:
+        if change.peer in self.public and change.what in ("joined", "back", "dead", "left"):
             overlay = self._overlays[node.peer] = _overlay(self.public.intersection([node.peer, *node.core.live]))
             before, soon = self._up_at[node.peer], self.now + CONNECT_S
             self._up_at[node.peer] = {relay: before.get(relay, soon) for relay in overlay.relays_of(node.peer)}
@@ -69,28 +80,35 @@ class NatWorld(MembershipWorld):
         if type(effect) is not Send:
             super().perform(node, effect)
             return
-        dials = node.peer in self.public or not self._knows(node.peer, effect.peer) or not self.relays_of(node.peer)
-        if (effect.peer in self.public and dials) or effect.peer in node.linked:
-            self._connect(node.peer, effect.peer)
+        here, to = node.peer, effect.peer
+        has_relay = self._overlays[here].answering_relays(here, partial(self._quiet_s, here))
+        dials = here in self.public or not self._knows(here, to) or not has_relay
+        if (to in self.public and dials) or to in node.linked:
+            self._connect(here, to)
             super().perform(node, effect)
         else:
-            self._pass_on(node, node.peer, effect.peer, effect.message, MAX_HOPS)
+            self._pass_on(node, here, _SentEnvelope(here, to, effect.message, size_of(effect.message), set()), MAX_HOPS)
 
-    def _pass_on(self, node: Node[Membership], sender: str, to: str, message: Message, hops_left: int) -> None:
+    def _pass_on(self, node: Node[Membership], source: str, sent: _SentEnvelope, hops_left: int) -> None:
         here = node.peer
-        if node.condition in DOWN or not (self._knows(here, sender) and self._knows(here, to)):
+        self._heard_at[here, source] = self.now
+        if here in sent.seen_by or node.condition in DOWN:
             return
-        if here == to:
-            self.deliver(node, node.generation, Received(sender, message))
+        sent.seen_by.add(here)
+        if not (self._knows(here, sent.sender) and self._knows(here, sent.to)):
             return
-        hop = self._overlays[here].next_hop(here, to, partial(self._is_linked, here), self.kernel.rng)
-        if hop is None or not hops_left:
-            return
-        self._connect(here, hop)
-        if here != sender:
-            self.forwarded[here] += size_of(message) + ENVELOPE_BYTES
-        for at in self.network.arrivals(self.now, here, hop):
-            self.kernel.at(at, self._pass_on, self.nodes[hop], sender, to, message, hops_left - 1)
+        if here == sent.to:
+            self.deliver(node, node.generation, Received(sent.sender, sent.message))
+        elif hops_left:
+            for hop in self._overlays[here].next_hops(here, sent.to, partial(self._quiet_s, here), self.kernel.rng):
+                self._connect(here, hop)
+                if here != sent.sender:
+                    self.forwarded[here] += sent.nbytes + ENVELOPE_BYTES
+                for at in self.network.arrivals(self.now, here, hop):
+                    self.kernel.at(at, self._pass_on, self.nodes[hop], here, sent, hops_left - 1)
+
+    def _quiet_s(self, here: str, other: str) -> float:
+        return self.now - self._heard_at.get((here, other), 0.0) if self._is_linked(here, other) else math.inf
 
     def _connect(self, one: str, other: str) -> None:
         self.neighbours[one].add(other)

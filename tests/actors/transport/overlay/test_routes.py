@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import random
-from collections import Counter
+from collections import Counter, defaultdict
 
 from actors.membership.state.profile import MEMBERSHIP_PROFILES
 from actors.transport.overlay.routes import Overlay
@@ -32,15 +33,16 @@ def test_who_takes_a_message_next() -> None:
     ours, theirs = (set(overlay.relays_of(home)) for home in ("ann", "bob"))
     far, one = min(PUBLIC - ours - theirs), min(theirs)
 
-    def hops(here: str, to: str, linked: set[str]) -> set[str | None]:
-        return {overlay.next_hop(here, to, linked.__contains__, random.Random(seed)) for seed in range(40)}
+    def hops(here: str, to: str, linked: set[str], quiet_s: float = 4.0, tries: int = 40) -> set[str]:
+        quiet = defaultdict(lambda: math.inf, dict.fromkeys(linked, quiet_s)).__getitem__
+        return {hop for seed in range(tries) for hop in overlay.next_hops(here, to, quiet, random.Random(seed))}
 
     assert hops("ann", "bob", {"bob", *ours}) == {"bob"}
     assert hops("ann", "bob", ours) == hops("ann", far, ours) == ours
     assert hops("ann", far, set()) == hops(one, far, set(overlay.relays_of(one))) == {far}
-    assert hops(far, "bob", set()) == theirs
+    assert hops(far, "bob", set(), tries=1) == theirs
     assert hops(one, "bob", set()) == theirs - {one}
-    assert Overlay(frozenset({one})).next_hop(one, "bob", lambda peer: False, random.Random()) is None
+    assert hops("ann", far, ours, quiet_s=6.0) == {far}
 
 
 def test_a_home_finds_other_relays_when_all_of_its_own_lose_power() -> None:
@@ -55,3 +57,12 @@ def test_a_home_finds_other_relays_when_all_of_its_own_lose_power() -> None:
     world.settle(600)
     world.run(2)
     assert len(set(world.relays_of(home)) - set(dead)) == 3
+
+
+def test_the_death_of_two_relays_takes_none_of_their_homes_along() -> None:
+    world = NatWorld(1, 60, MEMBERSHIP_PROFILES["wan"], range(5))
+    world.run(10)
+    for name in ("n0", "n1"):
+        world.crash(world.named(name), machine=True)
+    world.settle(600)
+    assert not world.falsely_dead
