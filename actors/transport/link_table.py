@@ -27,6 +27,7 @@ class LinkTable:
         """None until they are known."""
         self.links: dict[str, PeerLink] = {}
         self.overlay = Overlay(frozenset())
+        self._silent: set[str] = set()
         self._loop = asyncio.get_running_loop()
         self._closing: set[asyncio.Task[None]] = set()
         self._ticker = self._loop.create_task(self._tick())
@@ -58,10 +59,13 @@ class LinkTable:
         public = frozenset(peer_id for peer_id, peer in members.items() if peer.address)
         if public != self.overlay.public:
             self.overlay = Overlay(public, lambda peer_id: members[peer_id].name)
-        kept = self.overlay.relays_of(self.own_id) if self.is_large else self.links
+        self._choose_permanent()
+        return [peer_id for peer_id, link in self.links.items() if link.on_standby]
+
+    def _choose_permanent(self) -> None:
+        kept = self.overlay.permanent_links(self.own_id, self._silent) if self.is_large else self.links
         for peer_id, link in self.links.items():
             link.set_permanent(permanent=peer_id in kept)
-        return [peer_id for peer_id, link in self.links.items() if link.on_standby]
 
     def stop_timer(self) -> None:
         """Send no more pings, and report no more losses."""
@@ -87,7 +91,11 @@ class LinkTable:
             due = self._loop.time() + interval
             await asyncio.sleep(interval)
             late = self._loop.time() - due
-            for link in [link for link in self.links.values() if not link.on_standby]:
+            active = [link for link in self.links.values() if not link.on_standby]
+            for link in active:
                 if late > interval:
                     link.extend_after_stall(late)
                 link.tick(self._loop.time())
+            if (silent := {link.peer.peer_id for link in active if link.is_silent}) != self._silent:
+                self._silent = silent
+                self._choose_permanent()

@@ -344,6 +344,11 @@ class PeerLink:
         """Whether both lanes work."""
         return self._liveness.up
 
+    @property
+    def is_silent(self) -> bool:
+        """Whether the peer does not answer, or is lost."""
+        return self._redial.silent or self._liveness.lost
+
     def info(self) -> LinkInfo:
         """Return the state of the link."""
         lanes = self.lanes.values()

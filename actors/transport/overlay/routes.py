@@ -10,7 +10,7 @@ import hashlib
 import heapq
 import math
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Set
 
 RELAYS = 3
 """Of each member. With fewer, it is cut off when they die together; with more, each relay has more links."""
@@ -40,9 +40,20 @@ class Overlay:
         if member not in self._relays:
             if len(self._relays) >= _MAX_CACHED:
                 self._relays.clear()
-            weights = ((_weight(member, name), relay) for name, relay in self._by_name.items() if relay != member)
-            self._relays[member] = tuple(relay for _, relay in heapq.nlargest(RELAYS, weights))
+            self._relays[member] = self._highest(member, {member})
         return self._relays[member]
+
+    def permanent_links(self, member: str, silent: Set[str]) -> set[str]:
+        """Return the relays of a member, and those that follow the `silent` ones if these are dead.
+
+        A home that has lost all its relays learns of their death last. The others then look for it at the next ones.
+        """
+        relays = set(self.relays_of(member))
+        return relays.union(self._highest(member, {member, *silent})) if relays & silent else relays
+
+    def _highest(self, member: str, without: Set[str]) -> tuple[str, ...]:
+        weights = ((_weight(member, name), relay) for name, relay in self._by_name.items() if relay not in without)
+        return tuple(relay for _, relay in heapq.nlargest(RELAYS, weights))
 
     def answering_relays(self, here: str, quiet_s: Callable[[str], float]) -> list[str]:
         """Return the relays of a member that it has just heard from; see `next_hops`."""

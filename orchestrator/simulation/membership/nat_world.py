@@ -9,7 +9,7 @@ from functools import lru_cache, partial
 from typing import Any, NamedTuple
 
 from actors.membership.membership import Membership
-from actors.membership.state.events import Changed, Received, Send
+from actors.membership.state.events import Changed, Hint, Received, Send
 from actors.membership.state.messages import Message
 from actors.membership.state.profile import MembershipProfile
 from actors.transport.overlay.routes import MAX_HOPS, Overlay
@@ -19,6 +19,8 @@ from orchestrator.simulation.world import DOWN, Node
 
 CONNECT_S = 1.0
 """Until the link to a new relay is up."""
+SILENT_S, LOST_S = 13.0, 25.0
+"""As for idle links of the profile `wan`."""
 ENVELOPE_BYTES = 270
 _overlay = lru_cache(256)(Overlay)
 
@@ -50,6 +52,7 @@ class NatWorld(MembershipWorld):
         self._overlays = dict.fromkeys(self.nodes, _overlay(self.public))
         self._up_at = {peer: dict.fromkeys(self._overlays[peer].relays_of(peer), 0.0) for peer in self.nodes}
         """Member -> its relays -> from when the link is up."""
+        self._silent: defaultdict[str, set[str]] = defaultdict(set)
         self._heard_at: dict[tuple[str, str], float] = {}
         self.neighbours: defaultdict[str, set[str]] = defaultdict(set)
         """With whom each member has ever had a connection."""
@@ -71,9 +74,21 @@ class NatWorld(MembershipWorld):
         if change.what == "dead" and self.nodes[change.peer].condition not in DOWN:
             self.falsely_dead.add(change.peer)
         if change.peer in self.public and change.what in ("joined", "back", "dead", "left"):
-            overlay = self._overlays[node.peer] = _overlay(self.public.intersection([node.peer, *node.core.live]))
-            before, soon = self._up_at[node.peer], self.now + CONNECT_S
-            self._up_at[node.peer] = {relay: before.get(relay, soon) for relay in overlay.relays_of(node.peer)}
+            self._overlays[node.peer] = _overlay(self.public.intersection([node.peer, *node.core.live]))
+            self._choose_links(node.peer)
+
+    def _choose_links(self, peer: str, *silent: str) -> None:
+        self._silent[peer].update(silent)
+        relays = sorted(self._overlays[peer].permanent_links(peer, self._silent[peer]))
+        self._up_at[peer] = {relay: self._up_at[peer].get(relay, self.now + CONNECT_S) for relay in relays}
+
+    def crash(self, node: Node[Membership], *, machine: bool = False) -> None:
+        """The links to a dead relay become silent, and are then lost."""
+        super().crash(node, machine=machine)
+        for other in self.nodes.values():
+            if node.peer in self._up_at[other.peer]:
+                self.kernel.after(SILENT_S, self._choose_links, other.peer, node.peer)
+                self.kernel.after(LOST_S, self.deliver, other, other.generation, Hint(node.peer, "its link is lost"))
 
     def perform(self, node: Node[Membership], effect: Any) -> None:
         """Send through relays, unless a connection can be made directly, or has been."""

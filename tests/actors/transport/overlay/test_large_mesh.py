@@ -89,3 +89,15 @@ async def test_a_call_that_is_lost_on_its_way_is_repeated(tmp_path: Path) -> Non
             await passes(0.5)
         await passes(1.0)
         assert len(bob.heard.messages) == 1
+
+
+@in_loop
+async def test_a_home_links_to_the_next_relay_while_one_is_silent(tmp_path: Path) -> None:
+    async with mesh(tmp_path, 1, 4) as (ann, *public):
+        first, *_, following = sorted(public, key=lambda one: state(ann, one) is LinkState.STANDBY)
+        first.transport.block({ann.peer})
+        await passes(4.0)
+        assert state(ann, following) is LinkState.DIRECT
+        first.transport.block(set())
+        await passes(12.0)
+        assert (state(ann, first), state(ann, following)) == (LinkState.DIRECT, LinkState.STANDBY)
