@@ -23,6 +23,8 @@ FAULTS = [
     "kill driver at step 96",
 ]
 """Participants have some seconds to recover before the next one is hit. The faults of 20 s end long before the run."""
+UNLIKE = "local.overrides=[{who: stage-1/0, zero_stage: 3, data_parallel: 2}, {who: stage-1/1, tensor_parallel: 2}]"
+"""The three replicas of a stage have three layouts, so each that was killed gets its state from other ones."""
 
 
 def test_faults_a_join_and_a_lost_driver_do_not_change_the_losses(cluster: Cluster) -> None:
@@ -31,7 +33,7 @@ def test_faults_a_join_and_a_lost_driver_do_not_change_the_losses(cluster: Clust
     settings = [*EXACT, "layout.stages=2", "emulate.tokens_per_s=500", f"train.steps={STEPS}"]
     reference = bench.run("reference", settings, "faults-plain")
     schedule = [f"faults=[{', '.join(FAULTS)}]", "churn=[join x1 at step 3]"]
-    running = bench.start("simulate", [*settings, "layout.replicas=3", *schedule], "faults")
+    running = bench.start("simulate", [*settings, "layout.replicas=3", UNLIKE, *schedule], "faults")
     output, _ = running.communicate(timeout=HANGS_S)
     report = bench.wait_for_report("faults", 180.0, output)
     assert find_cell_problems(report, reference, STEPS) == []

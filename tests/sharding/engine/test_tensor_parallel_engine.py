@@ -74,3 +74,9 @@ def test_replicas_have_equal_bits_after_an_update_with_the_same_average(
     first, *others = results(folder, layout, number)
     assert first["updated"] == expected
     assert not any(other["updated"] for other in others), "only the first rank exports the state"
+
+
+@pytest.mark.parametrize("layout", LAYOUTS, ids=lambda layout: layout.name)
+def test_losses_and_norms_of_twenty_steps_equal_those_of_one_process(layout: Layout, folder: Path) -> None:
+    alone = json.loads((folder / "one.json").read_text())["long"]
+    assert results(folder, layout, 0)[0]["long"] == pytest.approx(alone, rel=1e-5)

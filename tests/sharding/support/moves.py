@@ -49,17 +49,31 @@ def build(zero: int, seed: int, dtype: str, optimizer: str, place: Place) -> Sta
 
 def train(engine: StageEngine, step: int) -> float:
     """Train on this rank's half of the step's data, or on both; return the loss of the whole."""
+    return loss_and_norm(engine, step)[0]
+
+
+def loss_and_norm(engine: StageEngine, step: int) -> tuple[float, float]:
+    """As `train`, with the norm of the whole gradient."""
     data = np.random.default_rng(step).integers(0, 64, (2, 9)).astype(np.int32)
     local = engine.spec.local
     world_size, rank = local.data_parallel, engine.spec.rank // local.tensor_parallel
     mine = data[rank * (2 // world_size) : (rank + 1) * (2 // world_size)]
     x, labels = np.ascontiguousarray(mine[:, :-1]), np.ascontiguousarray(mine[:, 1:])
     loss = torch.tensor(engine.loss((step, 0), x, labels, 1.0 / world_size).loss / world_size, dtype=torch.float64)
+    gradient = engine.export_gradient()
+    square = torch.from_numpy(gradient).double().square().sum()
     if local.world_size > 1:
         torch.distributed.all_reduce(loss)
+        torch.distributed.all_reduce(square)
         loss /= local.tensor_parallel
-    engine.apply(engine.export_gradient(), 1.0, step)
-    return float(loss)
+    engine.apply(gradient, 1.0, step)
+    return float(loss), float(square.sqrt())
+
+
+def twenty_steps(zero: int, place: Place) -> list[float]:
+    """Return the loss and the gradient norm of each step of SGD, in one list."""
+    engine = build(zero, 0, "fp32", "sgd", place)
+    return [value for step in range(20) for value in loss_and_norm(engine, step)]
 
 
 def after(engine: StageEngine) -> dict[str, Any]:

@@ -22,7 +22,7 @@ import torch._dynamo
 
 from sharding.engine.process_group import import_deepspeed
 from sharding.local_config import LocalConfig
-from tests.sharding.support.moves import ONE, Place, donate, join, receive, write
+from tests.sharding.support.moves import ONE, Place, donate, join, receive, twenty_steps, write
 
 
 @dataclass(frozen=True)
@@ -58,7 +58,7 @@ def run_alone(folder: Path) -> None:
     """Train with one rank. Save a state and a gradient, and the hash of the updated state."""
     trained = {" ".join(case): write(0, *case, ONE, folder / f"one {' '.join(case)}") for case in ALONE}
     updated = {optimizer: donate(folder / optimizer, optimizer) for optimizer in UPDATED.values()}
-    (folder / "one.json").write_text(json.dumps({"trained": trained, "updated": updated}))
+    (folder / "one.json").write_text(json.dumps({"trained": trained, "updated": updated, "long": twenty_steps(0, ONE)}))
 
 
 def run_rank(layout: Layout, place: Place, folder: Path) -> None:
@@ -68,6 +68,7 @@ def run_rank(layout: Layout, place: Place, folder: Path) -> None:
         trained = write(zero, dtype, optimizer, place, folder / f"{layout.name} {dtype} {optimizer}")
         other = UPDATED[optimizer]
         found.append({"trained": trained, "updated": receive(zero, place, folder / other, other)})
+    found[0]["long"] = twenty_steps(layout.cases[-1][0], place)
     (folder / f"{layout.name} {place.rank}.json").write_text(json.dumps(found))
     torch.distributed.barrier()
 

@@ -7,8 +7,10 @@ from pathlib import Path
 import pytest
 import torch
 
+from sharding.local_config import LocalConfig
 from sharding.zero.disk_memory import DiskMemory
 from tests.sharding.support.engines import state_bytes
+from tests.sharding.support.moves import ONE, Place, twenty_steps
 from tests.sharding.support.pipeline import STEPS, Pipeline, optimizer, reference
 
 pytestmark = pytest.mark.usefixtures("one_rank")
@@ -33,6 +35,13 @@ def test_with_offload_the_state_has_the_same_bits(zero: int, tmp_path: Path) -> 
             pipeline.train(step)
     expected, *found = ([state_bytes(engine) for engine in pipeline.engines] for pipeline in (plain, *offloaded))
     assert found == [expected, expected]
+
+
+def test_losses_and_norms_of_twenty_steps_do_not_depend_on_zero_and_offload(tmp_path: Path) -> None:
+    plain = pytest.approx(twenty_steps(0, ONE), rel=1e-5)
+    for zero, offload in ((2, "none"), (3, "cpu"), (3, "disk")):
+        local = LocalConfig(device="cpu", offload=offload, offload_dir=str(tmp_path))
+        assert twenty_steps(zero, Place(0, local)) == plain
 
 
 def test_values_stay_on_disk_when_their_memory_is_released(tmp_path: Path) -> None:
