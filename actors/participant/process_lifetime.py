@@ -12,6 +12,8 @@ the run ended; with more, the process keeps its memory for longer."""
 MAX_ALONE_S = 60.0
 """A process that joins a run gives up after this time without any other participant: the run has ended without it. With
 less time it gives up while the others restart; with more, processes of ended runs stay longer."""
+MAX_ALONE_AT_HOME_S = 86_400.0
+"""The same for a participant with a ticket. Its own line may be down, and its user can end it."""
 
 
 class ProcessLifetime:
@@ -29,4 +31,5 @@ class ProcessLifetime:
         if not (runtime.alone and runtime.joining):
             self._alone_since = now
         ended_at = runtime.log.ended_at
-        return now - self._alone_since > MAX_ALONE_S or (ended_at is not None and now - ended_at > LINGER_S)
+        patience_s = MAX_ALONE_AT_HOME_S if runtime.spec.trusted_decision else MAX_ALONE_S
+        return now - self._alone_since > patience_s or (ended_at is not None and now - ended_at > LINGER_S)

@@ -11,7 +11,7 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
-from orchestrator.config.run_config import RunConfig
+from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.doctor.finding import Finding, Level
 from orchestrator.doctor.greeting import Greeter, greet_all
 from orchestrator.doctor.machine import (
@@ -25,7 +25,7 @@ from orchestrator.doctor.network import check_proxy, check_route
 from orchestrator.doctor.participants import check_participant, other_addresses
 from orchestrator.doctor.path import check_path, observe
 from orchestrator.doctor.reachability import reachable
-from orchestrator.doctor.software import check_devices, check_packages
+from orchestrator.doctor.software import NVIDIA_DRIVER, check_devices, check_packages, check_ray_token
 from orchestrator.doctor.speed import check_speed, measure_speed
 
 COLOURS = {Level.GOOD: "green", Level.WARNING: "yellow", Level.PROBLEM: "bold red"}
@@ -42,16 +42,32 @@ def examine(config: RunConfig, addresses: Sequence[str], greeter: Greeter | None
     yield from check_folders(config)
     yield from check_route()
     yield from check_proxy()
-    invited = other_addresses(config)
-    if greeter is not None:
-        yield from (greeted := greet_all(greeter, invited))
-        if accepting := [one.about for one in greeted if one.level is Level.GOOD]:
-            yield from check_path(observe(greeter, accepting))
-            yield from check_speed(measure_speed(greeter, accepting))
-            with reachable(config, greeter, accepting) as (_, finding):
-                yield finding
-    for address in (*([] if greeter else invited), *addresses):
-        yield from check_participant(address)
+    yield from check_ray_token(config.ray.address)
+    known = list(dict.fromkeys([*other_addresses(config), *addresses]))
+    if greeter is None:
+        for address in known:
+            yield from check_participant(address)
+        return
+    greeted = greet_all(greeter, known)
+    accepting = [one.about for one in greeted if one.level is Level.GOOD]
+    for one in greeted:  # one participant is enough to join
+        yield dataclasses.replace(one, level=Level.WARNING) if accepting and one.about not in accepting else one
+    if accepting:
+        yield from check_path(observe(greeter, accepting))
+        yield from check_speed(measure_speed(greeter, accepting))
+        with reachable(config, greeter, accepting) as (_, finding):
+            yield finding
+
+
+def check_before_joining(config: RunConfig, console: Console) -> None:
+    """Do the quick checks, and print what is wrong. Raises ConfigError for a folder that is full or not writable."""
+    devices = check_devices() if NVIDIA_DRIVER.exists() else ()  # it imports torch
+    for one in (*check_packages(), *devices, *check_memory(), *check_shared_memory(config), *check_open_files()):
+        if one.level is not Level.GOOD:
+            console.print(f"Warning: {one.text}. {one.remedy}.", highlight=False, markup=False, soft_wrap=True)
+    for one in check_folders(config):
+        if one.level is Level.PROBLEM:
+            raise ConfigError(f"This machine cannot join: {one.text}. {one.remedy}.")
 
 
 def show_findings(

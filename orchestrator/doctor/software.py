@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import platform
 from collections.abc import Iterator
 from importlib import metadata
@@ -58,3 +59,15 @@ def check_devices() -> Iterator[Finding]:
         yield Finding("devices", Level.PROBLEM, text, "Install a build of torch for CUDA, and check `nvidia-smi`")
     else:
         yield good("devices", f"no GPU: shards compute on the processor ({platform.machine()})")
+
+
+def check_ray_token(address: str) -> Iterator[Finding]:
+    """Check that there is a token for the Ray cluster of `ray.address` or RAY_ADDRESS."""
+    if not (address := address or os.environ.get("RAY_ADDRESS", "")):
+        return
+    file = os.environ.get("RAY_AUTH_TOKEN_PATH") or os.path.expanduser("~/.ray/auth_token")
+    if os.environ.get("RAY_AUTH_MODE") == "token" and (os.environ.get("RAY_AUTH_TOKEN") or Path(file).is_file()):
+        yield good("Ray", f"a token is set for {address}")
+    else:
+        text = f"no token is set for {address}, so that cluster refuses this machine, or is open to all"
+        yield Finding("Ray", Level.WARNING, text, "Set RAY_AUTH_MODE=token and RAY_AUTH_TOKEN as on the cluster")

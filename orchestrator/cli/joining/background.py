@@ -19,6 +19,9 @@ from orchestrator.config.run_config import ConfigError
 
 WAIT_INTERVAL_S = 5.0
 """Time between two looks at the clock while a machine may not work."""
+RETRIES, RETRY_S = 1440, 60.0
+STARTED_AGAIN = "TESSERA_STARTED_AGAIN"
+"""Set in the environment of a command that has worked before a pause. No user waits for its errors."""
 BACKGROUND, SERVICE = "--background", "--service"
 
 
@@ -80,7 +83,21 @@ def wait_until_allowed(allowance: Allowance, console: Console, sleep: Callable[[
 
 def start_again() -> None:
     """Replace this process by one with the same command line, because Ray cannot be started twice in one process."""
-    os.execv(sys.executable, own_command())
+    os.execve(sys.executable, own_command(), {**os.environ, STARTED_AGAIN: "1"})
+
+
+def wait_until_reachable(
+    find: Callable[[], list[str]], console: Console, sleep: Callable[[float], None] = time.sleep
+) -> list[str]:
+    """Return the participants that `find` reaches. Raises its ConfigError if it has reached none for a day."""
+    for attempt in range(RETRIES):
+        try:
+            return find()
+        except ConfigError as error:
+            if not attempt:
+                console.print(f"{error} This machine keeps trying.", highlight=False, markup=False, soft_wrap=True)
+        sleep(RETRY_S)
+    return find()
 
 
 def pause(run_id: str, console: Console, *, resume: bool) -> int:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from rich.console import Console
 
-from orchestrator.cli.joining.join import greeter, is_renewed, joining_config, prepare
+from orchestrator.cli.joining.join import greeter, is_renewed, joining_config, known_addresses, prepare
 from orchestrator.doctor.command import show_findings
 from orchestrator.run.participants.tickets import Ticket
 
@@ -21,4 +21,5 @@ def examine_ticket(
     ticket = Ticket.decode(text, is_renewed)
     folder = prepare(ticket)
     config = joining_config(ticket, folder, settings)
-    return show_findings(config, addresses, greeter(ticket, folder), as_json=as_json, console=console)
+    known = [*known_addresses(ticket, folder, config.mesh), *addresses]
+    return show_findings(config, known, greeter(ticket, folder), as_json=as_json, console=console)

@@ -30,17 +30,20 @@ from actors.transport.connections.address import is_loopback, join_address, spli
 from actors.transport.security.identity import Identity
 from checkpoint.format.errors import StoreError
 from orchestrator.cli.joining.background import (
+    STARTED_AGAIN,
     joined_folder,
     service_unit,
     start_again,
     start_in_background,
     wait_until_allowed,
+    wait_until_reachable,
 )
 from orchestrator.config.given import from_argument
 from orchestrator.config.loading import load
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS
+from orchestrator.doctor.command import check_before_joining
 from orchestrator.doctor.greeting import Greeter, check_reachable
 from orchestrator.doctor.network import own_addresses, source_address
 from orchestrator.doctor.reachability import reachable
@@ -84,16 +87,26 @@ def join_run(text: str, settings: Sequence[str], how: How, command_line: str, co
     if how is How.SERVICE:
         sys.stdout.write(service_unit(ticket.run_id))
         return 0
-    accepting = check_reachable(greeter(ticket, folder), known_addresses(ticket, folder, config.mesh))
+
+    def find() -> list[str]:
+        return check_reachable(greeter(ticket, folder), known_addresses(ticket, folder, config.mesh))
+
+    accepting: list[str] = []
+    if STARTED_AGAIN not in os.environ:
+        check_before_joining(config, console)
+        accepting = find()
     if how is How.BACKGROUND:
         return start_in_background(ticket.run_id, ticket.name, console)
     allowance = Allowance(config.limits, folder)
+    if not accepting or allowance.reason(datetime.now()):
+        wait_until_allowed(allowance, console)
+        accepting = wait_until_reachable(find, console)
+        config = joining_config(ticket, prepare(ticket), settings)  # this machine may have another address by now
     with contextlib.ExitStack() as stack:
         if not any("mesh.advertise" in from_argument(setting) for setting in settings):
             address, found = stack.enter_context(reachable(config, greeter(ticket, folder), accepting))
             console.print(f"{found.text[0].upper()}{found.text[1:]}.", highlight=False, markup=False, soft_wrap=True)
             config = dataclasses.replace(config, mesh=dataclasses.replace(config.mesh, advertise=address or NOWHERE))
-        wait_until_allowed(allowance, console)
         code, stopped = _work(ticket, config, command_line, console)
     if stopped and allowance.reason(datetime.now()):
         start_again()

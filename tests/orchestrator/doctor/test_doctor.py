@@ -22,6 +22,7 @@ from orchestrator.doctor.finding import Finding, Level
 from orchestrator.doctor.machine import check_folders
 from orchestrator.doctor.network import check_proxy, own_addresses
 from orchestrator.doctor.participants import check_participant
+from orchestrator.doctor.software import check_ray_token
 
 
 @pytest.fixture
@@ -143,3 +144,13 @@ def unreachable(address: str) -> Finding:
 
 def test_own_addresses_are_not_those_of_others() -> None:
     assert not set(own_addresses().values()) & {"192.0.2.1", "2001:db8::1"}
+
+
+def test_a_ray_cluster_of_others_needs_a_token(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.delenv("RAY_ADDRESS", raising=False)
+    monkeypatch.setenv("RAY_AUTH_MODE", "token")
+    monkeypatch.setenv("RAY_AUTH_TOKEN_PATH", str(tmp_path / "none"))
+    assert not list(check_ray_token(""))
+    for token, level in (("secret", Level.GOOD), ("", Level.WARNING)):
+        monkeypatch.setenv("RAY_AUTH_TOKEN", token)
+        assert [one.level for one in check_ray_token("head:6379")] == [level]

@@ -8,15 +8,18 @@ import shlex
 import sys
 from datetime import datetime
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from rich.console import Console
 
 from actors.limits.allowance import Allowance
 from actors.limits.config import LimitsConfig
+from actors.participant.process_lifetime import ProcessLifetime
 from orchestrator.cli.joining import background
 from orchestrator.cli.joining.background import joined_folder, service_unit, wait_until_allowed
 from orchestrator.cli.main import main
+from orchestrator.config.run_config import ConfigError
 
 
 @pytest.fixture(autouse=True)
@@ -63,3 +66,19 @@ def test_hours_are_those_of_this_machine(joined: Path) -> None:
     hour = datetime.now().hour
     now = LimitsConfig(hours=f"{hour}-{(hour + 2) % 24}")
     wait_until_allowed(Allowance(now, joined), Console(file=io.StringIO()), lambda seconds: pytest.fail("it waits"))
+
+
+def test_after_a_pause_a_machine_waits_a_day_for_its_line() -> None:
+    said, slept, down = io.StringIO(), [], ConfigError("No answer.")
+    find = mock.Mock(side_effect=[down, down, ["host:1"]])
+    assert background.wait_until_reachable(find, Console(file=said), lambda seconds: None) == ["host:1"]
+    assert said.getvalue() == "No answer. This machine keeps trying.\n"
+    with pytest.raises(ConfigError):
+        background.wait_until_reachable(mock.Mock(side_effect=down), Console(file=said), slept.append)
+    assert sum(slept) == 24 * 3600
+
+
+@pytest.mark.parametrize(("decision", "patience_s"), [("", 60), ("1:ab", 24 * 3600)])
+def test_a_joiner_with_a_ticket_outlasts_a_dropped_line(decision: str, patience_s: int) -> None:
+    runtime = mock.Mock(alone=True, joining=True, **{"log.ended_at": None, "spec.trusted_decision": decision})
+    assert [ProcessLifetime(0.0).is_over(runtime, patience_s + more) for more in (0, 1)] == [False, True]

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from cryptography import x509
@@ -29,6 +30,7 @@ from actors.transport.wire.errors import IdentityError
 from actors.transport.wire.schema import Lane
 from checkpoint.storage.user_folders import UnusableFolderError
 from orchestrator.cli.joining.join import greeter, is_renewed, joining_config, prepare
+from orchestrator.cli.main import main
 from orchestrator.config.run_config import ConfigError
 from orchestrator.doctor import greeting
 from orchestrator.doctor.greeting import check_reachable
@@ -123,6 +125,12 @@ def test_a_home_that_cannot_be_written(tmp_path: Path, monkeypatch: pytest.Monke
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "file"))
     with pytest.raises((UnusableFolderError, OSError), match="file"):
         prepare(ticket(tmp_path))
+
+
+def test_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    monkeypatch.setattr("shutil.disk_usage", lambda path: SimpleNamespace(free=5000))
+    assert main(["join", ticket(tmp_path).encode()]) == 2
+    assert capsys.readouterr().err.endswith("left. Free disk space.\n")
 
 
 # The participants of the run
