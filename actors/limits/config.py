@@ -22,3 +22,10 @@ class LimitsConfig:
     joined with a ticket comes back. Empty: always."""
     compute_share: Annotated[float, Interval(gt=0, le=1)] = 1.0
     """Part of the time in which shards compute. Between two microbatches they leave the device to other programs."""
+
+    def divide_uplink(self, relay_mbps: float) -> tuple[float, float]:
+        """Return Mbit/s for its own traffic (0: unlimited), and for relaying, which gets a quarter at most."""
+        if not self.up_mbps:
+            return 0.0, relay_mbps
+        relayed = min(relay_mbps, self.up_mbps / 4)
+        return self.up_mbps - relayed, relayed

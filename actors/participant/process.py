@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import dataclasses
 import logging
-import math
 import os
 import sys
 import time
@@ -21,7 +20,7 @@ from actors.discovery.lan import keep_announced
 from actors.discovery.rendezvous import Rendezvous, keep_rendezvous
 from actors.faults.log import FaultLog
 from actors.interface.errors import CannotStartError
-from actors.interface.listen_address import AUTO
+from actors.interface.listen_address import AUTO, NOWHERE
 from actors.interface.spec import ParticipantSpec
 from actors.interface.status import MeshStatus, PollAnswer
 from actors.limits.allowance import Allowance
@@ -38,6 +37,8 @@ from actors.participant.runtime import Endpoint, ParticipantRuntime
 from actors.participant.storage.participant_folder import ParticipantFolder
 from actors.run_events.participant import RoomAwaited, StateInDoubt
 from actors.run_events.storage import ReportNotWritten
+from actors.shards.free_memory import free_memory
+from actors.shards.memory_fit import stage_capacity
 from actors.shards.ray_group import RayShardGroup
 from actors.shards.shard_room import ShardRoom
 from actors.steps.consensus.membership_messages import RemoveVoters
@@ -95,9 +96,9 @@ class ParticipantProcess:
         self._tcp: TcpTransport | None = None
         self._lan_address = ("", 0)
         """Host and port at which its local network reaches it."""
-        self._relay_budget = RelayBudget(
-            min(spec.relay_mbps, spec.limits.up_mbps or math.inf) * 125e3, spec.relay_gb_per_day * 1e9
-        )
+        relay_mbps = 0.0 if spec.address.advertised_host == NOWHERE else spec.relay_mbps
+        self._own_mbps, relay_mbps = spec.limits.divide_uplink(relay_mbps)
+        self._relay_budget = RelayBudget(relay_mbps * 125e3, spec.relay_gb_per_day * 1e9)
         self._runtime: ParticipantRuntime | None = None
         self._polled_at = time.monotonic()
         self._tasks: list[asyncio.Task[None]] = []
@@ -141,7 +142,7 @@ class ParticipantProcess:
         identity, spec, emulate = _opened(self._identity), self._spec, self._spec.emulate
         if cert_pem:
             identity.install(cert_pem, ca_pem)
-        up_mbps = min((rate for rate in (emulate.up_mbps, spec.limits.up_mbps) if rate), default=0.0)
+        up_mbps = min((rate for rate in (emulate.up_mbps, self._own_mbps) if rate), default=0.0)
         shape = Shape(up_mbps, emulate.down_mbps, emulate.delay_ms, emulate.jitter_ms, seed=spec.train.seed)
         shaped = any((shape.up_mbps, shape.down_mbps, shape.delay_ms, shape.jitter_ms))
         receiver = Receiver(self._log.add)
@@ -192,9 +193,9 @@ class ParticipantProcess:
         def make_shards(served: ParticipantSpec, on_lost: Callable[[str], None], number: int) -> RayShardGroup:
             return RayShardGroup(served, room, str(scratch / f"rendezvous-{number}"), on_lost, number)
 
-        crypto = RunCrypto(identity, self._spec.run_id)
+        crypto, capacity = RunCrypto(identity, spec.run_id), stage_capacity(spec, free_memory())
         runtime = self._runtime = ParticipantRuntime(
-            self._spec, endpoint, crypto, self._log, make_shards, broken=self._restart
+            self._spec, endpoint, crypto, self._log, make_shards, broken=self._restart, capacity=capacity
         )
         runtime.start(tuple(bootstrap))
         self._tasks.append(asyncio.create_task(self._watch(runtime)))

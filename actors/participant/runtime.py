@@ -14,8 +14,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Protocol
 
-import psutil
-
 from actors.faults.inject import FaultHook, FaultVictim, injector_for
 from actors.interface.clock import SYSTEM_CLOCK, Clock
 from actors.interface.errors import reason as reason_of
@@ -83,6 +81,7 @@ class ParticipantRuntime:
         make_faults: makes the hook that injects faults into this participant.
         broken: called with an event for the user if an error has left the state of this participant half changed. The
             process then has to restart. None: such errors are only raised.
+        capacity: the `StepSetup.stage_bytes` up to which it can serve a stage; 0 for any.
     """
 
     def __init__(
@@ -96,6 +95,7 @@ class ParticipantRuntime:
         rng: random.Random | None = None,
         make_faults: Callable[[ParticipantSpec, FaultVictim], FaultHook] = injector_for,
         broken: Callable[[StateInDoubt], None] | None = None,
+        capacity: int = 0,
     ) -> None:
         self._on_broken, self._in_doubt = broken, False
         self.log, self.transport = event_log, endpoint.transport
@@ -112,8 +112,7 @@ class ParticipantRuntime:
         self._steps: StepDriver | None = None
         self._waiting: list[events.Event] = []
         """Events for the protocol until the run has begun."""
-        self._memory = 0 if spec.needs.gpus else psutil.virtual_memory().available
-        """Bytes for a stage; 0 where it is unknown: a GPU's memory cannot be read without torch."""
+        self._memory = capacity
         self._profiler = StepProfiler(spec, self.transport, clock.monotonic)
         self.shards = ShardSupervisor(spec, make_shards, self._from_shards, self.fail, event_log.add, self._profiler)
         member = LocalMember(

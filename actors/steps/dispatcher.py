@@ -148,7 +148,8 @@ class Dispatcher:
             self._receive(event.peer, event.message, event.tensors)
             return
         match event:
-            case events.PeerUp(peer, name, ticket, presumed):
+            case events.PeerUp(peer, name, ticket, presumed, capacity):
+                self._context.peers.capacities[peer] = capacity
                 self._peer_up(peer, name, ticket, presumed=presumed)
             case events.PeerLost():
                 self._peer_lost(event)

@@ -78,7 +78,7 @@ class MemberRecord:
     addresses: tuple[str, ...]
     """Best first, each `kind:rest`. The only kind is `tcp:host:port`."""
     capacity: int
-    """Bytes of memory that it offers to shards."""
+    """Size of the largest stage that it can serve, as `StepSetup.stage_bytes`; 0 for any."""
     throughput: float
     """Measured tokens/s of its shards."""
     generation: int

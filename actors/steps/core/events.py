@@ -200,6 +200,8 @@ class PeerUp:
     """With which it has come, by its certificate; empty if the run's owner has invited it itself."""
     presumed: bool = False
     """The link has not formed yet, and does with the first message. This event is then repeated."""
+    capacity: int = 0
+    """The `StepSetup.stage_bytes` up to which it can serve a stage; 0 for any."""
 
 
 @dataclass(frozen=True)

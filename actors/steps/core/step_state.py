@@ -65,6 +65,8 @@ class KnownPeers:
 
     reachable: set[str] = field(default_factory=set)
     """Peers that can be reached, and this participant itself."""
+    capacities: dict[str, int] = field(default_factory=dict)
+    """See `PeerUp`."""
     presumed: set[str] = field(default_factory=set)
     """Reachable ones whose link has not formed yet; see `PeerUp`."""
     gone: dict[str, str] = field(default_factory=dict)

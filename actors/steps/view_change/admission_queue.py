@@ -21,7 +21,7 @@ JOIN_HEARTBEATS = 10
 class StageDenial(Enum):
     """Why a participant gets no stage."""
 
-    NO_FIT = "no stage fits into your memory and the share of the model that you may hold"
+    NO_FIT = "no stage fits into your memory and the share of the model that you may hold. Use a larger machine"
     TICKET_USED = "another participant has used this ticket. Ask the run's owner for another one"
 
 

@@ -73,9 +73,7 @@ def due_move(context: StepContext, workers: Collection[str]) -> Move | None:
     if not all(speeds.values()):
         return None  # no replica could provide the state of an empty stage: the policy for lost stages applies
     may = {
-        member.peer_id: [
-            s for s in range(setup.stages) if allowed(setup, (*held_by(context.decision, member.peer_id), s))
-        ]
+        member.peer_id: [s for s in range(setup.stages) if _may_serve(context, member.peer_id, s)]
         for member in members
         if len(speeds[member.stage]) > 1 + context.view.tolerated  # otherwise only a liar may be left with the stage
     }
@@ -110,7 +108,13 @@ def successor(context: StepContext, workers: Collection[str], leaving: Collectio
             for peer in peers:
                 left = sum(context.speeds.of(other) for other in peers if other != peer)
                 after = min(left, context.speeds.of(peer))
-                held = held_by(context.decision, peer)
-                if allowed(setup, (*held, leaver.stage)) and (best is None or after > best[0]):
+                if _may_serve(context, peer, leaver.stage) and (best is None or after > best[0]):
                     best = after, peer, leaver.peer_id
     return None if best is None else best[1:]
+
+
+def _may_serve(context: StepContext, peer: str, stage: int) -> bool:
+    """Whether a stage fits into a member's memory, and into its share of the model."""
+    capacity = context.process.memory if peer == context.me.peer_id else context.peers.capacities.get(peer, 0)
+    fits = not capacity or context.setup.needs(stage) <= capacity
+    return fits and allowed(context.setup, (*held_by(context.decision, peer), stage))

@@ -10,9 +10,8 @@ from typing import Any, TypeAlias
 
 from actors.interface.spec import ParticipantSpec
 from actors.shards.free_memory import FreeMemory
-from actors.steps.pipeline.schedules import schedule_of
+from actors.shards.memory_fit import shortage
 from orchestrator.config.run_config import ConfigError
-from sharding.plan.memory import MemoryEstimate, Microbatches, estimate_memory
 from sharding.plan.partition import partition, stage_parameters
 
 GIB = 1 << 30
@@ -22,25 +21,6 @@ Group: TypeAlias = Sequence[ParticipantSpec]
 
 class TooLittleMemoryError(ConfigError):
     """A participant would run out of memory. The message says which settings would help."""
-
-
-@dataclasses.dataclass(frozen=True)
-class Shortage:
-    """Something that is too small for the participants that will use it."""
-
-    needed: float
-    """Bytes."""
-    free: float
-    """Bytes."""
-    place: str
-
-
-def participant_memory(spec: ParticipantSpec) -> MemoryEstimate:
-    """Return what each shard of a participant needs."""
-    train, layout = spec.train, spec.layout
-    flying = min(schedule_of(train).in_flight(layout.stages), math.ceil(train.num_microbatches / layout.replicas))
-    work = Microbatches(train.microbatch_size, train.seq_len, flying, schedule_of(train).weights_apart)
-    return estimate_memory(spec.model, spec.stage, spec.optimizer, spec.local, work, on_gpu=spec.needs.gpus > 0)
 
 
 def check_memory(specs: Group, machines: Sequence[str], free: Mapping[str, FreeMemory]) -> None:
@@ -53,36 +33,34 @@ def check_memory(specs: Group, machines: Sequence[str], free: Mapping[str, FreeM
     """
     groups: dict[str, list[ParticipantSpec]] = defaultdict(list)
     for spec, machine in zip(specs, machines, strict=True):
-        if spec.stage.assigned and not spec.local.ignore_memory_estimate:
-            groups[machine].append(spec)
+        if not spec.local.ignore_memory_estimate:
+            groups[machine].append(spec if spec.stage.assigned else _with_smallest_stage(spec))
+    joins = not all(spec.stage.assigned for spec in specs)
     for machine, group in groups.items():
         if lack := shortage(group, free[machine]):
             one = group[0]
             who = f"stage {one.stage.index} needs" if len(group) == 1 else f"{len(group)} participants need"
+            who = "even the smallest stage needs" if joins and len(group) == 1 else who
+            advice = _advice(group, free[machine], joins=joins)
             machine_of = f"{one.name}'s machine" if len(group) == 1 else "their machine"
             raise TooLittleMemoryError(
                 f"Too little memory: {who} {lack.needed / GIB:.1f} GiB on {lack.place} of {machine_of}, which has "
-                f"{lack.free / GIB:.1f} GiB free. {_advice(group, free[machine])} To start nevertheless, set "
+                f"{lack.free / GIB:.1f} GiB free. {advice} To start nevertheless, set "
                 "local.ignore_memory_estimate=true."
             )
 
 
-def shortage(group: Group, free: FreeMemory) -> Shortage | None:
-    """Return what is too small for these participants, or None."""
-    estimates = [(spec, participant_memory(spec)) for spec in group]
-    for spec, estimate in estimates:
-        available = max(free.gpus, default=0) * spec.needs.gpus
-        if free.gpus and estimate.gpu.total > available:
-            return Shortage(estimate.gpu.total, available, "a GPU")
-    needed = sum(estimate.machine.total * spec.local.world_size for spec, estimate in estimates)
-    return Shortage(needed, free.machine, "the memory") if needed > free.machine else None
+def _with_smallest_stage(spec: ParticipantSpec) -> ParticipantSpec:
+    return min(map(spec.serving, range(spec.layout.stages)), key=lambda one: stage_parameters(one.model, one.stage))
 
 
-def _advice(group: Group, free: FreeMemory) -> str:
-    """Name the settings of which each alone would be enough."""
+def _advice(group: Group, free: FreeMemory, *, joins: bool) -> str:
+    """Name the settings of which each alone would be enough. A machine that joins cannot change those of the run."""
     useful = [setting for setting, changed in _changes(group) if shortage(changed, free) is None]
     stages = next((setting for setting, changed in _more_stages(group) if shortage(changed, free) is None), None)
-    useful += [stages] if stages else []
+    useful += [stages] if stages and not joins else []
+    if not useful and joins:
+        return "End other programs, or join with a larger machine."
     if not useful:
         return "Use a smaller model, smaller microbatches, or more machines."
     return f"Use {' or '.join(filter(None, (', '.join(useful[:-1]), useful[-1])))}."

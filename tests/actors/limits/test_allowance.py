@@ -57,3 +57,8 @@ def test_a_paused_machine_does_not_work(tmp_path: Path) -> None:
     assert not one.reason(at(3))
     (tmp_path / PAUSE).touch()
     assert "`tessera resume` ends that" in one.reason(at(3))
+
+
+def test_own_and_relayed_traffic_together_keep_the_limit() -> None:
+    assert [LimitsConfig(up_mbps=8).divide_uplink(rate) for rate in (0, 1, 1000)] == [(8, 0), (7, 1), (6, 2)]
+    assert LimitsConfig().divide_uplink(1000) == (0, 1000)

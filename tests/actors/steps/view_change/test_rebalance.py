@@ -149,3 +149,9 @@ def test_idle_spares_do_not_delay_a_move() -> None:
     decision = decision_of(voters(a=0, b=0, c=0, d=1, e=1), step=30, spares=("e",))
     context = context_of(decision, now=100.0, rebalance=True)
     assert due_move(context, "abcd") == Move("a", 0, 1, 1.0, 2.0)
+
+
+def test_no_replica_moves_to_a_stage_that_is_too_large_for_it() -> None:
+    context = table(stage_bytes=(100, 200))
+    context.process.memory, context.peers.capacities = 199, {"b": 199, "c": 200}
+    assert due_move(context, "abcd") == Move("c", 0, 1, 1.0, 2.0)

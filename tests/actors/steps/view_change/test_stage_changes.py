@@ -126,6 +126,16 @@ def test_machines_with_tickets_of_one_group_have_one_share_together(second: str,
     )
 
 
+def test_a_request_that_is_repeated_after_its_decision_gets_no_second_stage() -> None:
+    table = Table(ALONE)
+    table.context.peers.tickets = {"z": "t"}
+    table.waiting.receive("z", enlist_of("z", wish=0))
+    later = Table(ALONE | {"tickets": table.after().tickets, "assignments": table.after().assignments})
+    later.context.peers.tickets = {"z": "t"}
+    later.waiting.receive("z", enlist_of("z", wish=1))
+    assert later.change().decision is None
+
+
 def test_a_preferred_stage_is_assigned() -> None:
     table = Table(ALONE)
     table.waiting.receive("z", enlist_of("z", wish=1))

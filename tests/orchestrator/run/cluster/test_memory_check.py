@@ -8,13 +8,15 @@ from pathlib import Path
 
 import pytest
 
-from actors.interface.spec import ParticipantSpec
+from actors.interface.spec import ParticipantSpec, step_setup
 from actors.shards.free_memory import FreeMemory
+from actors.shards.memory_fit import participant_memory, shortage, stage_capacity
 from orchestrator.config.loading import load
 from orchestrator.run.cluster.machines import Machine, room_for
-from orchestrator.run.cluster.memory_check import GIB, TooLittleMemoryError, check_memory, shortage
+from orchestrator.run.cluster.memory_check import GIB, TooLittleMemoryError, check_memory
 from orchestrator.run.cluster.shard_resources import choose_resources
 from orchestrator.run.participants.specs import initial_specs
+from sharding.plan.partition import unassigned_stage
 
 RUNS = Path(__file__).resolve().parents[4] / "cluster_configs" / "runs"
 
@@ -57,6 +59,17 @@ def test_a_gpu_that_is_too_small_is_named() -> None:
     one = dataclasses.replace(one, needs=dataclasses.replace(one.needs, gpus=1.0))
     message = refused([one], FreeMemory(64 * GIB, (8 * GIB, 2 * GIB)))
     assert "GiB on a GPU of " in message and "which has 8.0 GiB free." in message
+
+
+def test_a_joiner_offers_the_stages_that_fit_its_gpu_and_ends_if_none_does() -> None:
+    one = specs("layout.stages=2", "model.num_layers=12", "layout.layers_per_stage=[10,2]")[0]
+    one = dataclasses.replace(one, stage=unassigned_stage(2), needs=dataclasses.replace(one.needs, gpus=1.0))
+    large, small = (FreeMemory(64 * GIB, (participant_memory(one.serving(stage)).gpu.total,)) for stage in (0, 1))
+    assert stage_capacity(one, large) == 0
+    assert [size <= stage_capacity(one, small) for size in step_setup(one).stage_bytes] == [False, True]
+    check_memory([one], ["here"], {"here": small})
+    message = refused([one], FreeMemory(64 * GIB, (GIB // 2,)))
+    assert "even the smallest stage needs" in message and "join with a larger machine" in message
 
 
 MACHINES = {

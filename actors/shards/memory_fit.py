@@ -1,0 +1,53 @@
+"""Whether stages fit into the free memory of a machine and its GPUs."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Sequence
+
+from actors.interface.spec import ParticipantSpec, step_setup
+from actors.shards.free_memory import FreeMemory
+from actors.steps.pipeline.schedules import schedule_of
+from sharding.plan.memory import MemoryEstimate, Microbatches, estimate_memory
+
+
+@dataclasses.dataclass(frozen=True)
+class Shortage:
+    """Something that is too small for the participants that will use it."""
+
+    needed: float
+    """Bytes."""
+    free: float
+    """Bytes."""
+    place: str
+
+
+def participant_memory(spec: ParticipantSpec) -> MemoryEstimate:
+    """Return what each shard of a participant needs."""
+    train, layout = spec.train, spec.layout
+    flying = min(schedule_of(train).in_flight(layout.stages), math.ceil(train.num_microbatches / layout.replicas))
+    work = Microbatches(train.microbatch_size, train.seq_len, flying, schedule_of(train).weights_apart)
+    return estimate_memory(spec.model, spec.stage, spec.optimizer, spec.local, work, on_gpu=spec.needs.gpus > 0)
+
+
+def shortage(group: Sequence[ParticipantSpec], free: FreeMemory) -> Shortage | None:
+    """Return what is too small for these participants, or None."""
+    estimates = [(spec, participant_memory(spec)) for spec in group]
+    for spec, estimate in estimates:
+        available = max(free.gpus, default=0) * spec.needs.gpus
+        if free.gpus and estimate.gpu.total > available:
+            return Shortage(estimate.gpu.total, available, "a GPU")
+    needed = sum(estimate.machine.total * spec.local.world_size for spec, estimate in estimates)
+    return Shortage(needed, free.machine, "the memory") if needed > free.machine else None
+
+
+def stage_capacity(spec: ParticipantSpec, free: FreeMemory) -> int:
+    """Return the `StepSetup.stage_bytes` up to which all stages fit this participant; 0 if there is no limit.
+
+    Leaders compare these numbers, because they know neither its devices nor its settings.
+    """
+    if spec.local.ignore_memory_estimate:
+        return 0
+    sizes = enumerate(step_setup(spec).stage_bytes)
+    return min((size - 1 for stage, size in sizes if shortage([spec.serving(stage)], free)), default=0)
