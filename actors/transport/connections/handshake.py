@@ -45,7 +45,7 @@ def check_hello(
     if (refusal := check_compatible(ours, theirs, peer_id)) is not None:
         return refusal
     who = f"{theirs.name[:64]!r} ({peer_id[:8]})"
-    if members is None or members.keys() == {own_id}:
+    if members is None:
         return Refusal(NOT_READY, f"{ours.name} does not know its members yet")
     if peer_id not in members:
         return Refusal("not-a-member", f"{who} has a certificate of this run but is not a member")
