@@ -252,7 +252,7 @@ def test_a_failure_statement_must_be_signed_by_its_reporter() -> None:
     solo = Solo(6)
     victim, signer = solo.peer(SUBJECT), solo._mesh.signer(2)
     as_another = signer.sign_failure(victim, 1, FailureState.DEAD, Evidence.SILENT, solo.peer(3)).wire
-    other_run = StatementSigner("another", signer._crypto, signer._credential)
+    other_run = StatementSigner("another", signer._crypto, signer.credential)
     of_another_run = other_run.sign_failure(victim, 1, FailureState.DEAD, Evidence.SILENT, solo.peer(2)).wire
     changed = bytearray(solo.dead(SUBJECT, by=2))
     changed[-1] ^= 1

@@ -17,7 +17,9 @@ def test_a_process_ends_although_its_runtime_cannot_be_closed(tmp_path: Path) ->
     async def close() -> None:
         raise RuntimeError("bug")
 
-    runtime: Any = SimpleNamespace(log=SimpleNamespace(ended_at=-1e9), alone=False, joining=False, close=close)
+    runtime: Any = SimpleNamespace(
+        log=SimpleNamespace(ended_at=-1e9), alone=False, joining=False, spec=spec(), close=close
+    )
     ended: list[str] = []
     process = ParticipantProcess(spec(folder=str(tmp_path)), lambda: ended.append("ended"))
     asyncio.run(process._watch(runtime))

@@ -90,7 +90,7 @@ def test_only_the_member_itself_can_sign_its_record(tmp_path: Path) -> None:
     forged = signer_of(bob).sign_record(replace(member_of(ann)), 1, 99)
     assert refusal(signer_of(bob), forged.wire) == "uncertified"  # bob's certificate is not for ann's key
     _, body, signature, _ = msgpack.unpackb(forged.wire)
-    credential = signer_of(ann)._credential
+    credential = signer_of(ann).credential
     assert refusal(signer_of(bob), msgpack.packb([1, body, signature, credential])) == "bad-signature"
     forged_death = signer_of(bob).sign_failure(bob.peer_id, 4, FailureState.DEAD, Evidence.SILENT, ann.peer_id)
     assert refusal(signer_of(bob), forged_death.wire) == "bad-signature"

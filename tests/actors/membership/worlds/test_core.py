@@ -191,7 +191,7 @@ def test_invalid_statements_change_nothing() -> None:
     mesh = SmallMesh(4)
     core, victim = mesh.cores[0], mesh.peer(1)
     good = mesh.signer(1).sign_record(mesh.members[1], 1, 9)
-    other_run = type(mesh.signer(1))("another-run", mesh.signer(1)._crypto, mesh.signer(1)._credential)
+    other_run = type(mesh.signer(1))("another-run", mesh.signer(1)._crypto, mesh.signer(1).credential)
     flipped = bytearray(good.wire)
     flipped[40] ^= 1
     forged = mesh.signer(2).sign_failure(victim, 1, FailureState.DEAD, Evidence.SILENT, mesh.peer(3))
