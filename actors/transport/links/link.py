@@ -179,7 +179,9 @@ class PeerLink:
             if lane.connection is connection:
                 lane.disconnect()
                 self._liveness.on_broken(self._loop.time())
-                if lane.pending is None:
+                if lane.pending is None and not self._peer_closing:
+                    if lane.lane is Lane.CONTROL:  # only it has pings, so only it shows that a router has lost both
+                        self._abort("the control lane broke")
                     self._stand_by_if_unused()
         if self._peer_closing and not self.closed and all(lane.connection is None for lane in self.lanes.values()):
             self._declare_lost("it closed its links")

@@ -8,9 +8,11 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import numpy as np
 import pytest
 
-from tests.actors.transport.helpers import QUICK, Note, chat, close, pair
+from actors.transport.wire.schema import Lane
+from tests.actors.transport.helpers import QUICK, Bulk, Note, chat, close, pair, soon
 from tests.actors.transport.virtual import VirtualLoop, now, passes, virtually
 
 
@@ -100,6 +102,22 @@ def test_a_stall_of_this_process_loses_no_peer(tmp_path: Path, seconds: float) -
             await passes(QUICK.ping_s)
         await chat(a, b, "after")
         assert a.events.downs == b.events.downs == []
+        await close(a, b)
+
+    virtually(run)
+
+
+def test_a_break_of_the_control_lane_replaces_the_idle_bulk_lane_too(tmp_path: Path) -> None:
+    """After a change of address, a ping gets a reset. A connection without packets would look intact."""
+
+    async def run() -> None:
+        a, b = await pair(tmp_path)
+        lanes = a.transport._links[b.peer.peer_id].lanes
+        lanes[Lane.BULK].connection.block(outgoing=True, incoming=True)
+        lanes[Lane.CONTROL].connection.abort("reset")
+        await b.transport.send(a.peer.peer_id, Bulk(1), [np.zeros(9, np.uint8)], deadline=soon())
+        await a.events.message_count(1)
+        assert not a.events.downs and not b.events.downs
         await close(a, b)
 
     virtually(run)
