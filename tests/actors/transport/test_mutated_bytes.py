@@ -184,6 +184,7 @@ def _unlogged(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(logging.getLogger("tessera.transport"), "disabled", True)
 
 
+@pytest.mark.slow
 def test_mutated_handshakes_change_nothing_and_leave_memory_flat(tmp_path: Path) -> None:
     async def run() -> None:
         one = Fuzzed(tmp_path)
@@ -197,6 +198,7 @@ def test_mutated_handshakes_change_nothing_and_leave_memory_flat(tmp_path: Path)
     virtually(run)
 
 
+@pytest.mark.slow
 def test_mutated_frames_are_refused_or_valid_and_leave_memory_flat(tmp_path: Path) -> None:
     async def run() -> None:
         one = Fuzzed(tmp_path)

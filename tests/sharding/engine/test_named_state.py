@@ -21,6 +21,7 @@ def written(tmp_path_factory: pytest.TempPathFactory, one_rank: None) -> tuple[P
 
 @pytest.mark.parametrize("zero", [0, 1, 2, 3])
 @pytest.mark.parametrize("source", [0, 1, 2, 3])
+@pytest.mark.slow
 def test_training_resumes_from_any_zero_stage_on_any_other(
     source: int, zero: int, written: tuple[Path, dict[int, dict[str, Any]]]
 ) -> None:

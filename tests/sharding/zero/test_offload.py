@@ -27,6 +27,7 @@ def test_training_with_offload_equals_plain_torch(zero: int, name: str, offload:
 
 
 @pytest.mark.parametrize("zero", [1, 2, 3])
+@pytest.mark.slow
 def test_with_offload_the_state_has_the_same_bits(zero: int, tmp_path: Path) -> None:
     places = ("none", "cpu", "disk")
     plain, *offloaded = (Pipeline(zero, optimizer("adamw"), offload=one, offload_dir=str(tmp_path)) for one in places)
@@ -37,6 +38,7 @@ def test_with_offload_the_state_has_the_same_bits(zero: int, tmp_path: Path) -> 
     assert found == [expected, expected]
 
 
+@pytest.mark.slow
 def test_losses_and_norms_of_twenty_steps_do_not_depend_on_zero_and_offload(tmp_path: Path) -> None:
     plain = pytest.approx(twenty_steps(0, ONE), rel=1e-5)
     for zero, offload in ((2, "none"), (3, "cpu"), (3, "disk")):

@@ -42,6 +42,7 @@ def caught(*kinds: Tampering) -> bool:
     return any(many(partial(seeds.one, kinds=kinds), worlds, os.cpu_count() or 2)[1] for worlds in some)
 
 
+@pytest.mark.slow
 def test_believing_a_decision_without_its_proof_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     def believes(self: DecisionCheck, peer: str, message: Decided) -> bool:
         return True
@@ -50,6 +51,7 @@ def test_believing_a_decision_without_its_proof_is_caught(monkeypatch: pytest.Mo
     assert caught(Tampering.MUTATED, Tampering.EQUIVOCATED)
 
 
+@pytest.mark.slow
 def test_believing_one_voter_that_the_run_has_ended_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     def aborted(self: Departure, peer: str, message: Abort) -> None:
         self._context.fail(message.reason, tell=False)

@@ -20,6 +20,7 @@ PLACES = [(f"s{stage}r{number}", stage, number) for stage in range(2) for number
 @pytest.mark.parametrize("phase", [phase for phase in StepPhase if phase is not StepPhase.BEGIN])
 @pytest.mark.parametrize("what", ["kill {}", "freeze {} 20s", "partition {} 20s", "one-way {} 20s", "kill {} shard"])
 @pytest.mark.parametrize("who", ["leader", "stage-1/0", "s0r1+s1r2"])
+@pytest.mark.slow
 def test_every_cell_of_the_grid_in_virtual_time(phase: str, what: str, who: str) -> None:
     """With other numbers, whole participants go through the same cells in `tests/integration/test_grid.py`."""
     sentence = f"{what.format(who)} at step 3 {phase}"
