@@ -44,6 +44,13 @@ class Boundary:
             return self.backward.encode(self.forward.gradient_of_sent(g_BTD, activations, known), known)
         return self.backward.encode(g_BTD, known)
 
+    def decode_gradient(self, gradient: Arrays, x_BTD: Tensor, activations: Arrays, known: Known) -> Tensor:
+        """Return the gradient of `x_BTD`, which was sent as `activations`, from the message that has come back."""
+        g_BTD = self.backward.decode(gradient, str(x_BTD.device), known)
+        if isinstance(self.forward, TransformCodec) and self.forward.format.by_channel:
+            return g_BTD + self.forward.gradient_of_rounding(x_BTD, g_BTD, activations, known)
+        return g_BTD
+
     def observe(self, activations: Arrays, gradients: Arrays, known: Known, device: str) -> dict[Direction, Tensor]:
         """Return what both sides learn from the messages of a microbatch; nothing without token ids."""
         if known.ids is None:

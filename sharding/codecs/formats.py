@@ -16,10 +16,10 @@ from sharding.dtypes import DTYPES
 
 Shape = tuple[int, ...]
 BF16_BITS = 16
-FORWARD_SHARE = 7 / 16
-"""Part of the bits of `transform` that activations have."""
-BITS_PER_CHANNEL = 4
-"""That `transform` sends, in both directions together. With more, it sends fewer channels."""
+BACKWARD_SHARE = 0.35
+"""Part of the bits of `transform` that gradients have. Their errors cancel, and those of activations do not."""
+FULL_WIDTH_RATIO = 6
+"""Up to this ratio, `transform` sends all channels. Above it, it sends fewer, with the same bits for each."""
 
 
 class Direction(StrEnum):
@@ -144,8 +144,10 @@ def message_format(codec: CodecConfig, model: ModelConfig, direction: Direction)
         return QuantizedFormat(8 if (codec.forward if forward else codec.backward) == "int8" else 4, codec.block_size)
     if codec.name == "transform":
         width, bits = model.hidden_size, 2 * BF16_BITS / codec.ratio
-        kept = min(width, 8 * math.ceil(width * bits / BITS_PER_CHANNEL / 8))
-        return TransformFormat(width, kept, bits * (FORWARD_SHARE if forward else 1 - FORWARD_SHARE), forward)
+        kept = min(width, 8 * math.ceil(width * FULL_WIDTH_RATIO / codec.ratio / 8))
+        least = (kept + 8) * 9 / 8 / width  # a plane and a size for each token, and weights for each sequence
+        backward = max(BACKWARD_SHARE * bits, min(least, bits / 2))
+        return TransformFormat(width, kept, bits - backward if forward else backward, forward)
     return DenseFormat(model.dtype if codec.dtype == "model" else codec.dtype)
 
 

@@ -20,6 +20,8 @@ from sharding.codecs.shared_memory import share_memory
 
 FILL = 0.5
 """Size of the filled channels of an activation, relative to those that were sent."""
+SMALLEST_SHARE = 1e-3
+"""Of the mean variance. Smaller coefficients have one bit anyway, so their size does not matter to the others."""
 
 
 class TransformCodec:
@@ -40,12 +42,7 @@ class TransformCodec:
 
     def encode(self, tensor: Tensor, known: Known = NOTHING) -> Arrays:
         """Return the arrays of a message. They are computed on the tensor's device."""
-        x_BTK = tensor.detach()[..., : self.format.kept].float()
-        scale_B1 = root_mean_square(x_BTK.flatten(1), -1).bfloat16()
-        x_BTK = x_BTK / scale_B1.float().clamp(min=TINY).unsqueeze(-1)
-        if known.ids is not None:
-            x_BTK = x_BTK - self.prediction.of(self._predictors(known.ids))
-        z_BTK = x_BTK @ self.prediction.basis(x_BTK.device)
+        z_BTK, scale_B1 = self._unpredicted(tensor, known)
         planes = self.format.arrays(tuple(tensor.shape))[1].shape[-2]
         parts = encode_matrix(z_BTK.mT, planes) if self.format.by_channel else encode_rotated(z_BTK, planes)
         return tuple(np.ascontiguousarray(part.cpu().numpy()) for part in (*parts, scale_B1.view(torch.uint16)))
@@ -68,10 +65,38 @@ class TransformCodec:
         of_size_BT1 = (g_BTD[..., kept:] * self._filling(known.ids)).sum(-1, keepdim=True)
         return g_BTD[..., :kept] + of_size_BT1 / kept * (x_BTK / root_mean_square(x_BTK, -1).clamp(min=TINY))
 
+    def gradient_of_rounding(self, x_BTD: Tensor, g_BTD: Tensor, arrays: Arrays, known: Known) -> Tensor:
+        """Return the gradient [B, T, D] that an activation has because the size of its rounding error depends on it.
+
+        With a fixed number of bits, the error grows with the geometric mean of the coefficients' sizes. The product of
+        error and gradient is what that adds to the loss. So the model learns to send what is easy to round, as it
+        learns step sizes in LSQ (Esser et al., arXiv 1902.08153).
+
+        Args:
+            x_BTD: the activation that was sent as `arrays`.
+            g_BTD: the gradient that has come back.
+        """
+        kept, (z_BTK, _) = self.format.kept, self._unpredicted(x_BTD, known)
+        basis_KK = self.prediction.basis(z_BTK.device)
+        error_BTK = (self._coefficients(arrays, str(z_BTK.device), known.ids) - z_BTK) @ basis_KK.T
+        harm_B11 = (g_BTD[..., :kept].float() * error_BTK).sum((1, 2), keepdim=True)  # the scales cancel
+        squares_B1K = z_BTK.square().sum(1, keepdim=True)
+        growth_BTK = z_BTK / (squares_B1K + SMALLEST_SHARE * squares_B1K.mean(-1, keepdim=True) + TINY) / kept
+        return pad(harm_B11 * growth_BTK @ basis_KK.T, (0, self.format.width - kept)).to(g_BTD.dtype)
+
     def observe(self, arrays: Arrays, device: str, known: Known) -> Tensor:
         """Return what both sides learn from a message: sums to be added over all messages of the step."""
         assert known.ids is not None
         return self.prediction.observe(self._coefficients(arrays, device, known.ids), self._predictors(known.ids))
+
+    def _unpredicted(self, tensor: Tensor, known: Known) -> tuple[Tensor, Tensor]:
+        """Return the coefficients [B, T, K] before rounding, and the bf16 scales [B, 1] to which they are relative."""
+        x_BTK = tensor.detach()[..., : self.format.kept].float()
+        scale_B1 = root_mean_square(x_BTK.flatten(1), -1).bfloat16()
+        x_BTK = x_BTK / scale_B1.float().clamp(min=TINY).unsqueeze(-1)
+        if known.ids is not None:
+            x_BTK = x_BTK - self.prediction.of(self._predictors(known.ids))
+        return x_BTK @ self.prediction.basis(x_BTK.device), scale_B1
 
     def _coefficients(self, arrays: Arrays, device: str, ids: Tensor | None) -> Tensor:
         check_arrays(self.format, arrays, () if ids is None else (len(ids), ids.shape[1] + 1, self.format.width))

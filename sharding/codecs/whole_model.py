@@ -19,13 +19,13 @@ from sharding.plan.partition import StageSpec
 class _Crossing(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, x_BTD: Tensor, crossing: Crossing, known: Known) -> Tensor:
-        ctx.crossing, ctx.known = crossing, known
+        ctx.crossing, ctx.known, ctx.sent = crossing, known, x_BTD.detach()
         ctx.arrays = crossing.boundary.forward.encode(x_BTD, known)
         return crossing.boundary.forward.decode(ctx.arrays, str(x_BTD.device), known)
 
     @staticmethod
     def backward(ctx: Any, g_BTD: Tensor) -> tuple[Tensor, None, None]:
-        return ctx.crossing.gradient(ctx.arrays, g_BTD, ctx.known), None, None
+        return ctx.crossing.gradient(ctx.sent, ctx.arrays, g_BTD, ctx.known), None, None
 
 
 class Crossing:
@@ -40,12 +40,12 @@ class Crossing:
         received_BTD: Tensor = _Crossing.apply(x_BTD, self, known)  # type: ignore[no-untyped-call]
         return received_BTD
 
-    def gradient(self, activations: Arrays, g_BTD: Tensor, known: Known) -> Tensor:
+    def gradient(self, x_BTD: Tensor, activations: Arrays, g_BTD: Tensor, known: Known) -> Tensor:
         """Return the gradient that the previous stage receives, and add up what both sides learn."""
         arrays, device = self.boundary.encode_gradient(g_BTD, activations, known), str(g_BTD.device)
         for direction, sums in self.boundary.observe(activations, arrays, known, device).items():
             self._sums[direction] = self._sums[direction] + sums if direction in self._sums else sums
-        return self.boundary.backward.decode(arrays, device, known)
+        return self.boundary.decode_gradient(arrays, x_BTD, activations, known)
 
     def finish_step(self) -> None:
         """Learn from the messages of a step, if both sides do."""

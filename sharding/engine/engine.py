@@ -183,7 +183,7 @@ class StageEngine:
         """
         microbatch = self._activations.pop(key)
         with self.stopwatch.during(Activity.CODEC):
-            g_BTD = self._codecs.after.backward.decode(gradient, self.device, microbatch.known)
+            g_BTD = self._codecs.after.decode_gradient(gradient, microbatch.y, microbatch.sent, microbatch.known)
         return self._differentiate(key, microbatch, g_BTD, gradient)
 
     def loss(self, key: Key, x: Array | Arrays, labels_BT: Array, weight: float) -> LossResult:

@@ -112,7 +112,7 @@ def _meaning(section: str, key: str, before: Settings, now: Settings) -> str:
     if (section, key) == ("train", "steps"):
         return SCHEDULE if now["optimizer"]["schedule"] == "cosine" else ""
     if (section, key) in BOUNDARIES and (_transforms(before) or _transforms(now)):
-        return "with `transform` above 8x, a model depends on its boundaries, so the loss may rise until it has adapted"
+        return "with `transform` above 6x, a model depends on its boundaries, so the loss may rise until it has adapted"
     return MEANINGS.get((section, key), OPTIMIZER_MEANING if section == "optimizer" else "")
 
 

@@ -18,7 +18,7 @@ WIDTH, VOCABULARY = 128, 16
 BOTH = pytest.mark.parametrize("direction", ["forward", "backward"])
 
 
-def transform(direction: str, ratio: float = 8.0) -> TransformCodec:
+def transform(direction: str, ratio: float = 6.0) -> TransformCodec:
     model = ModelConfig(hidden_size=WIDTH, vocab_size=VOCABULARY)
     codec = getattr(build_boundary(CodecConfig(name="transform", ratio=ratio), model), direction)
     assert isinstance(codec, TransformCodec)
@@ -85,7 +85,7 @@ def test_what_follows_from_the_ids_needs_no_bits(direction: str) -> None:
     x = own[tokens] + other[tokens.roll(1 if direction == "forward" else -1, 1)]
     before = error(codec, x, tokens)
     teach(codec, x, tokens)
-    assert before > 0.1 and error(codec, x, tokens) < 0.01
+    assert error(codec, x, tokens) < before / 10
 
 
 @BOTH
@@ -110,7 +110,7 @@ def test_the_errors_of_similar_gradients_cancel() -> None:
 
 
 def test_the_sender_gets_the_gradient_of_all_that_the_receiver_makes_of_its_channels() -> None:
-    codec, known = transform("forward", ratio=16), Known(ids()[:, 1:])
+    codec, known = transform("forward", ratio=12), Known(ids()[:, 1:])
     x, g = torch.randn(2, 2, 64, WIDTH, generator=torch.Generator().manual_seed(6))
     arrays = codec.encode(x, known)
     sent, filled = codec.decode(arrays, known=known).chunk(2, -1)
@@ -163,3 +163,16 @@ def test_parts_of_a_batch_are_encoded_as_in_the_whole_batch(direction: str) -> N
     parts = zip(codec.encode(x[:2], Known(tokens[:2, 1:])), codec.encode(x[2:], Known(tokens[2:, 1:])), strict=True)
     for array, part in zip(whole, parts, strict=True):
         assert np.array_equal(array, np.concatenate(part))
+
+
+def test_the_sender_learns_that_larger_activations_have_larger_errors() -> None:
+    """If the loss is half of the squared error, it grows with the square of the activation's size."""
+    torch.manual_seed(0)
+    boundary = build_boundary(CodecConfig(name="transform", ratio=4), ModelConfig(hidden_size=32, vocab_size=9))
+    x, known = 5 * torch.randn(2, 256, 32), Known(torch.zeros(2, 255, dtype=torch.int64))
+    arrays = boundary.forward.encode(x, known)
+    error = boundary.forward.decode(arrays, known=known) - x
+    gradient = boundary.encode_gradient(error, arrays, known)
+    more = boundary.decode_gradient(gradient, x, arrays, known) - boundary.backward.decode(gradient, known=known)
+    assert (more * x).sum((1, 2)) == pytest.approx(error.square().sum((1, 2)), rel=0.03)
+    assert not boundary.forward.gradient_of_rounding(0 * x, error, boundary.forward.encode(0 * x, known), known).any()
