@@ -64,7 +64,7 @@ class Envelopes:
         return True
 
     def keep_only(self, members: Container[str]) -> None:
-        """Forget other senders. So one whose clock was set back is heard again when it joins anew."""
+        """Forget senders that are not members. A sender can then rejoin after its clock was set back."""
         for sender in [sender for sender in self._opened if sender not in members]:
             del self._opened[sender], self._work[sender]
 
