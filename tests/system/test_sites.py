@@ -155,7 +155,7 @@ def test_strangers_are_refused_and_no_process_holds_another_stage_until_sigterm_
         assert [one["observer"] for one in found] == names
         return len({one["view"] for one in found}) == 1
 
-    wait_for(agreed, 90.0, "all participants to report the same view")  # changes may spread between two requests
+    wait_for(agreed, "all participants to report the same view")  # changes may spread between two requests
     unknown = subprocess.run(
         status_command(cluster, "hostile", "--via", "zoe"), cwd=ROOT, check=False, capture_output=True, text=True
     )

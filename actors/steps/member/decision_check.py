@@ -10,7 +10,7 @@ from actors.steps.core.step_state import StepContext
 
 ALONE_HEARTBEATS = 10
 """A participant that knows no view believes a single other one only if no second one answers within this many
-heartbeats."""
+heartbeats. One that knows an old view waits as long for the changes of view that it has missed."""
 
 
 class DecisionCheck:
@@ -30,6 +30,8 @@ class DecisionCheck:
         self._context = context
         self._heard: dict[str, Decided] = {}
         """Holder of keys -> the newest decision that it knows, while none of them can be checked."""
+        self._unproven: Decided | None = None
+        """What others agree on, although they cannot show the changes of view that lead to it."""
 
     def believes(self, peer: str, message: Decided) -> bool:
         """Whether a decision that is newer than the known one was made by the run."""
@@ -44,13 +46,15 @@ class DecisionCheck:
                 context.send(peer, DecisionRequest(context.decision.slot))  # the answer has those between them, too
                 return False
             self._heard.clear()
+            self._unproven = None
             return True
         if message.proof.view_number <= reached.number:
             context.notify(DecisionRefused(context.named(peer), message.decision.slot))
         elif message.earlier is None:
             context.send(peer, DecisionRequest(context.decision.slot))
-        else:
-            return self._agreed(peer, message)
+        elif self._agreed(peer, message):  # they may have joined lately, and an older member may still answer
+            self._unproven = message
+            self._wait_for_others()
         return False
 
     def _follows_ticket(self, peer: str, message: Decided) -> bool:
@@ -74,7 +78,7 @@ class DecisionCheck:
 
     def _wait_for_others(self) -> None:
         context = self._context
-        if context.view.number < 0 and not context.timeouts.is_running(("newcomer",)):
+        if (context.view.number < 0 or self._unproven) and not context.timeouts.is_running(("newcomer",)):
             context.timeouts.after(context.now, ("newcomer",), ALONE_HEARTBEATS * context.setup.heartbeat_s, "")
 
     def _agreed(self, peer: str, message: Decided) -> bool:
@@ -88,7 +92,8 @@ class DecisionCheck:
         nothing_at_stake = context.setup.stages == 1 and not context.setup.liars
         if nothing_at_stake or any(self._confirms(other, message) for other in others):
             self._heard.clear()
-            context.timeouts.cancel(("newcomer",))
+            if context.view.number < 0:
+                context.timeouts.cancel(("newcomer",))
             return True
         self._wait_for_others()
         return False
@@ -111,6 +116,9 @@ class DecisionCheck:
 
     def most_say(self) -> Decided | None:
         """Return the newest decision that follows on what more than half of those who have answered say, if any."""
+        if self._unproven is not None:
+            agreed, self._unproven = self._unproven, None
+            return agreed
         heard = sorted(self._heard.values(), key=lambda one: one.decision.slot) if self._context.view.number < 0 else []
         for one in reversed(heard):
             before = [other for other in heard if other.decision.slot <= one.decision.slot]

@@ -80,7 +80,7 @@ class DecisionLog(Part):
 
     @on_timer("newcomer")
     def answers_are_in(self, timer: str, text: str) -> None:
-        """This participant still knows no view, and all others have had time to answer."""
+        """No answer has had a proof that this participant can check, and all others have had time to answer."""
         if (message := self._check.most_say()) is not None:
             self.take(message)
 

@@ -146,9 +146,9 @@ def _is_last_copy(world: RuntimeWorld, fault: WorldFault) -> bool:
     """Whether a fault would destroy the only disk with the state of a stage: no run can continue after that."""
     lost = world.named(fault.who[0]).participant if fault.kind == "lose-disk" else None
     running = [home.participant.context for home in world.up() if home.participant is not None]
-    return lost is not None and not any(
-        one.me.stage == lost.stage and one.me != lost.context.me and one.ready for one in running
-    )
+    newest = max(world.invariants.decisions, default=0)
+    current = [one for one in running if one.ready and one.decision.slot >= newest]  # after a pause, one is behind
+    return lost is not None and not any(one.me.stage == lost.stage and one.me != lost.context.me for one in current)
 
 
 def main() -> int:

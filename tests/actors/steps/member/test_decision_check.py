@@ -214,3 +214,19 @@ def test_a_newcomer_keeps_only_those_changes_of_view_that_follow_from_its_ticket
     invented = ProvenDecision(replace(FORK, slot=6, view_number=1), Proof(0))
     desk.hear("c", decided(proven(KNOWN.view, replace(NEXT, slot=9)), (true, invented)))
     assert desk.core.context.proofs.view_changes == (true,)
+
+
+@pytest.mark.parametrize("proof_arrives", [True, False])
+def test_a_member_waits_for_a_proof_before_it_believes_what_others_only_agree_on(proof_arrives: bool) -> None:
+    """Participants that joined lately do not know the earlier changes of view."""
+    desk, change = desk_of(), decision_of(ABC[:2], slot=6, view=3)
+    newest = proven(change.view, decision_of(ABC[:2], slot=7, step=4, view=3))
+    for peer in "ac":
+        desk.hear(peer, decided(newest, ()))
+    desk.wait(9.0)
+    assert knows(desk, KNOWN)
+    if proof_arrives:
+        desk.hear("a", decided(newest, (proven(KNOWN.view, change),)))
+    desk.wait(2.0)
+    assert knows(desk, newest.decision)
+    assert (change in [one.decision for one in desk.core.context.proofs.recent]) is proof_arrives
