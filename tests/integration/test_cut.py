@@ -1,9 +1,13 @@
-"""Partitions that fault injection makes in a participant's own transport."""
+"""Partitions that heal."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
+from orchestrator.simulation.faults import WorldFault
+from orchestrator.simulation.runtime.faults import begin
 from orchestrator.simulation.runtime.home import Home
 from orchestrator.simulation.runtime.world import RuntimeWorld
 from orchestrator.simulation.trace import Trace
@@ -39,3 +43,17 @@ def test_after_a_healed_partition_participants_that_joined_meanwhile_are_reached
         assert all(link.up for link in alone.runtime.transport.links())
         world.settle(600)
         assert_trained(world)
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_microbatches_that_an_even_partition_has_lost_start_again_without_their_timeout(seed: int) -> None:
+    run = spec(2, 2, steps=4, num_microbatches=8, validate_every=0)
+    with RuntimeWorld(seed, [2, 2], run, compute_s=3.0, trace=Trace()) as world:
+        committed(world, 1)
+        began = world.now
+        committed(world, 2)
+        step_s = world.now - began
+        world.run(step_s / 4)
+        begin(world, WorldFault(world.now, "partition", ("s0r0", "s0r1"), 40.0))
+        world.run(40.0)
+        world.until(lambda: len(world.invariants.steps) > 2, step_s + 30, "the step after the partition")

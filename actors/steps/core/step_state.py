@@ -95,6 +95,8 @@ class FollowedPlan:
     """Microbatches that were not done when that plan was made -> their route."""
     workers: frozenset[str] = frozenset()
     """Members that serve their stage in this step."""
+    interrupted: set[str] = field(default_factory=set)
+    """Peers that were unreachable at some time since that plan, so that their microbatches may be lost."""
 
     def is_current(self, key: tuple[Purpose, int], route: PlannedRoute) -> bool:
         """Whether a microbatch has this route by the newest plan, or by a later one that is not known here yet."""
@@ -334,6 +336,7 @@ class StepContext:
             self.peers.gone.setdefault(peer, reason)
         self.peers.reachable.discard(peer)
         self.peers.presumed.discard(peer)
+        self.plan.interrupted.add(peer)
         if not self.finished:
             self.everyone.peer_lost(peer)
 

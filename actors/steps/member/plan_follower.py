@@ -108,6 +108,7 @@ class PlanFollower(Part):
     def _plan(self, plan: Plan) -> None:
         context = self._context
         context.plan.workers = frozenset(plan.workers)
+        context.plan.interrupted &= context.plan.workers - context.peers.reachable
         context.adopt_plan(context.plan.last_order, plan.routes)
         if context.me.peer_id in plan.reset:
             self._worker.reset()

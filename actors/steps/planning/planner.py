@@ -164,6 +164,7 @@ class Planner:
             key not in self._overdue
             and self._finished.get(key) != route.plan
             and able.issuperset(members)
+            and self._context.plan.interrupted.isdisjoint(members)
             and all(connected(one, other, choice.unreachable) for one, other in pairwise(members))
             and not any(
                 self._late[peer] and not all(self._late[other] for other in stage)
