@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import random
 import socket
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 
 from actors.transport.connections.connection import Connection
+from actors.transport.connections.handshake import NOT_READY
+from actors.transport.connections.messages import Refusal
 from actors.transport.connections.refusals import Refusals
 from actors.transport.connections.sockets import connect, secure
 from actors.transport.links.link import PeerLink
@@ -17,9 +20,11 @@ from actors.transport.open_connections import OpenConnections
 from actors.transport.relay.forwarding import REPEAT_S
 from actors.transport.relay.relayed import CONNECT_S, RelayedCall, RelayedConnections
 from actors.transport.wire.schema import Lane
-from actors.transport.wire.values import Path
+from actors.transport.wire.values import Path, Peer
 
 logger = logging.getLogger("tessera.transport")
+FIRST_RETRY_S, MAX_RETRY_S = 30.0, 3600.0
+"""A relayed connection looks for a direct one again after a time that doubles from the first to the second."""
 
 
 class Dialer:
@@ -60,8 +65,9 @@ class Dialer:
             sock = await self._connect_directly(link)
             if sock is None:
                 call = await self._relayed.call(link.peer, lane, self._handshake_s)
-                self._punch(link, lane, call)
+                self._start(self._replace(link, lane, call))
                 connection = await self._secure(call.sock, Path.RELAYED)
+                self._start(self._try_again_later(link, lane, connection, call.relay))
             else:
                 connection = await self._secure(sock, Path.DIRECT)
         except (OSError, ValueError) as error:
@@ -118,24 +124,39 @@ class Dialer:
                 if earlier is not None:
                     earlier.pause("it is replaced", False)
 
-    def _punch(self, link: PeerLink, lane: Lane, call: RelayedCall) -> None:
-        """Begin to look for a direct connection."""
-        task = asyncio.get_running_loop().create_task(self._replace(link, lane, call))
+    def _start(self, search: Coroutine[None, None, None]) -> None:
+        """Look for a direct connection in the background."""
+        task = asyncio.get_running_loop().create_task(search)
         self._punches.add(task)
         task.add_done_callback(self._punches.discard)
+
+    async def _try_again_later(self, link: PeerLink, lane: Lane, relayed: Connection, relay: Peer) -> None:
+        """Look for a direct connection as long as a relayed one lasts: packets get lost, and firewalls change."""
+        pause = FIRST_RETRY_S
+        while not (await asyncio.wait([relayed.closed], timeout=pause * random.uniform(1.0, 1.5)))[0]:
+            pause = min(2 * pause, MAX_RETRY_S)
+            with contextlib.suppress(OSError, ValueError):
+                if (sock := await self._connect_directly(link)) is not None:
+                    await self._move(link, lane, await self._secure(sock, Path.DIRECT))
+                    continue
+                call = await self._relayed.call_through(relay, link.peer, self._handshake_s)
+                self._start(self._replace(link, lane, call))
+                unneeded = await self._secure(call.sock, Path.RELAYED)
+                unneeded.send_now(Refusal(NOT_READY, "the call was only for the addresses"))
+                unneeded.close("there is another connection")
 
     async def _replace(self, link: PeerLink, lane: Lane, call: RelayedCall) -> None:
         """Replace a relayed connection by a direct one, if the routers allow it."""
         with contextlib.suppress(OSError):  # the relayed one stays
-            sock = await call.punch()
-            if sock is None:
-                return
-            connection = await self._secure(sock, Path.PUNCHED)
-            async with link.lanes[lane].changing:
-                if link.closed:
-                    connection.abort("the peer is not a member")
-                elif await self._agree(link, lane, connection):
-                    logger.info("the %s lane to %s needs no relay", lane.name.lower(), link.peer.name)
+            if (sock := await call.punch()) is not None:
+                await self._move(link, lane, await self._secure(sock, Path.PUNCHED))
+
+    async def _move(self, link: PeerLink, lane: Lane, connection: Connection) -> None:
+        async with link.lanes[lane].changing:
+            if link.closed:
+                connection.abort("the peer is not a member")
+            elif await self._agree(link, lane, connection):
+                logger.info("the %s lane to %s needs no relay", lane.name.lower(), link.peer.name)
 
     def _note_failure(self, link: PeerLink, error: Exception) -> None:
         if type(error).__module__ == "ssl":

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from actors.transport.connections.address import is_loopback, split_address
 from actors.transport.connections.handshake import understand_each_other
 from actors.transport.connections.messages import LINK_MESSAGES, PROTOCOL, SOFTWARE, Hello, Refusal
+from actors.transport.connections.sockets import own_addresses
 from actors.transport.gossip.gossip_connection import FrameKind
 from actors.transport.gossip.speed_test import FRAME_BYTES
 from actors.transport.security.identity import Identity
@@ -21,7 +22,6 @@ from actors.transport.wire.errors import WireError
 from actors.transport.wire.schema import Lane
 from orchestrator.config.run_config import ConfigError
 from orchestrator.doctor.finding import Finding, Level, good
-from orchestrator.doctor.network import own_addresses
 
 TIMEOUT_S = 5.0
 """For each of: the connection, the TLS handshake, the answer. Slow home lines need up to one second."""

@@ -2,31 +2,14 @@
 
 from __future__ import annotations
 
-import contextlib
 import ipaddress
 import os
-import socket
 from collections.abc import Iterator
 
+from actors.transport.connections.sockets import own_addresses
 from orchestrator.doctor.finding import Finding, Level, good
 
-ANYWHERE = {"IPv4": "192.0.2.1", "IPv6": "2001:db8::1"}
-"""Addresses for documentation, which belong to nobody (RFC 5737, RFC 3849)."""
 PROXIES = ("HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY")
-
-
-def source_address(host: str) -> str | None:
-    """Return the address from which this machine reaches a host; None without a route. Nothing is sent to the host."""
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    with contextlib.suppress(OSError, ValueError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-        probe.connect((host, 9))
-        return str(probe.getsockname()[0])
-    return None
-
-
-def own_addresses() -> dict[str, str]:
-    """Return the address from which this machine reaches the internet, for IPv4 and IPv6 if it has them."""
-    return {name: address for name, host in ANYWHERE.items() if (address := source_address(host))}
 
 
 def check_route() -> Iterator[Finding]:

@@ -27,6 +27,7 @@ HOMES = {
     "eve": SYMMETRIC,
     "fay": SYMMETRIC,
 }
+WITH_IPV6 = {"ann", "eve"}
 
 
 def sites(homes: dict[str, str], far: str = "") -> list[SiteConfig]:
@@ -41,13 +42,16 @@ def sites(homes: dict[str, str], far: str = "") -> list[SiteConfig]:
             delay_ms=30.0 if name == far else 5.0,
             nat=nat,
             later=(f"10.77.6.{100 + number}",),
+            ipv6=name in WITH_IPV6,
         )
         for number, (name, nat) in enumerate(homes.items(), start=1)
     ]
 
 
 def expected_path(one: str, other: str) -> str:
-    """A symmetric router uses another port for each destination, so only a router that lets everybody in helps."""
+    """A symmetric router uses another port for each destination, so it takes IPv6 or a full-cone router."""
+    if {one, other} <= WITH_IPV6:
+        return "punched"
     kinds = {HOMES[one], HOMES[other]}
     return "relayed" if SYMMETRIC in kinds and FULL_CONE not in kinds else "punched"
 

@@ -8,12 +8,19 @@ import socket
 import ssl
 import struct
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from functools import partial
 from typing import Any, TypeVar
+
+from aiohappyeyeballs import AddrInfoType, start_connection
 
 from actors.transport.connections.address import join_address, split_address
 from actors.transport.connections.connection import SHUTDOWN_S
 
+HEAD_START_S = 0.25
+"""Of IPv6 before IPv4 is tried beside it (Happy Eyeballs, RFC 8305)."""
+_ANYWHERE = {"IPv4": "192.0.2.1", "IPv6": "2001:db8::1"}
+"""Addresses for documentation, which no machine has (RFC 5737, RFC 3849)."""
 BACKLOG = 4096
 """Connections that the system keeps until they are accepted; Linux allows at most 4096."""
 _UNACKED_TIMEOUT_MS = 20_000
@@ -61,7 +68,9 @@ async def connect(address: str, buffer: int | None, *, shared: bool = False) -> 
     """
     host, port = split_address(address)
     infos = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    return await _connect_first(infos, buffer, shared=shared)
+    factory = partial(_new_socket, buffer=buffer, shared=shared)
+    delay = HEAD_START_S if len(infos) > 1 else None
+    return await start_connection(infos, happy_eyeballs_delay=delay, socket_factory=factory)
 
 
 async def secure(
@@ -81,33 +90,30 @@ async def secure(
     return protocol
 
 
-async def _connect_first(
-    infos: Sequence[tuple[int, int, int, str, tuple[Any, ...]]], buffer: int | None, *, shared: bool
-) -> socket.socket:
-    """Try the addresses of a host in turn. Raises the OSError of the last one."""
-    for info in infos[:-1]:
-        try:
-            return await _connect(info, buffer, shared=shared)
-        except OSError:
-            continue
-    return await _connect(infos[-1], buffer, shared=shared)
-
-
-async def _connect(
-    info: tuple[int, int, int, str, tuple[Any, ...]], buffer: int | None, *, shared: bool
-) -> socket.socket:
-    family, kind, proto, _, address = info
-    sock = socket.socket(family, kind, proto)
+def _new_socket(info: AddrInfoType, buffer: int | None, *, shared: bool) -> socket.socket:
+    sock = socket.socket(*info[:3])
     try:
         set_options(sock, buffer)
         if shared:
             share_port(sock, ("", 0))
-        sock.setblocking(False)
-        await asyncio.get_running_loop().sock_connect(sock, address)
-    except BaseException:
+    except OSError:
         sock.close()
         raise
     return sock
+
+
+def source_address(host: str) -> str | None:
+    """Return the address from which this machine reaches a host; None without a route. Nothing is sent to the host."""
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    with contextlib.suppress(OSError, ValueError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+        probe.connect((host, 9))
+        return str(probe.getsockname()[0])
+    return None
+
+
+def own_addresses() -> dict[str, str]:
+    """Return the address from which this machine reaches the internet, for IPv4 and IPv6 if it has them."""
+    return {name: address for name, host in _ANYWHERE.items() if (address := source_address(host))}
 
 
 def share_port(sock: socket.socket, local: tuple[str, int]) -> None:

@@ -17,11 +17,11 @@ from typing import Protocol
 
 from actors.transport.connections.messages import Aside, DialRequest, RelayAnswer, RelayCall
 from actors.transport.connections.refusals import Refusals
-from actors.transport.connections.sockets import address_of, connect
+from actors.transport.connections.sockets import connect
 from actors.transport.links.link import PeerLink
 from actors.transport.relay.choice import RelayChoice
 from actors.transport.relay.forwarding import ANSWER_S, Forwarding
-from actors.transport.relay.punching import punch, punch_one
+from actors.transport.relay.punching import inside_address, punch, punch_one
 from actors.transport.relay.request import TOKEN_BYTES, RelayRequest
 from actors.transport.security.identity import Identity, is_signed
 from actors.transport.wire.schema import Lane
@@ -49,6 +49,7 @@ class Adopt(Protocol):
 class RelayedCall:
     """A connection through a relay, which may be replaced by a direct one."""
 
+    relay: Peer
     sock: socket.socket
     local: tuple[str, int]
     """From where it was made."""
@@ -110,6 +111,11 @@ class RelayedConnections:
         self._choices = {key: choice for key, choice in self._choices.items() if key[0] in self._links}
         choice = self._choices.setdefault((peer.peer_id, lane), RelayChoice())
         relay = self._links[choice.next(round_trips, loop.time())].peer
+        return await self.call_through(relay, peer, seconds)
+
+    async def call_through(self, relay: Peer, peer: Peer, seconds: float) -> RelayedCall:
+        """Connect to a peer through this relay. Raises OSError."""
+        loop = asyncio.get_running_loop()
         token = secrets.token_hex(TOKEN_BYTES)
         answer = self._calls[token] = loop.create_future()
         loop.call_later(ANSWER_S, self._calls.pop, token, None)
@@ -117,7 +123,7 @@ class RelayedConnections:
             sock = await self._send(relay, peer.peer_id, token, min(seconds, CONNECT_S))
         except ConnectionRefusedError:  # by the relay, which says nothing about the peer
             raise ConnectionAbortedError(f"{relay.name} cannot relay to {peer.name}") from None
-        return RelayedCall(sock, sock.getsockname()[:2], answer)
+        return RelayedCall(relay, sock, sock.getsockname()[:2], answer)
 
     def ask_to_dial(self, peer: Peer) -> None:
         """Ask a peer behind a router to connect to this participant's address. Its link may be on standby."""
@@ -164,7 +170,7 @@ class RelayedConnections:
         async with asyncio.timeout(seconds):
             sock = await connect(relay.address, None, shared=True)
             try:
-                inside = address_of(sock.getsockname())
+                inside = inside_address(sock.getsockname()[:2])
                 request = RelayRequest(self._run_id, self._identity.peer_id, to, token, inside)
                 await asyncio.get_running_loop().sock_sendall(sock, request.encode(self._identity.sign))
             except BaseException:

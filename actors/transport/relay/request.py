@@ -30,7 +30,7 @@ class RelayRequest:
     token: str
     """Random, 32 hex digits: the answer names that of its call."""
     inside: str = ""
-    """`host:port` of the sender's socket, which others behind the same router can reach."""
+    """`host:port` of the sender without its NAT: by IPv6 if it has that, else for others behind the same router."""
 
     def encode(self, sign: Callable[[bytes], bytes]) -> bytes:
         """Return the bytes to send."""

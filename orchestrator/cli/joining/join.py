@@ -27,6 +27,7 @@ from actors.membership.view import Member
 from actors.messaging.gossip_driver import read_saved
 from actors.run_events.participant import LanUnusable
 from actors.transport.connections.address import is_loopback, join_address, split_address
+from actors.transport.connections.sockets import own_addresses, source_address
 from actors.transport.security.identity import Identity
 from checkpoint.format.errors import StoreError
 from orchestrator.cli.joining.background import (
@@ -45,7 +46,6 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.doctor.command import check_before_joining
 from orchestrator.doctor.greeting import Greeter, check_reachable
-from orchestrator.doctor.network import own_addresses, source_address
 from orchestrator.doctor.reachability import reachable
 from orchestrator.run.local.local_cluster import use_token
 from orchestrator.run.participants.invitations import write_roster

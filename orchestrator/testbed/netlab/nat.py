@@ -16,6 +16,7 @@ PORT_RESTRICTED, FULL_CONE, SYMMETRIC, DOUBLE = "port-restricted", "full-cone", 
 KINDS = (PORT_RESTRICTED, FULL_CONE, SYMMETRIC, DOUBLE)
 """Lets in whom the home has sent something, from one port for all; lets everybody in; uses another port for each
 destination; port-restricted behind another such router, as behind that of a provider."""
+_DROP_UNASKED = ("-m", "conntrack", "!", "--ctstate", "ESTABLISHED,RELATED", "-j", "DROP")
 
 
 def namespaces(site: SiteConfig) -> list[str]:
@@ -32,6 +33,19 @@ def add_router(site: SiteConfig) -> None:
         _translate(provider, "outside", ())
     _connect(home, "eth0", HOME, (*between, edge)[0], ROUTER)
     _translate(edge, "wan", ("--random-fully",) if site.nat == SYMMETRIC else (), to_home=site.nat == FULL_CONE)
+    if site.ipv6:
+        _add_ipv6(home, edge, site.ipv6_prefix)
+
+
+def _add_ipv6(home: str, router: str, prefix: str) -> None:
+    """Give a home with one router a global address, and drop what arrives unasked (RFC 6092)."""
+    inside = ("ip", "netns", "exec", router)
+    for namespace, device, number in ((router, "lan", 1), (home, "eth0", 2)):
+        for network in (prefix, "fe80::"):
+            _run("ip", "-n", namespace, "addr", "add", f"{network}{number}/64", "dev", device, "nodad")
+    _run("ip", "-n", home, "-6", "route", "add", "default", "via", f"{prefix}1")
+    _run(*inside, "sysctl", "-qw", "net.ipv6.conf.all.forwarding=1")
+    _run(*inside, "ip6tables", "-A", "FORWARD", "-i", "wan", *_DROP_UNASKED)
 
 
 def change_address(site: SiteConfig, address: str) -> float:
@@ -65,7 +79,7 @@ def cut_between(some: Sequence[SiteConfig], others: Sequence[SiteConfig]) -> Ite
 
 @contextmanager
 def mapping_ports(site: SiteConfig, folder: Path, *, upnp: bool) -> Iterator[None]:
-    """Let a site's router forward ports on request, by UPnP or else by NAT-PMP. Needs miniupnpd for nftables."""
+    """Let a site's router forward ports on request, by UPnP or else by PCP and NAT-PMP. Needs miniupnpd."""
     inside = ("ip", "netns", "exec", site.edge)
     _run(*inside, "iptables", "-I", "FORWARD", "-m", "conntrack", "--ctstate", "DNAT", "-j", "ACCEPT")
     chains = "chain in { type nat hook prerouting priority -101; }; chain out {}; chain pass {};"
@@ -108,14 +122,13 @@ def _translate(namespace: str, device: str, options: tuple[str, ...], *, to_home
     inside = ("ip", "netns", "exec", namespace)
     _run(*inside, "sysctl", "-qw", "net.ipv4.ip_forward=1")
     _run(*inside, "iptables", "-t", "nat", "-A", "POSTROUTING", "-o", device, "-j", "MASQUERADE", *options)
-    known = ("-m", "conntrack", "!", "--ctstate", "ESTABLISHED,RELATED")
-    _run(*inside, "iptables", "-A", "INPUT", "-i", device, *known, "-j", "DROP")
+    _run(*inside, "iptables", "-A", "INPUT", "-i", device, *_DROP_UNASKED)
     if to_home:
         for protocol in ("tcp", "udp"):
             rule = ("PREROUTING", "-i", device, "-p", protocol, "-j", "DNAT", "--to-destination", HOME)
             _run(*inside, "iptables", "-t", "nat", "-A", *rule)
     else:
-        _run(*inside, "iptables", "-A", "FORWARD", "-i", device, *known, "-j", "DROP")
+        _run(*inside, "iptables", "-A", "FORWARD", "-i", device, *_DROP_UNASKED)
 
 
 def _run(*command: str) -> None:

@@ -48,6 +48,13 @@ class SiteConfig:
     """Kind of the site's router (see `nat`); empty for none."""
     later: tuple[str, ...] = ()
     """Further addresses that packets find, for a site that changes its own."""
+    ipv6: bool = False
+    """The home also has IPv6, which its router filters and does not translate."""
+
+    @property
+    def ipv6_prefix(self) -> str:
+        """Its /64, which contains its IPv4 address."""
+        return f"2001:db8:{socket.inet_aton(self.address).hex(':', 2)}::"
 
     @property
     def edge(self) -> str:
@@ -87,6 +94,8 @@ class Site:
         _ip(*inside, "link", "set", name, "name", "wan")
         _ip(*inside, "addr", "add", f"{config.address}/24", "dev", "wan")
         _ip(*inside, "link", "set", "wan", "up", "txqueuelen", "2000")
+        if config.ipv6:
+            _ip(*inside, "-6", "route", "add", "default", "dev", "wan")
 
 
 def _ip(*arguments: str) -> None:
@@ -131,7 +140,7 @@ class Router:
                 packet = os.read(sender.device, 65536)
             except BlockingIOError:
                 return
-            receiver = self._by_address.get(packet[16:20]) if packet[0] >> 4 == 4 else None
+            receiver = self._by_address.get(packet[16:20] if packet[0] >> 4 == 4 else packet[28:32])
             if receiver is not None:
                 self._forward(sender, receiver, packet)
 

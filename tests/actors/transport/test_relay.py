@@ -80,6 +80,26 @@ def test_a_participant_whose_address_leads_nowhere_is_called_through_a_relay(
     asyncio.run(run())
 
 
+def test_a_relayed_link_becomes_direct_when_that_is_possible_later(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("actors.transport.dialer.FIRST_RETRY_S", 0.1)
+
+    async def run() -> None:
+        with monkeypatch.context() as firewall:
+            firewall.setattr(punching, "_local_addresses", lambda local: [("no such address", 1)])
+            (a, b), (relay,) = await mesh(tmp_path, 2, 1)
+            await all_up(a, b, relay)
+            assert {link.state for link in a.transport.links()} == {"direct", "relayed"}
+        async with asyncio.timeout(120):
+            while "punched" not in {link.state for link in a.transport.links()}:
+                await chat(a, b, "meanwhile")
+        assert not a.events.downs and not b.events.downs
+        await close(a, b, relay)
+
+    asyncio.run(run())
+
+
 def test_a_relay_that_dies_is_replaced(tmp_path: Path) -> None:
     async def run() -> None:
         (a, b), (one, other) = await mesh(tmp_path, 2, 2)

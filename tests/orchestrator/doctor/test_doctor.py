@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from actors.transport.connections.address import join_address
+from actors.transport.connections.sockets import own_addresses
 from actors.transport.security.identity import Identity, Owner
 from actors.transport.security.tls import server_context
 from orchestrator.cli.main import main
@@ -20,7 +21,7 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.doctor import participants, software
 from orchestrator.doctor.finding import Finding, Level
 from orchestrator.doctor.machine import check_folders
-from orchestrator.doctor.network import check_proxy, own_addresses
+from orchestrator.doctor.network import check_proxy
 from orchestrator.doctor.participants import check_participant
 from orchestrator.doctor.software import check_ray_token
 
