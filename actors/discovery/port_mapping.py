@@ -1,4 +1,4 @@
-"""Asks the home router to forward a TCP port to this machine, by NAT-PMP (RFC 6886) or UPnP IGD.
+"""Asks the home router to forward a TCP port to this machine, by PCP (RFC 6887), NAT-PMP (RFC 6886) or UPnP IGD.
 
 A mapping has a lease, so it also ends when this process is killed. All calls block.
 """
@@ -6,11 +6,15 @@ A mapping has a lease, so it also ends when this process is killed. All calls bl
 from __future__ import annotations
 
 import contextlib
+import secrets
 import socket
 import struct
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
+
+from actors.transport.connections.sockets import source_address
 
 LEASE_S = 1200
 RENEW_S = 120.0
@@ -19,23 +23,50 @@ NAT_PMP_PORT = 5351
 NAT_PMP_WAITS_S = (0.25, 0.5, 1.0)
 UPNP_DISCOVERY_MS = 1500
 _MAP_TCP, _ANSWER = 2, 128
+_PCP_VERSION, _PCP_MAP = 2, 1
+_PCP_NONCE = secrets.token_bytes(12)
+"""A router renews and ends a mapping only with the nonce that has made it."""
 
 Mapper = Callable[[int, int], int]
 """(Port of this machine, seconds of the lease; 0 ends it) -> port outside the router. Raises OSError."""
 
 
-def map_by_nat_pmp(port: int, lease_s: int) -> int:
+def map_by_pcp(port: int, lease_s: int) -> int:
     """A `Mapper`. The libraries for this one request are not maintained."""
+    own, any_outside = (
+        socket.inet_pton(socket.AF_INET6, f"::ffff:{host}") for host in (source_address(_gateway()), "0.0.0.0")
+    )
+    mapping = struct.pack("!12sB3xH", _PCP_NONCE, socket.IPPROTO_TCP, port)
+    head = struct.pack("!BB2xI16s", _PCP_VERSION, _PCP_MAP, lease_s, own)
+    request = head + mapping + struct.pack("!H16s", port if lease_s else 0, any_outside)
+    operation, result, mapped, outside = _ask_router(request, "!xBxB20x18sH")
+    if (operation, result, mapped) != (_ANSWER + _PCP_MAP, 0, mapping):
+        raise OSError(f"the router refuses, with result {result}")
+    return int(outside)
+
+
+def map_by_nat_pmp(port: int, lease_s: int) -> int:
+    """A `Mapper`, by the predecessor of PCP."""
+    request = struct.pack("!xB2xHHI", _MAP_TCP, port, port if lease_s else 0, lease_s)
+    operation, result, inside, outside = _ask_router(request, "!xBH4xHH")
+    if (operation, result, inside) != (_ANSWER + _MAP_TCP, 0, port):
+        raise OSError(f"the router refuses, with result {result}")
+    return int(outside)
+
+
+def _ask_router(request: bytes, answer_format: str) -> tuple[Any, ...]:
+    """Return the first fields of the router's answer. Raises OSError."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         sock.connect((_gateway(), NAT_PMP_PORT))
         for wait_s in NAT_PMP_WAITS_S:
             sock.settimeout(wait_s)
-            sock.send(struct.pack("!xB2xHHI", _MAP_TCP, port, port if lease_s else 0, lease_s))
-            with contextlib.suppress(TimeoutError, struct.error):
-                operation, result, inside, outside = struct.unpack("!xBH4xHH4x", sock.recv(16))
-                if (operation, result, inside) != (_ANSWER + _MAP_TCP, 0, port):
-                    raise OSError(f"the router refuses, with result {result}")
-                return int(outside)
+            sock.send(request)
+            try:
+                return struct.unpack_from(answer_format, sock.recv(struct.calcsize(answer_format)))
+            except TimeoutError:
+                continue
+            except struct.error:
+                raise OSError("the router speaks another protocol") from None
     raise OSError("the router does not answer")
 
 
@@ -68,7 +99,7 @@ def map_by_upnp(port: int, lease_s: int) -> int:
     return port
 
 
-MAPPERS: dict[str, Mapper] = {"NAT-PMP": map_by_nat_pmp, "UPnP": map_by_upnp}
+MAPPERS: dict[str, Mapper] = {"PCP": map_by_pcp, "NAT-PMP": map_by_nat_pmp, "UPnP": map_by_upnp}
 
 
 @contextlib.contextmanager

@@ -38,8 +38,8 @@ class MeshConfig:
     """`slot:digest` of the decision from which a participant that joins checks all later ones. `tessera join` takes it
     from the ticket."""
     map_port: bool = False
-    """`tessera join` asks the router to forward a port, by NAT-PMP or UPnP. Others then connect directly, and this
-    machine relays for them."""
+    """`tessera join` asks the router to forward a port, by PCP, NAT-PMP or UPnP. Others then connect directly, and
+    this machine relays for them."""
     lan_discovery: bool = False
     """Participants here announce themselves in their local network, and search it when they know no other. It needs
     the extra `lan`."""

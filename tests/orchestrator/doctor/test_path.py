@@ -24,6 +24,12 @@ from tests.orchestrator.cli.joining.test_failures import ticket
 SEEN = Observation(("192.168.1.2", 5000), ("203.0.113.5", 5000), 0.2, 0.03, 1448)
 OTHER_PORT = replace(SEEN, outside=("203.0.113.5", 6000))
 WHY_NOT = unavailable(nat=True) or (None if shutil.which("miniupnpd") else "needs the package miniupnpd-nftables")
+MAP_AND_RENEW = """
+from actors.discovery.port_mapping import map_by_nat_pmp, map_by_pcp
+for mapper in (map_by_pcp, map_by_nat_pmp):
+    print(mapper(7001, 600), mapper(7001, 600))
+    mapper(7001, 0)
+"""
 HUB = """
 import asyncio, pathlib, sys
 from tests.actors.transport.gossip.gossiping import talkers
@@ -95,10 +101,11 @@ def test_homes_learn_their_kind_of_router_and_map_a_port(tmp_path: Path, monkeyp
         upnp, pmp, none = (one.communicate()[0] for one in doctors)
         assert "is symmetric" in upnp and f"connect to this machine at {homes[0].address}" in upnp, upnp
         assert "one port for all" in pmp and f"connect to this machine at {homes[1].address}" in pmp, pmp
-        assert "the router forwards no port (NAT-PMP: " in none, none
+        assert "the router forwards no port (PCP: " in none, none
         up, down = map(float, re.findall(r"([\d.]+) Mbit/s", none))
         assert 0 < up < 2 * 4 and 0 < down < 2 * 16, none
         assert "of the packets had to be sent again" in none
+        assert start(homes[1].namespace, "-c", MAP_AND_RENEW).communicate()[0].split() == ["7001"] * 4
         for home in homes[:2]:
             rules = subprocess.check_output(["ip", "netns", "exec", home.edge, "nft", "list table inet ports"])
             assert b"dport" not in rules, "the port is closed again"
