@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 import ray
 
 from actors.discovery.lan import keep_announced
+from actors.discovery.own_address import follow_address
 from actors.discovery.rendezvous import Rendezvous, keep_rendezvous
 from actors.faults.log import FaultLog
 from actors.interface.errors import CannotStartError
@@ -197,6 +198,7 @@ class ParticipantProcess:
         runtime = self._runtime = ParticipantRuntime(
             self._spec, endpoint, crypto, self._log, make_shards, broken=self._restart, capacity=capacity
         )
+        _opened(self._tcp).gossip.outside = follow_address(endpoint.address, runtime.gossip, self._log.add)
         runtime.start(tuple(bootstrap))
         self._tasks.append(asyncio.create_task(self._watch(runtime)))
         self._tasks.append(asyncio.create_task(self._wait_for(room, runtime)))

@@ -82,6 +82,20 @@ class RendezvousUnusable(RunEvent):
 
 
 @dataclass(frozen=True)
+class AddressChanged(RunEvent):
+    """Others see a participant at another address than before."""
+
+    kind: ClassVar[str] = "address"
+    participant: str
+    address: str
+
+    @property
+    def sentence(self) -> str:
+        """Name the address."""
+        return f"{self.participant} has a new address: {self.address}"
+
+
+@dataclass(frozen=True)
 class LanUnusable(RunEvent):
     """A participant cannot use multicast DNS."""
 

@@ -128,7 +128,7 @@ class Envelope:
 
 @dataclass(frozen=True)
 class Observed:
-    """What a participant sees of a gossip connection, for `tessera doctor`."""
+    """What a participant sees of a gossip connection."""
 
     address: str
     """From which it comes."""

@@ -68,6 +68,9 @@ class GossipOwner(Protocol):
     def gossip_dial_back(self, connection: GossipConnection, host: str, request: bytes) -> None:
         """An accepted peer, whose connection comes from `host`, asks whether it can be reached. Raises WireError."""
 
+    def gossip_observed(self, connection: GossipConnection, host: str) -> None:
+        """An accepted peer says from where this connection comes. Raises ValueError for an impossible host."""
+
     def gossip_refused(self, connection: GossipConnection, reason: str, detail: str) -> None:
         """Invalid bytes arrived, or the peer refuses the connection. The caller closes the connection."""
 
@@ -92,6 +95,8 @@ class GossipConnection(asyncio.BufferedProtocol):
         self.agreed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.closed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._observations = 0
+        self._asked = False
+        """The peer was asked what it observes, and has not answered."""
         self._free_bytes = 0
         """Of speed tests, which have their own limit."""
         self._owner = owner
@@ -118,6 +123,10 @@ class GossipConnection(asyncio.BufferedProtocol):
             return False
         transport.write(bytes((kind, *len(body).to_bytes(3, "big"))) + body)
         return True
+
+    def ask_for_observation(self) -> None:
+        """Ask the peer from where this connection comes."""
+        self._asked = self.send(FrameKind.OBSERVE, b"")
 
     def refuse(self, refusal: Refusal) -> None:
         """Send a refusal and close."""
@@ -232,6 +241,8 @@ class GossipConnection(asyncio.BufferedProtocol):
             self._observations += 1
             if self._transport is not None and (source := self._transport.get_extra_info("peername")):
                 self.send(FrameKind.OBSERVED, LINK_MESSAGES.encode(Observed(address_of(source), time.time())))
+        elif kind == FrameKind.OBSERVED and self.accepted and self._asked:
+            self._observed(body)
         elif kind == FrameKind.SPEED and self.accepted:
             if answer := self._owner.gossip_speed_test(self, body):
                 self._free_bytes += len(body)
@@ -242,6 +253,13 @@ class GossipConnection(asyncio.BufferedProtocol):
                 self._transport.close()
         else:
             raise WireError("bad-gossip", f"an unexpected frame of kind {kind}")
+
+    def _observed(self, body: bytes) -> None:
+        self._asked, seen = False, LINK_MESSAGES.decode(body)
+        try:
+            self._owner.gossip_observed(self, split_address(seen.address if isinstance(seen, Observed) else "")[0])
+        except ValueError:
+            raise WireError("bad-gossip", "an observation without an IP address") from None
 
     def _malformed(self, error: WireError) -> None:
         self._end(error.reason, f"gossip from {self.peer_id[:8] or 'an unknown peer'}: {error.detail}")

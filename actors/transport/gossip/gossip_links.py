@@ -22,6 +22,7 @@ from actors.transport.connections.sockets import dial
 from actors.transport.emulation.shaping import Shape
 from actors.transport.gossip.dial_back import DialBacks
 from actors.transport.gossip.gossip_connection import FrameKind, GossipConnection
+from actors.transport.gossip.outside_host import OutsideHost
 from actors.transport.gossip.speed_test import SpeedTests
 from actors.transport.wire.values import Peer
 
@@ -104,6 +105,8 @@ class GossipLinks:
         """Whether messages from blocked peers are dropped, too."""
         self._dial_backs = DialBacks()
         self.speed_tests = SpeedTests()
+        self.outside: OutsideHost | None = None
+        """Learns what peers see of the connections to them."""
         self._closing = False
         self.dropped = 0
         """Messages that were not sent: no address, a full queue, or a slow peer."""
@@ -283,6 +286,8 @@ class GossipLinks:
             connection.close()
             return
         connection.accept()
+        if connection.dialled and self.outside is not None:
+            connection.ask_for_observation()
         connection.used_at = self._loop.time()
         links = self._links.setdefault(peer_id, [])
         links.insert(0, connection)
@@ -341,6 +346,11 @@ class GossipLinks:
     def gossip_dial_back(self, connection: GossipConnection, host: str, request: bytes) -> None:
         """Show a peer whether it can be reached. Raises WireError for a malformed request."""
         self._dial_backs.start(connection.peer_id, host, request)
+
+    def gossip_observed(self, connection: GossipConnection, host: str) -> None:
+        """A peer says from where a connection comes. Raises ValueError for an impossible host."""
+        if self.outside is not None:
+            self.outside.observed(connection.peer_id, host)
 
     def gossip_refused(self, connection: GossipConnection, reason: str, detail: str) -> None:
         """Count a refusal."""

@@ -1,0 +1,42 @@
+"""When a participant believes that it has another address."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from actors.transport.gossip.outside_host import OutsideHost
+from tests.actors.transport.gossip.gossiping import in_loop, talkers
+
+HOSTS = {"1": "203.0.113.1", "2": "203.0.113.2", "3": "203.0.113.3", "6": "2001:db8::6"}
+
+
+@pytest.mark.parametrize(
+    ("observations", "moves"),
+    [
+        pytest.param("a1 a2", "2", id="the only observer"),
+        pytest.param("a1 b1 a2 a2", "", id="one of two"),
+        pytest.param("a1 b1 a2 b3", "", id="two that disagree"),
+        pytest.param("a1 b1 c1 a2 b2 c2 a3 c3", "23", id="two that agree"),
+        pytest.param("a1 b1 c1 a2 b2 a1", "2", id="old observations do not lead back"),
+        pytest.param("a1 x1 a2", "2", id="the other one has left"),
+        pytest.param("a2 b2", "", id="never seen at the advertised host"),
+        pytest.param("a1 a6", "", id="another IP version"),
+    ],
+)
+def test_who_is_believed(observations: str, moves: str) -> None:
+    moved: list[str] = []
+    outside = OutsideHost(HOSTS["1"], "abc".__contains__, moved.append)
+    for peer, host in observations.split():
+        outside.observed(peer, HOSTS[host])
+    assert moved == [HOSTS[host] for host in moves]
+
+
+@in_loop
+async def test_each_new_connection_shows_the_host(folder: Path) -> None:
+    async with talkers(folder, "a", "b") as (a, b):
+        a.links.outside = OutsideHost(HOSTS["1"], bool, lambda host: a.send(b, host.encode()))
+        a.links.outside.observed(b.peer, HOSTS["1"])
+        a.send(b, b"hello")
+        await b.hears(b"127.0.0.1")
