@@ -13,7 +13,7 @@ from actors.shards.group import JobResult, ShardTimes
 from actors.steps.consensus.commit_record import WORK, StepProfile
 from actors.steps.core.shard_jobs import Job, JobKind
 from actors.transport.emulation.shaping import Bucket
-from actors.transport.links.busy_time import BusyTime
+from actors.transport.links.busy_time import TransferTime
 from actors.transport.wire.values import LinkInfo
 from sharding.plan.flops import BACKWARD_COST, forward_flops
 
@@ -35,7 +35,7 @@ DIGITS = 4
 class Links(Protocol):
     """What is read of the participant's transport."""
 
-    transfers: BusyTime
+    transfers: TransferTime
     """Time in which tensors were on their way."""
 
     def links(self) -> tuple[LinkInfo, ...]:
@@ -46,7 +46,7 @@ class NoLinks:
     """Implements `Links` for a participant without others."""
 
     def __init__(self) -> None:
-        self.transfers = BusyTime()
+        self.transfers = TransferTime()
 
     def links(self) -> tuple[LinkInfo, ...]:
         """Return nothing."""
@@ -78,6 +78,8 @@ class StepProfiler:
         self._working = 0
         """Jobs and operations that the shards have now."""
         self._averaging = False
+        self._uploads = self._uploaded = 0.0
+        """The links' time for uploads when it was counted last, and the part for microbatches that is not reported."""
         self._waited = {"link": 0.0, "peers": 0.0}
         self._times = self._reported = ShardTimes()
         self._seen: dict[str, LinkInfo] = {}
@@ -115,8 +117,13 @@ class StepProfiler:
         self._flops += self._job_flops * PASSES[job.kind]
         self._times = result.times
 
+    def upload_seconds(self) -> float:
+        """Return how long the tensors of microbatches have waited for the uplink since the last call."""
+        seconds, self._uploaded = self._uploaded, 0.0
+        return seconds
+
     def _settle(self) -> None:
-        """Count the time since the last call if the shards had nothing to do."""
+        """Count the time since the last call in which the shards had nothing to do, and that of the uplink."""
         now, transfers = self._clock(), self._links.transfers.seconds
         if self._began is not None and not self._working:
             waited = now - self._settled_at
@@ -124,7 +131,10 @@ class StepProfiler:
             self._waited["link"] += link
             if self._averaging:
                 self._waited["peers"] += waited - link
-        self._settled_at, self._transfers = now, transfers
+        uploads = self._links.transfers.uploads.seconds
+        if self._began is not None and not self._averaging:
+            self._uploaded += uploads - self._uploads
+        self._settled_at, self._transfers, self._uploads = now, transfers, uploads
 
     # Called by the step protocol
 

@@ -174,7 +174,8 @@ class ShardSupervisor:
                 result = await running
             if group is self._group:
                 self._profiler.computed(job, result)
-                self._tell(events.Computed(job, result.tensors, result.loss, result.seconds))
+                upload_s = self._profiler.upload_seconds()
+                self._tell(events.Computed(job, result.tensors, result.loss, result.seconds, upload_s))
 
         self._spawn(finish(), self._number - 1)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Protocol
 
-from actors.transport.links.busy_time import BusyTime
+from actors.transport.links.busy_time import TransferTime
 from actors.transport.wire.deadline import Deadline
 from actors.transport.wire.values import Array, LinkInfo, Peer, SentBytes, TensorSpec
 
@@ -41,7 +41,7 @@ class TransportEvents(Protocol):
 class Transport(Protocol):
     """Links to all members. `TcpTransport` and `MemoryTransport` implement it."""
 
-    transfers: BusyTime
+    transfers: TransferTime
     """Time in which a tensor had arrived in part, or waited for the uplink."""
 
     @property

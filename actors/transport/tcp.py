@@ -38,7 +38,7 @@ from actors.transport.emulation.shaper import Shaper
 from actors.transport.emulation.shaping import Shape
 from actors.transport.gossip.gossip_links import GossipEvents, GossipLinks
 from actors.transport.link_table import LinkTable
-from actors.transport.links.busy_time import BusyTime
+from actors.transport.links.busy_time import TransferTime
 from actors.transport.links.byte_counter import SentCounter
 from actors.transport.links.link import PeerLink
 from actors.transport.links.uplink_scheduler import UplinkScheduler
@@ -91,7 +91,7 @@ class TcpTransport:
         self._usages = PeerUsages(max_kept, events.on_slowed)
         self._shaper = Shaper(shape) if shape is not None and shape.changes_anything else None
         self._uplink = UplinkScheduler(asyncio.get_running_loop())
-        self.transfers = BusyTime()
+        self.transfers = TransferTime()
         self._table = LinkTable(self._peer_id, profile, self._make_link)
         self._links = self._table.links
         envelopes = Envelopes(identity, run_id)

@@ -44,7 +44,7 @@ def latency(world: RuntimeWorld) -> None:
     ("layout", "slow", "limit", "who", "stage"),
     [
         ([2, 2, 2], slow_shards, Limit.SHARDS, {"s1r0", "s1r1"}, 1),
-        ([2, 2, 2], slow_uplink, Limit.UPLINK, {"s1r0"}, 1),
+        ([2, 1, 2], slow_uplink, Limit.UPLINK, {"s1r0"}, 1),
         ([2, 2, 2], latency, Limit.LATENCY, set(), None),
         ([3], latency, Limit.AGREEMENT, set(), None),
     ],
@@ -64,3 +64,14 @@ def test_the_bottleneck_of_a_run_is_what_was_made_slow(
     found = run.bottleneck
     assert found is not None
     assert (found.limit, set(found.participants), found.stage) == (limit, who, stage), found.sentence
+
+
+def test_a_replica_with_a_slow_uplink_gets_work_in_proportion_to_it() -> None:
+    """An activation of 32 kB takes 0.9 s, which is three times as long as its computation."""
+    spec = base_spec(2, 2, steps=STEPS, num_microbatches=16, microbatch_size=8, seq_len=256, validate_every=0)
+    with RuntimeWorld(1, [2, 2], spec, compute_s=0.3) as world:
+        _limit(world, world.named("s0r0"), 32_768 / 0.9)
+        committed(world, STEPS)
+        counted = world.invariants.steps[STEPS - 1].counted
+        assert len(counted["s0r0"]) == pytest.approx(4, abs=1)
+        assert len(counted["s1r0"]) == pytest.approx(8, abs=1)

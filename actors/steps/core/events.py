@@ -46,6 +46,8 @@ class Computed:
     loss: float
     seconds: float
     """How long the shards were busy with it, pacing included."""
+    upload_seconds: float = 0.0
+    """How long the uplink was busy with activations and their gradients since the job before."""
 
 
 @dataclass(frozen=True)

@@ -56,9 +56,9 @@ class StageWorker(Part):
         self._passed: dict[int, Route] = {}
         """Training microbatches that have come through here -> their last route."""
         self._tokens = 0
-        self._busy = 0.0
+        self._busy = self._uploading = 0.0
         self.tokens_per_s = 0.0
-        """Measured speed of the shards, forward and backward together."""
+        """Measured speed of the shards, forward and backward together, or that of the uplink if it is slower."""
 
     def decided(self, change: DecisionChange) -> None:
         """In another step, forget the last one; in the same step, continue."""
@@ -151,6 +151,7 @@ class StageWorker(Part):
         if not self._queue.end(job.number):
             return
         self._busy += event.seconds
+        self._uploading += event.upload_seconds
         entry = self._entries.get((job.purpose, job.index))
         loss = self._losses.pop(job.number, event.loss)
         new = job.kind in COUNTED and self._queue.counts(job.number) and self._count(job.index, loss)
@@ -222,7 +223,7 @@ class StageWorker(Part):
 
     def _learn_speed(self) -> None:
         if self._tokens and self._busy > 0:
-            self.tokens_per_s = self._tokens / self._busy
+            self.tokens_per_s = self._tokens / max(self._busy, self._uploading)
 
     def confirms(self, counted: Mapping[str, Iterable[int]]) -> bool:
         """Whether what was counted here has come from, and gone to, those who have counted it in the stages beside."""
@@ -242,6 +243,7 @@ class StageWorker(Part):
             self.tokens_per_s *= PROBE_GROWTH
         self._tokens //= 2
         self._busy /= 2
+        self._uploading /= 2
         return self.tokens_per_s
 
     # Averaging

@@ -14,3 +14,17 @@ class BusyTime:
         """Add an interval. Intervals come in the order of their ends; a gap before the last end is not filled later."""
         self.seconds += max(0.0, ended - max(began, self._until))
         self._until = max(self._until, ended)
+
+
+class TransferTime(BusyTime):
+    """The time in which tensors were on their way to or from a participant."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.uploads = BusyTime()
+        """The part in which they waited for its uplink."""
+
+    def add_upload(self, began: float, ended: float) -> None:
+        """Add an interval in which a tensor waited for the uplink."""
+        self.add(began, ended)
+        self.uploads.add(began, ended)

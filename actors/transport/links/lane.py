@@ -6,7 +6,7 @@ import asyncio
 
 from actors.transport.connections.connection import Connection
 from actors.transport.emulation.shaper import Shaper
-from actors.transport.links.busy_time import BusyTime
+from actors.transport.links.busy_time import TransferTime
 from actors.transport.links.outbox import Outbox
 from actors.transport.links.uplink_scheduler import UplinkScheduler
 from actors.transport.wire.errors import WireError
@@ -24,7 +24,7 @@ _PIECES_PER_TURN = 4
 class LinkLane:
     """The control or the bulk lane of the link to one peer."""
 
-    def __init__(self, lane: Lane, shaper: Shaper | None, uplink: UplinkScheduler, transfers: BusyTime) -> None:
+    def __init__(self, lane: Lane, shaper: Shaper | None, uplink: UplinkScheduler, transfers: TransferTime) -> None:
         self.lane = lane
         self.outbox = Outbox(OUTBOX_LIMITS[lane], BACKGROUND_LIMIT, lambda: uplink.may_begin(self))
         self.connection: Connection | None = None
@@ -138,5 +138,5 @@ class LinkLane:
         """Count the time since the last piece if ordinary messages waited since then."""
         now = self._loop.time()
         if self._waiting_since is not None:
-            self._transfers.add(self._waiting_since, now)
+            self._transfers.add_upload(self._waiting_since, now)
         self._waiting_since = now if self.outbox.has_ordinary else None

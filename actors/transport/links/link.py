@@ -25,7 +25,7 @@ from actors.transport.connections.profile import LinkProfile
 from actors.transport.connections.sockets import loss_of
 from actors.transport.emulation.shaper import Shaper
 from actors.transport.links.backpressure import OutboxDropped, OutboxFull
-from actors.transport.links.busy_time import BusyTime
+from actors.transport.links.busy_time import TransferTime
 from actors.transport.links.delayed_ack import DelayedAck
 from actors.transport.links.lane import LinkLane
 from actors.transport.links.liveness import Liveness
@@ -49,7 +49,7 @@ class LinkHost(Protocol):
     """What a link needs from its transport."""
 
     profile: LinkProfile
-    transfers: BusyTime
+    transfers: TransferTime
     """Time in which any link sent or received tensors."""
 
     def base_hello(self, lane: Lane) -> Hello:

@@ -13,7 +13,7 @@ from typing import Protocol
 from actors.transport.base import TransportEvents
 from actors.transport.connections.refusals import Refusals
 from actors.transport.gossip.gossip_links import GossipEvents
-from actors.transport.links.busy_time import BusyTime
+from actors.transport.links.busy_time import TransferTime
 from actors.transport.links.byte_counter import SentCounter
 from actors.transport.memory.memory_gossip import MemoryGossip
 from actors.transport.memory.memory_hub import MemoryHub, MemoryPeer
@@ -105,7 +105,7 @@ class MemoryTransport:
         self._peer_id, self._hub, self._registry = peer_id, hub, registry
         self._gossip = MemoryGossip(peer_id, hub, gossip if gossip is not None else _NoGossip(), self.loop)
         self._sent = SentCounter()
-        self.transfers = BusyTime()
+        self.transfers = TransferTime()
         self._members: dict[str, Peer] = {}
         self._up: dict[str, MemoryPeer] = {}
         """Peers with a link -> the process at its other end."""
@@ -215,11 +215,11 @@ class MemoryTransport:
         for delay in conditions.link_arrivals(self._peer_id, peer_id, frame.nbytes):
             other.loop.call_later(delay, other.take, self, copies, seconds)
             if seconds:
-                self.loop.call_later(delay, self._count_transfer, seconds)
+                self.loop.call_later(delay, self._count_upload, seconds)
         return frame.nbytes
 
-    def _count_transfer(self, seconds: float) -> None:
-        self.transfers.add(self.loop.time() - seconds, self.loop.time())
+    def _count_upload(self, seconds: float) -> None:
+        self.transfers.add_upload(self.loop.time() - seconds, self.loop.time())
 
     def take(self, sender: MemoryPeer, buffers: Sequence[memoryview], transfer_s: float) -> None:
         """A frame from a peer's process arrived. It is dropped if the link belongs to another process of the peer."""
@@ -230,7 +230,7 @@ class MemoryTransport:
             return
         inbox = self._inboxes.setdefault(peer_id, _Inbox(self, peer_id, self._registry))
         inbox.arriving_s += transfer_s
-        self._count_transfer(transfer_s)
+        self.transfers.add(self.loop.time() - transfer_s, self.loop.time())
         try:
             inbox.take(buffers)
         except WireError as error:

@@ -13,7 +13,7 @@ from actors.steps.consensus.commit_record import StepProfile
 from actors.steps.core.shard_jobs import Job, JobKind, Purpose
 from actors.transport.emulation.config import EmulateConfig
 from actors.transport.emulation.shaping import OVERHEAD
-from actors.transport.links.busy_time import BusyTime
+from actors.transport.links.busy_time import TransferTime
 from actors.transport.wire.values import LinkInfo
 from sharding.plan.flops import forward_flops
 from tests.actors.interface.test_spec import spec
@@ -24,7 +24,7 @@ class World:
     """A clock and links that a test changes."""
 
     now: float = 50.0
-    transfers: BusyTime = field(default_factory=BusyTime)
+    transfers: TransferTime = field(default_factory=TransferTime)
     found: dict[str, LinkInfo] = field(default_factory=dict)
 
     def links(self) -> tuple[LinkInfo, ...]:
