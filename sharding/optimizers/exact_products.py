@@ -1,4 +1,4 @@
-"""Matrix products that have the same bits on all machines, and Muon's orthogonalisation by such products.
+"""Matrix products that have the same bits on all machines, and orthogonalisations by such products.
 
 A matrix product adds many numbers, and its last bits depend on the order of the additions, which differs between
 processors, libraries and numbers of threads. Here the factors are rounded first, to so few digits that float64 holds
@@ -26,8 +26,28 @@ MAX_DIGITS = 22
 
 def exact_product(a: Tensor, b: Tensor) -> Tensor:
     """Return a @ b, float64 matrices, after rounding the rows of a and the columns of b."""
-    digits = min(MAX_DIGITS, (FLOAT64_DIGITS - (a.shape[1] - 1).bit_length()) // 2)
+    digits = _digits(a)
     return _rounded(a, digits, 1) @ _rounded(b, digits, 0)
+
+
+def precise_product(a: Tensor, b: Tensor) -> Tensor:
+    """Return the same with twice as many digits, from three exact products."""
+    digits = _digits(a)
+    high_a, high_b = _rounded(a, digits, 1), _rounded(b, digits, 0)
+    return high_a @ high_b + (high_a @ _rounded(b - high_b, digits, 0) + _rounded(a - high_a, digits, 1) @ high_b)
+
+
+def gram_schmidt(matrix: Tensor) -> Tensor:
+    """Return the Q of a float64 matrix's QR decomposition, by recursive block Gram-Schmidt; NaN for a zero column."""
+    if matrix.shape[1] == 1:
+        return matrix / math.sqrt(math.fsum((matrix * matrix).flatten().tolist()))
+    left, right = matrix.chunk(2, 1)
+    left = gram_schmidt(left)
+    return torch.cat((left, gram_schmidt(right - precise_product(left, precise_product(left.T, right)))), 1)
+
+
+def _digits(a: Tensor) -> int:
+    return min(MAX_DIGITS, (FLOAT64_DIGITS - (a.shape[1] - 1).bit_length()) // 2)
 
 
 def _rounded(matrix: Tensor, digits: int, dimension: int) -> Tensor:

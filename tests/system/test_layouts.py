@@ -62,9 +62,9 @@ def assert_own_stage_only(found: list[set[str]]) -> None:
 
 
 def test_a_resumed_run_equals_an_uninterrupted_one_bit_for_bit(cluster: Cluster, tmp_path: Path) -> None:
-    """If the newest checkpoint is damaged, the run resumes from the one before."""
+    """If the newest checkpoint is damaged, the run resumes from the one before. The codec has a state, too."""
     bench = BenchCluster(cluster.address, cluster.root_pid, cluster.output)
-    settings = [*SETTINGS, "layout.stages=2", "layout.replicas=1", "train.steps=16"]
+    settings = [*SETTINGS, "layout.stages=2", "layout.replicas=1", "train.steps=16", "codec.name=transform"]
     store, eight = tmp_path / "watched", tmp_path / "eight" / "watched"
     saving = [f"checkpoint.url={store}", "checkpoint.interval=4", "checkpoint.keep_last=20"]
     saving += ["emulate.tokens_per_s=500"]  # a checkpoint is abandoned if the next one is due before it is complete

@@ -12,13 +12,14 @@ Legend: B batch, T tokens, N = B x T, K channels, V rows of the table: two for e
 
 from __future__ import annotations
 
+import math
+
 import torch
 from torch import Tensor
 
-from sharding.codecs.coefficients.fixed_random import orthonormal
+from sharding.codecs.formats import LISTED, learned_sums
+from sharding.optimizers.exact_products import gram_schmidt, precise_product
 
-LISTED = 1024
-"""Ids below this have a vector of their own. Tokenizers give low ids to frequent tokens. All others share one."""
 PRIOR = 4.0
 """An id that is seen this many times in a step gets half of its correction."""
 TURN = 0.3
@@ -41,7 +42,7 @@ class Prediction:
     def __init__(self, vocab_size: int, kept: int, rate: float) -> None:
         self._ids, self._kept, self._rate = min(vocab_size, LISTED) + 1, kept, rate
         self._table_VK, self._basis_KK = torch.zeros(2 * self._ids, kept), torch.eye(kept)
-        self._parts = [2 * self._ids, 2 * self._ids * kept, kept**2]
+        self._parts = learned_sums(vocab_size, kept)
         self.sums_shape = torch.Size([sum(self._parts)])
         """Of what `observe` returns."""
 
@@ -58,14 +59,19 @@ class Prediction:
         return torch.cat((counts_V, errors_VK.flatten(), (z_NK.T @ z_NK).flatten()))
 
     def learn(self, sums: Tensor) -> None:
-        """Correct prediction and basis with the sums over all tokens of a step."""
+        """Correct prediction and basis with the sums over all tokens of a step.
+
+        The result has the same bits on all machines, because replicas prove their state by its hash.
+        """
         counts_V, errors, products = torch.split(sums.to("cpu", torch.float64).nan_to_num(0, 0, 0), self._parts)
         basis_KK, products_KK = self._basis_KK.to("cpu", torch.float64), products.view(self._kept, -1)
         errors_VK = errors.view(-1, self._kept) / (counts_V.clamp(min=0) + PRIOR).unsqueeze(-1)
-        self._table_VK = (self._table_VK.cpu() + self._rate * errors_VK @ basis_KK.T).float()
+        self._table_VK = (self._table_VK.cpu() + self._rate * precise_product(errors_VK, basis_KK.T)).float()
         if (variances_K := products_KK.diagonal()).any():
-            damped_KK = TURN * products_KK + ((1 - TURN) * variances_K + RIDGE * variances_K.mean()).diag()
-            self._basis_KK = orthonormal(basis_KK @ orthonormal(damped_KK)).float().contiguous()
+            ridge = RIDGE * math.fsum(variances_K.tolist()) / self._kept
+            damped_KK = TURN * products_KK + ((1 - TURN) * variances_K + ridge).diag()
+            if (turned_KK := gram_schmidt(precise_product(basis_KK, damped_KK))).isfinite().all():
+                self._basis_KK = turned_KK.float().contiguous()
 
     @property
     def state(self) -> Tensor:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 import torch
 
-from sharding.optimizers.exact_products import exact_product, orthogonalized
+from sharding.optimizers.exact_products import exact_product, gram_schmidt, orthogonalized
 
 
 def random(rows: int, columns: int, seed: int = 0) -> torch.Tensor:
@@ -51,3 +51,10 @@ def test_a_matrix_is_orthogonalised_as_by_torch(shape: tuple[int, int], monkeypa
     parameter.grad = gradient.clone()
     torch.optim.Muon([parameter], lr=1.0, momentum=0.0, nesterov=False, adjust_lr_fn="match_rms_adamw").step()
     assert torch.allclose(-parameter, (0.2 * max(shape) ** 0.5 * orthogonalized(gradient)).float(), atol=1e-5)
+
+
+def test_gram_schmidt_equals_qr_and_does_not_depend_on_the_order_of_sums() -> None:
+    matrix = torch.randn(37, 37, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+    q, r = torch.linalg.qr(matrix)
+    assert torch.allclose(gram_schmidt(matrix), q * r.diagonal().sign(), rtol=0, atol=1e-9)
+    assert torch.equal(gram_schmidt(matrix.flip(0)).flip(0), gram_schmidt(matrix))

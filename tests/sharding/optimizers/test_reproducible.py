@@ -65,5 +65,6 @@ def test_bits_do_not_depend_on_the_instruction_set() -> None:
     for instructions in ("default", "avx2", "avx512"):  # torch takes the best one that the processor has
         command = [sys.executable, "-m", "tests.sharding.support.updates"]
         given = {**os.environ, "ATEN_CPU_CAPABILITY": instructions}
+        given["MKL_CBWR"] = "COMPATIBLE" if instructions == "default" else "AUTO"
         found.add(subprocess.run(command, env=given, capture_output=True, text=True, check=True).stdout)
-    assert len(found) == 1 and len(found.pop().splitlines()) == len(CONFIGS) + 1
+    assert len(found) == 1 and len(found.pop().splitlines()) == len(CONFIGS) + 2

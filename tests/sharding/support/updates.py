@@ -9,6 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from sharding.codecs.coefficients.prediction import Prediction
 from sharding.config import OptimizerConfig
 from sharding.optimizers.builder import build_whole_optimizer
 
@@ -55,5 +56,15 @@ def digest(config: OptimizerConfig, *, flat: bool = False) -> str:
     return hashed.hexdigest()
 
 
+def codec_digest() -> str:
+    """Return a hash of what `transform` has learned after some steps."""
+    prediction, rng = Prediction(64, 192, 0.5), np.random.default_rng(0)
+    for _ in range(8):
+        sums = rng.normal(size=prediction.sums_shape).astype(np.float32)
+        prediction.learn(torch.from_numpy(sums))
+    return hashlib.sha256(prediction.state.numpy().tobytes()).hexdigest()
+
+
 if __name__ == "__main__":
+    sys.stdout.write(f"transform {codec_digest()}\n")
     sys.stdout.write("".join(f"{name} {digest(config)}\n" for name, config in (*CONFIGS.items(), ("muon", MUON))))
