@@ -99,6 +99,7 @@ def figures(results: Sequence[CodecResult]) -> dict[str, float]:
     return found
 
 
+LINK_MBPS = 80
 COLUMNS = (
     "codec",
     "bytes a token, forward",
@@ -109,6 +110,7 @@ COLUMNS = (
     "tokens to loss",
     "ms to encode a MB",
     "ms to decode",
+    f"ms to send at {LINK_MBPS} Mbit/s",
 )
 
 
@@ -128,6 +130,7 @@ def rows(results: Sequence[CodecResult], coding: Mapping[str, CodingTime]) -> li
             f"{'over ' * (one.tokens_to_loss == NOT_REACHED)}{one.tokens_to_loss:.2f}",
             f"{time.encode:.1f}" if time else "–",
             f"{time.decode:.1f}" if time else "–",
+            f"{8e3 / LINK_MBPS / 2 / one.ratio:.1f}",  # a MB of fp32 is half a MB of bf16
         )
         found.append(cells)
     return found

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 
 from orchestrator.benchmarks.plan.exhaustive import layout_gap
+from orchestrator.benchmarks.plan.many_participants import search_seconds
 from orchestrator.benchmarks.plan.measured_runs import compare
 from orchestrator.benchmarks.plan.published import published_error
 from orchestrator.benchmarks.plan.virtual_runs import compare_in_virtual_time
@@ -19,4 +20,5 @@ def options(command: argparse.ArgumentParser) -> None:
 def run(given: argparse.Namespace) -> dict[str, float]:
     """Return the figures."""
     figures = {"nanogpt_plan_error": published_error(), "layout_gap": layout_gap(), **compare_in_virtual_time()}
+    figures["search_s_2000_participants"] = search_seconds(2000)
     return figures if given.no_runs else compare(given.only) | figures

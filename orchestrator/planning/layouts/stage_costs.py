@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Iterator
 from statistics import fmean
 
 from actors.interface.spec import BYTES_PER_PARAMETER
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.layouts.placement import StageCost
-from sharding.codecs.formats import Direction, boundary_bytes_per_token
-from sharding.config import ModelConfig
+from sharding.codecs.formats import Direction, TransformFormat, boundary_bytes_per_token, learned_sums, message_format
+from sharding.config import CodecConfig, ModelConfig
 from sharding.plan.flops import BACKWARD_COST, forward_flops
 from sharding.plan.partition import StageSpec, partition, share, stage_parameters
 from sharding.plan.presets import PRESETS
@@ -22,6 +23,8 @@ GRADIENT_BYTES = 4
 """Of one parameter, when replicas average."""
 CODEC_FLOPS = 150.0
 """Encoding or decoding a value as int8 takes as long as this many FLOPs of a matrix product, measured on a CPU core."""
+TRANSFORM_PRODUCTS = 10
+"""Each side of a boundary with `transform` multiplies a token by about so many K x K matrices."""
 BLOCK_S = 0.0015
 """Time to start the operations of one block for a microbatch, forward and backward, measured on a CPU core."""
 
@@ -42,11 +45,11 @@ class StageCosts:
         self._train, self._codec = config.train, config.codec
         self._recomputes = config.local.activation_checkpointing
         self._largest_share = config.layout.max_model_share
-        self._known: dict[tuple[int, bool, bool], StageCost] = {}
+        self._known: dict[tuple[int, bool, bool, int], StageCost] = {}
 
     def of(self, stage: StageSpec) -> StageCost:
         """Return the cost of a stage. One that is too large a part of the model has infinite memory."""
-        kind = (len(stage.layers), stage.embedding, stage.head)
+        kind = (len(stage.layers), stage.embedding, stage.head, stage.index if self._codec.overrides else 0)
         if kind not in self._known:
             self._known[kind] = self._cost(stage)
         return self._known[kind]
@@ -64,17 +67,31 @@ class StageCosts:
 
     def gradient_bytes(self, stage: StageSpec) -> float:
         """Return the size of what the replicas of a stage average."""
-        return float(GRADIENT_BYTES * stage_parameters(self.model, stage))
+        sums = sum(len(Direction) * sum(learned_sums(self.model.vocab_size, kept)) for kept in self._channels(stage))
+        return float(GRADIENT_BYTES * (stage_parameters(self.model, stage) + sums))
+
+    def _codecs(self, stage: StageSpec) -> Iterator[tuple[CodecConfig, Direction]]:
+        """Yield the codec of each boundary of a stage, and the direction in which the stage sends there."""
+        if not stage.embedding:
+            yield self._codec.at(stage.index - 1), Direction.BACKWARD
+        if not stage.head:
+            yield self._codec.at(stage.index), Direction.FORWARD
+
+    def _channels(self, stage: StageSpec) -> list[int]:
+        """Return the channels that are sent, for each boundary of a stage that has `transform`."""
+        formats = (message_format(codec, self.model, way) for codec, way in self._codecs(stage))
+        return [one.kept for one in formats if isinstance(one, TransformFormat)]
 
     def _cost(self, stage: StageSpec) -> StageCost:
-        forward, backward = (boundary_bytes_per_token(self._codec, self.model, way) for way in Direction)
-        before, after = not stage.embedding, not stage.head
+        codecs = list(self._codecs(stage))
+        sent = sum(boundary_bytes_per_token(codec, self.model, way) for codec, way in codecs)
+        both = sum(boundary_bytes_per_token(codec, self.model, way) for codec, _ in codecs for way in Direction)
         allowed = (stage.embedding and stage.head) or share(self.model, stage) <= self._largest_share
         return StageCost(
             flops=self._flops(stage),
             memory=BYTES_PER_PARAMETER * stage_parameters(self.model, stage) if allowed else float("inf"),
-            sent=float(after * forward + before * backward),
-            received=float(before * forward + after * backward),
+            sent=float(sent),
+            received=float(both - sent),
             microbatch_s=BLOCK_S * len(stage.layers),
         )
 
@@ -82,4 +99,5 @@ class StageCosts:
         length = self._train.seq_len
         passes = 1 + BACKWARD_COST + self._recomputes
         coded = 2 * ((not stage.embedding) + (not stage.head)) * self.model.hidden_size  # values, there and back
-        return passes * forward_flops(self.model, stage, length) / length + coded * CODEC_FLOPS
+        products = sum(TRANSFORM_PRODUCTS * 2 * kept**2 for kept in self._channels(stage))
+        return passes * forward_flops(self.model, stage, length) / length + coded * CODEC_FLOPS + products

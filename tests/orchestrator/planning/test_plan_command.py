@@ -12,8 +12,10 @@ from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.planning.layouts.configured import configured_run
 from orchestrator.planning.layouts.forecasts import LayoutForecasts
+from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.limits import LimitKind, SpeedLimit, speed_limit
 from orchestrator.planning.setting_changes import setting_changes
+from sharding.plan.partition import partition
 
 SMALL = [
     *("model.num_layers=6", "layout.stages=3", "layout.replicas=1", "layout.max_model_share=0.9"),
@@ -106,3 +108,14 @@ def test_a_model_that_does_not_fit_is_refused_with_advice(tmp_path: Path, capsys
     people.write_text("- {tflops: 1}\n")
     assert main(["plan", *SMALL, "--participants", str(people)]) == 2
     assert "with layout.max_model_share=0.9, a run needs two participants or more" in capsys.readouterr().err
+
+
+def test_transform_costs_only_the_stages_at_its_boundary_more_sums_and_fewer_bytes() -> None:
+    """48 of 128 channels, and 2 x 257 predictions: each direction has 514 + 514 x 48 + 48 x 48 = 27,490 sums."""
+    plain, mixed = (
+        StageCosts(load(None, [*SMALL, "model.hidden_size=128", *more]))
+        for more in ([], ["codec.overrides=[{who: boundary-1, name: transform}]"])
+    )
+    stages = partition(plain.model, 3)
+    assert [mixed.gradient_bytes(one) - plain.gradient_bytes(one) for one in stages] == [0, 8 * 27_490, 8 * 27_490]
+    assert [mixed.of(one).sent < plain.of(one).sent for one in stages] == [False, True, True]
