@@ -16,8 +16,6 @@ from sharding.dtypes import DTYPES
 
 Shape = tuple[int, ...]
 BF16_BITS = 16
-LISTED = 1024
-"""Ids below this have a prediction of their own. Tokenizers give low ids to frequent tokens. All others share one."""
 BACKWARD_SHARE = 0.35
 """Part of the bits of `transform` that gradients have. Their errors cancel, and those of activations do not."""
 FULL_WIDTH_RATIO = 6
@@ -162,12 +160,6 @@ def boundary_bytes_per_token(
     """
     arrays = message_format(codec, model, direction).arrays((seq_len, model.hidden_size))
     return sum(array.nbytes for array in arrays) / seq_len
-
-
-def learned_sums(vocab_size: int, kept: int) -> list[int]:
-    """Return how many counts, errors and products `transform` adds to a stage's gradient, for one direction."""
-    rows = 2 * (min(vocab_size, LISTED) + 1)
-    return [rows, rows * kept, kept**2]
 
 
 def token_dtype(vocab_size: int) -> str:

@@ -15,7 +15,8 @@ from sharding.codecs.coefficients.fixed_random import fixed_signs
 from sharding.codecs.coefficients.matrix_quantizer import TINY, decode_matrix, encode_matrix, root_mean_square
 from sharding.codecs.coefficients.prediction import Prediction
 from sharding.codecs.coefficients.rotated_quantizer import decode_rotated, encode_rotated
-from sharding.codecs.formats import LISTED, TransformFormat
+from sharding.codecs.coefficients.table_size import LISTED
+from sharding.codecs.formats import TransformFormat
 from sharding.codecs.shared_memory import share_memory
 
 FILL = 0.5

@@ -44,7 +44,7 @@ def latency(world: RuntimeWorld) -> None:
     ("layout", "slow", "limit", "who", "stage"),
     [
         ([2, 2, 2], slow_shards, Limit.SHARDS, {"s1r0", "s1r1"}, 1),
-        ([2, 1, 2], slow_uplink, Limit.UPLINK, {"s1r0"}, 1),
+        ([1, 1, 1], slow_uplink, Limit.UPLINK, {"s1r0"}, 1),
         ([2, 2, 2], latency, Limit.LATENCY, set(), None),
         ([3], latency, Limit.AGREEMENT, set(), None),
     ],

@@ -9,7 +9,8 @@ from statistics import fmean
 from actors.interface.spec import BYTES_PER_PARAMETER
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.layouts.placement import StageCost
-from sharding.codecs.formats import Direction, TransformFormat, boundary_bytes_per_token, learned_sums, message_format
+from sharding.codecs.coefficients.table_size import learned_sums
+from sharding.codecs.formats import Direction, TransformFormat, boundary_bytes_per_token, message_format
 from sharding.config import CodecConfig, ModelConfig
 from sharding.plan.flops import BACKWARD_COST, forward_flops
 from sharding.plan.partition import StageSpec, partition, share, stage_parameters

@@ -59,6 +59,12 @@ class PlannedStep:
         agreement += fmean(sent / replica.connection.up for replica in self.replicas)
         return StepForecast(self._pipeline(record), averaging, agreement + self.update_s)
 
+    def _speed(self, replica: StageReplica) -> float:
+        """Return the microbatches a second that its device and its uplink allow."""
+        sent = self.boundaries[replica.stage - 1].backward if replica.stage else 0.0
+        sent += self.boundaries[replica.stage].forward if replica.stage < len(self.boundaries) else 0.0
+        return 1 / max(replica.microbatch_s, sent / replica.connection.up)
+
     def _pipeline(self, record: bool) -> PipelineTimes:
         """Simulate the microbatches, with every n-th replica if there are many."""
         n = max(1, min(len(self.stages) * self.microbatches // MAX_VISITS, *map(len, self.stages)))
@@ -67,7 +73,7 @@ class PlannedStep:
         place = {number: index for index, number in enumerate(chosen)}
         groups = [[place[number] for number in group[::n]] for group in stages]
         replicas = [self.replicas[number] for number in chosen]
-        routes = choose_routes(groups, [1 / one.microbatch_s for one in replicas], math.ceil(self.microbatches / n))
+        routes = choose_routes(groups, [self._speed(one) for one in replicas], math.ceil(self.microbatches / n))
         work = PipelineWork(replicas, routes, self.boundaries, self.schedule)
         times = PipelineSimulation(work, record=record).run()
         like = {number: place[group[at - at % n]] for group in stages for at, number in enumerate(group)}

@@ -10,7 +10,7 @@ import numpy as np
 def choose_routes(stages: Sequence[Sequence[int]], speeds: Sequence[float], microbatches: int) -> list[tuple[int, ...]]:
     """Return the replica of each stage for every microbatch.
 
-    Each microbatch goes to the replica that would be done first if it only computed. A part of the load is random, so
+    Each microbatch goes to the replica that would be done first if it never waited. A part of the load is random, so
     that replicas do not always exchange with the same ones.
 
     Args:

@@ -1,4 +1,4 @@
 """What `transform` computes with: the prediction of tensors, and few bits for the coefficients that are left.
 
-Imports: nothing else of the project.
+Imports: sharding.optimizers.
 """

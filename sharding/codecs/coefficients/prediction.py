@@ -17,7 +17,7 @@ import math
 import torch
 from torch import Tensor
 
-from sharding.codecs.formats import LISTED, learned_sums
+from sharding.codecs.coefficients.table_size import LISTED, learned_sums
 from sharding.optimizers.exact_products import gram_schmidt, precise_product
 
 PRIOR = 4.0
