@@ -333,6 +333,8 @@ class TcpTransport:
             connection.send_now(link.hello(hello.lane))
             self._connections.assign(connection, link, hello.lane)
         connection.accept(hello, self._max_payload, other_version=hello.protocol != self._hello.protocol)
+        if self._gossip is not None and (link.is_silent or link.lanes[hello.lane].connection is not None):
+            self._gossip.drop_silent(connection.peer_id)
         link.attach(connection)
 
     def on_refusal(self, connection: Connection, refusal: Refusal) -> None:

@@ -89,7 +89,7 @@ class GossipConnection(asyncio.BufferedProtocol):
         """Its hello was accepted."""
         self.closed_orderly = False
         """One side announced the close, or refused the connection."""
-        self.used_at = 0.0
+        self.used_at = self.heard_at = 0.0
         self.number = next(_NUMBERS)
         """Higher for later connections."""
         self.agreed: asyncio.Future[None] = asyncio.get_running_loop().create_future()

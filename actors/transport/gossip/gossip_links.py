@@ -143,6 +143,13 @@ class GossipLinks:
         else:
             self._dial(address, "", (address,), FrameKind.DATA, data)
 
+    def drop_silent(self, peer_id: str) -> None:
+        """The peer's link has moved, so its address may have changed. TCP would notice that later than the mesh."""
+        for connection in self._links.get(peer_id, ()):
+            if self._loop.time() - connection.heard_at > self._profile.ping_s:
+                connection.close()
+                connection.abort()
+
     def block(self, peers: set[str], *, incoming: bool = True) -> None:
         """Fault injection: drop messages to these peers, and from them if `incoming`. An empty set ends the fault."""
         self._blocked, self._blocks_incoming = set(peers), incoming
@@ -270,6 +277,7 @@ class GossipLinks:
 
     def gossip_read(self, connection: GossipConnection, nbytes: int) -> None:
         """Count the work for received bytes. A peer that causes too much is read more slowly."""
+        connection.heard_at = self._loop.time()
         pause = self._usages.of(connection.peer_id).spend(1 + nbytes / BYTES_PER_WORK, self._loop.time())
         if pause:
             connection.pause(pause)

@@ -19,7 +19,15 @@ from orchestrator.run.participants.tickets import Ticket
 from orchestrator.testbed.cluster import SMALL_MODEL, BenchCluster, CpuUsage
 from orchestrator.testbed.netlab.lab import lab
 from orchestrator.testbed.netlab.machine import UserMachine
-from orchestrator.testbed.netlab.nat import DOUBLE, FULL_CONE, PORT_RESTRICTED, SYMMETRIC, change_address, cut_between
+from orchestrator.testbed.netlab.nat import (
+    DOUBLE,
+    FULL_CONE,
+    PORT_RESTRICTED,
+    SYMMETRIC,
+    change_address,
+    change_lan_address,
+    cut_between,
+)
 from orchestrator.testbed.netlab.router import SiteConfig
 from orchestrator.testbed.verify import relative_error, steps_lost
 
@@ -102,16 +110,22 @@ def _begin(run: HomeRun) -> None:
         run.invite(home)
         run.join(home, *(["data.source=stdlib"] if home == "ann" else []))  # one origin has to outlive the founders
         run.wait_for_work(f"{home}_joins_s", [home])
-    run.invite(SEVENTH)
 
 
 def _lose_machines(run: HomeRun) -> None:
+    reachable = run.machines["ann"].site  # later, all others depend on its new address
+    change_address(reachable, *reachable.later)
+    run.wait_for_work("after_new_public_address_s", HOMES)
+    run.wait("new_address_known_s", lambda: reachable.later[0] in run.machines[OWNER].run("status", "--json"))
+    run.invite(SEVENTH)
     for site in (RELAY, OWNER):
         run.machines[site].power_off()
         run.wait_for_work(f"after_{site}_death_s", HOMES)
     moved = run.machines["bob"].site
     change_address(moved, *moved.later)
     run.wait_for_work("after_new_address_s", HOMES)
+    change_lan_address(run.machines["cat"].site)
+    run.wait_for_work("after_new_lan_address_s", HOMES)
 
 
 def _cut(run: HomeRun) -> None:

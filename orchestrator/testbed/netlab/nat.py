@@ -56,7 +56,16 @@ def change_address(site: SiteConfig, address: str) -> float:
     began = time.monotonic()
     _run("ip", "-n", site.edge, "addr", "flush", "dev", "wan")
     _run("ip", "-n", site.edge, "addr", "add", f"{address}/24", "dev", "wan")
+    old = ("PREROUTING", "-d", site.address, "-j", "DROP")  # a full-cone router would still pass these on
+    _run("ip", "netns", "exec", site.edge, "iptables", "-t", "mangle", "-A", *old)
     return began
+
+
+def change_lan_address(site: SiteConfig) -> None:
+    """Give a home's machine another address behind its router, as a laptop gets in another Wi-Fi."""
+    _run("ip", "-n", site.namespace, "-4", "addr", "flush", "dev", "eth0")
+    _run("ip", "-n", site.namespace, "addr", "add", "192.168.1.3/24", "dev", "eth0")
+    _run("ip", "-n", site.namespace, "route", "replace", "default", "via", ROUTER)
 
 
 @contextmanager

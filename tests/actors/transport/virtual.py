@@ -103,3 +103,10 @@ async def passes(seconds: float) -> None:
     """Let virtual time pass. Everything that is due happens."""
     assert isinstance(asyncio.get_running_loop(), VirtualLoop), "tests must not sleep in real time"
     await asyncio.sleep(seconds)
+
+
+async def ready_tasks_have_run() -> None:
+    """Let all other tasks of any loop run until they wait for a timer, a socket or a thread."""
+    await asyncio.sleep(0)
+    while asyncio.get_running_loop()._ready:  # noqa: ASYNC110
+        await asyncio.sleep(0)

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from actors.transport.gossip.outside_host import OutsideHost
 from tests.actors.transport.gossip.gossiping import in_loop, talkers
+from tests.actors.transport.virtual import ready_tasks_have_run
 
 HOSTS = {"1": "203.0.113.1", "2": "203.0.113.2", "3": "203.0.113.3", "6": "2001:db8::6"}
 
@@ -40,3 +43,19 @@ async def test_each_new_connection_shows_the_host(folder: Path) -> None:
         a.links.outside.observed(b.peer, HOSTS["1"])
         a.send(b, b"hello")
         await b.hears(b"127.0.0.1")
+
+
+@in_loop
+async def test_after_a_link_has_moved_only_silent_connections_are_made_again(folder: Path) -> None:
+    async with talkers(folder, "a", "b") as (a, b):
+        outside = a.links.outside = mock.Mock()
+        for silence_s, connections in ((0, 1), (0, 1), (10, 2)):
+            await asyncio.sleep(silence_s)
+            a.links.drop_silent(b.peer)
+            await ready_tasks_have_run()
+            for one, other in ((a, b), (b, a)):
+                other.heard.gossip.clear()
+                one.send(other, b"hello")
+                await other.hears(b"hello")
+            assert outside.observed.call_count == connections
+        assert not a.heard.broken
