@@ -18,7 +18,7 @@ from orchestrator.simulation.network import Quality
 from orchestrator.simulation.runtime.faults import begin
 from orchestrator.simulation.runtime.numpy_model import CountingTokens, Reference, base_spec, reference
 from orchestrator.simulation.runtime.world import RuntimeWorld
-from orchestrator.simulation.seeds import parser, run_seeds
+from orchestrator.simulation.seeds import TOTAL, parser, run_seeds
 from orchestrator.simulation.steps.seeds import names_of
 from orchestrator.simulation.trace import Trace
 
@@ -130,6 +130,7 @@ def play(world: RuntimeWorld, faults: list[WorldFault]) -> Counter[str]:
         world.run(FAULTS_S)
         outcome = world.settle(SETTLE_S)
         reached = Counter({kind: 1 for kind in (*world.reached, *(f"note {kind}" for kind in world.invariants.notes))})
+        reached.update({f"{TOTAL}{kind}": times for kind, times in world.invariants.notes.items()})
         return reached + Counter({f"ended: {outcome or 'all committed'}": 1})
 
 

@@ -32,6 +32,7 @@ from checkpoint.states.state_file import open_state, write_state
 from orchestrator.config.loading import load
 from orchestrator.run.participants.specs import initial_specs
 from sharding.plan.partition import unassigned_stage
+from tests.actors.transport.virtual import ready_tasks_have_run
 from tests.checkpoint.states.written import BLOCK_BYTES, INVENTORY, state
 
 
@@ -112,14 +113,14 @@ def test_a_stage_assigned_while_the_corpus_is_opened_is_built_once(spec: Partici
         await asyncio.sleep(0)
         if early:
             supervisor.serve(dataclasses.replace(spec, tokens=tokens))
-            await asyncio.sleep(0.01)
+            await ready_tasks_have_run()
         open_now.set()
         await opening
         if not early:
             supervisor.serve(dataclasses.replace(spec, tokens=tokens))
         async with asyncio.timeout(120):
             ready = await told.get()
-        await asyncio.sleep(0.01)
+        await ready_tasks_have_run()
         assert told.empty()
         supervisor.close()
         return ready
@@ -299,7 +300,7 @@ def test_a_slow_disk_does_not_fill_the_memory_with_snapshots(spec: ParticipantSp
             supervisor.execute(effects.SaveSnapshot(0, commit))
         assert list(group.writes) == list(range(MAX_SAVING))
         group.writes[0].set_result(None)
-        await asyncio.sleep(0.01)
+        await ready_tasks_have_run()
         supervisor.execute(effects.SaveSnapshot(0, 9))
         assert list(group.writes) == [*range(MAX_SAVING), 9]
         supervisor.close()
