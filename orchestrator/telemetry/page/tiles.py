@@ -12,7 +12,7 @@ from orchestrator.telemetry.page.markup import Markup, tag
 
 def tiles(report: Mapping[str, Any]) -> Markup:
     """Return tiles with loss, speed and size of a run."""
-    found = [_loss(report), _speed(report), _tokens(report), _participants(report), _share(report), _bytes(report)]
+    found = [tile(report) for tile in (_own_work, _loss, _speed, _tokens, _participants, _share, _bytes)]
     return tag("div", *(tile for tile in found if tile), class_="tiles")
 
 
@@ -24,6 +24,19 @@ def _tile(label: str, value: str, unit: str = "", more: str = "") -> Markup:
         tag("div", more, class_="more"),
         class_="tile",
     )
+
+
+def _own_work(report: Mapping[str, Any]) -> Markup | None:
+    """What the participants of this site have computed, in a run with several sites."""
+    names = report["config"].get("mesh", {}).get("participants")
+    if not names:
+        return None
+    own = everyone = 0
+    for step in report["steps"]:
+        own += sum(len(step["counted"].get(name, ())) for name in names)
+        everyone += sum(map(len, step["counted"].values()))
+    more = f"{share(own / everyone)} of the work in these steps" if everyone else ""
+    return _tile(f"Computed by {names[0]}" if len(names) == 1 else "Computed here", count(own), "microbatches", more)
 
 
 def _loss(report: Mapping[str, Any]) -> Markup:

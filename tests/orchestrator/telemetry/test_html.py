@@ -133,3 +133,11 @@ def test_a_scale_of_a_single_value_does_not_divide_by_zero() -> None:
     assert whole_ticks(4, 4) == [4]
     low, high = padded(0.0, 0.0, zero=False)
     assert low < high
+
+
+def test_the_page_of_a_home_shows_its_share_of_the_work() -> None:
+    report = runs.report(3, 2, 2).to_dict()
+    report["config"]["mesh"] = {"participants": ["ann"]}
+    for step in report["steps"]:
+        step["counted"] = {"ann": [0], "bob": [1], "cat": [0, 1]}
+    assert re.search(r"Computed by ann2microbatches25\S*\s?% of the work", read(render_page(report)).text)
