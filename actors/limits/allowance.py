@@ -12,6 +12,8 @@ from checkpoint.storage.atomic_file import atomic_write
 
 PAUSE, USAGE = "paused", "usage.json"
 """Names in the folder of a run: `tessera pause` makes the first, and participants write the second."""
+LEAVE, LEFT_FOR_LIMIT = "leave", "left-for-limit"
+"""`tessera leave` makes the first. A participant makes the second, so that `tessera join` lets it come back."""
 
 
 def hours_of(text: str) -> tuple[int, int]:
@@ -43,6 +45,8 @@ class Allowance:
         """Return why this participant may not work at this local time; empty if it may."""
         if self.folder is not None and (self.folder / PAUSE).exists():
             return "its owner has paused it; `tessera resume` ends that"
+        if self.folder is not None and (self.folder / LEAVE).exists():
+            return "its owner has asked it to leave"
         if self.limits.hours:
             begin, end = hours_of(self.limits.hours)
             inside = begin <= now.hour < end if begin < end else now.hour >= begin or now.hour < end

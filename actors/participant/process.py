@@ -10,7 +10,6 @@ import os
 import sys
 import time
 from collections.abc import Callable
-from datetime import datetime
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -25,6 +24,7 @@ from actors.interface.listen_address import AUTO, NOWHERE
 from actors.interface.spec import ParticipantSpec
 from actors.interface.status import MeshStatus, PollAnswer
 from actors.limits.allowance import Allowance
+from actors.limits.watch import keep_limits
 from actors.messaging.peer_links import MeshTransport
 from actors.messaging.receiver import Receiver
 from actors.messaging.registry import build_registry
@@ -43,9 +43,10 @@ from actors.shards.memory_fit import stage_capacity
 from actors.shards.ray_group import RayShardGroup
 from actors.shards.shard_room import ShardRoom
 from actors.steps.consensus.membership_messages import RemoveVoters
-from actors.transport.connections.address import is_wildcard, join_address, split_address
+from actors.transport.connections.address import is_loopback, is_wildcard, join_address, split_address
 from actors.transport.connections.messages import Renewal
 from actors.transport.connections.profile import PROFILES
+from actors.transport.connections.sockets import own_addresses
 from actors.transport.emulation.shaping import Shape
 from actors.transport.relay.budget import RelayBudget
 from actors.transport.security.credentials import RunCrypto
@@ -64,8 +65,6 @@ MAX_LAUNCH_S = 600.0
 more, processes stay longer after a driver that has died."""
 TELL_S = 1.0
 """Time between an error that makes a restart necessary and the restart. The driver polls several times in it."""
-LIMITS_INTERVAL_S = 5.0
-"""Time between two looks at the clock and the traffic of the day. With more, a pause begins later."""
 ROOM_QUIET_S = 5.0
 """Time that Ray has to reserve room for the shards before a user hears of it. It usually takes milliseconds."""
 ROOM_TIMEOUT_S = 600.0
@@ -167,7 +166,8 @@ class ParticipantProcess:
                 "the program that uses this port, or choose another address with `mesh.listen`"
             ) from error
         self._endpoint = Endpoint(transport, receiver, spec.address.advertised(bound, node_host))
-        self._lan_address = (node_host if is_wildcard(host) else host, split_address(bound)[1])
+        lan_host = own_addresses().get("IPv4", node_host) if is_loopback(node_host) else node_host
+        self._lan_address = (lan_host if is_wildcard(host) else host, split_address(bound)[1])
         transport.relayed.forwarding.budget = self._relay_budget
         transport.gossip.speed_tests.allowed = not (spec.limits.up_mbps or spec.limits.gb_per_day)
         transport.on_renewal, self._tcp = self._take_renewal, transport
@@ -207,7 +207,8 @@ class ParticipantProcess:
         )
         if self._spec.preemption_notice != "none":
             self._tasks.append(asyncio.create_task(self._leave_on_notice()))
-        self._tasks.append(asyncio.create_task(self._keep_limits()))
+        allowance = Allowance(spec.limits, self._folder.path.parent)
+        self._tasks.append(asyncio.create_task(keep_limits(allowance, self._sent_bytes, self.leave)))
         if spec.lan_discovery:
             announce = keep_announced(spec.run_id, *self._lan_address, runtime.gossip, self._log.add)
             self._tasks.append(asyncio.create_task(announce))
@@ -238,16 +239,9 @@ class ParticipantProcess:
         await PreemptionNotice(self._spec.preemption_notice, self._spec.preemption_url).wait()
         self.leave(f"{self._spec.preemption_notice} takes this spot instance back")
 
-    async def _keep_limits(self) -> None:
-        """Leave when the owner of this machine does not allow any more work now."""
-        allowance = Allowance(self._spec.limits, self._folder.path.parent)
-        while not (reason := allowance.reason(datetime.now())):
-            await asyncio.sleep(LIMITS_INTERVAL_S)
-            sent = _opened(self._endpoint).transport.sent
-            with contextlib.suppress(OSError):  # a full disk does not end the training
-                own = sum(sent.boundary.values()) + sent.averaging + sent.control
-                allowance.spend(datetime.now(), own + self._relay_budget.relayed_bytes)
-        self.leave(reason)
+    def _sent_bytes(self) -> int:
+        sent = _opened(self._endpoint).transport.sent
+        return sum(sent.boundary.values()) + sent.averaging + sent.control + self._relay_budget.relayed_bytes
 
     async def _watch(self, runtime: ParticipantRuntime) -> None:
         """Write the report if no driver does, and end the process after the run."""
@@ -306,12 +300,15 @@ class ParticipantProcess:
         """Return what `tessera status` prints."""
         return _opened(self._runtime).status()
 
-    def stop(self, reason: str) -> None:
-        """End the whole run, because a user wants it."""
+    def stop(self, reason: str) -> bool:
+        """End the whole run, because a user wants it. Returns False if it has come with a ticket, and so may not."""
+        if self._spec.trusted_decision:
+            return False
         if self._runtime is not None:
             self._runtime.stop(reason)
         else:
             self._log.never_began(reason, stopped=True)
+        return True
 
     def leave(self, reason: str) -> None:
         """Finish the work under way, leave the committed view, and then the mesh."""

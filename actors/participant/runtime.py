@@ -144,7 +144,8 @@ class ParticipantRuntime:
 
     def _view_changed(self, peer_id: str, change: MemberChange) -> None:
         if change is MemberChange.REVOKED:
-            self.fail(f"the owner of run {self.spec.run_id} has revoked the invitation of {self.spec.name}")
+            revoked = f"the owner of run {self.spec.run_id} has revoked the invitation of {self.spec.name}"
+            self.fail(f"{revoked}. Ask the owner for another one")
         else:
             self._peers.view_changed(peer_id)
 

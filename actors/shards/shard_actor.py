@@ -92,6 +92,7 @@ class ShardActor:
         began, codec_s = time.perf_counter(), self._stopwatch.seconds[Activity.CODEC]
         with self._stopwatch.during(ACTIVITIES[job.kind]):
             out, loss = self._shard.compute(job, tensors)
+        with self._stopwatch.during(ACTIVITIES[job.kind]):  # by now, it has waited for the GPU
             self._pace(job, began + self._stopwatch.seconds[Activity.CODEC] - codec_s)
         return JobResult(out, loss, time.perf_counter() - began, self._times())
 

@@ -72,6 +72,7 @@ def _add(commands: Subcommands, name: str, text: str, *examples: str) -> argpars
     """Add a subcommand whose help is `text`, one sentence, and examples."""
     return commands.add_parser(
         name,
+        allow_abbrev=False,  # `join` finds its options by their whole names when it starts itself again
         help=text[0].lower() + text[1:].rstrip("."),
         description=text,
         epilog="\n  ".join([f"example{'s' * (len(examples) > 1)}:", *examples]),

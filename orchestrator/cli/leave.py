@@ -8,6 +8,8 @@ from typing import Any
 
 from rich.console import Console
 
+from actors.limits.allowance import LEAVE
+from orchestrator.cli.joining.join_lock import joined_folder, running_join
 from orchestrator.run.run_connection import connect
 
 LEAVE_S = 120.0
@@ -19,6 +21,14 @@ def leave_run(run_id: str, names: Sequence[str], address: str, console: Console)
 
     Raises ConfigError if one of them is not on this cluster.
     """
+    joins = [one for name in names if (one := running_join(joined_folder(run_id, name))) is not None]
+    for one in joins:
+        (one.folder / LEAVE).touch()
+        if one.why_waiting:
+            console.print(f"{one.folder.name} was waiting, and will not come back", highlight=False)
+            names = [name for name in names if name != one.folder.name]
+    if not names:
+        return 0
     with connect(run_id, address) as connection:
         actors = connection.actors()
         remaining = {connection.checked(name, actors): actors[name] for name in names}

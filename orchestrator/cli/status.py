@@ -10,8 +10,10 @@ import time
 from rich.console import Console
 from rich.live import Live
 
+from orchestrator.cli.joining.join_lock import waiting_joins
 from orchestrator.config.run_config import ConfigError
 from orchestrator.output.standard_streams import has_reader
+from orchestrator.run.local.active_runs import find_run
 from orchestrator.run.run_connection import RunConnection, connect
 from orchestrator.telemetry.terminal.mesh_map import render_status, status_json
 
@@ -31,6 +33,13 @@ def show_status(run_id: str, address: str, *, via: str, as_json: bool, watch: bo
 
     Raises ConfigError if the run cannot be reached.
     """
+    if not (address or as_json) and (waiting := waiting_joins(run_id)):
+        for one in waiting:
+            console.print(one.sentence, highlight=False, markup=False, soft_wrap=True)
+        try:
+            find_run(run_id, address)
+        except ConfigError:  # no other participant is on this machine
+            return 0
     with connect(run_id, address, via) as connection:
         if watch:
             with contextlib.suppress(KeyboardInterrupt):

@@ -8,7 +8,7 @@ import time
 from rich.console import Console
 
 from orchestrator.config.run_config import ConfigError
-from orchestrator.run.run_connection import connect
+from orchestrator.run.run_connection import ANSWER_S, connect
 
 GRACE_S = 40.0
 """Time that participants have to stop by themselves. Those that remain are killed."""
@@ -19,7 +19,7 @@ def stop_run(run_id: str, address: str, console: Console) -> int:
 
     One participant that receives the request forwards it to all others, including those on other clusters.
 
-    Raises ConfigError if the run has no participant on this cluster.
+    Raises ConfigError if the run has no participant on this cluster, or only some with tickets.
     """
     with connect(run_id, address) as connection:
         import ray
@@ -27,9 +27,11 @@ def stop_run(run_id: str, address: str, console: Console) -> int:
         actors = connection.actors()
         if not actors:
             raise ConfigError(f"Run {connection.run_id} has no participant at {connection.address}. It may have ended.")
-        for actor in actors.values():
-            with contextlib.suppress(ray.exceptions.RayError):
-                actor.stop.remote("stopped by `tessera stop`")
+        with contextlib.suppress(ray.exceptions.RayError):  # those that do not answer are killed
+            calls = [actor.stop.remote("stopped by `tessera stop`") for actor in actors.values()]
+            if not any(ray.get(calls, timeout=ANSWER_S)):
+                leave = f"tessera leave {connection.run_id} {' '.join(actors)}"
+                raise ConfigError(f"A participant with a ticket cannot stop the run for all. Use `{leave}`.")
         console.print(f"Stopping run {connection.run_id} ({len(actors)} participants here)", highlight=False)
         deadline = time.monotonic() + GRACE_S
         while connection.actors() and time.monotonic() < deadline:

@@ -64,10 +64,24 @@ def check_before_joining(config: RunConfig, console: Console) -> None:
     devices = check_devices() if NVIDIA_DRIVER.exists() else ()  # it imports torch
     for one in (*check_packages(), *devices, *check_memory(), *check_shared_memory(config), *check_open_files()):
         if one.level is not Level.GOOD:
-            console.print(f"Warning: {one.text}. {one.remedy}.", highlight=False, markup=False, soft_wrap=True)
+            _say(one, console)
     for one in check_folders(config):
         if one.level is Level.PROBLEM:
             raise ConfigError(f"This machine cannot join: {one.text}. {one.remedy}.")
+
+
+def show_connection(greeter: Greeter, accepting: Sequence[str], console: Console) -> None:
+    """Measure clock, router and rates against the participants at these addresses; print rates and warnings."""
+    speed = measure_speed(greeter, accepting)
+    rates = check_speed(dataclasses.replace(speed, loss=None)) if speed else ()  # the test itself causes some loss
+    for one in (*check_path(observe(greeter, accepting)), *rates):
+        if one.level is not Level.GOOD or one.about == "rates":
+            _say(one, console)
+
+
+def _say(one: Finding, console: Console) -> None:
+    text = f"Warning ({one.about}): {one.text}. {one.remedy}." if one.remedy else f"{one.about.title()}: {one.text}."
+    console.print(text, highlight=False, markup=False, soft_wrap=True)
 
 
 def show_findings(

@@ -85,4 +85,5 @@ def check_speed(speed: PathSpeed | None) -> Iterator[Finding]:
         yield good("rates", rates)
     if speed.loss is not None:
         lost = f"{speed.loss:.1%} of the packets had to be sent again at full speed"
-        yield Finding("loss", Level.WARNING, lost, "Use a cable") if speed.loss > MAX_LOSS else good("loss", lost)
+        remedy = "If `tessera status` also shows loss during a run, use a cable"
+        yield Finding("loss", Level.WARNING, lost, remedy) if speed.loss > MAX_LOSS else good("loss", lost)

@@ -32,7 +32,7 @@ from orchestrator.run.cluster.connection import ClusterUnreachableError, connect
 from orchestrator.run.cluster.shard_resources import share_cluster
 from orchestrator.run.driver_faults import DriverFaults
 from orchestrator.run.errors import RunFailedError, TerminatedError
-from orchestrator.run.interrupts import ignored_interrupts, install_sigterm_handler, sigterm_raises
+from orchestrator.run.interrupts import INTERRUPTED, ignored_interrupts, install_sigterm_handler, sigterm_raises
 from orchestrator.run.local.active_runs import ActiveRun
 from orchestrator.run.local.local_cluster import LocalCluster, worker_python_path
 from orchestrator.run.local.ray_job import submission_id
@@ -106,7 +106,7 @@ def _run(config: RunConfig, folder: Path, command_line: str, terminal: int | Non
             _connect(config, cluster)
             install_sigterm_handler()
             check_unused(config)
-            telemetry.record(folder)
+            telemetry.record(folder, resume=config.mesh.joins)
             note = _write_note(config, cluster)
             if job := submission_id():
                 telemetry.report(StartedByJob(job, ray.get_runtime_context().get_job_id()))
@@ -114,6 +114,7 @@ def _run(config: RunConfig, folder: Path, command_line: str, terminal: int | Non
             outcome = _train(config, ReportOpener(config, command_line, str(folder)), telemetry, started, console)
             failure = "stopped by a user" if outcome == "stopped" else ""
     except KeyboardInterrupt:
+        INTERRUPTED.set()
         outcome, failure = "stopped", "the driver was interrupted"
     except (RunIdTakenError, ClusterUnreachableError):  # nothing of this run exists, so it has no report
         telemetry.detach()
@@ -140,7 +141,7 @@ def _run(config: RunConfig, folder: Path, command_line: str, terminal: int | Non
                     with contextlib.suppress(OSError):
                         cluster.save_errors(folder / LIBRARY_LOG)
                 cluster.close()
-            telemetry.record(folder)
+            telemetry.record(folder, resume=config.mesh.joins)
             telemetry.finish(outcome, failure)
     return _show_end(config, folder, (outcome, failure), telemetry, console)
 
@@ -211,6 +212,7 @@ def _train_once(
     try:
         outcome = monitor.wait_for_end()
     except KeyboardInterrupt as interrupt:
+        INTERRUPTED.set()
         if config.mesh.joins:
             _leave(started, monitor, console)
             return "stopped"

@@ -4,10 +4,26 @@ from __future__ import annotations
 
 import contextlib
 import signal
+import threading
 from collections.abc import Iterator
 from types import FrameType
 
 from orchestrator.run.errors import TerminatedError
+
+INTERRUPTED = threading.Event()
+"""Set once a user has asked this process to end."""
+
+
+def end_with_terminal() -> None:
+    """Treat a terminal that closes like SIGTERM, unless `nohup` has started this process."""
+
+    def closed(number: int, frame: FrameType | None) -> None:
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)  # both the terminal and its shell send it
+        if not INTERRUPTED.is_set():
+            signal.raise_signal(signal.SIGTERM)
+
+    if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGHUP) is signal.SIG_DFL:
+        signal.signal(signal.SIGHUP, closed)
 
 
 @contextlib.contextmanager
@@ -32,8 +48,10 @@ def install_sigterm_handler() -> None:
 
 @contextlib.contextmanager
 def ignored_interrupts() -> Iterator[None]:
-    """Ignore Ctrl+C and SIGTERM."""
-    previous = {number: signal.signal(number, signal.SIG_IGN) for number in (signal.SIGINT, signal.SIGTERM)}
+    """Only note Ctrl+C and SIGTERM."""
+    previous = {
+        number: signal.signal(number, lambda *_: INTERRUPTED.set()) for number in (signal.SIGINT, signal.SIGTERM)
+    }
     try:
         yield
     finally:

@@ -214,6 +214,7 @@ def test_somebody_joins_with_a_ticket_and_leaves_and_the_ticket_works_once(clust
     first.send_signal(signal.SIGINT)
     output, _ = first.communicate(timeout=HANGS_S)
     assert first.returncode == 130 and "Finishing the work under way, then leaving the run" in output
+    assert "tessera1-" not in (tmp_path / "first" / "with-ticket" / "report.json").read_text()
     steps = committed(cluster.output, "with-ticket")
     wait_for(lambda: committed(cluster.output, "with-ticket") > steps + 2, "steps without the newcomer")
     training.send_signal(signal.SIGINT)

@@ -44,14 +44,18 @@ class Departure(Part):
 
     @on_message(Abort)
     def aborted(self, peer: str, message: Abort) -> None:
-        """The run has ended for another participant. It ends here, too, if more voters say so than may lie."""
+        """The run has ended for another participant. It ends here, too, if more voters say so than may lie.
+
+        A participant with a ticket cannot stop the run, and a failure of its machine counts as its loss.
+        """
         context, view = self._context, self._context.view
         member = view.member(peer)
         if member is None:
             context.ignore("the end of the run, from a participant without a vote")
             return
         replaceable = message.alone and view.number > 0 and len(view.replicas(member.stage)) > 1
-        if not replaceable:
+        only_itself = (message.alone or message.stopped) and peer in context.decision.tickets.values()
+        if not (replaceable or only_itself):
             self._ended.add(peer)
         if len(self._ended & {voter.peer_id for voter in view.members}) > view.tolerated:
             damaged = message.damaged_checkpoint

@@ -8,26 +8,25 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
 
 from rich.console import Console
 
-from actors.limits.allowance import PAUSE, Allowance
-from actors.participant.storage.state_dir import state_folder
+from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT, PAUSE, Allowance
+from orchestrator.cli.joining.join_lock import joined_folder, joined_folders, running_join
 from orchestrator.config.run_config import ConfigError
+from orchestrator.run.interrupts import INTERRUPTED
 
-WAIT_INTERVAL_S = 5.0
+WAIT_INTERVAL_S = 1.0
 """Time between two looks at the clock while a machine may not work."""
 RETRIES, RETRY_S = 1440, 60.0
+MIN_WORK_S = 900.0
+"""A command that fails sooner than this would fail again, and ends."""
 STARTED_AGAIN = "TESSERA_STARTED_AGAIN"
-"""Set in the environment of a command that has worked before a pause. No user waits for its errors."""
+"""Set in the environment of a command that has started itself again. No user waits for its errors."""
 BACKGROUND, SERVICE = "--background", "--service"
-
-
-def joined_folder(run_id: str, name: str) -> Path:
-    """Return the folder of a participant that has joined a run from this machine."""
-    return state_folder() / "joined" / run_id / name
 
 
 def own_command(*without: str) -> list[str]:
@@ -40,9 +39,15 @@ def start_in_background(run_id: str, name: str, console: Console) -> int:
     log = joined_folder(run_id, name) / "join.log"
     with log.open("ab") as output:
         process = subprocess.Popen(
-            own_command(BACKGROUND), stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True
+            own_command(BACKGROUND),
+            env={**os.environ, STARTED_AGAIN: "1"},
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+            start_new_session=True,
         )
-    say = f"{name} joins run {run_id} in the background (process {process.pid}). It writes to {log}."
+    say = f"{name} joins run {run_id} in the background (process {process.pid}). It writes its progress, "
+    say += f"and the address of its page, to {log}."
     console.print(say, highlight=False, soft_wrap=True)
     console.print(f"`tessera status {run_id}` shows it, and `tessera leave {run_id} {name}` ends it.", highlight=False)
     return 0
@@ -71,14 +76,60 @@ WantedBy=default.target
 """
 
 
-def wait_until_allowed(allowance: Allowance, console: Console, sleep: Callable[[float], None] = time.sleep) -> None:
-    """Wait while the owner of this machine does not allow work."""
-    said = ""
-    while reason := allowance.reason(datetime.now()):
-        if reason != said:
-            console.print(f"This machine waits: {reason}. Ctrl+C ends the command.", highlight=False, soft_wrap=True)
-            said = reason
-        sleep(WAIT_INTERVAL_S)
+@dataclass
+class Waiting:
+    """A command that cannot work now.
+
+    Args:
+        folder: of its participant.
+        note: tells other commands why it waits; empty when that ends.
+        console: tells the user.
+        sleep: waits for some seconds.
+    """
+
+    folder: Path
+    note: Callable[[str], None]
+    console: Console
+    sleep: Callable[[float], None] = time.sleep
+    _said: str = ""
+
+    def until_allowed(self, allowance: Allowance) -> None:
+        """Wait while the owner of this machine does not allow work."""
+        while reason := allowance.reason(datetime.now()):
+            self._wait(reason, WAIT_INTERVAL_S)
+        self.note("")
+
+    def until_reachable(self, find: Callable[[], list[str]]) -> list[str]:
+        """Return the participants that `find` reaches. Raises its ConfigError if it has reached none for a day."""
+        try:
+            for _ in range(RETRIES):
+                try:
+                    return find()
+                except ConfigError as error:
+                    self._wait(str(error).removesuffix("."), RETRY_S)
+            return find()
+        finally:
+            self.note("")
+
+    def _wait(self, reason: str, seconds: float) -> None:
+        """Raises KeyboardInterrupt after `tessera leave`."""
+        if reason != self._said:
+            self._said, text = reason, f"This machine waits: {reason}. Ctrl+C ends the command."
+            self.note(reason)
+            self.console.print(text, highlight=False, markup=False, soft_wrap=True)
+        for _ in range(round(seconds / WAIT_INTERVAL_S)):
+            self.sleep(WAIT_INTERVAL_S)
+            if (self.folder / LEAVE).exists():
+                raise KeyboardInterrupt
+
+
+def comes_back(folder: Path, outcome: str, worked_s: float) -> bool:
+    """Whether a command starts again: after a limit, and after a failure that no user is watching."""
+    if INTERRUPTED.is_set() or (folder / LEAVE).exists():
+        return False
+    if outcome == "failed":
+        return STARTED_AGAIN in os.environ and worked_s > MIN_WORK_S
+    return outcome == "stopped" and (folder / LEFT_FOR_LIMIT).exists()
 
 
 def start_again() -> None:
@@ -86,36 +137,24 @@ def start_again() -> None:
     os.execve(sys.executable, own_command(), {**os.environ, STARTED_AGAIN: "1"})
 
 
-def wait_until_reachable(
-    find: Callable[[], list[str]], console: Console, sleep: Callable[[float], None] = time.sleep
-) -> list[str]:
-    """Return the participants that `find` reaches. Raises its ConfigError if it has reached none for a day."""
-    for attempt in range(RETRIES):
-        try:
-            return find()
-        except ConfigError as error:
-            if not attempt:
-                console.print(f"{error} This machine keeps trying.", highlight=False, markup=False, soft_wrap=True)
-        sleep(RETRY_S)
-    return find()
-
-
 def pause(run_id: str, console: Console, *, resume: bool) -> int:
     """Pause this machine's work for a run that it has joined, or for all of them; return the exit code.
 
     Raises ConfigError if there is none.
     """
-    folders = sorted(path for path in joined_folder("", "").glob("*/*") if run_id in ("", path.parent.name))
+    folders = joined_folders(run_id)
     if not folders:
         raise ConfigError(f"This machine has not joined {f'run {run_id}' if run_id else 'any run'}.")
     for folder in folders:
         if resume:
             (folder / PAUSE).unlink(missing_ok=True)
-            console.print(f"This machine takes part in run {folder.parent.name} again.", highlight=False)
+            when = "" if running_join(folder) else " after the next `tessera join`"
+            console.print(f"This machine takes part in run {folder.parent.name} again{when}.", highlight=False)
         else:
             (folder / PAUSE).touch()
             console.print(
-                f"This machine finishes its work for run {folder.parent.name}, and waits. `tessera resume` ends that.",
+                f"This machine finishes its work for run {folder.parent.name}, and waits. `tessera resume` ends that. "
+                "The last machine of a stage works until another one takes its place.",
                 highlight=False,
                 soft_wrap=True,
             )

@@ -8,9 +8,11 @@ import dataclasses
 import os
 import socket
 import sys
+import time
 from collections.abc import Sequence
 from datetime import UTC, datetime
 from enum import StrEnum
+from functools import partial
 from itertools import chain
 from pathlib import Path
 
@@ -32,22 +34,24 @@ from actors.transport.security.identity import Identity
 from checkpoint.format.errors import StoreError
 from orchestrator.cli.joining.background import (
     STARTED_AGAIN,
-    joined_folder,
+    Waiting,
+    comes_back,
     service_unit,
     start_again,
     start_in_background,
-    wait_until_allowed,
-    wait_until_reachable,
 )
+from orchestrator.cli.joining.join_lock import joined_folder, only_join
 from orchestrator.config.given import from_argument
 from orchestrator.config.loading import load
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS
-from orchestrator.doctor.command import check_before_joining
+from orchestrator.doctor.command import check_before_joining, show_connection
 from orchestrator.doctor.greeting import Greeter, check_reachable
 from orchestrator.doctor.reachability import reachable
-from orchestrator.run.local.local_cluster import use_token
+from orchestrator.output.standard_streams import finish_output
+from orchestrator.run.interrupts import end_with_terminal
+from orchestrator.run.local.local_cluster import use_loopback, use_token
 from orchestrator.run.participants.invitations import write_roster
 from orchestrator.run.participants.run_settings import check_free, may_share
 from orchestrator.run.participants.tickets import Ticket
@@ -82,48 +86,62 @@ def join_run(text: str, settings: Sequence[str], how: How, command_line: str, co
     Raises ConfigError for a ticket or a setting that cannot be used.
     """
     ticket = Ticket.decode(text, is_renewed)
-    folder = prepare(ticket)
-    config = joining_config(ticket, folder, settings)
     if how is How.SERVICE:
+        joining_config(ticket, prepare(ticket), settings)
         sys.stdout.write(service_unit(ticket.run_id))
         return 0
+    folder = joined_folder(ticket.run_id, ticket.name)
+    with only_join(folder) as note:
+        config = joining_config(ticket, prepare(ticket), settings)
+        accepting: list[str] = []
+        if STARTED_AGAIN not in os.environ:
+            check_before_joining(config, console)
+            accepting = _find(ticket, folder, config.mesh)
+            show_connection(greeter(ticket, folder), accepting, console)
+        if how is How.HERE:
+            allowance, waiting = Allowance(config.limits, folder), Waiting(folder, note, console)
+            if not accepting or allowance.reason(datetime.now()):
+                waiting.until_allowed(allowance)
+                accepting = waiting.until_reachable(partial(_find, ticket, folder, config.mesh))
+            return _take_part(ticket, settings, accepting, command_line, console)
+    return start_in_background(ticket.run_id, ticket.name, console)
 
-    def find() -> list[str]:
-        return check_reachable(greeter(ticket, folder), known_addresses(ticket, folder, config.mesh))
 
-    accepting: list[str] = []
-    if STARTED_AGAIN not in os.environ:
-        check_before_joining(config, console)
-        accepting = find()
-    if how is How.BACKGROUND:
-        return start_in_background(ticket.run_id, ticket.name, console)
-    allowance = Allowance(config.limits, folder)
-    if not accepting or allowance.reason(datetime.now()):
-        wait_until_allowed(allowance, console)
-        accepting = wait_until_reachable(find, console)
-        config = joining_config(ticket, prepare(ticket), settings)  # this machine may have another address by now
+def _find(ticket: Ticket, folder: Path, mesh: MeshConfig) -> list[str]:
+    return check_reachable(greeter(ticket, folder), known_addresses(ticket, folder, mesh))
+
+
+def _take_part(
+    ticket: Ticket, settings: Sequence[str], accepting: Sequence[str], command_line: str, console: Console
+) -> int:
+    """Work, and start this command again if it is to come back. `accepting`: addresses of participants."""
+    folder, began = prepare(ticket), time.monotonic()  # this machine may have another address by now
+    config = joining_config(ticket, folder, settings)
+    end_with_terminal()
     with contextlib.ExitStack() as stack:
         if not any("mesh.advertise" in from_argument(setting) for setting in settings):
             address, found = stack.enter_context(reachable(config, greeter(ticket, folder), accepting))
             console.print(f"{found.text[0].upper()}{found.text[1:]}.", highlight=False, markup=False, soft_wrap=True)
             config = dataclasses.replace(config, mesh=dataclasses.replace(config.mesh, advertise=address or NOWHERE))
-        code, stopped = _work(ticket, config, command_line, console)
-    if stopped and allowance.reason(datetime.now()):
+        code, outcome = _work(ticket, config, command_line, console)
+    if comes_back(folder, outcome, time.monotonic() - began):
+        finish_output(console)
         start_again()
     return code
 
 
-def _work(ticket: Ticket, config: RunConfig, command_line: str, console: Console) -> tuple[int, bool]:
-    """Take part; return the exit code, and whether the participant has left before the run's end."""
+def _work(ticket: Ticket, config: RunConfig, command_line: str, console: Console) -> tuple[int, str]:
+    """Take part; return the exit code, and `finished`, `failed` or `stopped`."""
     starts_cluster = not (config.ray.address or os.environ.get("RAY_ADDRESS"))
     if starts_cluster:
         use_token()
+        use_loopback()
     from orchestrator.run import driver
 
     console.print(f"Joining run {ticket.run_id} as {ticket.name}. Ctrl+C leaves it.", highlight=False)
     console.print(WHAT_IS_SENT, highlight=False, soft_wrap=True)
     code = driver.run(with_corpus_if_there(config, console), command_line, local=starts_cluster, console=console)
-    return code, code == driver.EXIT_CODES["stopped"]
+    return code, next(outcome for outcome, known in driver.EXIT_CODES.items() if known == code)
 
 
 def is_renewed(ticket: Ticket) -> bool:
@@ -156,7 +174,7 @@ def joining_config(ticket: Ticket, folder: Path, settings: Sequence[str]) -> Run
         raise ConfigError(f"This ticket would change {foreign[0]} on this machine. No honest one does: do not use it.")
     path = folder / "run.yaml"
     path.write_text(_as_yaml(ticket))
-    given = [f"telemetry.output={REPORTS}", f"mesh.advertise={NOWHERE}", *settings]
+    given = [f"telemetry.output={REPORTS}/{ticket.name}", f"mesh.advertise={NOWHERE}", *settings]
     given += [f"mesh.invitation_dir={folder}", "mesh.joins=true", f"mesh.trusted_decision='{ticket.decision}'"]
     config = load(str(path), [*given, f"mesh.participants=[{ticket.name}]"])
     return with_absolute_paths(dataclasses.replace(config, run_id=ticket.run_id))

@@ -62,7 +62,7 @@ def print_ticket(run_id: str, address: str, owner: str, days: int, machines: int
             Voucher.issue(found, name, connection.run_id, days, group),
             status.view_decision,
         )
-        _explain(ticket)
+        _explain(ticket, config["mesh"]["profile"])
         sys.stdout.write(f"tessera join {ticket.encode()}\n")
     return 0
 
@@ -107,7 +107,7 @@ def _addresses(status: MeshStatus) -> tuple[tuple[str, str], ...]:
     return tuple((name, address) for _, _, name, address in sorted(order)[:MAX_ADDRESSES])
 
 
-def _explain(ticket: Ticket) -> None:
+def _explain(ticket: Ticket, profile: str) -> None:
     """Say on standard error what the ticket is, so that standard output has only the command."""
     lines = [
         f"Whoever runs this command first joins run {ticket.run_id} as {ticket.name}. It works once, until "
@@ -115,4 +115,6 @@ def _explain(ticket: Ticket) -> None:
     ]
     if all(is_loopback(split_address(address)[0]) for _, address in ticket.addresses):
         lines.append("The participants of this run listen on this machine only, so the command works only here.")
+    elif profile != "wan":
+        lines.append("This run has the timeouts of a local network. For the internet, start it with mesh.profile=wan.")
     sys.stderr.write("\n".join(lines) + "\n")

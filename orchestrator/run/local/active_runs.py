@@ -12,7 +12,7 @@ from actors.participant.storage.state_dir import state_folder
 from actors.transport.connections.address import is_loopback, split_address
 from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.config.run_config import ConfigError
-from orchestrator.run.local.local_cluster import use_token
+from orchestrator.run.local.local_cluster import use_loopback, use_token
 
 
 @dataclass(frozen=True)
@@ -72,6 +72,8 @@ def find_run(run_id: str, address: str) -> tuple[str, str]:
         raise ConfigError(f"{what}. Use --address to name its Ray cluster.")
     if runs[0].token:
         use_token(runs[0].token)
+    if is_loopback(split_address(runs[0].address)[0]):
+        use_loopback()
     return runs[0].address, runs[0].run_id
 
 

@@ -123,6 +123,14 @@ def use_token(token: str = "") -> None:
     os.environ["RAY_AUTH_TOKEN"] = token or os.environ.get("RAY_AUTH_TOKEN") or secrets.token_hex(32)
 
 
+def use_loopback() -> None:
+    """Let Ray use 127.0.0.1, as it does on macOS. On Linux it takes the machine's address, which a laptop may lose.
+
+    Call this before `ray` is imported, also to connect to such a cluster.
+    """
+    os.environ["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"
+
+
 def worker_python_path() -> str:
     """Return the PYTHONPATH with which Ray's workers find this project."""
     return os.pathsep.join(part for part in (str(ROOT), os.environ.get("PYTHONPATH", "")) if part)

@@ -55,7 +55,7 @@ def claimed_run(config: RunConfig, report_folder: Path) -> Iterator[None]:
 def is_under_way(run_id: str) -> bool:
     """Whether a run that was started on this machine is under way, with or without its driver."""
     locks = [path for name in (run_id, f"{run_id}@*") for path in runs_folder().glob(f"{name}.lock")]
-    return any(map(_is_locked, locks)) or bool(_running_participants(run_id))
+    return any(map(is_locked, locks)) or bool(_running_participants(run_id))
 
 
 @contextlib.contextmanager
@@ -94,10 +94,11 @@ def _running_participants(run_id: str) -> list[str]:
 
 def _locked(folder: Path) -> list[str]:
     """Return the names of the participants whose folders are locked."""
-    return [path.parent.name for path in sorted(folder.glob(f"*/{LOCK}")) if _is_locked(path)]
+    return [path.parent.name for path in sorted(folder.glob(f"*/{LOCK}")) if is_locked(path)]
 
 
-def _is_locked(path: Path) -> bool:
+def is_locked(path: Path) -> bool:
+    """Whether a process holds the lock of this file."""
     lock = FileLock(path)
     try:
         is_free = lock.acquire()

@@ -287,3 +287,10 @@ def test_only_members_report_progress_of_checkpoints() -> None:
 def test_an_attestation_is_for_the_leader_only() -> None:
     desk = Desk("b", decision_of(ABC, assignments={**CHANGE.assignments, "x": (0,)}), stages=1)
     assert desk.hear("a", StateAttestation(6, 0, "x", 1, 3)) == []
+
+
+@pytest.mark.parametrize("message", [Abort("enough", stopped=True), Abort("no device", alone=True)])
+def test_a_participant_with_a_ticket_ends_only_its_own_work(message: Abort) -> None:
+    desk = Desk("a", decision_of(voters(a=0, b=0, c=1), tickets={"its ticket": "c"}))
+    assert not failed(desk.hear("c", message))
+    assert "c" in desk.core.context.peers.gone

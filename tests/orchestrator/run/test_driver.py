@@ -213,7 +213,7 @@ def exits(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> list[int]:
     codes: list[int] = []
     monkeypatch.setattr(sys, "stdin", types.SimpleNamespace(isatty=lambda: True))
     monkeypatch.setattr(driver.os, "_exit", codes.append)
-    monkeypatch.setattr(Telemetry, "record", lambda *_: None)  # only the end of a process would close these files
+    monkeypatch.setattr(Telemetry, "record", lambda *_, **__: None)  # only the end of a process closes these files
     return codes
 
 

@@ -6,6 +6,7 @@ import configparser
 import io
 import shlex
 import sys
+from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
 from unittest import mock
@@ -13,11 +14,12 @@ from unittest import mock
 import pytest
 from rich.console import Console
 
-from actors.limits.allowance import Allowance
+from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT, Allowance
 from actors.limits.config import LimitsConfig
 from actors.participant.process_lifetime import ProcessLifetime
 from orchestrator.cli.joining import background
-from orchestrator.cli.joining.background import joined_folder, service_unit, wait_until_allowed
+from orchestrator.cli.joining.background import Waiting, comes_back, service_unit
+from orchestrator.cli.joining.join_lock import joined_folder, only_join
 from orchestrator.cli.main import main
 from orchestrator.config.run_config import ConfigError
 
@@ -31,6 +33,56 @@ def joined(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return folder
 
 
+def waiting(sleep: Callable[[float], None], said: io.StringIO | None = None) -> Waiting:
+    return Waiting(joined_folder("a-run", "amber-otter"), lambda why: None, Console(file=said or io.StringIO()), sleep)
+
+
+def test_a_command_that_waits_is_the_only_one_and_can_be_seen_and_ended(
+    joined: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def meanwhile(seconds: float) -> None:
+        with pytest.raises(ConfigError, match="tessera leave a-run amber-otter"), only_join(joined):
+            pass
+        assert main(["status"]) == 0 and "and waits: its owner has paused it" in capsys.readouterr().out
+        assert main(["leave", "a-run", "amber-otter"]) == 0
+
+    main(["pause"])
+    with only_join(joined) as note, pytest.raises(KeyboardInterrupt):
+        Waiting(joined, note, Console(file=io.StringIO()), meanwhile).until_allowed(Allowance(LimitsConfig(), joined))
+    assert main(["resume"]) == 0 and "after the next `tessera join`" in capsys.readouterr().out
+    with only_join(joined):
+        assert not (joined / LEAVE).exists()
+
+
+@pytest.mark.parametrize(
+    ("outcome", "facts", "worked_s", "expected"),
+    [
+        ("stopped", [LEFT_FOR_LIMIT], 1, True),  # also if the pause is over by now
+        ("stopped", [], 1, False),
+        ("stopped", [LEFT_FOR_LIMIT, "Ctrl+C"], 1, False),
+        ("stopped", [LEFT_FOR_LIMIT, LEAVE], 1, False),
+        ("finished", [LEFT_FOR_LIMIT], 1, False),
+        ("failed", ["background"], 3600, True),
+        ("failed", ["background"], 60, False),
+        ("failed", [], 3600, False),
+    ],
+)
+def test_when_a_command_comes_back(
+    joined: Path, monkeypatch: pytest.MonkeyPatch, outcome: str, facts: list[str], worked_s: float, expected: bool
+) -> None:
+    for fact in facts:
+        (joined / fact).touch()
+    monkeypatch.setattr(background.INTERRUPTED, "is_set", lambda: "Ctrl+C" in facts)
+    if "background" in facts:
+        monkeypatch.setenv(background.STARTED_AGAIN, "1")
+    assert comes_back(joined, outcome, worked_s) is expected
+
+
+def test_an_abbreviated_option_is_refused_because_each_child_would_get_it_too() -> None:
+    with pytest.raises(SystemExit):
+        main(["join", "tessera1-x", "--back"])
+
+
 def test_a_paused_machine_waits_until_it_is_resumed(joined: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["pause"]) == 0
     allowance, said, slept = Allowance(LimitsConfig(), joined), io.StringIO(), []
@@ -40,7 +92,7 @@ def test_a_paused_machine_waits_until_it_is_resumed(joined: Path, capsys: pytest
         if len(slept) == 3:
             main(["resume", "a-run"])
 
-    wait_until_allowed(allowance, Console(file=said, width=200), sleep)
+    waiting(sleep, said).until_allowed(allowance)
     assert len(slept) == 3 and said.getvalue().count("This machine waits: its owner has paused it") == 1
     assert "takes part in run a-run again" in capsys.readouterr().out
 
@@ -65,16 +117,16 @@ def test_a_service_runs_the_same_command(monkeypatch: pytest.MonkeyPatch) -> Non
 def test_hours_are_those_of_this_machine(joined: Path) -> None:
     hour = datetime.now().hour
     now = LimitsConfig(hours=f"{hour}-{(hour + 2) % 24}")
-    wait_until_allowed(Allowance(now, joined), Console(file=io.StringIO()), lambda seconds: pytest.fail("it waits"))
+    waiting(lambda seconds: pytest.fail("it waits")).until_allowed(Allowance(now, joined))
 
 
 def test_after_a_pause_a_machine_waits_a_day_for_its_line() -> None:
     said, slept, down = io.StringIO(), [], ConfigError("No answer.")
     find = mock.Mock(side_effect=[down, down, ["host:1"]])
-    assert background.wait_until_reachable(find, Console(file=said), lambda seconds: None) == ["host:1"]
-    assert said.getvalue() == "No answer. This machine keeps trying.\n"
+    assert waiting(lambda seconds: None, said).until_reachable(find) == ["host:1"]
+    assert said.getvalue() == "This machine waits: No answer. Ctrl+C ends the command.\n"
     with pytest.raises(ConfigError):
-        background.wait_until_reachable(mock.Mock(side_effect=down), Console(file=said), slept.append)
+        waiting(slept.append).until_reachable(mock.Mock(side_effect=down))
     assert sum(slept) == 24 * 3600
 
 

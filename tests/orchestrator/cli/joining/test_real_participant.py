@@ -64,6 +64,7 @@ def test_the_command_starts_a_participant_with_its_limits_and_an_address_that_wo
     owner, started = Owner.create(tmp_path / "owner"), list[RunConfig]()
 
     def run(config: RunConfig, command_line: str, *, local: bool, console: object) -> int:
+        assert command_line.startswith("tessera join TICKET --up"), "reports are not secret"
         started.append(config)
         return 0
 
@@ -80,4 +81,5 @@ def test_the_command_starts_a_participant_with_its_limits_and_an_address_that_wo
     assert config.mesh.advertise.startswith(advertised)
     assert config.limits == LimitsConfig(up_mbps=10, gb_per_day=50, compute_share=0.5)
     assert (config.run_id, config.mesh.joins, config.mesh.participants) == (RUN, True, ["amber-otter"])
-    assert f"Joining run {RUN} as amber-otter" in capsys.readouterr().out
+    said = capsys.readouterr().out
+    assert f"Joining run {RUN} as amber-otter" in said and "Mbit/s up" in said

@@ -1,0 +1,79 @@
+"""The one `tessera join` of a participant on this machine, as other commands find it. It has no Ray while it waits."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT
+from actors.participant.storage.state_dir import state_folder
+from checkpoint.storage.file_lock import FileLock
+from orchestrator.config.run_config import ConfigError
+from orchestrator.run.local.run_claim import is_locked
+
+LOCK = "join.lock"
+"""Contains the id of the process, and after a space why it waits."""
+
+
+def joined_folder(run_id: str, name: str) -> Path:
+    """Return the folder of a participant that has joined a run from this machine."""
+    return state_folder() / "joined" / run_id / name
+
+
+def joined_folders(run_id: str) -> list[Path]:
+    """Return those of a run, or of all runs for an empty id."""
+    return sorted(path for path in joined_folder("", "").glob("*/*") if run_id in ("", path.parent.name))
+
+
+@dataclass(frozen=True)
+class RunningJoin:
+    """A command that works or waits."""
+
+    folder: Path
+    process: str
+    why_waiting: str
+    """Empty while it works."""
+
+    @property
+    def sentence(self) -> str:
+        """Say what it does."""
+        who = f"This machine is {self.folder.name} in run {self.folder.parent.name} (process {self.process})"
+        return f"{who}, and waits: {self.why_waiting}." if self.why_waiting else f"{who}."
+
+
+def running_join(folder: Path) -> RunningJoin | None:
+    """Return the command of a participant's folder, if one runs."""
+    if not is_locked(folder / LOCK):
+        return None
+    process, _, why_waiting = (folder / LOCK).read_text().partition(" ")
+    return RunningJoin(folder, process, why_waiting)
+
+
+def waiting_joins(run_id: str) -> list[RunningJoin]:
+    """Return the commands that wait to work for a run, or for any run if the id is empty."""
+    return [one for one in map(running_join, joined_folders(run_id)) if one is not None and one.why_waiting]
+
+
+@contextlib.contextmanager
+def only_join(folder: Path) -> Iterator[Callable[[str], None]]:
+    """Be the command of a participant; yield a function that notes why it waits. Raises ConfigError if another runs."""
+    folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+    lock = FileLock(folder / LOCK)
+    while not lock.acquire():  # another command may only be looking at it
+        if (other := running_join(folder)) is not None:
+            raise ConfigError(f"{other.sentence} `tessera leave {folder.parent.name} {folder.name}` ends that command.")
+
+    def note(why_waiting: str) -> None:
+        with contextlib.suppress(OSError):  # a full disk is reported by the checks before joining
+            lock.write(f"{os.getpid()} {why_waiting}")
+
+    try:
+        for name in (LEAVE, LEFT_FOR_LIMIT):
+            (folder / name).unlink(missing_ok=True)
+        note("")
+        yield note
+    finally:
+        lock.release()
