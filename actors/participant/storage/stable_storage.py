@@ -79,6 +79,7 @@ class StableStorage:
         try:
             if self._acceptor is not None:
                 self._acceptor.write(state)
+                self.begin()  # before the first decision is sent: otherwise the next process would not read the state
         except OSError as error:
             self._report(AcceptorStateNotSaved(self._name, str(error)))
         except AcceptorStaleError as error:

@@ -26,8 +26,6 @@ def test_a_new_process_finds_what_the_earlier_one_saved(tmp_path: Path) -> None:
     first, _ = storage(tmp_path)
     assert not first.began
     first.save(VOTE)
-    assert first.acceptor_state() is None, "a run that has not begun has no votes"
-    first.begin()
     second, said = storage(tmp_path)
     assert second.began and second.acceptor_state() == VOTE
     second.forget()
