@@ -20,8 +20,11 @@ from orchestrator.simulation.runtime.numpy_model import base_spec
 from orchestrator.simulation.runtime.world import RuntimeWorld
 from orchestrator.simulation.seeds import many
 from orchestrator.simulation.trace import Trace, Violation
+from tests.actors.steps.worlds.repairs import out_of_range
 
 SEEDS = int(os.environ.get("TESSERA_JOINT_SEEDS", "40"))
+REPAIRS = {"reset": (0.1, 0.25), "rerouted": (0.7, 1.6), "excluded": (0.25, 0.7), "damaged": (0.0, 0.0)}
+"""How often each happens in a world; measured over 500 seeds."""
 
 
 def test_all_invariants_hold_in_runs_with_random_faults() -> None:
@@ -29,6 +32,21 @@ def test_all_invariants_hold_in_runs_with_random_faults() -> None:
     assert not broken, broken[0]
     assert reached["ended: all committed"] + reached["ended: majority lost"] == SEEDS
     assert reached["ended: all committed"] >= 0.9 * SEEDS
+    assert not out_of_range(reached, SEEDS, REPAIRS)
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(7000, id="a member that was away hears a newcomer first"),
+        pytest.param(9136, id="a founder returns without its disk after others have joined"),
+        pytest.param(9159, id="the leader dies while it announces the first decision"),
+        pytest.param(9171, id="the report of an average is lost"),
+        pytest.param(20372, id="a newcomer gets a late answer to its first request"),
+    ],
+)
+def test_rare_worlds(seed: int) -> None:
+    assert any(reached.startswith("ended") for reached in seeds.one(seed))
 
 
 def test_the_first_seeds_have_every_kind_of_fault() -> None:

@@ -74,7 +74,8 @@ class AveragePhase(Phase):
         if message.sum_of_squares < 0:
             context.ignore("a negative sum of squares")
             return self.name
-        context.timeouts.restart(context.now, ("prepared",))
+        if sender not in averaging.reports:
+            context.timeouts.restart(context.now, ("prepared",))
         if not averaging.add(sender, message):
             return self.name
         context.timeouts.done(context.now, ("prepared",), 3)

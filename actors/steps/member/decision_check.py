@@ -42,20 +42,29 @@ class DecisionCheck:
             )
         reached = proofs.follow(view, message.earlier or ())
         if proofs.proves(reached, message.proven):
-            if message.earlier is None and message.decision.slot > context.decision.slot + 1:
+            if self._leaves_out(message):
                 context.send(peer, DecisionRequest(context.decision.slot))  # the answer has those between them, too
                 return False
             self._heard.clear()
             self._unproven = None
+            context.timeouts.cancel(("newcomer",))
             return True
         if message.proof.view_number <= reached.number:
             context.notify(DecisionRefused(context.named(peer), message.decision.slot))
         elif message.earlier is None:
             context.send(peer, DecisionRequest(context.decision.slot))
+        elif view.number == 0:  # only a guess from gossip, from which no proof may lead
+            return self._agreed(peer, message)
         elif self._agreed(peer, message):  # they may have joined lately, and an older member may still answer
             self._unproven = message
             self._wait_for_others()
         return False
+
+    def _leaves_out(self, message: Decided) -> bool:
+        """Whether a message skips decisions that its sender may have: it answers no request, or an earlier one."""
+        known, shown = self._context.decision.slot, {one.decision.slot for one in message.earlier or ()}
+        skips = known + 1 not in {*shown, message.decision.slot}
+        return skips and (message.earlier is None or any(slot <= known for slot in shown))
 
     def _follows_ticket(self, peer: str, message: Decided) -> bool:
         """Whether signatures lead from the decision in the ticket to this one."""

@@ -46,7 +46,7 @@ class Departure(Part):
     def aborted(self, peer: str, message: Abort) -> None:
         """The run has ended for another participant. It ends here, too, if more voters say so than may lie.
 
-        A participant with a ticket cannot stop the run, and a failure of its machine counts as its loss.
+        If the user of a ticket stops, or its machine fails, the run has only lost that participant.
         """
         context, view = self._context, self._context.view
         member = view.member(peer)

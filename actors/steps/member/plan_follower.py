@@ -53,6 +53,13 @@ class PlanFollower(Part):
         self._worker, self._origin, self._averaging = worker, origin, averaging
         self._self_report, self._election = self_report, election
         self._traffic, self._profile = traffic, profile
+        self._ready: ReadyToCommit | None = None
+        self._heartbeats = 0
+        """With which the leader has still waited in the round of `_ready`."""
+
+    def shards_lost(self) -> None:
+        """The average that was reported cannot be applied here."""
+        self._ready = None
 
     def decided(self, change: DecisionChange) -> None:
         """Until the leader's first plan, those that prepared the commit work on the next step."""
@@ -87,6 +94,7 @@ class PlanFollower(Part):
                 context.send(peer, ResendOrder(order.slot, order.ballot))
             elif order.wants_reports or self._misjudged():
                 self._self_report.send()
+            self._repeat_ready(peer, number)
             return
         if number <= context.plan.last_order or order.step != context.step:
             return
@@ -97,6 +105,14 @@ class PlanFollower(Part):
             self._plan(order)
         elif context.ready and context.me.peer_id in order.groups.get(context.me.stage, ()):
             self._average(order)
+
+    def _repeat_ready(self, leader: str, order: tuple[int, int, int]) -> None:
+        """Report an average again after 2, 4, 8, ... heartbeats: the report may have been lost with a link."""
+        ready = self._ready
+        if ready is not None and order == (ready.slot, ready.ballot, ready.number):
+            self._heartbeats += 1
+            if self._heartbeats > 1 and self._heartbeats.bit_count() == 1:
+                self._context.send(leader, ready)
 
     def _misjudged(self) -> bool:
         """Whether the leader counts on this participant although it cannot work, or does not although it can."""
@@ -192,4 +208,5 @@ class PlanFollower(Part):
             sums=sums,
             snapshots=context.rollback_candidates if order.signed else (),
         )
+        self._ready, self._heartbeats = report, 0
         context.send(context.leader.peer_id, report)

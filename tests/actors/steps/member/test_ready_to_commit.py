@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
-from actors.steps.consensus.leader_messages import ReadyToCommit
+from actors.steps.consensus.leader_messages import Heartbeat, ReadyToCommit
 from actors.steps.core.effects import Discard, ExportGradient
 from actors.steps.core.events import GradientExported
 from tests.actors.steps.member.ordered import EXPORTED, LEADER, SLOT, TRAFFIC, Follower, average
@@ -136,3 +136,14 @@ def test_a_stopped_round_reports_nothing() -> None:
     one.orders.exported(EXPORTED)
     one.orders.report_average()
     assert prepared(one) == []
+
+
+def test_a_report_is_repeated_ever_more_rarely_while_the_leader_waits_and_the_average_is_here() -> None:
+    one, reports = averaging(), []
+    one.orders.exported(EXPORTED)
+    for heartbeat in range(1, 17):
+        if heartbeat == 9:
+            one.orders.shards_lost()
+        one.follow(Heartbeat(SLOT, 0, 2))
+        reports.append(len(prepared(one)))
+    assert reports == [1, 2, 2, 3, 3, 3, 3] + [4] * 9

@@ -26,11 +26,11 @@ RANGES: dict[str, tuple[float, float]] = {
 three times 300 worlds, with a third to spare on both sides."""
 
 
-def out_of_range(counts: Counter[str], seeds: int) -> dict[str, float]:
+def out_of_range(counts: Counter[str], seeds: int, ranges: dict[str, tuple[float, float]] = RANGES) -> dict[str, float]:
     """Return kinds whose rate in this many worlds is out of its range -> the rate. Few worlds scatter more: by four
     sigma."""
     wrong = {}
-    for kind, (low, high) in RANGES.items():
+    for kind, (low, high) in ranges.items():
         found = counts[f"{TOTAL}{kind}"]
         if not low * seeds - 4 * math.sqrt(low * seeds) <= found <= high * seeds + 4 * math.sqrt(high * seeds):
             wrong[kind] = found / seeds
