@@ -21,4 +21,6 @@ def follow_address(address: str, gossip: GossipDriver, report: Callable[[RunEven
         gossip.update(addresses=(f"tcp:{join_address(host, port)}",))
         report(AddressChanged(gossip.core.record.name, join_address(host, port)))
 
-    return OutsideHost(first, lambda peer: peer in gossip.core.live, publish)
+    return OutsideHost(
+        first, lambda: [peer for peer in gossip.core.live if gossip.core.records[peer].addresses], publish
+    )

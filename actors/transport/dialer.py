@@ -132,14 +132,14 @@ class Dialer:
 
     async def _try_again_later(self, link: PeerLink, lane: Lane, relayed: Connection, relay: Peer) -> None:
         """Look for a direct connection as long as a relayed one lasts: packets get lost, and firewalls change."""
-        pause = FIRST_RETRY_S
+        pause, ipv6 = FIRST_RETRY_S, True
         while not (await asyncio.wait([relayed.closed], timeout=pause * random.uniform(1.0, 1.5)))[0]:
-            pause = min(2 * pause, MAX_RETRY_S)
+            pause, ipv6 = min(2 * pause, MAX_RETRY_S), not ipv6
             with contextlib.suppress(OSError, ValueError):
                 if (sock := await self._connect_directly(link)) is not None:
                     await self._move(link, lane, await self._secure(sock, Path.DIRECT))
                     continue
-                call = await self._relayed.call_through(relay, link.peer, self._handshake_s)
+                call = await self._relayed.call_through(relay, link.peer, self._handshake_s, ipv6=ipv6)
                 self._start(self._replace(link, lane, call))
                 unneeded = await self._secure(call.sock, Path.RELAYED)
                 unneeded.send_now(Refusal(NOT_READY, "the call was only for the addresses"))

@@ -17,7 +17,7 @@ from typing import Protocol
 
 from actors.transport.connections.messages import Aside, DialRequest, RelayAnswer, RelayCall
 from actors.transport.connections.refusals import Refusals
-from actors.transport.connections.sockets import connect
+from actors.transport.connections.sockets import address_of, connect
 from actors.transport.links.link import PeerLink
 from actors.transport.relay.choice import RelayChoice
 from actors.transport.relay.forwarding import ANSWER_S, Forwarding
@@ -113,14 +113,14 @@ class RelayedConnections:
         relay = self._links[choice.next(round_trips, loop.time())].peer
         return await self.call_through(relay, peer, seconds)
 
-    async def call_through(self, relay: Peer, peer: Peer, seconds: float) -> RelayedCall:
-        """Connect to a peer through this relay. Raises OSError."""
+    async def call_through(self, relay: Peer, peer: Peer, seconds: float, *, ipv6: bool = True) -> RelayedCall:
+        """Connect to a peer through this relay; without `ipv6`, offer the local network instead. Raises OSError."""
         loop = asyncio.get_running_loop()
         token = secrets.token_hex(TOKEN_BYTES)
         answer = self._calls[token] = loop.create_future()
         loop.call_later(ANSWER_S, self._calls.pop, token, None)
         try:
-            sock = await self._send(relay, peer.peer_id, token, min(seconds, CONNECT_S))
+            sock = await self._send(relay, peer.peer_id, token, min(seconds, CONNECT_S), ipv6=ipv6)
         except ConnectionRefusedError:  # by the relay, which says nothing about the peer
             raise ConnectionAbortedError(f"{relay.name} cannot relay to {peer.name}") from None
         return RelayedCall(relay, sock, sock.getsockname()[:2], answer)
@@ -165,12 +165,12 @@ class RelayedConnections:
             task.cancel()
         await asyncio.gather(*self._answers.values(), return_exceptions=True)
 
-    async def _send(self, relay: Peer, to: str, token: str, seconds: float) -> socket.socket:
+    async def _send(self, relay: Peer, to: str, token: str, seconds: float, *, ipv6: bool = True) -> socket.socket:
         """Connect to a relay and send a request."""
         async with asyncio.timeout(seconds):
             sock = await connect(relay.address, None, shared=True)
             try:
-                inside = inside_address(sock.getsockname()[:2])
+                inside = (inside_address if ipv6 else address_of)(sock.getsockname()[:2])
                 request = RelayRequest(self._run_id, self._identity.peer_id, to, token, inside)
                 await asyncio.get_running_loop().sock_sendall(sock, request.encode(self._identity.sign))
             except BaseException:

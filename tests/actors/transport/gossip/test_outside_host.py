@@ -23,6 +23,7 @@ HOSTS = {"1": "203.0.113.1", "2": "203.0.113.2", "3": "203.0.113.3", "6": "2001:
         pytest.param("a1 b1 a2 b3", "", id="two that disagree"),
         pytest.param("a1 b1 c1 a2 b2 c2 a3 c3", "23", id="two that agree"),
         pytest.param("a1 b1 c1 a2 b2 a1", "2", id="old observations do not lead back"),
+        pytest.param("a1 b3 a2", "", id="the only observer, but not the only member"),
         pytest.param("a1 x1 a2", "2", id="the other one has left"),
         pytest.param("a2 b2", "", id="never seen at the advertised host"),
         pytest.param("a1 a6", "", id="another IP version"),
@@ -30,17 +31,25 @@ HOSTS = {"1": "203.0.113.1", "2": "203.0.113.2", "3": "203.0.113.3", "6": "2001:
 )
 def test_who_is_believed(observations: str, moves: str) -> None:
     moved: list[str] = []
-    outside = OutsideHost(HOSTS["1"], "abc".__contains__, moved.append)
+    outside = OutsideHost(HOSTS["1"], lambda: set(observations) & set("abc"), moved.append)
     for peer, host in observations.split():
         outside.observed(peer, HOSTS[host])
     assert moved == [HOSTS[host] for host in moves]
 
 
+@pytest.mark.parametrize("host", ["::1", "::", "ff02::1", "2001:db8::1%" + "x" * 300, "example.org"])
+def test_a_host_that_others_cannot_reach_is_refused(host: str) -> None:
+    outside = OutsideHost(HOSTS["6"], list, pytest.fail)
+    outside.observed("a", HOSTS["6"])
+    with pytest.raises(ValueError):
+        outside.observed("a", host)
+
+
 @in_loop
 async def test_each_new_connection_shows_the_host(folder: Path) -> None:
     async with talkers(folder, "a", "b") as (a, b):
-        a.links.outside = OutsideHost(HOSTS["1"], bool, lambda host: a.send(b, host.encode()))
-        a.links.outside.observed(b.peer, HOSTS["1"])
+        a.links.outside = OutsideHost("127.0.0.9", list, lambda host: a.send(b, host.encode()))
+        a.links.outside.observed(b.peer, "127.0.0.9")
         a.send(b, b"hello")
         await b.hears(b"127.0.0.1")
 
