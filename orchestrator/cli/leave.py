@@ -19,14 +19,16 @@ LEAVE_S = 120.0
 def leave_run(run_id: str, names: Sequence[str], address: str, console: Console) -> int:
     """Ask participants to leave and wait until they have; return 1 if one of them is still needed, else 0.
 
+    One that `tessera join` has started here is not awaited.
+
     Raises ConfigError if one of them is not on this cluster.
     """
-    joins = [one for name in names if (one := running_join(joined_folder(run_id, name))) is not None]
-    for one in joins:
-        (one.folder / LEAVE).touch()
-        if one.why_waiting:
-            console.print(f"{one.folder.name} was waiting, and will not come back", highlight=False)
-            names = [name for name in names if name != one.folder.name]
+    for name in list(names):
+        if (join := running_join(joined_folder(run_id, name))) is not None:
+            (join.folder / LEAVE).touch()
+            when = "now" if join.why_waiting else "when its work is done and its stage has another replica"
+            console.print(f"{name} leaves {when}, and its command ends.", highlight=False, soft_wrap=True)
+            names = [other for other in names if other != name]
     if not names:
         return 0
     with connect(run_id, address) as connection:

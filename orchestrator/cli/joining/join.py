@@ -91,7 +91,7 @@ def join_run(text: str, settings: Sequence[str], how: How, command_line: str, co
         sys.stdout.write(service_unit(ticket.run_id))
         return 0
     folder = joined_folder(ticket.run_id, ticket.name)
-    with only_join(folder) as note:
+    with only_join(folder, by_user=STARTED_AGAIN not in os.environ) as note:
         config = joining_config(ticket, prepare(ticket), settings)
         accepting: list[str] = []
         if STARTED_AGAIN not in os.environ:

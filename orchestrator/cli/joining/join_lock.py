@@ -58,7 +58,7 @@ def waiting_joins(run_id: str) -> list[RunningJoin]:
 
 
 @contextlib.contextmanager
-def only_join(folder: Path) -> Iterator[Callable[[str], None]]:
+def only_join(folder: Path, *, by_user: bool = True) -> Iterator[Callable[[str], None]]:
     """Be the command of a participant; yield a function that notes why it waits. Raises ConfigError if another runs."""
     folder.mkdir(parents=True, exist_ok=True, mode=0o700)
     lock = FileLock(folder / LOCK)
@@ -71,7 +71,7 @@ def only_join(folder: Path) -> Iterator[Callable[[str], None]]:
             lock.write(f"{os.getpid()} {why_waiting}")
 
     try:
-        for name in (LEAVE, LEFT_FOR_LIMIT):
+        for name in (LEAVE, LEFT_FOR_LIMIT) if by_user else (LEFT_FOR_LIMIT,):
             (folder / name).unlink(missing_ok=True)
         note("")
         yield note
