@@ -144,6 +144,6 @@ def test_a_report_is_repeated_ever_more_rarely_while_the_leader_waits_and_the_av
     for heartbeat in range(1, 17):
         if heartbeat == 9:
             one.orders.shards_lost()
-        one.follow(Heartbeat(SLOT, 0, 2))
+        one.follow(Heartbeat(SLOT, 0, 2, wants_reports=False))
         reports.append(len(prepared(one)))
     assert reports == [1, 2, 2, 3, 3, 3, 3] + [4] * 9
