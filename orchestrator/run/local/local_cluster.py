@@ -24,9 +24,12 @@ import threading
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 from actors.interface.errors import reason
 from orchestrator.installation.import_path import ROOT
 
+_SOURCES = "TESSERA_CLUSTER_SOURCES"
 EXIT_TIMEOUT_S = 20.0
 MAX_ERROR_BYTES = 100_000
 """Of one process, that are saved after a failure."""
@@ -136,11 +139,24 @@ def worker_python_path() -> str:
     return os.pathsep.join(part for part in (str(ROOT), os.environ.get("PYTHONPATH", "")) if part)
 
 
+def has_this_project(address: str) -> bool:
+    """Whether a `LocalCluster` of these sources is at an address.
+
+    Its workers need no runtime environment, with which each of them would start Python and import Ray twice.
+    """
+    for process in psutil.process_iter(["name"]):
+        with contextlib.suppress(psutil.Error):  # it has ended, or belongs to another user
+            if process.info["name"] == "raylet" and f"--gcs-address={address}" in process.cmdline():
+                return process.environ().get(_SOURCES) == worker_python_path()
+    return False
+
+
 def _environment() -> dict[str, str]:
     """Return the environment of the cluster: plain logs, no usage statistics, little memory for allocator arenas."""
     return {
         **os.environ,
         "PYTHONPATH": worker_python_path(),
+        _SOURCES: worker_python_path(),
         "RAY_DEDUP_LOGS": "0",
         "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0",
         "RAY_USAGE_STATS_ENABLED": "0",
