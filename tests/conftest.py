@@ -29,3 +29,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         return next((place for place, name in enumerate(FIRST) if name in item.nodeid), len(FIRST))
 
     items.sort(key=rank)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _old_objects_are_not_searched() -> None:
+    """DeepSpeed collects garbage for each engine of ZeRO 3, which takes a second with all tests in memory."""
+    gc.collect()
+    gc.freeze()

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from orchestrator.run.local.local_cluster import has_this_project
 from tests.system.conftest import HANGS_S, ROOT, Cluster, committed, wait_for
 
 LONG = ["layout.stages=2", "layout.replicas=1", "train.steps=100000", "train.validate_every=0"]
@@ -48,6 +49,7 @@ def assert_all_gone(pids: list[int]) -> None:
 
 def test_a_run_restarts_under_its_name_after_a_crash_and_can_be_stopped_without_a_driver(cluster: Cluster) -> None:
     """The first run leaves its files behind. The driver of the second one is killed; `tessera stop` ends the run."""
+    assert has_this_project(cluster.address) and not has_this_project("127.0.0.1:1")
     run_id = "again"
     process, meshes, shards = start_training(cluster, run_id)
     process.kill()
@@ -63,18 +65,4 @@ def test_a_run_restarts_under_its_name_after_a_crash_and_can_be_stopped_without_
     command = [sys.executable, "-m", "orchestrator", "stop", run_id, "--address", cluster.address]
     stopped = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=HANGS_S, check=False)
     assert stopped.returncode == 0, stopped.stderr
-    assert_all_gone([*meshes, *shards])
-
-
-def test_a_run_trains_on_when_nobody_reads_its_output_until_ctrl_c_ends_all_processes(cluster: Cluster) -> None:
-    """`head` closes the output. SIGTERM takes the same path as Ctrl+C; test_sites.py covers it."""
-    process, meshes, shards = start_training(cluster, "stop-sigint")
-    assert process.stdout is not None
-    process.stdout.close()
-    steps = committed(cluster.output, "stop-sigint")
-    wait_for(lambda: committed(cluster.output, "stop-sigint") > steps + 5, "steps after the output is closed")
-    process.send_signal(signal.SIGINT)
-    process.wait(timeout=HANGS_S)
-    assert process.returncode == 130
-    assert cluster.report("stop-sigint")["totals"]["outcome"] == "stopped"
     assert_all_gone([*meshes, *shards])

@@ -30,7 +30,7 @@ UNLIKE = "local.overrides=[{who: stage-1/0, zero_stage: 3, data_parallel: 2}, {w
 def test_faults_a_join_and_a_lost_driver_do_not_change_the_losses(cluster: Cluster) -> None:
     """With signals to real processes and blocked links. Participants finish the report after the driver is killed."""
     bench = BenchCluster(cluster.address, cluster.root_pid, cluster.output)
-    settings = [*EXACT, "codec.name=quantized", "layout.stages=2", "emulate.tokens_per_s=500", f"train.steps={STEPS}"]
+    settings = [*EXACT, "layout.stages=2", "emulate.tokens_per_s=500", f"train.steps={STEPS}"]
     reference = bench.run("reference", settings, "faults-plain")
     schedule = [f"faults=[{', '.join(FAULTS)}]", "churn=[join x1 at step 3]"]
     running = bench.start("simulate", [*settings, "layout.replicas=3", UNLIKE, *schedule], "faults")

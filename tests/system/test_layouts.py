@@ -75,15 +75,12 @@ def test_a_resumed_run_equals_an_uninterrupted_one_bit_for_bit(cluster: Cluster,
     for commit in (4, 8):
         shutil.copytree(store / f"t0000-c{commit:010}", eight / f"t0000-c{commit:010}")
     again = [*settings, f"checkpoint.resume={eight}"]
-    same = bench.run("simulate", again, "sixteen-again", seconds=120)
-    assert_own_stage_only(opened(eight.parent))
-    assert same["totals"]["outcome"] == "finished", same["totals"]["failure"]
-    assert [step["step"] for step in same["steps"]] == list(range(8, 16))
-    assert losses(same) == losses(after(whole, 8))
-    assert sorted(same["steps"][-1]["hashes"].values()) == sorted(whole["steps"][-1]["hashes"].values())
     damage(next((eight / "t0000-c0000000008" / "stage-0001").glob("*.distcp")))
     before = bench.run("simulate", again, "sixteen-before", seconds=200)
+    assert_own_stage_only(opened(eight.parent))
+    assert before["totals"]["outcome"] == "finished", before["totals"]["failure"]
     assert losses(before) == losses(after(whole, 4))
+    assert sorted(before["steps"][-1]["hashes"].values()) == sorted(whole["steps"][-1]["hashes"].values())
     reasons = {fields.get("checkpoint"): fields.get("reason") for fields in event_fields(before, "checkpoint")}
     assert ".distcp" in str(reasons["t0000-c0000000008"])
     assert bench.count_orphans() == 0

@@ -37,7 +37,7 @@ SETTINGS = [
 def test_a_run_continues_from_local_snapshots_after_all_processes_are_killed(cluster: Cluster, tmp_path: Path) -> None:
     """Votes, snapshots and addresses are on the local disks. An incomplete checkpoint is not used."""
     bench = BenchCluster(cluster.address, cluster.root_pid, cluster.output)
-    settings = [*SETTINGS, "layout.replicas=1", "train.steps=16"]
+    settings = [*SETTINGS, "layout.replicas=1", "train.steps=16", "codec.name=quantized"]
     reference = bench.run("reference", settings, "returns-plain")
     saving = [f"checkpoint.url={tmp_path}", "checkpoint.interval=3", "checkpoint.keep_last=9"]
     running = bench.start("simulate", [*settings, *saving], "returns")

@@ -215,7 +215,18 @@ def test_somebody_joins_with_a_ticket_and_leaves_and_the_ticket_works_once(clust
     output, _ = first.communicate(timeout=HANGS_S)
     assert first.returncode == 130 and "Finishing the work under way, then leaving the run" in output
     assert "tessera1-" not in (tmp_path / "first" / "with-ticket" / "report.json").read_text()
-    steps = committed(cluster.output, "with-ticket")
-    wait_for(lambda: committed(cluster.output, "with-ticket") > steps + 2, "steps without the newcomer")
-    training.send_signal(signal.SIGINT)
-    training.communicate(timeout=HANGS_S)
+    assert_trains_without_a_reader_until_ctrl_c(cluster, training, "with-ticket")
+
+
+def assert_trains_without_a_reader_until_ctrl_c(cluster: Cluster, process: subprocess.Popen[str], run_id: str) -> None:
+    """Close the output of a run, as `head` does; then Ctrl+C has to end all of its processes."""
+    assert process.stdout is not None
+    process.stdout.close()
+    steps = committed(cluster.output, run_id)
+    wait_for(lambda: committed(cluster.output, run_id) > steps + 5, "steps after the output is closed")
+    actors = [*cluster.processes("ray::MeshActor"), *cluster.processes("ray::ShardActor")]
+    assert len(actors) >= 4
+    process.send_signal(signal.SIGINT)
+    assert process.wait(timeout=HANGS_S) == 130
+    assert cluster.report(run_id)["totals"]["outcome"] == "stopped"
+    assert_all_gone(actors)

@@ -93,7 +93,8 @@ def test_a_relayed_link_becomes_direct_when_that_is_possible_later(
             assert {link.state for link in a.transport.links()} == {"direct", "relayed"}
         async with asyncio.timeout(120):
             while "punched" not in {link.state for link in a.transport.links()}:
-                await chat(a, b, "meanwhile")
+                await chat(a, b, secrets.token_hex())
+                await asyncio.sleep(0.02)
         assert not a.events.downs and not b.events.downs
         await close(a, b, relay)
 

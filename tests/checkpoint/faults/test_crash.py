@@ -40,6 +40,8 @@ class Folder:
 
     def fresh(self) -> str:
         """Return a new path with the first checkpoint in it."""
+        if self._count and isinstance(self.fs, MemoryFileSystem):  # each operation searches all of its files
+            self.fs.rm(f"{self._root}/{self._count}", recursive=True)
         self._count += 1
         root = f"{self._root}/{self._count}"
         self.fs.cp(f"{self._root}/0/{FIRST.folder}", f"{root}/{FIRST.folder}", recursive=True)
@@ -101,7 +103,7 @@ ODD = [Fault.FAIL, Fault.FAIL_AFTER, Fault.LOSE, Fault.TWICE, Fault.LATE, Fault.
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(seed=st.integers(0, 1 << 30), rate=st.sampled_from([0.01, 0.05, 0.2]), faults=st.sets(st.sampled_from(ODD)))
 def test_store_errors_never_damage_the_newest_checkpoint(seed: int, rate: float, faults: set[Fault]) -> None:
-    rng, fs, root = random.Random(seed), MemoryFileSystem(), f"/odd/{seed}-{rate}"
+    rng, fs, root = random.Random(seed), MemoryFileSystem(), "/odd"
     if fs.exists(root):
         fs.rm(root, recursive=True)
     save(Store(fs, root), FIRST)

@@ -10,13 +10,16 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 ROOT = Path(__file__).resolve().parents[3]
+START = "import gc, runpy, sys; gc.disable(); import torch; gc.freeze(); gc.enable(); "
+START += "runpy.run_module(sys.argv.pop(1), run_name='__main__', alter_sys=True)"
+"""As `python -m`, but no garbage collection searches the objects of torch."""
 
 
 def run_ranks(module: str, world_size: int, arguments: list[str], seconds: float = 600.0) -> list[dict[str, Any]]:
     """Start `module RANK WORLD_SIZE ARGUMENTS` for all ranks; return the JSON in the last line of each output."""
     ranks = [
         subprocess.Popen(
-            [sys.executable, "-m", module, str(rank), str(world_size), *arguments],
+            [sys.executable, "-c", START, module, str(rank), str(world_size), *arguments],
             cwd=ROOT,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,

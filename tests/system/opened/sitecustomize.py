@@ -5,6 +5,7 @@ Each process appends to its own log file beside that folder: mode and path.
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 
@@ -21,3 +22,4 @@ def _opened(event: str, given: tuple[object, ...]) -> None:
 
 
 sys.addaudithook(_opened)
+gc.set_threshold(50_000)  # these processes spend most of their life on imports
