@@ -17,6 +17,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from orchestrator.installation.import_path import ROOT
 from orchestrator.testbed.cluster import BenchCluster, CpuUsage, bench_cluster
 
 RUN_ID = "with-a-ticket"
@@ -48,6 +49,7 @@ TESSERA = [sys.executable, "-m", "orchestrator"]
 
 def options(parser: argparse.ArgumentParser) -> None:
     """Add the options of this benchmark."""
+    parser.add_argument("--install", action="store_true", help="begin with Python only: `scripts/join` in a new clone")
     parser.add_argument("set", nargs="*", metavar="section.key=value", help="settings of the run")
 
 
@@ -58,13 +60,13 @@ def run(given: argparse.Namespace) -> dict[str, float]:
         training = bench.start("simulate", [*SETTINGS, *given.set], RUN_ID)
         try:
             _wait(lambda: _counted(bench), "the first step")
-            figures = _join(bench)
+            figures = _join(bench, install=given.install)
         finally:
             _end(training)
     return figures | {"cpu_busy": cpu.busy_share}
 
 
-def _join(bench: BenchCluster) -> dict[str, float]:
+def _join(bench: BenchCluster, *, install: bool) -> dict[str, float]:
     ticket = subprocess.run(
         [*TESSERA, "ticket", RUN_ID, "--address", bench.address], check=True, capture_output=True, text=True
     )
@@ -72,9 +74,13 @@ def _join(bench: BenchCluster) -> dict[str, float]:
     home = {**os.environ, "XDG_STATE_HOME": str(bench.folder / "home")}
     home.pop("RAY_ADDRESS", None)
     settings = ["data.source=none", "emulate.delay_ms=10", f"telemetry.output={bench.folder / 'joined'}"]
-    began = time.time()
+    began, command = time.time(), [*TESSERA, "join"]
+    if install:
+        subprocess.run(["git", "clone", "--quiet", ROOT, bench.folder / "clone"], check=True)
+        command = [str(bench.folder / "clone" / "scripts" / "join")]
+        home |= {"UV_NO_CACHE": "1", "PIP_NO_CACHE_DIR": "1", "PYTHONPATH": ""}
     joining = subprocess.Popen(
-        [*TESSERA, "join", ticket.stdout.split()[2], *settings, "telemetry.progress=lines"],
+        [*command, ticket.stdout.split()[2], *settings, "telemetry.progress=lines"],
         env=home,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
