@@ -40,6 +40,8 @@ class TransformCodec:
     def __init__(self, format_: TransformFormat, dtype: torch.dtype, vocab_size: int) -> None:
         self.format, self._dtype = format_, dtype
         self.prediction = Prediction(vocab_size, format_.kept, rate=0.5 if format_.by_channel else 0.3)
+        self._unpacked: tuple[Arrays, Tensor] | None = None
+        """The last message with its coefficients, which `observe` needs right after the gradient."""
 
     def encode(self, tensor: Tensor, known: Known = NOTHING) -> Arrays:
         """Return the arrays of a message. They are computed on the tensor's device."""
@@ -88,7 +90,9 @@ class TransformCodec:
     def observe(self, arrays: Arrays, device: str, known: Known) -> Tensor:
         """Return what both sides learn from a message: sums to be added over all messages of the step."""
         assert known.ids is not None
-        return self.prediction.observe(self._coefficients(arrays, device, known.ids), self._predictors(known.ids))
+        z_BTK = self._coefficients(arrays, device, known.ids)
+        self._unpacked = None
+        return self.prediction.observe(z_BTK, self._predictors(known.ids))
 
     def _unpredicted(self, tensor: Tensor, known: Known) -> tuple[Tensor, Tensor]:
         """Return the coefficients [B, T, K] before rounding, and the bf16 scales [B, 1] to which they are relative."""
@@ -101,6 +105,11 @@ class TransformCodec:
 
     def _coefficients(self, arrays: Arrays, device: str, ids: Tensor | None) -> Tensor:
         check_arrays(self.format, arrays, () if ids is None else (len(ids), ids.shape[1] + 1, self.format.width))
+        if self._unpacked is None or self._unpacked[0] is not arrays:
+            self._unpacked = arrays, self._unpack(arrays, device, ids)
+        return self._unpacked[1].to(device)
+
+    def _unpack(self, arrays: Arrays, device: str, ids: Tensor | None) -> Tensor:
         parts = [share_memory(array).to(device) for array in arrays[:-1]]
         if not self.format.by_channel:
             return decode_rotated(*parts)
