@@ -9,11 +9,14 @@ from typing import Any
 from orchestrator.telemetry.format.text import count, duration, loss, loss_unit, share, size
 from orchestrator.telemetry.page.markup import Markup, tag
 
+MAX_TILES = 6
+"""So many fit into one row."""
+
 
 def tiles(report: Mapping[str, Any]) -> Markup:
     """Return tiles with loss, speed and size of a run."""
     found = [tile(report) for tile in (_own_work, _loss, _speed, _tokens, _participants, _share, _bytes)]
-    return tag("div", *(tile for tile in found if tile), class_="tiles")
+    return tag("div", *[tile for tile in found if tile][:MAX_TILES], class_="tiles")
 
 
 def _tile(label: str, value: str, unit: str = "", more: str = "") -> Markup:
@@ -36,7 +39,7 @@ def _own_work(report: Mapping[str, Any]) -> Markup | None:
         own += sum(len(step["counted"].get(name, ())) for name in names)
         everyone += sum(map(len, step["counted"].values()))
     more = f"{share(own / everyone)} of the work in these steps" if everyone else ""
-    return _tile(f"Computed by {names[0]}" if len(names) == 1 else "Computed here", count(own), "microbatches", more)
+    return _tile("Computed here", count(own), "microbatches", more)
 
 
 def _loss(report: Mapping[str, Any]) -> Markup:

@@ -140,4 +140,4 @@ def test_the_page_of_a_home_shows_its_share_of_the_work() -> None:
     report["config"]["mesh"] = {"participants": ["ann"]}
     for step in report["steps"]:
         step["counted"] = {"ann": [0], "bob": [1], "cat": [0, 1]}
-    assert re.search(r"Computed by ann2microbatches25\S*\s?% of the work", read(render_page(report)).text)
+    assert re.search(r"Computed here2microbatches25\S*\s?% of the work", read(render_page(report)).text)
