@@ -183,7 +183,8 @@ class ParticipantRuntime:
     def _begin(self, members: tuple[Voter, ...]) -> None:
         """Make the step protocol; without `members` it joins a run that others have begun."""
         spec, state = self.spec, self._acceptor_state
-        generation = state.generation if state is not None else self.gossip.generation
+        own = self.gossip.core.record  # gossip raises its generation above that of a process with a wrong clock
+        generation = state.generation if state is not None else own.generation
         protocol = StepProtocol(
             step_setup(spec),
             Voter(self.transport.peer_id, generation, spec.name, spec.stage.index),
