@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from actors.messaging.gossip_driver import GossipDriver
+from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.messages import Accepted
 from actors.steps.core import events
 from actors.steps.core.effects import Effect, SaveAcceptorState, Send
@@ -42,7 +42,7 @@ def test_all_invariants_hold_in_runs_with_random_faults() -> None:
         pytest.param(9136, id="a founder returns without its disk after others have joined"),
         pytest.param(9159, id="the leader dies while it announces the first decision"),
         pytest.param(9171, id="the report of an average is lost"),
-        pytest.param(20372, id="a newcomer gets a late answer to its first request"),
+        pytest.param(42472, id="a newcomer gets a late answer to its first request"),
         pytest.param(31015, id="a founder returns without its disk, and with an earlier clock"),
     ],
 )
@@ -136,13 +136,11 @@ def test_a_return_that_is_not_reported_to_the_step_protocol_is_detected(planted:
 
 def test_a_process_that_reuses_a_generation_is_detected(planted: pytest.MonkeyPatch) -> None:
     """With its disk it has lost the votes that it gave in that generation."""
-    right = GossipDriver.__init__
 
-    def same(self: GossipDriver, *given: object) -> None:
-        right(self, *given)  # type: ignore[arg-type]
-        self.generation = 7
+    def same(peer_id: str, generation: int, name: str, stage: int) -> Voter:
+        return Voter(peer_id, 7 if generation else 0, name, stage)
 
-    planted.setattr(GossipDriver, "__init__", same)
+    planted.setattr("actors.participant.runtime.Voter", same)
     assert_caught(forgetful(), "forgets")
 
 

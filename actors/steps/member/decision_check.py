@@ -63,7 +63,7 @@ class DecisionCheck:
     def _leaves_out(self, message: Decided) -> bool:
         """Whether a message skips decisions that its sender may have: it answers no request, or an earlier one."""
         known, shown = self._context.decision.slot, {one.decision.slot for one in message.earlier or ()}
-        skips = known + 1 not in {*shown, message.decision.slot}
+        skips = any(slot not in shown for slot in range(known + 1, message.decision.slot))
         return skips and (message.earlier is None or any(slot <= known for slot in shown))
 
     def _follows_ticket(self, peer: str, message: Decided) -> bool:
