@@ -42,7 +42,7 @@ def test_all_invariants_hold_in_runs_with_random_faults() -> None:
         pytest.param(9136, id="a founder returns without its disk after others have joined"),
         pytest.param(9159, id="the leader dies while it announces the first decision"),
         pytest.param(9171, id="the report of an average is lost"),
-        pytest.param(42472, id="a newcomer gets a late answer to its first request"),
+        pytest.param(20372, id="a newcomer gets a late answer to its first request"),
         pytest.param(31015, id="a founder returns without its disk, and with an earlier clock"),
     ],
 )

@@ -78,6 +78,8 @@ class RunInvariants:
         if participant not in self._told:
             self._told[participant] = decision.slot
             self._newest_process_at = max(self.decisions, default=0)
+        elif self._told[participant] < 0:  # the records of a newcomer begin with its first decision
+            self._told[participant] = decision.slot
         match effect:
             case effects.SaveAcceptorState(vote):
                 self._remembers(peer, vote)
