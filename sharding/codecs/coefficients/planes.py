@@ -12,7 +12,7 @@ from torch import Tensor
 def pack(codes_ND: Tensor, bits: int) -> Tensor:
     """Return the planes [N, P, W] of uint8 codes with P = `bits` bits."""
     padded_ND = torch.nn.functional.pad(codes_ND, (0, -codes_ND.shape[-1] % 8))
-    parts_N18W = padded_ND.unflatten(-1, (1, 8, -1))
+    parts_N18W = torch.unflatten(padded_ND, -1, (1, 8, -1))
     bit_P11, place_81 = _shifts(bits, codes_ND.device)
     return (((parts_N18W >> bit_P11) & 1) << place_81).sum(2, dtype=torch.uint8)
 
