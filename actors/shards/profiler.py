@@ -5,13 +5,16 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from heapq import nlargest
 from typing import Protocol
 
 from actors.interface.spec import ParticipantSpec
 from actors.shards.group import JobResult, ShardTimes
-from actors.steps.consensus.commit_record import WORK, StepProfile
+from actors.shards.timeline_recorder import TimelineRecorder
+from actors.steps.consensus.commit_record import WORK, DeviceState, LinkState, StepProfile
 from actors.steps.core.shard_jobs import Job, JobKind
+from actors.steps.pipeline.schedules import schedule_of
 from actors.transport.emulation.shaping import Bucket
 from actors.transport.links.busy_time import TransferTime
 from actors.transport.wire.values import LinkInfo
@@ -25,6 +28,15 @@ PASSES = {
     JobKind.LOSS: 1 + BACKWARD_COST,
 }
 """What each kind of job costs, in forward passes."""
+STATES = {
+    JobKind.FORWARD: DeviceState.FORWARD,
+    JobKind.EVALUATE: DeviceState.FORWARD,
+    JobKind.BACKWARD: DeviceState.BACKWARD,
+    JobKind.WEIGHTS: DeviceState.WEIGHTS,
+    JobKind.LOSS: DeviceState.BACKWARD,
+}
+TIMELINE_EVERY = 10
+"""Steps 1, 11, 21 and so on have a timeline. It makes a profile up to five times as large."""
 MAX_SENDERS, MIN_SHARE = 8, 0.05
 """A profile names so many senders whose tensors were arriving for the longest time, and at least this share of it."""
 NEW_LINK = LinkInfo("", "", True, None, 0, 0, 0)
@@ -77,9 +89,15 @@ class StepProfiler:
         """Until when waiting is counted, and the links' `transfers` then."""
         self._working = 0
         """Jobs and operations that the shards have now."""
+        self._updating = 0
+        """Updates and exports among them."""
         self._averaging = False
-        self._uploads = self._uploaded = 0.0
-        """The links' time for uploads when it was counted last, and the part for microbatches that is not reported."""
+        self._lines = (self._links.transfers.uploads, self._links.transfers.downloads)
+        self._line_times, self._for_microbatches = [0.0, 0.0], [0.0, 0.0]
+        """The time of both lines when it was counted last, and the part for microbatches that is not reported."""
+        self._timeline: TimelineRecorder | None = None
+        self._forward_share = schedule_of(spec.train).cost(JobKind.FORWARD) / schedule_of(spec.train).cost(JobKind.LOSS)
+        """Of a job of the last stage, which computes both passes."""
         self._waited = {"link": 0.0, "peers": 0.0}
         self._times = self._reported = ShardTimes()
         self._seen: dict[str, LinkInfo] = {}
@@ -94,15 +112,17 @@ class StepProfiler:
         self._times = self._reported = ShardTimes()
 
     @contextmanager
-    def working(self) -> Iterator[None]:
-        """The shards have a job or an operation as long as this lasts."""
+    def working(self, *, update: bool = False) -> Iterator[None]:
+        """The shards have a job or an operation as long as this lasts. `update`: an update, or a gradient's export."""
         self._settle()
         self._working += 1
+        self._updating += update
         try:
             yield
         finally:
             self._settle()
             self._working -= 1
+            self._updating -= update
 
     def begin(self, *, averaging: bool) -> None:
         """The participant begins to average, or to compute microbatches."""
@@ -112,18 +132,32 @@ class StepProfiler:
             self._link_news()
         self._averaging = averaging
 
+    def begin_step(self, step: int) -> None:
+        """The step before this one is decided."""
+        timeline = self._timeline = TimelineRecorder(self._clock()) if step % TIMELINE_EVERY == 1 else None
+        for line, state in zip(self._lines, (LinkState.SENDING, LinkState.RECEIVING), strict=True):
+            line.watch = None if timeline is None else partial(timeline.add, state)
+            line.fade()
+
     def computed(self, job: Job, result: JobResult) -> None:
         """A job has ended."""
         self._flops += self._job_flops * PASSES[job.kind]
         self._times = result.times
+        if self._timeline is not None:
+            now = self._clock()
+            began = now - result.seconds
+            middle = began + self._forward_share * result.seconds if job.kind is JobKind.LOSS else began
+            self._timeline.add(DeviceState.FORWARD, began, middle)
+            self._timeline.add(STATES[job.kind], middle, now)
 
-    def upload_seconds(self) -> float:
-        """Return how long the tensors of microbatches have waited for the uplink since the last call."""
-        seconds, self._uploaded = self._uploaded, 0.0
-        return seconds
+    def line_seconds(self) -> tuple[float, float]:
+        """Return how long the own uplink and downlink have needed for microbatches since the last call."""
+        seconds, self._for_microbatches = self._for_microbatches, [0.0, 0.0]
+        up, down = (one and one * line.own_share() for one, line in zip(seconds, self._lines, strict=True))
+        return up, down
 
     def _settle(self) -> None:
-        """Count the time since the last call in which the shards had nothing to do, and that of the uplink."""
+        """Count the time since the last call in which the shards had nothing to do, and that of both lines."""
         now, transfers = self._clock(), self._links.transfers.seconds
         if self._began is not None and not self._working:
             waited = now - self._settled_at
@@ -131,10 +165,13 @@ class StepProfiler:
             self._waited["link"] += link
             if self._averaging:
                 self._waited["peers"] += waited - link
-        uploads = self._links.transfers.uploads.seconds
-        if self._began is not None and not self._averaging:
-            self._uploaded += uploads - self._uploads
-        self._settled_at, self._transfers, self._uploads = now, transfers, uploads
+        for number, line in enumerate(self._lines):
+            if self._began is not None and not self._averaging:
+                self._for_microbatches[number] += line.seconds - self._line_times[number]
+            self._line_times[number] = line.seconds
+        if self._timeline is not None and self._working == self._updating and (self._updating or self._averaging):
+            self._timeline.add(DeviceState.UPDATE if self._updating else DeviceState.AVERAGING, self._settled_at, now)
+        self._settled_at, self._transfers = now, transfers
 
     # Called by the step protocol
 
@@ -159,6 +196,7 @@ class StepProfiler:
             flops=flops,
             peak_flops=self._peak_flops,
             peak_memory=times.peak_memory,
+            timeline=None if self._timeline is None else self._timeline.timeline(self._settled_at),
         )
 
     def _link_news(self) -> tuple[int, int, list[tuple[str, float]]]:

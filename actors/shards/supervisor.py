@@ -174,8 +174,8 @@ class ShardSupervisor:
                 result = await running
             if group is self._group:
                 self._profiler.computed(job, result)
-                upload_s = self._profiler.upload_seconds()
-                self._tell(events.Computed(job, result.tensors, result.loss, result.seconds, upload_s))
+                lines = self._profiler.line_seconds()
+                self._tell(events.Computed(job, result.tensors, result.loss, result.seconds, *lines))
 
         self._spawn(finish(), self._number - 1)
 
@@ -191,14 +191,17 @@ class ShardSupervisor:
                 self._snapshot_failed(operation, "earlier snapshots are still being written")
                 return
             self._saving += 1
-        if isinstance(operation, effects.ExportGradient | effects.ApplyUpdate):
+        is_update = isinstance(operation, effects.ExportGradient | effects.ApplyUpdate)
+        if is_update:
             self._profiler.begin(averaging=isinstance(operation, effects.ExportGradient))
+        if isinstance(operation, effects.ApplyUpdate):
+            self._profiler.begin_step(operation.step + 1)
         if isinstance(operation, effects.LoadState) and self._chunks is not None:
             self._chunks.complete()
         running = group.submit(operation)
 
         async def finish() -> None:
-            with self._profiler.working():
+            with self._profiler.working(update=is_update):
                 answer = await running
             if isinstance(answer, StateWritten):
                 answer = await asyncio.to_thread(_exported, answer)

@@ -19,7 +19,7 @@ from orchestrator.ledger.genesis import Genesis, LedgerError
 from orchestrator.telemetry.format.files import Journal, read_journal
 
 NAME = "decisions.jsonl"
-FORMAT = 1
+FORMAT = 2
 """Version of the file. Goes up with every change of `Decision`, as signatures are about all of its fields."""
 _CONVERTER = converter_for(ProvenDecision)
 

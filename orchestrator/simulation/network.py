@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -56,10 +57,17 @@ class Network:
         self._numbers = 0
         self._free_at: dict[str, float] = {}
         self._ordered: dict[tuple[str, str], float] = {}
+        self._downlinks: dict[str, float] = {}
+        """Node -> bytes/s that it can receive over ordered links, if that is limited."""
+        self._received_at: dict[str, float] = {}
 
     def set_pair(self, sender: str, receiver: str, quality: Quality) -> None:
         """Set the quality of the link from one node to another."""
         self._pairs[sender, receiver] = quality
+
+    def limit_downlink(self, receiver: str, bytes_per_s: float) -> None:
+        """Set the rate that all ordered links to a node share."""
+        self._downlinks[receiver] = bytes_per_s
 
     def partition(self, one: Iterable[str], other: Iterable[str], *, both: bool = True) -> int:
         """Begin a partition; returns its number."""
@@ -102,18 +110,21 @@ class Network:
             return None
         quality = self._pairs.get((sender, receiver), self.quality)
         at = now + quality.delay_s + quality.jitter_s * self._rng.random()
-        if seconds := self.upload_s(sender, receiver, nbytes):
-            at += self._queue(now, sender, seconds)
+        waits = self._queue(now, sender, nbytes / quality.up_bytes_per_s) if quality.up_bytes_per_s and nbytes else 0.0
+        if receiver in self._downlinks:  # bytes arrive while later ones are still being sent
+            received_at = max(now, self._received_at.get(receiver, 0.0)) + nbytes / self._downlinks[receiver]
+            self._received_at[receiver], waits = received_at, max(waits, received_at - now)
+        at += waits
         while quality.loss and self._rng.random() < quality.loss:
             at += 2 * quality.delay_s + 0.2
         at = max(at, self._ordered.get((sender, receiver), 0.0))
         self._ordered[sender, receiver] = at
         return at
 
-    def upload_s(self, sender: str, receiver: str, nbytes: int) -> float:
-        """Seconds that a message of this size occupies the sender's uplink."""
-        rate = self._pairs.get((sender, receiver), self.quality).up_bytes_per_s
-        return nbytes / rate if rate else 0.0
+    def transfer_s(self, sender: str, receiver: str, nbytes: int) -> float:
+        """Seconds that a message of this size takes by itself, on the slower one of uplink and downlink."""
+        up = self._pairs.get((sender, receiver), self.quality).up_bytes_per_s or math.inf
+        return nbytes / min(up, self._downlinks.get(receiver, math.inf))
 
     def _queue(self, now: float, sender: str, seconds: float) -> float:
         """Seconds until the sender has uploaded a message that takes `seconds` by itself."""

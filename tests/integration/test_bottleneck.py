@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
 import pytest
 
+from actors.steps.core.setup import ScheduleName
 from orchestrator.simulation.network import Quality
 from orchestrator.simulation.runtime.home import Home
 from orchestrator.simulation.runtime.numpy_model import base_spec
 from orchestrator.simulation.runtime.world import RuntimeWorld
 from orchestrator.telemetry.profile.bottleneck import Limit
-from orchestrator.telemetry.profile.run_profile import RunProfile
+from orchestrator.telemetry.profile.run_profile import RunProfile, newest_timeline
 from tests.integration.helpers import committed, of_stage
 
 STEPS = 6
@@ -66,12 +68,41 @@ def test_the_bottleneck_of_a_run_is_what_was_made_slow(
     assert (found.limit, set(found.participants), found.stage) == (limit, who, stage), found.sentence
 
 
-def test_a_replica_with_a_slow_uplink_gets_work_in_proportion_to_it() -> None:
-    """An activation of 32 kB takes 0.9 s, which is three times as long as its computation."""
+@pytest.mark.parametrize("line", ["uplink", "downlink"])
+@pytest.mark.parametrize(("slow", "beside"), [("s0r0", "s1r0"), ("s1r0", "s0r0")])
+def test_a_replica_with_a_slow_line_gets_work_in_proportion_to_it(line: str, slow: str, beside: str) -> None:
+    """A tensor of 32 kB takes 0.9 s, which is three times as long as the computation of its microbatch."""
     spec = base_spec(2, 2, steps=STEPS, num_microbatches=16, microbatch_size=8, seq_len=256, validate_every=0)
     with RuntimeWorld(1, [2, 2], spec, compute_s=0.3) as world:
-        _limit(world, world.named("s0r0"), 32_768 / 0.9)
+        if line == "uplink":
+            _limit(world, world.named(slow), 32_768 / 0.9)
+        else:
+            world.network.limit_downlink(world.named(slow).peer, 32_768 / 0.9)
         committed(world, STEPS)
         counted = world.invariants.steps[STEPS - 1].counted
-        assert len(counted["s0r0"]) == pytest.approx(4, abs=1)
-        assert len(counted["s1r0"]) == pytest.approx(8, abs=1)
+        assert len(counted[slow]) == pytest.approx(4, abs=1)
+        assert len(counted[beside]) == pytest.approx(8, abs=1)
+
+
+@pytest.mark.parametrize("schedule", list(ScheduleName))
+def test_the_timeline_of_a_step_shows_when_each_participant_computes_and_transfers(schedule: ScheduleName) -> None:
+    """Four microbatches take 0.9 s each in both stages, and each of their tensors 0.3 s on the uplink of stage 0."""
+    sizes = {"num_microbatches": 4, "microbatch_size": 8, "seq_len": 256}
+    spec = base_spec(2, 1, steps=3, validate_every=0, schedule=schedule, **sizes)
+    with RuntimeWorld(1, [1, 1], spec, compute_s=0.9) as world:
+        _limit(world, world.named("s0r0"), 32_768 / 0.3)
+        committed(world, 3)
+        timeline = newest_timeline(list(world.invariants.steps.values()))
+    assert timeline is not None and timeline["step"] == 1
+    first, last = timeline["participants"]
+
+    def seconds(lane: dict[str, Any], row: str, state: str) -> float:
+        return lane[row].count(state) * lane["slice_s"]
+
+    weights_s = 1.2 if schedule is ScheduleName.ZERO_BUBBLE else 0.0
+    for lane in (first, last):
+        computed = [seconds(lane, "devices", state) for state in "FBW"]
+        assert computed == pytest.approx([1.2, 2.4 - weights_s, weights_s], rel=0.3), "simulated jobs vary so much"
+    assert [seconds(first, "links", "s"), seconds(last, "links", "r")] == pytest.approx([1.2, 1.2], abs=0.15)
+    assert first["devices"].index("F") < first["links"].index("s") < last["devices"].index("F")
+    assert last["devices"].index("B") < first["devices"].index("B")

@@ -11,7 +11,7 @@ from actors.transport.wire.fields import Budget, converter_for
 from actors.transport.wire.schema import pack, unpack
 from checkpoint.storage.atomic_file import atomic_write, fsync_folder
 
-FORMAT = 4
+FORMAT = 5
 """Version of the file's content. Goes up with every change of `AcceptorState` or `Decision`."""
 _CONVERTER = converter_for(AcceptorState)
 _HASH_BYTES = 16

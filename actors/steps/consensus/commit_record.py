@@ -4,7 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass, field
+from enum import StrEnum
 from typing import Any
+
+MAX_SLICES = 512
+"""Of a timeline."""
 
 
 @dataclass(frozen=True)
@@ -17,6 +21,43 @@ class Traffic:
     """Bytes of gradient slices sent to other replicas of the stage."""
     control: int = 0
     """All other bytes: plans, reports, decisions, pings."""
+
+
+class DeviceState(StrEnum):
+    """What the devices of a participant do."""
+
+    FORWARD = "F"
+    BACKWARD = "B"
+    WEIGHTS = "W"
+    """They compute weight gradients apart from the backward pass."""
+    UPDATE = "U"
+    """They update the parameters, or export the gradient."""
+    AVERAGING = "A"
+    """They wait for the average."""
+    WAITING = "."
+
+
+class LinkState(StrEnum):
+    """Which way tensors pass the connection of a participant."""
+
+    SENDING = "s"
+    RECEIVING = "r"
+    BOTH = "b"
+    IDLE = "."
+
+
+@dataclass(frozen=True)
+class StepTimeline:
+    """What a participant did from the last decision to its report, in equal slices of time.
+
+    All participants learn of a decision at nearly the same time, so their timelines fit together without equal clocks.
+    """
+
+    slice_s: float
+    devices: str
+    """A `DeviceState` for each slice."""
+    links: str
+    """A `LinkState` for each slice."""
 
 
 @dataclass(frozen=True)
@@ -51,6 +92,8 @@ class StepProfile:
     """FLOP/s that the devices reach at most, together."""
     peak_memory: int = 0
     """Most bytes that one shard had at any time."""
+    timeline: StepTimeline | None = None
+    """Only some steps have one."""
 
     @property
     def busy(self) -> float:

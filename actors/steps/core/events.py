@@ -48,6 +48,8 @@ class Computed:
     """How long the shards were busy with it, pacing included."""
     upload_seconds: float = 0.0
     """How long the uplink was busy with activations and their gradients since the job before."""
+    download_seconds: float = 0.0
+    """The same for the downlink."""
 
 
 @dataclass(frozen=True)

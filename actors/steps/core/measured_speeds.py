@@ -4,7 +4,7 @@ from __future__ import annotations
 
 
 class MeasuredSpeeds:
-    """Tokens/s of each peer's shards, or of its uplink if that is slower."""
+    """Tokens/s of each peer's shards, or of its uplink or downlink if that is slower."""
 
     def __init__(self) -> None:
         self._speeds: dict[str, float] = {}

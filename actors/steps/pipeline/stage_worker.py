@@ -56,9 +56,9 @@ class StageWorker(Part):
         self._passed: dict[int, Route] = {}
         """Training microbatches that have come through here -> their last route."""
         self._tokens = 0
-        self._busy = self._uploading = 0.0
+        self._busy = self._uploading = self._downloading = 0.0
         self.tokens_per_s = 0.0
-        """Measured speed of the shards, forward and backward together, or that of the uplink if it is slower."""
+        """Measured speed of the shards, forward and backward together, or that of uplink or downlink if it is lower."""
 
     def decided(self, change: DecisionChange) -> None:
         """In another step, forget the last one; in the same step, continue."""
@@ -152,6 +152,7 @@ class StageWorker(Part):
             return
         self._busy += event.seconds
         self._uploading += event.upload_seconds
+        self._downloading += event.download_seconds
         entry = self._entries.get((job.purpose, job.index))
         loss = self._losses.pop(job.number, event.loss)
         new = job.kind in COUNTED and self._queue.counts(job.number) and self._count(job.index, loss)
@@ -223,7 +224,7 @@ class StageWorker(Part):
 
     def _learn_speed(self) -> None:
         if self._tokens and self._busy > 0:
-            self.tokens_per_s = self._tokens / max(self._busy, self._uploading)
+            self.tokens_per_s = self._tokens / max(self._busy, self._uploading, self._downloading)
 
     def confirms(self, counted: Mapping[str, Iterable[int]]) -> bool:
         """Whether what was counted here has come from, and gone to, those who have counted it in the stages beside."""
@@ -244,6 +245,7 @@ class StageWorker(Part):
         self._tokens //= 2
         self._busy /= 2
         self._uploading /= 2
+        self._downloading /= 2
         return self.tokens_per_s
 
     # Averaging

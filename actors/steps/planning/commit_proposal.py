@@ -14,7 +14,8 @@ from actors.steps.core.arrays import same_squares
 from actors.steps.core.step_state import StepContext
 
 MAX_PROFILES = 64
-"""Participants whose profile is in a commit record. Each adds 250 bytes to a message of at most a mebibyte."""
+"""Participants whose profile is in a commit record. Each adds 250 bytes to a message of at most a mebibyte, and up to
+1 kB more with a timeline."""
 
 
 def clip_factor(norm: float, clip: float) -> float:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from actors.steps.consensus.commit_record import SUMMED, CommitRecord, StepProfile
+from actors.steps.consensus.commit_record import MAX_SLICES, SUMMED, CommitRecord, StepProfile, StepTimeline
 from actors.steps.consensus.decision import Decision
 from actors.steps.core.step_state import StepContext
 
@@ -16,6 +16,8 @@ MAX_TEXT = 128
 """Length of a name, a hash or a signature."""
 MAX_SENDERS = 64
 """In a profile."""
+MIN_SLICE_S, MAX_SLICE_S = 1e-6, 1e6
+"""Of a timeline."""
 
 
 def are_counts(values: Iterable[float]) -> bool:
@@ -24,10 +26,18 @@ def are_counts(values: Iterable[float]) -> bool:
 
 
 def is_profile(profile: StepProfile) -> bool:
-    """Whether a profile is small and has only numbers."""
+    """Whether a profile is small, and its figures are numbers."""
     figures = (*(getattr(profile, name) for name in SUMMED), *profile.arriving.values(), profile.peak_flops)
     small = len(profile.arriving) <= MAX_SENDERS and all(len(name) <= MAX_TEXT for name in profile.arriving)
-    return small and all(abs(value) <= MAX_FIGURE for value in figures)
+    return small and all(abs(value) <= MAX_FIGURE for value in figures) and _is_timeline(profile.timeline)
+
+
+def _is_timeline(timeline: StepTimeline | None) -> bool:
+    if timeline is None:
+        return True
+    slices = timeline.devices + timeline.links
+    small = len(timeline.devices) == len(timeline.links) <= MAX_SLICES and slices.isascii()
+    return small and MIN_SLICE_S <= timeline.slice_s <= MAX_SLICE_S
 
 
 def is_record(context: StepContext, decision: Decision, record: CommitRecord) -> bool:

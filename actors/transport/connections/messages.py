@@ -9,10 +9,10 @@ from dataclasses import dataclass
 
 from actors.transport.wire.schema import Lane, MessageRegistry
 
-PROTOCOL = 4
+PROTOCOL = 5
 """Raised when messages change. Neighbouring versions understand each other; see "Upgrades" in docs/paths.md."""
-FIRST_UPGRADABLE = 4
-"""Earlier versions refuse all others."""
+FIRST_UPGRADABLE = 5
+"""Earlier versions work only with themselves."""
 SOFTWARE = "0.1.0"
 """Version of the package. It appears in refusals and is not compared."""
 

@@ -1,6 +1,11 @@
-"""The time covered by intervals that may overlap."""
+"""How long tensors were on their way, and how much of that a participant's own connection has caused."""
 
 from __future__ import annotations
+
+from collections.abc import Callable
+
+SMALL_SHARE = 0.25
+"""The rate of a peer is not trusted if it has less than this share of the bytes of the peer with the most."""
 
 
 class BusyTime:
@@ -8,12 +13,55 @@ class BusyTime:
 
     def __init__(self) -> None:
         self.seconds = 0.0
+        self.watch: Callable[[float, float], None] | None = None
+        """Gets begin and end of each interval that is counted."""
         self._until = 0.0
 
-    def add(self, began: float, ended: float) -> None:
-        """Add an interval. Intervals come in the order of their ends; a gap before the last end is not filled later."""
-        self.seconds += max(0.0, ended - max(began, self._until))
-        self._until = max(self._until, ended)
+    def add(self, began: float, ended: float) -> float:
+        """Add an interval; return the seconds that it adds.
+
+        Intervals come in the order of their ends; a gap before the last end is not filled later.
+        """
+        began = max(began, self._until)
+        if ended <= began:
+            return 0.0
+        self.seconds, self._until = self.seconds + ended - began, ended
+        if self.watch is not None:
+            self.watch(began, ended)
+        return ended - began
+
+
+class LineTime(BusyTime):
+    """The time in which tensors passed a participant's uplink, or its downlink.
+
+    A transfer is as slow as the slower one of two lines, the sender's and the receiver's. The own line is at least as
+    fast as the fastest peer was served, so the time beyond that was caused by others.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._recent_s = 0.0
+        self._peers: dict[str, tuple[float, float]] = {}
+        """Peer id -> recent bytes, and the seconds that they took."""
+
+    def add_transfer(self, peer: str, nbytes: int, began: float, ended: float) -> None:
+        """Add an interval in which so many bytes passed to or from a peer."""
+        self._recent_s += self.add(began, ended)
+        earlier_bytes, earlier_s = self._peers.get(peer, (0.0, 0.0))
+        self._peers[peer] = (earlier_bytes + nbytes, earlier_s + ended - began)
+
+    def own_share(self) -> float:
+        """Return the share of the recent time that this line would have needed with fast peers, from 0 to 1."""
+        most = max((nbytes for nbytes, _ in self._peers.values()), default=0.0)
+        if most <= 0 or self._recent_s <= 0:
+            return 1.0
+        byte_s = min(seconds / nbytes for nbytes, seconds in self._peers.values() if nbytes >= SMALL_SHARE * most)
+        return min(1.0, sum(nbytes for nbytes, _ in self._peers.values()) * byte_s / self._recent_s)
+
+    def fade(self) -> None:
+        """Halve the weight of all transfers so far. Peers that have less than a byte left are forgotten."""
+        self._recent_s /= 2
+        self._peers = {peer: (nbytes / 2, seconds / 2) for peer, (nbytes, seconds) in self._peers.items() if nbytes > 1}
 
 
 class TransferTime(BusyTime):
@@ -21,10 +69,17 @@ class TransferTime(BusyTime):
 
     def __init__(self) -> None:
         super().__init__()
-        self.uploads = BusyTime()
-        """The part in which they waited for its uplink."""
+        self.uploads = LineTime()
+        """The part in which they waited to be sent."""
+        self.downloads = LineTime()
+        """The part in which they had arrived in part."""
 
-    def add_upload(self, began: float, ended: float) -> None:
-        """Add an interval in which a tensor waited for the uplink."""
+    def add_upload(self, peer: str, nbytes: int, began: float, ended: float) -> None:
+        """Add an interval in which so many bytes of tensors waited to be sent to a peer."""
         self.add(began, ended)
-        self.uploads.add(began, ended)
+        self.uploads.add_transfer(peer, nbytes, began, ended)
+
+    def add_download(self, peer: str, nbytes: int, began: float, ended: float) -> None:
+        """Add an interval in which so many bytes of a tensor arrived from a peer."""
+        self.add(began, ended)
+        self.downloads.add_transfer(peer, nbytes, began, ended)

@@ -24,7 +24,9 @@ _PIECES_PER_TURN = 4
 class LinkLane:
     """The control or the bulk lane of the link to one peer."""
 
-    def __init__(self, lane: Lane, shaper: Shaper | None, uplink: UplinkScheduler, transfers: TransferTime) -> None:
+    def __init__(
+        self, lane: Lane, peer_id: str, shaper: Shaper | None, uplink: UplinkScheduler, transfers: TransferTime
+    ) -> None:
         self.lane = lane
         self.outbox = Outbox(OUTBOX_LIMITS[lane], BACKGROUND_LIMIT, lambda: uplink.may_begin(self))
         self.connection: Connection | None = None
@@ -43,7 +45,9 @@ class LinkLane:
         """When bytes arrived last."""
         self._waiting_since: float | None = None
         """Since when an ordinary message waits for the socket; None if none does."""
-        self._transfers = transfers
+        self._last_piece = 0
+        """Bytes that were written then."""
+        self._peer_id, self._transfers = peer_id, transfers
         self._shaper = shaper
         self._uplink = uplink
         self._pump_scheduled = False
@@ -114,7 +118,7 @@ class LinkLane:
         self.received_bytes += nbytes
         if in_payload:
             self.arriving_s += now - self.heard_at
-            self._transfers.add(self.heard_at, now)
+            self._transfers.add_download(self._peer_id, nbytes, self.heard_at, now)
         self.heard_at = now
 
     def on_ack(self, received: int) -> None:
@@ -131,12 +135,12 @@ class LinkLane:
             if not self.outbox.has_ordinary:
                 self._uplink.on_drained()
             if self.lane is Lane.BULK:
-                self._count_wait()
+                self._count_wait(len(piece))
         return piece
 
-    def _count_wait(self) -> None:
+    def _count_wait(self, nbytes: int) -> None:
         """Count the time since the last piece if ordinary messages waited since then."""
         now = self._loop.time()
         if self._waiting_since is not None:
-            self._transfers.add_upload(self._waiting_since, now)
-        self._waiting_since = now if self.outbox.has_ordinary else None
+            self._transfers.add_upload(self._peer_id, self._last_piece, self._waiting_since, now)
+        self._waiting_since, self._last_piece = now if self.outbox.has_ordinary else None, nbytes

@@ -81,7 +81,7 @@ class PeerLink:
         self, peer: Peer, host: LinkHost, shaper: Shaper | None, uplink: UplinkScheduler, *, dials: bool
     ) -> None:
         self.peer = peer
-        self.lanes = {lane: LinkLane(lane, shaper, uplink, host.transfers) for lane in Lane}
+        self.lanes = {lane: LinkLane(lane, peer.peer_id, shaper, uplink, host.transfers) for lane in Lane}
         self._host = host
         self._loop = asyncio.get_running_loop()
         self._liveness = Liveness(host.profile, self._loop.time())

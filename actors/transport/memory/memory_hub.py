@@ -31,7 +31,7 @@ class MemoryPeer(Protocol):
         """Whether fault injection drops messages from a peer."""
 
     def take(self, sender: MemoryPeer, buffers: Sequence[memoryview], transfer_s: float) -> None:
-        """A frame from a peer's process arrived, which has occupied the peer's uplink for `transfer_s`."""
+        """A frame from a peer's process arrived, whose bytes have taken `transfer_s`."""
 
     def take_gossip(self, peer_id: str, data: bytes) -> None:
         """A gossip message from a peer arrived."""
@@ -50,7 +50,7 @@ class LinkConditions(Protocol):
         """Return the delays after which a message over a link arrives: none if it is lost, two if it arrives twice."""
 
     def transfer_s(self, sender: str, receiver: str, nbytes: int) -> float:
-        """Return how long a message occupies the sender's uplink."""
+        """Return how long the bytes of a message take: on the sender's uplink or the receiver's downlink."""
 
     def gossip_arrivals(self, sender: str, receiver: str) -> tuple[float, ...]:
         """The same for a gossip message."""

@@ -215,11 +215,13 @@ class MemoryTransport:
         for delay in conditions.link_arrivals(self._peer_id, peer_id, frame.nbytes):
             other.loop.call_later(delay, other.take, self, copies, seconds)
             if seconds:
-                self.loop.call_later(delay, self._count_upload, seconds)
+                self.loop.call_later(delay, self._count_upload, peer_id, frame.nbytes, seconds)
+        if tensors and not seconds:
+            self._count_upload(peer_id, frame.nbytes, 0.0)
         return frame.nbytes
 
-    def _count_upload(self, seconds: float) -> None:
-        self.transfers.add_upload(self.loop.time() - seconds, self.loop.time())
+    def _count_upload(self, peer_id: str, nbytes: int, seconds: float) -> None:
+        self.transfers.add_upload(peer_id, nbytes, self.loop.time() - seconds, self.loop.time())
 
     def take(self, sender: MemoryPeer, buffers: Sequence[memoryview], transfer_s: float) -> None:
         """A frame from a peer's process arrived. It is dropped if the link belongs to another process of the peer."""
@@ -230,7 +232,8 @@ class MemoryTransport:
             return
         inbox = self._inboxes.setdefault(peer_id, _Inbox(self, peer_id, self._registry))
         inbox.arriving_s += transfer_s
-        self.transfers.add(self.loop.time() - transfer_s, self.loop.time())
+        now = self.loop.time()
+        self.transfers.add_download(peer_id, sum(map(len, buffers)), now - transfer_s, now)
         try:
             inbox.take(buffers)
         except WireError as error:

@@ -64,7 +64,10 @@ def virtual_run(config: RunConfig, seed: int = 1) -> WanRun:
         for home in world.homes.values():
             own = settings_of(emulate, "", home.spec.stage.index, home.spec.replica)
             world.speeds[home.name] = own.tokens_per_s / emulate.tokens_per_s
-            up = HomeConnection.of_mbps(own.up_mbps, 0, 0).up if own.up_mbps else 0.0
+            line = HomeConnection.of_mbps(own.up_mbps, own.down_mbps, 0)
+            up = line.up if own.up_mbps else 0.0
+            if own.down_mbps:
+                world.network.limit_downlink(home.peer, line.down)
             for other in world.homes:
                 world.network.set_pair(home.peer, other, Quality(delay_s, 0.0, up_bytes_per_s=up))
         steps = virtual_steps(world)

@@ -60,10 +60,11 @@ class PlannedStep:
         return StepForecast(self._pipeline(record), averaging, agreement + self.update_s)
 
     def _speed(self, replica: StageReplica) -> float:
-        """Return the microbatches a second that its device and its uplink allow."""
-        sent = self.boundaries[replica.stage - 1].backward if replica.stage else 0.0
-        sent += self.boundaries[replica.stage].forward if replica.stage < len(self.boundaries) else 0.0
-        return 1 / max(replica.microbatch_s, sent / replica.connection.up)
+        """Return the microbatches a second that its device, its uplink and its downlink allow."""
+        nothing = BoundaryBytes(0, 0)
+        before, after = (nothing, *self.boundaries, nothing)[replica.stage : replica.stage + 2]
+        sent, received = before.backward + after.forward, before.forward + after.backward
+        return 1 / max(replica.microbatch_s, sent / replica.connection.up, received / replica.connection.down)
 
     def _pipeline(self, record: bool) -> PipelineTimes:
         """Simulate the microbatches, with every n-th replica if there are many."""

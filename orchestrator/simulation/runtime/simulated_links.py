@@ -33,8 +33,8 @@ class SimulatedLinks:
         return () if at is None else (at - self._now(),)
 
     def transfer_s(self, sender: str, receiver: str, nbytes: int) -> float:
-        """The size over the rate of the uplink, if it is limited."""
-        return self._network.upload_s(sender, receiver, nbytes)
+        """The size over the rate of the uplink or the downlink, whichever is lower."""
+        return self._network.transfer_s(sender, receiver, nbytes)
 
     def gossip_arrivals(self, sender: str, receiver: str) -> tuple[float, ...]:
         """As datagrams: messages can be lost, duplicated and reordered."""

@@ -1,4 +1,4 @@
 """The report's HTML page: charts, timeline, picture of the mesh.
 
-Imports: orchestrator.telemetry.format.
+Imports: actors.steps.consensus, orchestrator.telemetry.format.
 """

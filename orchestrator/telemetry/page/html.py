@@ -13,6 +13,7 @@ from orchestrator.telemetry.page.charts import Series, line_chart, stacked_bars
 from orchestrator.telemetry.page.markup import Markup, join, svg, tag
 from orchestrator.telemetry.page.mesh_picture import mesh_picture, stage_class
 from orchestrator.telemetry.page.page_style import SCRIPT, STYLE
+from orchestrator.telemetry.page.step_timeline import LEGEND, step_timeline
 from orchestrator.telemetry.page.tiles import tiles
 from orchestrator.telemetry.page.time_bars import ACTIVITIES, time_bars
 from orchestrator.telemetry.page.timeline import GLYPHS, timeline, tone
@@ -45,6 +46,8 @@ def _sections(report: Mapping[str, Any]) -> list[Markup]:
         parts.append(tag("div", _bytes(report), _counted(report), class_="pair"))
     if any(participant["profile"] for participant in report["participants"]):
         parts.append(_time(report))
+    if report["timeline"] is not None:
+        parts.append(_step(report))
     if report["participants"]:
         hint = "Colour shows the stage; pale while joining, dotted after a loss. "
         hint += "✕ problem, ▲ problem that has passed, ◆ other event."
@@ -143,6 +146,13 @@ def _time(report: Mapping[str, Any]) -> Markup:
     hint = f"{bottleneck['sentence']}." if bottleneck is not None else ""
     legend = _legend([(text, f"time-{name}") for name, text in ACTIVITIES.items()])
     return _section("Where the time went", hint, legend, time_bars(report["participants"]))
+
+
+def _step(report: Mapping[str, Any]) -> Markup:
+    schedule = report["config"].get("train", {}).get("schedule")
+    hint = f"Step {report['timeline']['step']}" + (f" with the schedule {schedule}" if schedule else "")
+    hint += ", from the decision before it until the gradients are averaged."
+    return _section("One step", hint, _legend(LEGEND), step_timeline(report["timeline"]))
 
 
 def _incidents(report: Mapping[str, Any]) -> Markup:

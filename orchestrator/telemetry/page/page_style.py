@@ -85,6 +85,7 @@ text-align:center;border-radius:8px;background:var(--card);box-shadow:inset 0 0 
 .event.good{color:var(--good)}.event.bad{color:var(--bad);font-weight:700}.event.note{color:var(--note)}
 .dense .lane{min-height:17px}.dense .track{height:13px}.dense .who{font-size:11px;line-height:1.2}
 .dense .event{line-height:13px;width:13px;font-size:8px}
+.step .lane{min-height:27px}.step .track{height:20px;background:none}.step svg{height:20px;shape-rendering:crispEdges}
 .axis .scale{position:relative;height:18px;font-size:11.5px;color:var(--soft);white-space:nowrap}
 .scale span{position:absolute;transform:translateX(-50%)}.scale span:first-child{transform:none}
 .scale span:last-child{transform:translateX(-100%)}

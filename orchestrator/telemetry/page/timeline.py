@@ -47,8 +47,8 @@ def timeline(report: Mapping[str, Any]) -> Markup:
         marks.setdefault(incident["participant"] if incident["participant"] in names else "", []).append(incident)
     rows = [_lane(lane, span, marks.get(lane["name"], [])) for lane in report["participants"]]
     if "" in marks:
-        rows.insert(0, _row("run", "", [_mark(incident, span) for incident in marks[""]]))
-    return tag("div", *rows, _axis(span), class_="lanes dense" if len(rows) > DENSE else "lanes")
+        rows.insert(0, lane_row("run", "", [_mark(incident, span) for incident in marks[""]]))
+    return tag("div", *rows, time_axis(span[1] - span[0]), class_="lanes dense" if len(rows) > DENSE else "lanes")
 
 
 def _lane(lane: Mapping[str, Any], span: tuple[float, float], incidents: Sequence[Mapping[str, Any]]) -> Markup:
@@ -65,10 +65,11 @@ def _lane(lane: Mapping[str, Any], span: tuple[float, float], incidents: Sequenc
                 f"from {moment(segment['start'])}, for {lasted}",
             )
         )
-    return _row(lane["name"], f"stage {lane['stage']}", [*bars, *(_mark(incident, span) for incident in incidents)])
+    return lane_row(lane["name"], f"stage {lane['stage']}", [*bars, *(_mark(incident, span) for incident in incidents)])
 
 
-def _row(name: str, note: str, content: Sequence[str]) -> Markup:
+def lane_row(name: str, note: str, content: Sequence[str]) -> Markup:
+    """Return a lane with its label."""
     label = tag("div", tag("b", shorten(name, 24)), tag("span", note), class_="who", title=name)
     return tag("div", label, tag("div", *content, class_="track"), class_="lane")
 
@@ -84,10 +85,10 @@ def _mark(incident: Mapping[str, Any], span: tuple[float, float]) -> Markup:
     )
 
 
-def _axis(span: tuple[float, float]) -> Markup:
-    start, end = span
+def time_axis(seconds: float) -> Markup:
+    """Return the axis below lanes of this duration."""
     ticks = [
-        tag("span", "0" if part == 0 else duration((end - start) * part), style=f"left:{part * 100:g}%")
+        tag("span", "0" if part == 0 else duration(seconds * part), style=f"left:{part * 100:g}%")
         for part in (0, 0.25, 0.5, 0.75, 1)
     ]
     return tag("div", tag("div", class_="who"), tag("div", *ticks, class_="scale"), class_="lane axis")

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict
 from typing import Any
 
 from actors.steps.consensus.commit_record import WAITS, WORK, CommitRecord, StepProfile, add_profiles
@@ -50,6 +51,19 @@ def time_shares(profile: StepProfile) -> dict[str, float]:
     """Return the share of the time that each activity took; they add up to 1 but for rounding."""
     seconds = max(profile.seconds, sum(getattr(profile, name) for name in ACTIVITIES)) or 1.0
     return {name: round(getattr(profile, name) / seconds, 4) for name in ACTIVITIES}
+
+
+def newest_timeline(records: Sequence[CommitRecord]) -> dict[str, Any] | None:
+    """Return the timelines of the last trained step that has some, sorted by stage, for report.json."""
+    for record in reversed(records):
+        lanes = [
+            {"name": name, "stage": record.stages.get(name, 0), **asdict(profile.timeline)}
+            for name, profile in sorted(record.profiles.items(), key=lambda one: (record.stages.get(one[0], 0), one[0]))
+            if profile.timeline is not None
+        ]
+        if lanes and record.tokens:
+            return {"step": record.step, "participants": lanes}
+    return None
 
 
 def profile_dict(profile: StepProfile) -> dict[str, Any]:

@@ -17,7 +17,7 @@ from orchestrator.installation.versions import versions
 from orchestrator.telemetry.format.files import dump, plain, write_atomic
 from orchestrator.telemetry.incidents.log import IncidentLog
 from orchestrator.telemetry.page.html import render_page
-from orchestrator.telemetry.profile.run_profile import RunProfile
+from orchestrator.telemetry.profile.run_profile import RunProfile, newest_timeline
 from orchestrator.telemetry.report.participant_timelines import ParticipantTimelines
 from orchestrator.telemetry.report.totals import totals
 
@@ -174,6 +174,7 @@ class Report:
             "participants": self._lanes.to_list(self._profile.participants),
             "max_model_share": self._lanes.max_share,
             "bottleneck": bottleneck.to_dict() if bottleneck is not None else None,
+            "timeline": newest_timeline([record for record, _ in ordered]),
             "steps": steps,
             "validation": validation,
             "events": [{key: getattr(event, key) for key in EVENT_KEYS} for event in self.events()],

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from actors.interface.status import Event, MeshStatus
-from actors.steps.consensus.commit_record import CommitRecord, StepProfile
+from actors.steps.consensus.commit_record import CommitRecord, StepProfile, StepTimeline
 from actors.steps.consensus.proof import ProvenDecision
 from checkpoint.storage.retry import RetryPolicy
 from orchestrator.ledger.genesis import Genesis
@@ -154,8 +154,15 @@ def record_from(line: Mapping[str, Any]) -> CommitRecord:
     values = _known(CommitRecord, line)
     values["boundary_bytes"] = {int(boundary): sent for boundary, sent in values["boundary_bytes"].items()}
     profiles = values.get("profiles", {})
-    values["profiles"] = {name: StepProfile(**_known(StepProfile, profile)) for name, profile in profiles.items()}
+    values["profiles"] = {name: _profile_from(profile) for name, profile in profiles.items()}
     return CommitRecord(**values)
+
+
+def _profile_from(plain: Mapping[str, Any]) -> StepProfile:
+    values = _known(StepProfile, plain)
+    if values.get("timeline") is not None:
+        values["timeline"] = StepTimeline(**values["timeline"])
+    return StepProfile(**values)
 
 
 def _known(kind: type[CommitRecord | StepProfile], values: Mapping[str, Any]) -> dict[str, Any]:

@@ -47,6 +47,13 @@ def test_a_step_is_its_microbatches_the_slowest_average_and_the_votes() -> None:
     assert forecast.seconds == 9.5 + 4.5 + 7 * 0.25 + 0.5
 
 
+@pytest.mark.parametrize("slow", [HomeConnection(up=100 / 3), HomeConnection(down=100 / 3)], ids=["up", "down"])
+def test_a_replica_whose_line_takes_three_times_as_long_as_its_device_gets_a_quarter(slow: HomeConnection) -> None:
+    replicas = [StageReplica(0, 0.1), StageReplica(1, 1.0, slow), StageReplica(1, 1.0)]
+    times = PlannedStep(replicas, 40, [BoundaryBytes(100, 100)], [0.0] * 2, ONE_F_ONE_B).forecast().pipeline
+    assert times.computed_s[1:] == pytest.approx([10.0, 30.0], abs=1)
+
+
 def test_the_leader_uploads_a_decision_twice_to_each_other_member() -> None:
     replicas = [StageReplica(0, 3.0, HomeConnection(up=100.0))] * 4
     assert PlannedStep(replicas, 4, [], [0.0], ONE_F_ONE_B, decision_bytes=50.0).forecast().agreement_s == 3.0

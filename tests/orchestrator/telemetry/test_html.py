@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 import re
 from html.parser import HTMLParser
 
 import pytest
 
 from actors.interface.status import Event
+from actors.steps.consensus.commit_record import StepProfile, StepTimeline
 from orchestrator.telemetry.page.html import render_page
 from orchestrator.telemetry.page.markup import Markup, tag
 from orchestrator.telemetry.page.scale import Scale, padded, ticks, whole_ticks
 from orchestrator.telemetry.report.report import Report
+from orchestrator.telemetry.sinks.recorder import record_from
 from tests.orchestrator.telemetry import runs
 
 VOID = {"meta", "br"}
@@ -141,3 +144,23 @@ def test_the_page_of_a_home_shows_its_share_of_the_work() -> None:
     for step in report["steps"]:
         step["counted"] = {"ann": [0], "bob": [1], "cat": [0, 1]}
     assert re.search(r"Computed here2microbatches25\S*\s?% of the work", read(render_page(report)).text)
+
+
+def test_the_page_draws_the_newest_timelines_on_one_time_axis_also_from_a_journal() -> None:
+    members = runs.participants(2, 2)
+    timelines = {"ben": StepTimeline(1.0, HOSTILE[:2] + "FB", ".rb."), "ada": StepTimeline(0.5, "FF..BW", ".ss...")}
+    profiles = {name: StepProfile(seconds=4.0, timeline=timeline) for name, timeline in timelines.items()}
+    report = Report("run")
+    for record in runs.commits(3, members):
+        timed = dataclasses.replace(record, profiles=profiles if record.step < 2 else {}, stages={"ada": 0, "ben": 1})
+        report.add_commit(record_from(json.loads(json.dumps(timed.to_dict()))))
+    reader = read(render_page(report.to_dict()))
+    assert "Step 1, from the decision" in reader.text
+    lanes = [one for kind, one in reader.seen if kind == "svg" and "preserveaspectratio" in one]
+    assert [one["viewbox"] for one in lanes] == ["0 0 8 20", "0 0 4 20"], "4 s in slices of each"
+    assert re.fullmatch(
+        r"ada\ncomputes 66.7 % of the time\nsends 33.3 %, receives 0(\.0)? %", lanes[0]["aria-label"] or ""
+    )
+    bars = [(one["class"], one["d"]) for kind, one in reader.seen if kind == "path" and "time-" in (one["class"] or "")]
+    assert bars[0] == ("fill time-forward", "M0 4H2v12H0z")
+    assert bars[-2:] == [("fill time-link", "M2 0H3v3H2z"), ("fill time-other", "M1 17H3v3H1z")]

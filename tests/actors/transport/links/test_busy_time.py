@@ -1,0 +1,45 @@
+"""Overlapping transfers count once, and a line is not blamed for the slow line at the other end."""
+
+from __future__ import annotations
+
+import pytest
+
+from actors.transport.links.busy_time import LineTime, TransferTime
+
+
+def test_uploads_and_downloads_at_the_same_time_count_once_together() -> None:
+    transfers = TransferTime()
+    transfers.add_upload("ann", 100, 1.0, 3.0)
+    transfers.add_download("ann", 100, 2.0, 4.0)
+    transfers.add_download("ben", 100, 3.0, 4.0)
+    assert (transfers.seconds, transfers.uploads.seconds, transfers.downloads.seconds) == (3.0, 2.0, 2.0)
+
+
+@pytest.mark.parametrize(
+    ("transfers", "share"),
+    [
+        ([], 1.0),
+        ([("ann", 100, 0, 1), ("ben", 100, 1, 2)], 1.0),
+        ([("ann", 100, 0, 2), ("ben", 100, 0, 2)], 1.0),  # they share the line
+        ([("ann", 100, 0, 1), ("ben", 100, 1, 10)], 0.2),  # 200 bytes would take 2 s of these 10
+        ([("ann", 24, 0, 0.001), ("ben", 100, 1, 10)], 1.0),  # so few bytes may have come from a buffer
+    ],
+)
+def test_a_line_is_at_least_as_fast_as_its_fastest_peer(
+    transfers: list[tuple[str, int, float, float]], share: float
+) -> None:
+    line = LineTime()
+    for transfer in transfers:
+        line.add_transfer(*transfer)
+    assert line.own_share() == pytest.approx(share)
+
+
+def test_a_line_that_has_become_slow_is_blamed_after_a_few_steps() -> None:
+    line = LineTime()
+    line.add_transfer("ann", 100, 0.0, 1.0)
+    shares = []
+    for step in range(1, 4):
+        line.fade()
+        line.add_transfer("ben", 100, 10.0 * step, 10.0 * step + 10)
+        shares.append(line.own_share())
+    assert shares == pytest.approx([1.5 / 10.5, 1.0, 1.0])
