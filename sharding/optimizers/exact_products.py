@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import math
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -22,6 +23,8 @@ SMALLEST_NORM = 1e-7
 FLOAT64_DIGITS = 53
 MAX_DIGITS = 22
 """Of a rounded element: three bytes hold them, with the sign."""
+FEW_COLUMNS = 32
+"""So many are orthogonalised one after the other, which is quicker than many small exact products."""
 
 
 def exact_product(a: Tensor, b: Tensor) -> Tensor:
@@ -39,11 +42,23 @@ def precise_product(a: Tensor, b: Tensor) -> Tensor:
 
 def gram_schmidt(matrix: Tensor) -> Tensor:
     """Return the Q of a float64 matrix's QR decomposition, by recursive block Gram-Schmidt; NaN for a zero column."""
-    if matrix.shape[1] == 1:
-        return matrix / math.sqrt(math.fsum((matrix * matrix).flatten().tolist()))
+    if matrix.shape[1] <= FEW_COLUMNS:
+        return _column_by_column(matrix)
     left, right = matrix.chunk(2, 1)
     left = gram_schmidt(left)
     return torch.cat((left, gram_schmidt(right - precise_product(left, precise_product(left.T, right)))), 1)
+
+
+def _column_by_column(matrix: Tensor) -> Tensor:
+    """Modified Gram-Schmidt. Every operation is rounded correctly, and sums add their terms in ascending order."""
+    rows = matrix.T.cpu().numpy().copy()
+    with np.errstate(all="ignore"):
+        for number, row in enumerate(rows):
+            products = np.sort(rows[number:] * row).cumsum(1)[:, -1:]
+            norm = np.sqrt(products[0])
+            row /= norm
+            rows[number + 1 :] -= products[1:] / norm * row
+    return torch.from_numpy(rows).T.to(matrix.device)
 
 
 def _digits(a: Tensor) -> int:
