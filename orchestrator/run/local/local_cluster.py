@@ -186,6 +186,8 @@ def main() -> None:
         sys.stdout.write(f"{reason(error)}\n")
         sys.stdout.flush()
         return
+    if not options["dashboard"]:
+        _end_monitors()
     signal.signal(signal.SIGTERM, lambda *_: terminated.set())
     sys.stdout.write(f"RAY {ray.get_runtime_context().gcs_address}\n")
     sys.stdout.flush()
@@ -195,6 +197,17 @@ def main() -> None:
         _wait_for_participants(terminated)
         shutil.rmtree(options["temp"], ignore_errors=True)
     ray.shutdown()
+
+
+def _end_monitors() -> None:
+    """End two processes that `ray.init` always starts, and that poll all the time.
+
+    The log monitor sends the output of workers to drivers, which do not show it. The autoscaler has no machines to add.
+    """
+    for process in psutil.Process().children():
+        with contextlib.suppress(psutil.Error):
+            if any(Path(word).name in ("log_monitor.py", "monitor.py") for word in process.cmdline()[:3]):
+                process.kill()
 
 
 def _wait_for_participants(terminated: threading.Event) -> None:
