@@ -12,7 +12,7 @@ from typing import Protocol
 from actors.interface.spec import ParticipantSpec
 from actors.shards.group import JobResult, ShardTimes
 from actors.shards.timeline_recorder import TimelineRecorder
-from actors.steps.consensus.commit_record import WORK, DeviceState, LinkState, StepProfile
+from actors.steps.consensus.commit_record import WORK, DeviceState, LineState, StepProfile
 from actors.steps.core.shard_jobs import Job, JobKind
 from actors.steps.pipeline.schedules import schedule_of
 from actors.transport.emulation.shaping import Bucket
@@ -135,7 +135,7 @@ class StepProfiler:
     def begin_step(self, step: int) -> None:
         """The step before this one is decided."""
         timeline = self._timeline = TimelineRecorder(self._clock()) if step % TIMELINE_EVERY == 1 else None
-        for line, state in zip(self._lines, (LinkState.SENDING, LinkState.RECEIVING), strict=True):
+        for line, state in zip(self._lines, (LineState.SENDING, LineState.RECEIVING), strict=True):
             line.watch = None if timeline is None else partial(timeline.add, state)
             line.fade()
 

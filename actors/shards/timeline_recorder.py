@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from actors.steps.consensus.commit_record import MAX_SLICES, DeviceState, LinkState, StepTimeline
+from actors.steps.consensus.commit_record import MAX_SLICES, DeviceState, LineState, StepTimeline
 
 FIRST_SLICE_S = 2**-10
 WORKING = (DeviceState.FORWARD, DeviceState.BACKWARD, DeviceState.WEIGHTS, DeviceState.UPDATE)
@@ -19,10 +19,10 @@ class TimelineRecorder:
 
     def __init__(self, began: float) -> None:
         self._began, self._slice_s = began, FIRST_SLICE_S
-        states = (*WORKING, DeviceState.AVERAGING, LinkState.SENDING, LinkState.RECEIVING)
-        self._seconds: dict[DeviceState | LinkState, list[float]] = {state: [0.0] * MAX_SLICES for state in states}
+        states = (*WORKING, DeviceState.AVERAGING, LineState.SENDING, LineState.RECEIVING)
+        self._seconds: dict[DeviceState | LineState, list[float]] = {state: [0.0] * MAX_SLICES for state in states}
 
-    def add(self, state: DeviceState | LinkState, began: float, ended: float) -> None:
+    def add(self, state: DeviceState | LineState, began: float, ended: float) -> None:
         """Add an interval. Those of different states may overlap."""
         self._make_room(ended)
         begin, end = (max(0.0, moment - self._began) / self._slice_s for moment in (began, ended))
@@ -48,11 +48,11 @@ class TimelineRecorder:
             return max(WORKING, key=lambda state: self._seconds[state][index])
         return DeviceState.AVERAGING if self._mostly(index, DeviceState.AVERAGING) else DeviceState.WAITING
 
-    def _links(self, index: int) -> LinkState:
-        if self._mostly(index, LinkState.SENDING):
-            return LinkState.BOTH if self._mostly(index, LinkState.RECEIVING) else LinkState.SENDING
-        return LinkState.RECEIVING if self._mostly(index, LinkState.RECEIVING) else LinkState.IDLE
+    def _links(self, index: int) -> LineState:
+        if self._mostly(index, LineState.SENDING):
+            return LineState.BOTH if self._mostly(index, LineState.RECEIVING) else LineState.SENDING
+        return LineState.RECEIVING if self._mostly(index, LineState.RECEIVING) else LineState.IDLE
 
-    def _mostly(self, index: int, *states: DeviceState | LinkState) -> bool:
+    def _mostly(self, index: int, *states: DeviceState | LineState) -> bool:
         """Whether these states fill half of a slice at least."""
         return 2 * sum(self._seconds[state][index] for state in states) >= self._slice_s

@@ -37,7 +37,7 @@ class DeviceState(StrEnum):
     WAITING = "."
 
 
-class LinkState(StrEnum):
+class LineState(StrEnum):
     """Which way tensors pass the connection of a participant."""
 
     SENDING = "s"
@@ -57,7 +57,7 @@ class StepTimeline:
     devices: str
     """A `DeviceState` for each slice."""
     links: str
-    """A `LinkState` for each slice."""
+    """A `LineState` for each slice."""
 
 
 @dataclass(frozen=True)
@@ -134,7 +134,7 @@ def add_profiles(profiles: Iterable[StepProfile]) -> StepProfile:
             arriving[sender] = arriving.get(sender, 0.0) + seconds
         peak_flops = profile.peak_flops or peak_flops
         peak_memory = max(peak_memory, profile.peak_memory)
-    return StepProfile(**sums, arriving=arriving, peak_flops=peak_flops, peak_memory=peak_memory)
+    return StepProfile(**sums, arriving=arriving, peak_flops=peak_flops, peak_memory=peak_memory, timeline=None)
 
 
 WAITS = ("link", "peers")

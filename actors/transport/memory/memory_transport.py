@@ -230,7 +230,9 @@ class MemoryTransport:
             self._update_link(peer_id)
         if self._up.get(peer_id) is not sender or self._hub.one_way(peer_id, self._peer_id) is None:
             return
-        inbox = self._inboxes.setdefault(peer_id, _Inbox(self, peer_id, self._registry))
+        if peer_id not in self._inboxes:
+            self._inboxes[peer_id] = _Inbox(self, peer_id, self._registry)
+        inbox = self._inboxes[peer_id]
         inbox.arriving_s += transfer_s
         now = self.loop.time()
         self.transfers.add_download(peer_id, sum(map(len, buffers)), now - transfer_s, now)

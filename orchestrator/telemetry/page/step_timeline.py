@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from actors.steps.consensus.commit_record import DeviceState, LinkState
+from actors.steps.consensus.commit_record import DeviceState, LineState
 from orchestrator.telemetry.format.text import share
 from orchestrator.telemetry.page.markup import Markup, tag
 from orchestrator.telemetry.page.timeline import lane_row, time_axis
@@ -34,7 +34,7 @@ def step_timeline(timeline: Mapping[str, Any]) -> Markup:
 def _picture(lane: Mapping[str, Any], seconds: float) -> Markup:
     """Return an image whose unit of width is a slice."""
     devices, links = lane["devices"], lane["links"]
-    sending, receiving = LinkState.SENDING + LinkState.BOTH, LinkState.RECEIVING + LinkState.BOTH
+    sending, receiving = LineState.SENDING + LineState.BOTH, LineState.RECEIVING + LineState.BOTH
     bars = [_bars(devices, state, css, top=4, height=12) for state, (_, css) in DEVICES.items()]
     bars += [
         _bars(links, sending, SENDING[1], top=0, height=3),

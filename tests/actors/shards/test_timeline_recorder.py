@@ -7,15 +7,15 @@ import math
 import pytest
 
 from actors.shards.timeline_recorder import TimelineRecorder
-from actors.steps.consensus.commit_record import DeviceState, LinkState, StepProfile, StepTimeline
+from actors.steps.consensus.commit_record import DeviceState, LineState, StepProfile, StepTimeline
 from actors.steps.planning.record_bounds import is_profile
 
 
 def test_slices_double_until_the_step_fits_and_keep_what_was_recorded() -> None:
     recorder = TimelineRecorder(1000.0)
     recorder.add(DeviceState.UPDATE, 990.0, 1002.0)
-    recorder.add(LinkState.SENDING, 1001.0, 1004.0)
-    recorder.add(LinkState.RECEIVING, 1003.0, 1005.0)
+    recorder.add(LineState.SENDING, 1001.0, 1004.0)
+    recorder.add(LineState.RECEIVING, 1003.0, 1005.0)
     recorder.add(DeviceState.FORWARD, 1004.0, 1006.0)
     recorder.add(DeviceState.AVERAGING, 1100.0, 1300.0)
     found = recorder.timeline(1300.0)

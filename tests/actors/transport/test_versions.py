@@ -55,4 +55,4 @@ def test_all_other_differences_are_refused(body: dict[str, object], other: bool)
 
 def test_versions_are_at_most_one_apart() -> None:
     assert [other for other in range(10) if understand_each_other(6, other)] == [5, 6, 7]
-    assert [other for other in range(10) if understand_each_other(4, other)] == [4, 5]
+    assert [other for other in range(10) if understand_each_other(5, other)] == [5, 6]
