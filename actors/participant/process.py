@@ -7,7 +7,6 @@ import contextlib
 import dataclasses
 import logging
 import os
-import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -350,7 +349,7 @@ class ParticipantProcess:
     async def audit(self) -> dict[str, Any]:
         """Return what this process and its shards ever held, for tests."""
         shards = await _opened(self._runtime).shards.inventory()
-        return {"torch": "torch" in sys.modules, "pid": os.getpid(), "shards": shards}
+        return {"pid": os.getpid(), "shards": shards}
 
     async def end(self) -> None:
         """Release everything; the caller kills the actor afterwards."""

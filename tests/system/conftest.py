@@ -17,12 +17,14 @@ import psutil
 import pytest
 
 from orchestrator.run.local.local_cluster import LocalCluster, use_token
+from orchestrator.testbed.cluster import BenchCluster
+from tests.system.fork_server import ADDRESS, FORKED, fork_server
 
 signal.signal(signal.SIGINT, signal.default_int_handler)
 """A background job of a shell ignores SIGINT, and so would every command that these tests start."""
 ROOT = Path(__file__).resolve().parents[2]
-OPENED = Path(__file__).parent / "opened"
-"""Its sitecustomize.py logs, in every process of the cluster, which files are opened below a folder named `watched`."""
+STARTUP = Path(__file__).parent / "startup"
+"""Has the sitecustomize.py of all processes."""
 SMALL = [
     "model.hidden_size=32",
     "model.num_layers=4",
@@ -39,6 +41,14 @@ SMALL = [
     "telemetry.progress=lines",
 ]
 """A model that trains in seconds."""
+PACED = ["emulate.allow=true", "emulate.tokens_per_s=300"]
+"""For runs that train while a test does something else, so that they leave the cores to it."""
+WITHOUT_STATISTICS = {
+    "RAY_enable_metrics_collection": "0",
+    "RAY_task_events_report_interval_ms": "0",
+    "RAY_event_stats": "0",
+}
+"""Each of Ray's processes would report them all the time. test_ray_job.py reads them from a cluster of its own."""
 HANGS_S = 400.0
 """What takes longer hangs. Nothing that works takes as long, however busy the machine is."""
 
@@ -50,13 +60,25 @@ class Cluster:
     address: str
     output: Path
     root_pid: int
-    """Process that all processes of the cluster descend from."""
+    """Process that all actors descend from."""
     started: list[subprocess.Popen[str]] = field(default_factory=list)
 
     def command(self, name: str, *settings: str, run_id: str) -> list[str]:
         """Return the command line of a run on this cluster."""
         where = [f"ray.address={self.address}", f"telemetry.output={self.output}", f"run_id={run_id}"]
-        return [sys.executable, "-m", "orchestrator", name, *SMALL, *where, *settings]
+        python = FORKED if name == "reference" else [sys.executable]
+        return [*python, "-m", "orchestrator", name, *SMALL, *where, *settings]
+
+    @property
+    def bench(self) -> BenchCluster:
+        """The same cluster, as benchmarks use it."""
+        return BenchCluster(self.address, self.root_pid, self.output)
+
+    def reference(self, *settings: str, run_id: str) -> dict[str, Any]:
+        """Return the report of `tessera reference`."""
+        code, output = self.run("reference", *settings, run_id=run_id)
+        assert code == 0, output
+        return self.report(f"{run_id}-reference")
 
     def start(self, name: str, *settings: str, run_id: str) -> subprocess.Popen[str]:
         """Start a run in the background."""
@@ -123,15 +145,32 @@ def committed(output: Path, run_id: str) -> int:
     return journal.read_text().count("\n") if journal.exists() else 0
 
 
-@pytest.fixture(scope="session")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+@pytest.fixture(scope="package")
+def forks(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Workers of the clusters that start from now on are forked. They have imported DeepSpeed for the CPU."""
     use_token()
-    state = tmp_path_factory.mktemp("state")
-    os.environ["XDG_STATE_HOME"] = str(state)
-    before = os.environ.get("PYTHONPATH", "")
-    os.environ["PYTHONPATH"] = os.pathsep.join(part for part in (str(OPENED), before) if part)
+    with pytest.MonkeyPatch.context() as environment:
+        environment.setenv("XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
+        environment.setenv("PYTHONPATH", str(STARTUP), prepend=os.pathsep if os.environ.get("PYTHONPATH") else None)
+        environment.setenv("CUDA_VISIBLE_DEVICES", "")
+        for name, value in WITHOUT_STATISTICS.items():
+            environment.setenv(name, value)
+        with fork_server() as address:
+            environment.setenv(ADDRESS, address)
+            yield
+
+
+@pytest.fixture
+def no_forks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The clusters of a test start their workers in the usual way."""
+    for name in (ADDRESS, *WITHOUT_STATISTICS):
+        monkeypatch.delenv(name, raising=False)
+
+
+@pytest.fixture(scope="package")
+def cluster(forks: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     local = LocalCluster(dashboard=False, object_store_mb=128)
-    running = Cluster(local.address, tmp_path_factory.mktemp("out"), local.pid)
+    running = Cluster(local.address, tmp_path_factory.mktemp("out"), os.getpid())
     try:
         yield running
     finally:

@@ -11,9 +11,10 @@ from pathlib import Path
 import pytest
 
 from orchestrator.run.local.local_cluster import has_this_project
-from tests.system.conftest import HANGS_S, ROOT, Cluster, committed, wait_for
+from tests.system.conftest import HANGS_S, PACED, ROOT, Cluster, committed, wait_for
+from tests.system.fork_server import FORKED
 
-LONG = ["layout.stages=2", "layout.replicas=1", "train.steps=100000", "train.validate_every=0"]
+LONG = ["layout.stages=2", "layout.replicas=1", "train.steps=100000", "train.validate_every=0", *PACED]
 """On a busy machine, too."""
 
 pytestmark = pytest.mark.system
@@ -56,7 +57,7 @@ def test_a_run_restarts_under_its_name_after_a_crash_and_can_be_stopped_without_
     process.wait()
     for pid in meshes:
         os.kill(pid, signal.SIGSTOP)  # so that no process can clean up
-    command = [sys.executable, "-c", END, cluster.address, run_id]
+    command = [*FORKED, "-c", END, cluster.address, run_id]
     subprocess.run(command, cwd=ROOT, check=True, timeout=HANGS_S)
     assert_all_gone([*meshes, *shards])
     process, meshes, shards = start_training(cluster, run_id)

@@ -6,33 +6,33 @@ import pytest
 
 from actors.interface.fault_schedule import parse
 from orchestrator.benchmarks.fault_grid import find_cell_problems
-from orchestrator.testbed.cluster import BenchCluster
 from orchestrator.testbed.verify import find_problems, relative_error
 from tests.system.conftest import HANGS_S, Cluster
 from tests.system.runs import EXACT, event_fields
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.system
 
-STEPS = 112
+STEPS = 35
 FAULTS = [
-    "kill stage-1/0 mesh at step 6 forward",
-    "kill stage-1/1 shard at step 18 averaging",
-    "kill leader at step 28 prepared",
-    "freeze stage-0/1 20s at step 46 decided",
-    "partition stage-1/2 20s at step 48 forward",
-    "kill driver at step 96",
+    "kill stage-1/0 mesh at step 3 forward",
+    "kill stage-1/1 shard at step 7 averaging",
+    "kill leader at step 11 prepared",
+    "freeze stage-0/1 20s at step 15 decided",
+    "partition stage-1/2 20s at step 16 forward",
+    "kill driver at step 32",
 ]
-"""Participants have some seconds to recover before the next one is hit. The faults of 20 s end long before the run."""
+"""A step takes two seconds, so each victim recovers before the next one is hit. The faults of 20 s end long before
+the run."""
 UNLIKE = "local.overrides=[{who: stage-1/0, zero_stage: 3, data_parallel: 2}, {who: stage-1/1, tensor_parallel: 2}]"
 """The three replicas of a stage have three layouts, so each that was killed gets its state from other ones."""
 
 
 def test_faults_a_join_and_a_lost_driver_do_not_change_the_losses(cluster: Cluster) -> None:
     """With signals to real processes and blocked links. Participants finish the report after the driver is killed."""
-    bench = BenchCluster(cluster.address, cluster.root_pid, cluster.output)
-    settings = [*EXACT, "layout.stages=2", "emulate.tokens_per_s=500", f"train.steps={STEPS}"]
-    reference = bench.run("reference", settings, "faults-plain")
-    schedule = [f"faults=[{', '.join(FAULTS)}]", "churn=[join x1 at step 3]"]
+    bench = cluster.bench
+    settings = [*EXACT, "layout.stages=2", "emulate.tokens_per_s=130", f"train.steps={STEPS}"]
+    reference = cluster.reference(*settings, run_id="faults-plain")
+    schedule = [f"faults=[{', '.join(FAULTS)}]", "churn=[join x1 at step 1]"]
     running = bench.start("simulate", [*settings, "layout.replicas=3", UNLIKE, *schedule], "faults")
     output, _ = running.communicate(timeout=HANGS_S)
     report = bench.wait_for_report("faults", 180.0, output)
@@ -51,9 +51,7 @@ def test_adamw_with_clipping_and_emulated_links_equals_the_reference(cluster: Cl
     """A scheduled fault that does not happen fails the run."""
     layout = ["layout.stages=2", "layout.replicas=2"]  # tensors between stages are compressed, also in the reference
     settings = ["optimizer.name=adamw", "optimizer.lr=0.001", "optimizer.max_grad_norm=1", "train.steps=8", *layout]
-    code, output = cluster.run("reference", *settings, run_id="adamw")
-    assert code == 0, output
-    plain = cluster.report("adamw-reference")
+    plain = cluster.reference(*settings, run_id="adamw")
     shaped = ["emulate.up_mbps=80", "emulate.down_mbps=80", "emulate.delay_ms=10", "emulate.jitter_ms=5"]
     never = "faults=[kill stage-0/0 at second 5000]"
     code, output = cluster.run("simulate", *settings, *shaped, never, run_id="adamw")

@@ -15,12 +15,12 @@ from typing import Any
 import pytest
 from ray.cluster_utils import Cluster as RayCluster
 
-from orchestrator.run.local.local_cluster import use_token
-from tests.system.conftest import ROOT, Cluster, committed, wait_for
+from tests.system.conftest import PACED, ROOT, Cluster, committed, wait_for
+from tests.system.fork_server import FORKED
 
 pytestmark = pytest.mark.system
 
-OBJECT_STORE = 80 << 20
+NODE = {"object_store_memory": 80 << 20, "include_log_monitor": False}
 LOOK = """
 import json, os, sys, ray
 from ray.util import list_named_actors, placement_group_table
@@ -38,19 +38,19 @@ print(json.dumps({
 
 
 @pytest.fixture
-def gpus(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
+def gpus(forks: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
     """A head without GPUs, and two nodes with two each."""
-    use_token()
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES")
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     with tempfile.TemporaryDirectory(prefix="tg-", dir="/tmp", ignore_cleanup_errors=True) as folder:
         monkeypatch.setenv("RAY_TMPDIR", folder)  # Ray writes the address of its newest cluster there
         (Path(folder) / "ray").mkdir()
-        options = {"num_cpus": 2, "num_gpus": 0, "include_dashboard": False, "object_store_memory": OBJECT_STORE}
+        options = {"num_cpus": 2, "num_gpus": 0, "include_dashboard": False, "no_monitor": True, **NODE}
         nodes = RayCluster(initialize_head=True, head_node_args=options)
         running = Cluster(nodes.address, tmp_path / "out", os.getpid())
         try:
             for _ in range(2):
-                nodes.add_node(num_cpus=4, num_gpus=2, object_store_memory=OBJECT_STORE)
+                nodes.add_node(num_cpus=4, num_gpus=2, **NODE)
             yield running
         finally:
             running.end_commands()
@@ -59,7 +59,7 @@ def gpus(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
 
 def look(cluster: Cluster) -> dict[str, Any]:
     """Return the placement groups, actors and free GPUs of a cluster."""
-    command = [sys.executable, "-c", LOOK, cluster.address]
+    command = [*FORKED, "-c", LOOK, cluster.address]
     done = subprocess.run(command, cwd=ROOT, check=True, capture_output=True, text=True)
     found: dict[str, Any] = json.loads(done.stdout[done.stdout.index("{") :])
     return found
@@ -68,7 +68,7 @@ def look(cluster: Cluster) -> dict[str, Any]:
 def test_participants_run_where_the_gpus_are_and_leave_nothing_behind(gpus: Cluster) -> None:
     """Each participant has two devices. One is killed and gets its room again; then the driver is killed."""
     layout = ["layout.stages=2", "layout.replicas=1", "local.data_parallel=2", "train.validate_every=0"]
-    process = gpus.start("train", *layout, "train.steps=100000", run_id="gpus")
+    process = gpus.start("train", *layout, *PACED, "train.steps=100000", run_id="gpus")
     wait_for(lambda: committed(gpus.output, "gpus") >= 1 or process.poll() is not None, "the first step")
     assert process.poll() is None, process.communicate()[0]
     found = look(gpus)

@@ -19,7 +19,7 @@ from tests.system.conftest import ROOT, SMALL
 SOURCES = ("pyproject.toml", "README.md", "LICENSE", "cluster_configs", *PACKAGES)
 BUILD = "import sys; from setuptools import build_meta; build_meta.build_wheel(sys.argv[1])"
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("no_forks")]
 
 
 def run(*command: str | Path, cwd: Path) -> None:

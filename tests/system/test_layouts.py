@@ -15,9 +15,8 @@ from checkpoint.catalog import newest_good
 from checkpoint.format.part_index import PartIndex
 from checkpoint.load import load_index
 from checkpoint.storage.store import Store
-from orchestrator.testbed.cluster import BenchCluster
 from orchestrator.testbed.verify import relative_error
-from tests.system.conftest import Cluster
+from tests.system.conftest import HANGS_S, Cluster
 from tests.system.runs import EXACT, event_fields, good
 
 pytestmark = pytest.mark.system
@@ -63,12 +62,12 @@ def assert_own_stage_only(found: list[set[str]]) -> None:
 
 def test_a_resumed_run_equals_an_uninterrupted_one_bit_for_bit(cluster: Cluster, tmp_path: Path) -> None:
     """If the newest checkpoint is damaged, the run resumes from the one before. The codec has a state, too."""
-    bench = BenchCluster(cluster.address, cluster.root_pid, cluster.output)
+    bench = cluster.bench
     settings = [*SETTINGS, "layout.stages=2", "layout.replicas=1", "train.steps=16", "codec.name=transform"]
     store, eight = tmp_path / "watched", tmp_path / "eight" / "watched"
     saving = [f"checkpoint.url={store}", "checkpoint.interval=4", "checkpoint.keep_last=20"]
     saving += ["emulate.tokens_per_s=500"]  # a checkpoint is abandoned if the next one is due before it is complete
-    whole = bench.run("simulate", [*settings, *saving], "sixteen-whole", seconds=150)
+    whole = bench.run("simulate", [*settings, *saving], "sixteen-whole", HANGS_S)
     assert whole["totals"]["outcome"] == "finished"
     assert good(store) == [f"t0000-c{commit:010}" for commit in (16, 12, 8, 4)]
     assert_own_stage_only(without_driver(opened(tmp_path), 16))
@@ -76,7 +75,7 @@ def test_a_resumed_run_equals_an_uninterrupted_one_bit_for_bit(cluster: Cluster,
         shutil.copytree(store / f"t0000-c{commit:010}", eight / f"t0000-c{commit:010}")
     again = [*settings, f"checkpoint.resume={eight}"]
     damage(next((eight / "t0000-c0000000008" / "stage-0001").glob("*.distcp")))
-    before = bench.run("simulate", again, "sixteen-before", seconds=200)
+    before = bench.run("simulate", again, "sixteen-before", HANGS_S)
     assert_own_stage_only(opened(eight.parent))
     assert before["totals"]["outcome"] == "finished", before["totals"]["failure"]
     assert losses(before) == losses(after(whole, 4))
@@ -110,17 +109,17 @@ first one, replicas of one stage are unlike."""
 
 def test_a_run_can_resume_with_another_layout(cluster: Cluster, tmp_path: Path) -> None:
     """With momentum, so that the optimizer's state matters."""
-    bench = BenchCluster(cluster.address, cluster.root_pid, cluster.output)
+    bench = cluster.bench
     store = tmp_path / "watched"
     settings = [*SETTINGS, "optimizer.momentum=0.9", f"checkpoint.url={store}"]
     ends = [4 * (number + 1) for number in range(len(LAYOUTS))]
-    whole = bench.run("reference", [*settings, f"train.steps={ends[-1]}"], "wander-whole", seconds=120)
+    whole = cluster.reference(*settings, f"train.steps={ends[-1]}", run_id="wander-whole")
     for number, (begin, end) in enumerate(pairwise([0, *ends])):
         resume = [f"checkpoint.resume={store}"] if number else []
         held = holders(store, bench.folder / "wander-0") if number == 1 else []
         opened(tmp_path)
         layout = [*LAYOUTS[number], f"train.steps={end}"]
-        report = bench.run("simulate", [*settings, *layout, *resume], f"wander-{number}", seconds=150)
+        report = bench.run("simulate", [*settings, *layout, *resume], f"wander-{number}", HANGS_S)
         assert report["totals"]["outcome"] == "finished", report["totals"]["failure"]
         assert [step["step"] for step in report["steps"]] == list(range(begin, end))
         assert relative_error(report, {"steps": whole["steps"][begin:end]}) < 1e-5, LAYOUTS[number]

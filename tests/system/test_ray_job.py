@@ -24,13 +24,14 @@ import yaml
 
 from orchestrator.run.local.local_cluster import use_token
 from tests.ports import free_ports
-from tests.system.conftest import ROOT, SMALL, wait_for
+from tests.system.conftest import PACED, ROOT, SMALL, wait_for
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("no_forks")]
 
 RUN = "night-run"
 RAY = str(Path(sys.executable).with_name("ray"))
 SETTINGS = [*SMALL, "layout.replicas=1", "train.steps=100000", "train.validate_every=0", "telemetry.wandb=offline"]
+SETTINGS += PACED
 NOT_UPLOADED = (".venv/x", "kept/t0000-c0000000020/stage", "invitation/owner/owner.key")
 
 
@@ -153,6 +154,16 @@ def processes(head: Head) -> list[str]:
     return [line for line in lines if re.search(r"-m orchestrator|^ray::(Mesh|Shard)Actor", line)]
 
 
+def with_torch(head: Head) -> list[str]:
+    """Return the titles of the cluster's processes that have loaded torch."""
+    found = []
+    for process in head.process.children(recursive=True):
+        with contextlib.suppress(psutil.Error, OSError):  # it has ended
+            if "libtorch" in Path(f"/proc/{process.pid}/maps").read_text():
+                found.append(process.cmdline()[0].strip().partition(".")[0])
+    return found
+
+
 def test_a_job_is_found_by_its_name_and_leaves_nothing_when_it_is_stopped(head: Head) -> None:
     working_folder = head.folder / "sources"
     shutil.copytree(
@@ -184,6 +195,7 @@ def test_a_job_is_found_by_its_name_and_leaves_nothing_when_it_is_stopped(head: 
     }
     assert len(names) == 4, "each participant has one shard"
     assert len(processes(head)) >= 5
+    assert with_torch(head) == ["ray::ShardActor"] * 2, "neither the driver nor a mesh process imports it"
     (unpacked,) = (head.folder / "ray/session_latest/runtime_resources/working_dir_files").glob("_ray_pkg_*/")
     assert (unpacked / "orchestrator").exists()
     assert [name for name in NOT_UPLOADED if (unpacked / name).exists()] == []

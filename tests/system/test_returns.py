@@ -36,9 +36,9 @@ SETTINGS = [
 
 def test_a_run_continues_from_local_snapshots_after_all_processes_are_killed(cluster: Cluster, tmp_path: Path) -> None:
     """Votes, snapshots and addresses are on the local disks. An incomplete checkpoint is not used."""
-    bench = BenchCluster(cluster.address, cluster.root_pid, cluster.output)
+    bench = cluster.bench
     settings = [*SETTINGS, "layout.replicas=1", "train.steps=16", "codec.name=quantized"]
-    reference = bench.run("reference", settings, "returns-plain")
+    reference = cluster.reference(*settings, run_id="returns-plain")
     saving = [f"checkpoint.url={tmp_path}", "checkpoint.interval=3", "checkpoint.keep_last=9"]
     running = bench.start("simulate", [*settings, *saving], "returns")
     wait_for(lambda: committed(bench.folder, "returns") >= 9, "step 9")
@@ -94,9 +94,9 @@ def after(bench: BenchCluster, run_id: str, steps: int, what: Callable[[], None]
 
 def test_participants_leave_on_sigterm_and_on_a_preemption_notice(cluster: Cluster, metadata: str) -> None:
     """All participants get the notice. One of each stage leaves; the last ones stay because the run needs them."""
-    bench = BenchCluster(cluster.address, cluster.root_pid, cluster.output)
+    bench = cluster.bench
     settings = [*SETTINGS, "layout.replicas=2", "train.steps=44"]
-    reference = bench.run("reference", settings, "spot-plain")
+    reference = cluster.reference(*settings, run_id="spot-plain")
 
     def term() -> None:
         pid = next(one.pid for one in bench.actors() if "MeshActor" in one.cmdline()[0])
@@ -105,7 +105,7 @@ def test_participants_leave_on_sigterm_and_on_a_preemption_notice(cluster: Clust
     after(bench, "spot", 6, term)
     after(bench, "spot", 20, Metadata.notice.set)
     cloud = ["mesh.preemption_notice=gcp", f"mesh.preemption_url={metadata}"]
-    report = bench.run("simulate", [*settings, *cloud], "spot", seconds=280)
+    report = bench.run("simulate", [*settings, *cloud], "spot", HANGS_S)
     assert find_problems(report, reference, 44, 4) == []
     sizes = [len(step["stages"]) for step in report["steps"]]
     assert sizes[0] == 4 and 3 in sizes
