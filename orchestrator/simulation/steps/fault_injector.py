@@ -120,15 +120,20 @@ class FaultInjector:
     def _normal_speed(self, peer: str) -> None:
         self._shards.engines[peer].speed = 1.0
 
-    def _moment(self, fault: WorldFault) -> str:
-        """What the leader does when a fault happens, and whether the fault hits the leader."""
+    def leader_phase(self) -> tuple[str, list[str]]:
+        """What the leader does, or `apply` while a commit is applied, and the names of all that lead."""
         up = self._world.up()
         leaders = [node for node in up if node.core.leader_phase is not LeaderPhase.IDLE]
         if not leaders:
-            return "no leader"
+            return "", []
         applying = any(node.core.context.held.applying is not None for node in up)
-        hit = "leader" if any(node.name in fault.who for node in leaders) else "member"
-        return f"{hit} in {'apply' if applying else leaders[0].core.leader_phase.value}"
+        return "apply" if applying else leaders[0].core.leader_phase.value, [node.name for node in leaders]
+
+    def _moment(self, fault: WorldFault) -> str:
+        """What the leader does when a fault happens, and whether the fault hits the leader."""
+        phase, leaders = self.leader_phase()
+        hit = "leader" if any(name in fault.who for name in leaders) else "member"
+        return f"{hit} in {phase}" if leaders else "no leader"
 
 
 class ScheduleInjector:

@@ -44,24 +44,26 @@ def names_of(layout: Sequence[int]) -> list[str]:
 
 def random_faults(rng: random.Random, names: list[str], seconds: float, most: int = 4) -> list[WorldFault]:
     """Up to `most` faults within `seconds`. Processes that die come back."""
-    faults = []
-    for _ in range(rng.randint(1, most)):
-        kind = rng.choice(KINDS)
-        at, length = rng.uniform(0.5, seconds), rng.choice([0.5, 3.0, 8.0, 20.0]) * rng.uniform(0.5, 1.5)
-        who: tuple[str, ...] = (rng.choice(names),)
-        value = 0.0
-        if kind in ("partition", "one-way"):
-            who = tuple(rng.sample(names, rng.randint(1, max(1, len(names) - 1))))
-        elif kind == "pair" and len(names) > 1:
-            who, length = tuple(rng.sample(names, 2)), 4 * length
-        elif kind == "loss":
-            who, value = (), rng.choice([0.05, 0.2])
-        elif kind == "kill-midway":
-            value = float(rng.choice(EFFECTS_BEFORE_DEATH))
-        elif kind == "slow":
-            value = rng.choice([5.0, 30.0])
-        faults.append(WorldFault(at, kind, who, length, value))
+    faults = [random_fault(rng, rng.choice(KINDS), names, seconds) for _ in range(rng.randint(1, most))]
     return sorted(faults, key=lambda fault: fault.at)
+
+
+def random_fault(rng: random.Random, kind: str, names: list[str], seconds: float) -> WorldFault:
+    """A fault of this kind within `seconds`."""
+    at, length = rng.uniform(0.5, seconds), rng.choice([0.5, 3.0, 8.0, 20.0]) * rng.uniform(0.5, 1.5)
+    who: tuple[str, ...] = (rng.choice(names),)
+    value = 0.0
+    if kind in ("partition", "one-way"):
+        who = tuple(rng.sample(names, rng.randint(1, max(1, len(names) - 1))))
+    elif kind == "pair" and len(names) > 1:
+        who, length = tuple(rng.sample(names, 2)), 4 * length
+    elif kind == "loss":
+        who, value = (), rng.choice([0.05, 0.2])
+    elif kind == "kill-midway":
+        value = float(rng.choice(EFFECTS_BEFORE_DEATH))
+    elif kind == "slow":
+        value = rng.choice([5.0, 30.0])
+    return WorldFault(at, kind, who, length, value)
 
 
 def stage_dies(rng: random.Random, names: list[str], seconds: float) -> list[WorldFault]:
@@ -70,10 +72,12 @@ def stage_dies(rng: random.Random, names: list[str], seconds: float) -> list[Wor
     return [WorldFault(at + rng.uniform(0.0, 1.0), "kill", (name,), rng.uniform(1.0, 15.0)) for name in names]
 
 
-def build(seed: int, make: type[StepProtocol] = StepProtocol, **setup: Any) -> tuple[StepWorld, list[WorldFault]]:
+def build(
+    seed: int, make: type[StepProtocol] = StepProtocol, layouts: Sequence[Sequence[int]] = LAYOUTS, **setup: Any
+) -> tuple[StepWorld, list[WorldFault]]:
     """The world of a seed, and its faults. `setup`: changes to the setup of the run."""
     rng = random.Random(seed)
-    layout = rng.choice(LAYOUTS)
+    layout = rng.choice(layouts)
     quality = Quality(rng.choice([0.005, 0.02, 0.1]), rng.choice([0.0, 0.02, 0.1]))
     names = names_of(layout)
     needed = ("s0r0", f"s{len(layout) - 1}r0")

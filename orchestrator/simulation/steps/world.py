@@ -124,6 +124,8 @@ class StepWorld(World[StepProtocol]):
         self.peers = PeerOracle(self, self._generations)
         self.faults = FaultInjector(self, self.shards, self.peers, self.arrive)
         self._schedule: ScheduleInjector | None = None
+        self.after_event: Callable[[Node[StepProtocol]], None] | None = None
+        """Called whenever a participant has handled an event."""
 
         self.decided = self.invariants.decided
         """Step -> its record."""
@@ -166,6 +168,7 @@ class StepWorld(World[StepProtocol]):
     def schedule(self, faults: Sequence[Fault]) -> None:
         """Let the faults of a user's schedule happen; seconds count from now."""
         self._schedule = ScheduleInjector(self, self.faults, self.invariants, faults)
+        self.after_event = self._schedule.after_event
 
     def missing(self) -> list[str]:
         """Faults of the schedule that have not happened."""
@@ -218,8 +221,8 @@ class StepWorld(World[StepProtocol]):
         """Let a participant handle an event, and check its newest decision."""
         super().give(node, event)
         self.invariants.check_assignments(node)
-        if self._schedule is not None:
-            self._schedule.after_event(node)
+        if self.after_event is not None:
+            self.after_event(node)
 
     def perform(self, node: Node[StepProtocol], effect: Any) -> None:
         """Carry out an effect, or what `meddle` makes of it."""
