@@ -11,8 +11,8 @@ from orchestrator.run.local.local_cluster import use_token
 
 pytest_plugins = ["tests.checkpoint.support.store_urls"]
 FIRST = (
-    *("steps/worlds/test_worlds", "worlds/test_elastic", "integration/test_grid", "integration/test_joint"),
-    *("faults/test_crash", "engine/test_two_ranks", "worlds/test_scenarios", "test_tensor_parallel_engine"),
+    *("test_tensor_parallel_engine", "steps/worlds/test_worlds", "integration/test_grid", "integration/test_joint"),
+    *("engine/test_two_ranks", "worlds/test_elastic", "faults/test_crash", "zero/test_offload", "test_reproducible"),
 )
 """Files that take long: they begin first, so that two processes end at nearly the same time."""
 

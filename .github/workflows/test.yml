@@ -3,15 +3,17 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 2 * * *" # every night, with thousands of seeds
 permissions:
   contents: read
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: true
 jobs:
   test:
     runs-on: ubuntu-latest
-    timeout-minutes: 45
+    timeout-minutes: 120
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
@@ -21,4 +23,4 @@ jobs:
           cache-dependency-path: |
             pyproject.toml
             scripts/constraints.txt
-      - run: scripts/test
+      - run: scripts/test ${{ github.event_name == 'schedule' && '--long' || '' }}

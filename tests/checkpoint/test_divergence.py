@@ -34,6 +34,7 @@ def save_all(store: Store, losses: dict[int, float]) -> None:
         save(store, CheckpointId(0, commit), loss=loss)
 
 
+@pytest.mark.slow
 def test_a_loss_far_above_an_earlier_one_is_passed_over_with_both_values(store_url: str) -> None:
     store = Store.open(store_url)
     save_all(store, {10: 5.5, 20: 2.1, 30: 3.4, 40: 9.25, 50: 7.0})
@@ -63,6 +64,7 @@ def test_checkpoints_of_a_diverged_training_do_not_replace_the_good_ones(tmp_pat
     assert [one.id for one in catalog(store)] == ids(50, 20)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), float("-inf")])
 @pytest.mark.parametrize(
     ("name", "index"), [("model.layers.0.weight", 0), ("model.layers.1.weight", 137), ("model.layers.1.norm", 8)]

@@ -141,6 +141,7 @@ def slices(draw: st.DrawFn) -> TensorSlice:
     return TensorSlice(name, "float32", SHAPE, low, tuple(high - low for low, high in ends))
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=30, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(wanted=st.lists(slices(), max_size=4), parts=st.sampled_from([1, 2, 5]))
 def test_every_slice_can_be_read_from_every_partition(

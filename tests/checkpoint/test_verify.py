@@ -95,6 +95,7 @@ def test_a_file_with_several_damaged_blocks_is_reported_once(
     assert error.problem.startswith("is damaged at bytes 0 to 127 (model.layers.0.weight")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("at", [0, 127, 128, 300, -1])
 def test_damage_is_detected_at_any_position_and_for_any_read_size(
     kept: tuple[Store, Manifest, Path], monkeypatch: pytest.MonkeyPatch, at: int

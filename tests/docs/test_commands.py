@@ -103,6 +103,7 @@ def parse_ray(arguments: list[str]) -> None:
         parse(shlex.join(arguments[arguments.index("--") + 1 :]))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("reader")
 @pytest.mark.parametrize("page", GUIDES, ids=lambda page: page.name)
 def test_every_command_line_works(page: Path, capfd: pytest.CaptureFixture[str]) -> None:

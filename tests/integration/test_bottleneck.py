@@ -42,6 +42,7 @@ def latency(world: RuntimeWorld) -> None:
     world.network.quality = Quality(1.0, 0.0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("layout", "slow", "limit", "who", "stage"),
     [
@@ -68,6 +69,7 @@ def test_the_bottleneck_of_a_run_is_what_was_made_slow(
     assert (found.limit, set(found.participants), found.stage) == (limit, who, stage), found.sentence
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("line", ["uplink", "downlink"])
 @pytest.mark.parametrize(("slow", "beside"), [("s0r0", "s1r0"), ("s1r0", "s0r0")])
 def test_a_replica_with_a_slow_line_gets_work_in_proportion_to_it(line: str, slow: str, beside: str) -> None:

@@ -30,6 +30,7 @@ def good(folder: Path) -> list[str]:
     return [one.id.folder for one in catalog(Store.open(str(folder)), deep=True) if one.state is CheckpointState.GOOD]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_kills_during_checkpoints_leave_no_incomplete_ones(tmp_path: Path, seed: int) -> None:
     """During each of three checkpoints another participant dies before its files are complete."""
@@ -48,6 +49,7 @@ def test_kills_during_checkpoints_leave_no_incomplete_ones(tmp_path: Path, seed:
     assert len(good(tmp_path)) >= 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "layouts", [[(2, 2), (4, 1), (1, 2)], [(4, 2), (2, 1), (3, 2)]], ids=["2x2 to 4x1 to 1x2", "4x2 to 2x1 to 3x2"]
 )
@@ -71,6 +73,7 @@ def test_a_run_resumed_on_other_layouts_equals_one_long_run(tmp_path: Path, layo
                 assert home.shards is not None and home.shards.engine.commit == steps
 
 
+@pytest.mark.slow
 def test_a_run_whose_participants_all_die_resumes_from_its_newest_complete_checkpoint(tmp_path: Path) -> None:
     """All processes and disks are lost while the second checkpoint is written."""
     run = run_of(2, 1, 12, CheckpointConfig(url=str(tmp_path), interval=3))

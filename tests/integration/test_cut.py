@@ -11,6 +11,7 @@ from orchestrator.simulation.runtime.faults import begin
 from orchestrator.simulation.runtime.home import Home
 from orchestrator.simulation.runtime.world import RuntimeWorld
 from orchestrator.simulation.trace import Trace
+from tests.effort import some_seeds
 from tests.integration.helpers import assert_trained, committed, spec, voters
 
 PLACES = tuple((f"s{stage}r{replica}", stage, replica) for stage in range(2) for replica in range(3))
@@ -27,6 +28,7 @@ def cut_off(home: Home, *, healed: bool) -> None:
     home.inside(lambda: node.cut_off(None if healed else keep, both=True))
 
 
+@pytest.mark.slow
 def test_after_a_healed_partition_participants_that_joined_meanwhile_are_reached() -> None:
     """They were not known when the partition began."""
     run = replace(spec(2, 3, steps=24, num_microbatches=6, validate_every=0), places=PLACES)
@@ -45,7 +47,8 @@ def test_after_a_healed_partition_participants_that_joined_meanwhile_are_reached
         assert_trained(world)
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", some_seeds(6))
 def test_microbatches_that_an_even_partition_has_lost_start_again_without_their_timeout(seed: int) -> None:
     run = spec(2, 2, steps=4, num_microbatches=8, validate_every=0)
     with RuntimeWorld(seed, [2, 2], run, compute_s=3.0, trace=Trace()) as world:

@@ -1,4 +1,4 @@
-"""Every combination of victim, phase of a step, and fault. Each run has to equal the reference."""
+"""Combinations of victim, phase of a step, and fault. Each run has to equal the reference."""
 
 from __future__ import annotations
 
@@ -12,13 +12,19 @@ from orchestrator.simulation.runtime.faults import RuntimeSchedule
 from orchestrator.simulation.runtime.numpy_model import CountingTokens, Reference, reference
 from orchestrator.simulation.runtime.world import RuntimeWorld
 from orchestrator.simulation.trace import Trace
+from orchestrator.testbed.cluster import PHASES
+from tests.effort import by_effort
 from tests.integration.helpers import assert_trained, spec, voters
 
 pytestmark = pytest.mark.slow
 
-AT, STEPS = 2, 17
+AT, STEPS = 1, 6
+COMPUTE_S = 3.0
+"""Of a microbatch. The steps after a fault last longer than its 20 s and the recovery."""
 RUN = spec(2, 3, steps=STEPS, num_microbatches=6, validate_every=0)
 CELLS = [cell for cell in cells() if cell.phase is not None]
+PHASES_OF_A_FAULT = by_effort(quick=1, usual=2, long=5)
+"""tests/actors/steps/worlds/test_schedules.py has all of them in every run, without gossip and disks."""
 
 
 @cache
@@ -27,10 +33,16 @@ def trained() -> Reference:
     return reference(RUN, CountingTokens(RUN))
 
 
-@pytest.mark.parametrize("phase", [phase for phase in StepPhase if phase is not StepPhase.BEGIN])
+def chosen(phase: StepPhase) -> list[Cell]:
+    """Return the cells of a phase that run: each victim has each fault in `PHASES_OF_A_FAULT` phases in a row."""
+    of_phase, place = [cell for cell in CELLS if cell.phase is phase], PHASES.index(phase)
+    return [cell for number, cell in enumerate(of_phase) if (place - number) % len(PHASES) < PHASES_OF_A_FAULT]
+
+
+@pytest.mark.parametrize("phase", PHASES)
 def test_every_fault_in_every_phase_of_a_step(phase: StepPhase) -> None:
-    for number, cell in enumerate(cell for cell in CELLS if cell.phase is phase):
-        with RuntimeWorld(number, [3, 3], RUN, compute_s=0.9, trace=Trace(), training=trained()) as world:
+    for number, cell in enumerate(chosen(phase)):
+        with RuntimeWorld(number, [3, 3], RUN, compute_s=COMPUTE_S, trace=Trace(), training=trained()) as world:
             schedule = RuntimeSchedule(world, [parse(cell.fault_at(AT))])
             world.settle(900)
             assert schedule.missing() == [], cell.name
@@ -42,3 +54,5 @@ def test_the_grid_has_all_combinations() -> None:
     """Five victims and three faults in five phases, without links of shard processes, which have none."""
     assert len(CELLS) == 5 * (5 * 3 - 1)
     assert Cell("shard process", StepPhase.FORWARD, "links cut 20 s") not in CELLS
+    run = [cell for phase in PHASES for cell in chosen(phase)]
+    assert len(run) == 14 * PHASES_OF_A_FAULT and len({(cell.victim, cell.fault) for cell in run}) == 14

@@ -21,8 +21,9 @@ from orchestrator.simulation.runtime.world import RuntimeWorld
 from orchestrator.simulation.seeds import many
 from orchestrator.simulation.trace import Trace, Violation
 from tests.actors.steps.worlds.repairs import out_of_range
+from tests.effort import by_effort
 
-SEEDS = int(os.environ.get("TESSERA_JOINT_SEEDS", "40"))
+SEEDS = by_effort(quick=2, usual=12, long=500)
 REPAIRS = {"reset": (0.1, 0.25), "rerouted": (0.7, 1.6), "excluded": (0.25, 0.7), "damaged": (0.0, 0.0)}
 """How often each happens in a world; measured over 500 seeds."""
 
@@ -35,6 +36,7 @@ def test_all_invariants_hold_in_runs_with_random_faults() -> None:
     assert not out_of_range(reached, SEEDS, REPAIRS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed",
     [
@@ -99,17 +101,20 @@ def planted() -> Iterator[pytest.MonkeyPatch]:
         yield patch
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["kill", "kill-machine", "freeze"])
 def test_the_worlds_of_these_tests_finish_without_a_planted_bug(kind: str) -> None:
     with world_with(kind, 40.0 if kind == "freeze" else 0.0) as world:
         assert world.settle(900.0) == ""
 
 
+@pytest.mark.slow
 def test_a_participant_that_lost_its_disk_has_no_vote() -> None:
     with forgetful() as world:
         assert world.settle(900.0) == ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["kill", "kill-machine"])
 def test_a_death_that_is_not_reported_to_the_step_protocol_is_detected(planted: pytest.MonkeyPatch, kind: str) -> None:
     right = StepProtocol.handle
@@ -121,6 +126,7 @@ def test_a_death_that_is_not_reported_to_the_step_protocol_is_detected(planted: 
     assert_caught(world_with(kind), "still has a vote")
 
 
+@pytest.mark.slow
 def test_a_return_that_is_not_reported_to_the_step_protocol_is_detected(planted: pytest.MonkeyPatch) -> None:
     right = StepProtocol.handle
     lost: set[tuple[StepProtocol, str]] = set()

@@ -16,6 +16,7 @@ from tests.integration.helpers import assert_trained, committed, spec
 OLD = pack({"run_id": RUN, "vote": {"life": 1, "promised": 2}})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("content", "reason"),
     [

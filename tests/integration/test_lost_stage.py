@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from checkpoint.catalog import CheckpointState, catalog
 from checkpoint.config import CheckpointConfig
 from checkpoint.storage.store import Store
@@ -17,6 +19,7 @@ def timelines(world: RuntimeWorld) -> list[int]:
     return [world.invariants.steps[step].era for step in sorted(world.invariants.steps)]
 
 
+@pytest.mark.slow
 def test_wait_rolls_back_to_the_newest_commit_that_every_stage_has_on_disk() -> None:
     with RuntimeWorld(1, [2, 2], spec(2, 2, steps=14, local_snapshot_interval=4), trace=Trace()) as world:
         committed(world, 7)  # commits 4 and 0 are on the disks
@@ -28,6 +31,7 @@ def test_wait_rolls_back_to_the_newest_commit_that_every_stage_has_on_disk() -> 
         assert timelines(world)[:4] == [0] * 4 and timelines(world)[4:] == [1] * 11, "steps from 4 on are trained again"
 
 
+@pytest.mark.slow
 def test_a_run_continues_by_itself_after_all_its_processes_died() -> None:
     """Their disks have acceptor states, snapshots and the addresses of the others."""
     with RuntimeWorld(2, [2, 2], spec(2, 2, steps=12, local_snapshot_interval=2), trace=Trace()) as world:
@@ -52,6 +56,7 @@ def test_a_participant_killed_seconds_after_it_joined_finds_the_others_again() -
         assert_trained(world)
 
 
+@pytest.mark.slow
 def test_a_spare_replaces_the_last_replica_of_its_stage_and_no_step_is_lost() -> None:
     """The last replica dies for good as soon as the spare has its state."""
     with RuntimeWorld(4, [1, 1], spec(2, 1, steps=20, on_stage_lost="spare"), trace=Trace()) as world:
@@ -71,6 +76,7 @@ def test_a_spare_replaces_the_last_replica_of_its_stage_and_no_step_is_lost() ->
         assert world.invariants.steps[19].counted[spare] == list(range(6))
 
 
+@pytest.mark.slow
 def test_rollback_loads_the_newest_checkpoint_into_newcomers(tmp_path: Path) -> None:
     """All replicas of stage 1 are lost with their disks. Two newcomers load its state from the store."""
     checkpoints = CheckpointConfig(url=str(tmp_path), interval=3, keep_last=9)
@@ -90,6 +96,7 @@ def test_rollback_loads_the_newest_checkpoint_into_newcomers(tmp_path: Path) -> 
     assert {(one.id.timeline, one.id.commit) for one in found} >= {(0, 3), (0, 6), (1, 9), (1, 12)}
 
 
+@pytest.mark.slow
 def test_stop_ends_the_run_at_all_participants_with_the_reason() -> None:
     with RuntimeWorld(6, [2, 2], spec(2, 2, steps=30, on_stage_lost="stop"), trace=Trace()) as world:
         committed(world, 4)

@@ -93,6 +93,7 @@ def test_a_process_whose_driver_dies_during_the_launch_ends(tmp_path: Path, monk
     assert ended and not list(tmp_path.rglob("lock"))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("quick")
 def test_participants_train_write_the_report_and_end(tmp_path: Path) -> None:
     report: Any = Report()

@@ -55,6 +55,7 @@ def test_an_update_without_the_clip_factor_is_detected(planted: pytest.MonkeyPat
         world.settle(600)
 
 
+@pytest.mark.slow
 def test_gradient_slices_with_wrong_values_delay_the_run_and_change_nothing(planted: pytest.MonkeyPatch) -> None:
     """Replicas then have different averages. The round is repeated, and those that contradict others are left out."""
     right, calls = SendQueues.put, [0]

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
+
 from actors.membership.state.statements import revocation
 from orchestrator.simulation.membership.stub_crypto import StubCrypto
 from orchestrator.simulation.runtime.world import RuntimeWorld
 from tests.integration.helpers import assert_trained, committed, spec, voters
 
 
+@pytest.mark.slow
 def test_a_revoked_participant_loses_its_vote_and_ends_also_when_it_comes_back() -> None:
     with RuntimeWorld(3, [2, 2], spec(2, 2, steps=12)) as world:
         world.may_end = True  # the revoked one

@@ -11,9 +11,11 @@ from orchestrator.simulation.runtime.faults import begin
 from orchestrator.simulation.runtime.numpy_model import base_spec
 from orchestrator.simulation.runtime.world import RuntimeWorld
 from orchestrator.simulation.trace import Trace
+from tests.effort import by_effort
 from tests.integration.helpers import REPAIRS, assert_trained, committed, event_texts, of_stage, voters
 
 
+@pytest.mark.slow
 def test_a_failure_free_run_equals_the_reference_and_repairs_nothing() -> None:
     with RuntimeWorld(3, [2, 2, 2, 2], base_spec(4, 2, steps=8)) as world:
         world.settle(300)
@@ -24,7 +26,7 @@ def test_a_failure_free_run_equals_the_reference_and_repairs_nothing() -> None:
         assert validated == [0, 3, 6, 8], "every third step, and at the end"
 
 
-@pytest.mark.parametrize("seed", [1, 2, 3])
+@pytest.mark.parametrize("seed", by_effort(quick=[1], usual=[1, 2], long=[1, 2, 3]))
 def test_eight_participants_train_twenty_steps_through_a_kill_a_partition_and_a_join(seed: int) -> None:
     with RuntimeWorld(seed, [2, 2, 2, 2], base_spec(4, 2, steps=20), trace=Trace()) as world:
         committed(world, 4)
@@ -46,6 +48,7 @@ def test_eight_participants_train_twenty_steps_through_a_kill_a_partition_and_a_
         assert newcomer.participant.context.me.stage in range(4)
 
 
+@pytest.mark.slow
 def test_clipping_uses_the_norm_over_all_stages() -> None:
     """Every stage clips by the same factor as the reference."""
     spec = base_spec(3, 2, steps=6)
@@ -58,6 +61,7 @@ def test_clipping_uses_the_norm_over_all_stages() -> None:
         assert min(factors) < 0.9, "something was clipped"
 
 
+@pytest.mark.slow
 def test_a_run_grows_from_four_to_ten_and_shrinks_to_five_while_newcomers_and_providers_die() -> None:
     """Newcomers join in three waves. One of them and a state provider are killed, and four participants leave."""
     with RuntimeWorld(11, [2, 2], base_spec(2, 2, steps=40), trace=Trace()) as world:

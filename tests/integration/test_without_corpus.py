@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+import pytest
+
 from orchestrator.simulation.runtime.home import Home
 from orchestrator.simulation.runtime.numpy_model import CountingTokens, base_spec
 from orchestrator.simulation.runtime.world import RuntimeWorld
@@ -29,6 +31,7 @@ class PartlyWithoutCorpus(RuntimeWorld):
         return home
 
 
+@pytest.mark.slow
 def test_one_participant_with_the_corpus_is_enough() -> None:
     with PartlyWithoutCorpus(5, [2, 2, 2], base_spec(3, 2, steps=4)) as world:
         world.settle(300)

@@ -55,7 +55,7 @@ def small_spec(command: str) -> tuple[ParticipantSpec, list[str]]:
     config = resolve_config(load(options.config, options.set))
     _, members = read_invitation(config)
     (invited,) = invited_specs(config, members)
-    base = base_spec(config.layout.stages, config.layout.replicas, steps=config.train.steps)
+    base = base_spec(config.layout.stages, config.layout.replicas, steps=config.train.steps, local_snapshot_interval=0)
     spec = dataclasses.replace(
         base,
         run_id=invited.run_id,

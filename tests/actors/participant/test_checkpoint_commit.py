@@ -82,6 +82,7 @@ def test_the_manifest_contains_the_position_of_the_run(tmp_path: Path, monkeypat
     assert [stage.stage for stage in found.stages] == [0, 1] and found.tensor_bytes == 2 * 742
 
 
+@pytest.mark.slow
 def test_a_participant_starts_only_where_the_store_is_that_of_the_driver(tmp_path: Path) -> None:
     here = spec_for(tmp_path / "store")
     with pytest.raises(CannotStartError, match=r"^checkpoint\.url=.*/store is another folder on .* than on the"):

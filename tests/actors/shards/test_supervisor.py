@@ -61,6 +61,7 @@ def spec() -> ParticipantSpec:
     return initial_specs(load(None, ["run_id=supervisor", "model.vocab_size=256"]))[0]
 
 
+@pytest.mark.slow
 def test_shards_that_die_while_they_are_built_are_built_again(spec: ParticipantSpec) -> None:
     told: list[events.Event] = []
     failures: list[str] = []

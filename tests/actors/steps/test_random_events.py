@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import random
 
+import pytest
+
 from actors.steps.consensus.acceptor_state import AcceptorState
 from actors.steps.consensus.messages import Accepted, Promise
 from actors.steps.core import effects
@@ -41,6 +43,7 @@ def check_votes(done: list[effects.Effect], saved: AcceptorState | None) -> Acce
     return saved
 
 
+@pytest.mark.slow
 def test_random_events_break_no_part_and_each_vote_is_saved_before_it_is_sent() -> None:
     phases, votes = set(), 0
     for seed in range(RUNS):

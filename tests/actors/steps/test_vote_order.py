@@ -199,6 +199,7 @@ class Watched(StepProtocol):
             assert disk.accepted == message.accepted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", [[1], [2, 1], [3], [2, 2]], ids=str)
 def test_in_any_run_nothing_is_sent_that_the_disk_does_not_hold(layout: list[int]) -> None:
     told = 0

@@ -86,6 +86,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sent", "words"), [(signal.SIGKILL, "did not form again within"), (signal.SIGSTOP, "silent for")]
 )

@@ -54,6 +54,7 @@ def test_tensors_wait_at_the_sender_while_the_receiver_has_no_room(tmp_path: Pat
     virtually(run)
 
 
+@pytest.mark.slow
 def test_tensors_are_refused_if_there_is_no_room_for_long(tmp_path: Path) -> None:
     """What frees the memory may wait behind them."""
 

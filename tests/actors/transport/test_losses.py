@@ -50,6 +50,7 @@ def test_connections_that_a_router_has_forgotten_are_replaced_before_the_peer_is
     virtually(run)
 
 
+@pytest.mark.slow
 def test_losses_are_still_reported_after_a_handler_failed(tmp_path: Path) -> None:
     async def run() -> None:
         a, b = await pair(tmp_path)

@@ -29,8 +29,9 @@ from actors.transport.wire.values import Peer
 from tests.actors.steps.support.random_events import value
 from tests.actors.transport.helpers import QUICK, RUN, Recorder, invite
 from tests.actors.transport.virtual import passes, virtually
+from tests.effort import by_effort
 
-HANDSHAKES, FRAMES = 5000, 2500
+HANDSHAKES, FRAMES = by_effort(quick=(2500, 1250), usual=(2500, 1250), long=(5000, 2500))
 """Each time, two mutated frames."""
 MAX_GROWTH = 256 << 10
 """Bytes that Python itself may keep more at the end: interned strings, and caches of limited size."""

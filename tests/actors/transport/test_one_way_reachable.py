@@ -43,6 +43,7 @@ def test_a_participant_that_nobody_can_dial_connects_to_the_others(
     asyncio.run(run())
 
 
+@pytest.mark.slow
 def test_two_participants_that_dial_at_the_same_time_agree_on_a_connection(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -129,6 +129,7 @@ def test_a_relay_that_has_given_enough_is_passed_over(tmp_path: Path, monkeypatc
     asyncio.run(run())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind", ["a stranger", "another run", "a forged signature", "an answer nobody waits for", "noise"]
 )

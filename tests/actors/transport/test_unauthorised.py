@@ -160,6 +160,7 @@ ATTACKS: list[tuple[Attack, str]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("attack", "reason"), ATTACKS, ids=[f"{n}-{reason}" for n, (_, reason) in enumerate(ATTACKS)])
 def test_unauthorised_peers_are_refused_counted_and_logged_without_side_effects(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, attack: Attack, reason: str

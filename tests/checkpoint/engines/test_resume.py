@@ -107,6 +107,7 @@ def origin(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFact
     return folder, manifest, losses, [engine.parameter_hash() for engine in engines]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("stages", "zero"), [(2, 1), (2, 0), (4, 3), (1, 2)])
 def test_training_resumes_with_another_partition_and_zero_stage(origin: Origin, stages: int, zero: int) -> None:
     folder, manifest, expected, hashes = origin
@@ -120,6 +121,7 @@ def test_training_resumes_with_another_partition_and_zero_stage(origin: Origin, 
     assert losses == pytest.approx(expected, rel=1e-5 if optimizer == "sgd" else 1e-4)
 
 
+@pytest.mark.slow
 def test_training_resumes_when_the_same_number_of_stages_has_other_layers(origin: Origin) -> None:
     folder, _, expected, _ = origin
     others = build(2, 1, folder.name.rstrip("0123456789"), seed=1, layers=[1, 3])
@@ -128,6 +130,7 @@ def test_training_resumes_when_the_same_number_of_stages_has_other_layers(origin
     assert train(others, STEPS) == pytest.approx(expected[0], rel=1e-5)
 
 
+@pytest.mark.slow
 def test_training_resumes_with_another_optimizer(origin: Origin) -> None:
     """The averages of the other optimizer begin at zero, as in a run from the beginning."""
     folder, _, expected, _ = origin

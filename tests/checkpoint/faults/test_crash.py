@@ -19,6 +19,7 @@ from checkpoint.retention import RetentionPolicy, clean_up
 from checkpoint.storage.store import Store
 from tests.checkpoint.faults.faulty import Fault, FaultyFileSystem, Stopped
 from tests.checkpoint.support.small_checkpoint import IMPATIENT, assert_newest_is_whole, save
+from tests.effort import by_effort
 
 POLICY = RetentionPolicy(keep_last=1, grace_s=0.0)
 FIRST, SECOND, THIRD = CheckpointId(0, 10), CheckpointId(0, 20), CheckpointId(1, 15)
@@ -87,6 +88,7 @@ def test_after_a_crash_at_any_operation_the_newest_checkpoint_is_complete(folder
         assert {FIRST, SECOND} <= newest
 
 
+@pytest.mark.slow
 def test_a_crash_after_an_operation_equals_one_before_the_next(folder: Folder) -> None:
     """So the result for a crash before every operation also holds for a crash after every operation."""
     counting = FaultyFileSystem(folder.fs, lambda number, name: Fault.NONE)
@@ -100,7 +102,7 @@ ODD = [Fault.FAIL, Fault.FAIL_AFTER, Fault.LOSE, Fault.TWICE, Fault.LATE, Fault.
 
 
 @pytest.mark.slow
-@settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=by_effort(quick=10, usual=25, long=200), suppress_health_check=[HealthCheck.too_slow])
 @given(seed=st.integers(0, 1 << 30), rate=st.sampled_from([0.01, 0.05, 0.2]), faults=st.sets(st.sampled_from(ODD)))
 def test_store_errors_never_damage_the_newest_checkpoint(seed: int, rate: float, faults: set[Fault]) -> None:
     rng, fs, root = random.Random(seed), MemoryFileSystem(), "/odd"

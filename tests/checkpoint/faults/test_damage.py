@@ -42,6 +42,7 @@ def files(folder: Path, id: CheckpointId) -> list[Path]:
     return [path for path in found if path.name[0] != "p" or any(path.name.startswith(stem) for stem in stems)]
 
 
+@pytest.mark.slow
 def test_a_flipped_bit_in_any_file_is_detected_and_the_previous_checkpoint_is_used(
     store: Store, tmp_path: Path
 ) -> None:
@@ -129,6 +130,7 @@ HOSTILE = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("spoil", "says"), HOSTILE)
 def test_manipulated_manifests_are_refused_in_one_sentence(spoil: Any, says: str, store: Store, tmp_path: Path) -> None:
     path = tmp_path / NEW.manifest
@@ -141,6 +143,7 @@ def test_manipulated_manifests_are_refused_in_one_sentence(spoil: Any, says: str
     assert newest_good(store)[0].id == OLD
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "data",
     [

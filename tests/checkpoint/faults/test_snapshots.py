@@ -212,6 +212,7 @@ def test_only_the_needed_ranges_are_read(tmp_path: Path) -> None:
         list(open_checkpoint(store, manifest).read([whole("layers.0", (4, 64))]))
 
 
+@pytest.mark.slow
 def test_memory_of_writing_and_reading_does_not_grow_with_the_state(tmp_path: Path) -> None:
     store, layers = Store.open(str(tmp_path)), big(40, rows=4096)  # 40 MiB, which are never in memory at once
     sizes = WriteSizes(file_bytes=1 << 20, entry_bytes=1 << 19, block_bytes=1 << 16)

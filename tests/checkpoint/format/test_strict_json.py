@@ -106,6 +106,7 @@ def test_the_encoding_has_sorted_keys_no_spaces_and_only_ascii() -> None:
     assert encode({"b": [1, 2.5, None], "a": {"é": True}}) == b'{"a":{"\\u00e9":true},"b":[1,2.5,null]}'
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.text(max_size=3), st.recursive(st.integers() | st.text(max_size=3), st.lists, max_leaves=5)))
 def test_encoded_objects_can_be_decoded(value: dict[str, Any]) -> None:
     assert decode(encode(value), 1 << 20) == value

@@ -46,6 +46,7 @@ def test_values_of_other_types_keep_their_bits(tmp_path: Path) -> None:
         assert torch.equal(found, values(one, 7)) and found.dtype == getattr(torch, one.dtype)
 
 
+@pytest.mark.slow
 def test_any_changed_byte_is_detected(tmp_path: Path) -> None:
     path = tmp_path / "one.state"
     good = written(path)

@@ -17,6 +17,7 @@ from tests.checkpoint.support.small_checkpoint import IMPATIENT, assert_newest_i
 FIRST, SECOND = CheckpointId(0, 1), CheckpointId(0, 2)
 
 
+@pytest.mark.slow
 def test_every_store_can_save_load_and_delete_a_checkpoint(store_url: str) -> None:
     store = Store.open(store_url, IMPATIENT)
     assert catalog(store) == []

@@ -55,9 +55,8 @@ WITHOUT = (
 )
 """Test files that are not run."""
 
-SEEDS = {"TESSERA_STEP_SEEDS": "150", "TESSERA_ELASTIC_SEEDS": "40", "TESSERA_WORLDS": "150",
-         "TESSERA_JOINT_SEEDS": "8"}  # fmt: skip
-"""Numbers of seeds. Thousands take minutes and find few more mutants."""
+SEEDS = {"TESSERA_EFFORT": "quick"}
+"""Environment of the tests. More seeds take minutes and find few more mutants."""
 
 PRELOADED = (
     "pytest", "_hypothesis_pytestplugin", "hypothesis", "numpy", "cryptography.x509", "msgpack",

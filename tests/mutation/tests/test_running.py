@@ -92,6 +92,7 @@ def choice(*names: str) -> Choice:
     return Choice((tuple(KnownTest(name, 0.0, "passed") for name in names),), len(names), 0)
 
 
+@pytest.mark.slow
 def test_a_mutant_is_caught_by_the_test_that_fails_with_it(link: Link) -> None:
     verdict = judge(link, mutant("b = a * 2", "b = a * 3"), choice(FOUR, ELEVEN))
     assert (verdict.outcome, verdict.killer) == (CAUGHT, FOUR)
@@ -103,12 +104,14 @@ def test_a_process_that_a_test_starts_has_the_mistake_too(link: Link) -> None:
     assert (verdict.outcome, verdict.killer) == (CAUGHT, OTHER)
 
 
+@pytest.mark.slow
 def test_consecutive_mistakes_of_the_same_size_are_not_confused(link: Link) -> None:
     for caught in ("b = a * 3", "b = a * 1"):
         assert judge(link, mutant("b = a * 2", caught), choice(FOUR)).outcome == CAUGHT
         assert judge(link, mutant("c = a + 0", "c = a + 1"), choice(FOUR)).outcome == SURVIVED
 
 
+@pytest.mark.slow
 def test_a_file_that_cannot_be_imported_is_noticed_by_every_test(link: Link) -> None:
     for name in (FOUR, ELEVEN, OTHER):
         for text, codes in ((SMALL, [0]), (SMALL + "raise RuntimeError('planted')\n", [1, 2])):
@@ -116,6 +119,7 @@ def test_a_file_that_cannot_be_imported_is_noticed_by_every_test(link: Link) -> 
             assert answer["code"] in codes, answer
 
 
+@pytest.mark.slow
 def test_an_endless_loop_is_stopped_and_counts_as_caught(link: Link, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tests.mutation.running.verdict.limit", lambda test: 0.5)
     verdict = judge(link, mutant("c -= 1", "c += 1"), choice(ELEVEN))

@@ -6,6 +6,8 @@ from collections import Counter
 from dataclasses import replace
 from itertools import islice
 
+import pytest
+
 from tests.mutation.operators.mutant import Mutant
 from tests.mutation.operators.points import compiles, points
 from tests.mutation.operators.source import Source
@@ -36,6 +38,7 @@ def test_all_points_are_drawn_once_before_the_sample_ends() -> None:
     assert len({mutant.point.key for mutant in whole}) == 120
 
 
+@pytest.mark.slow
 def test_each_operator_has_its_share_of_a_sample() -> None:
     counts = Counter(mutant.operator for seed in range(20) for mutant in sample(TEXT, seed, 15))
     assert sum(counts.values()) == 300

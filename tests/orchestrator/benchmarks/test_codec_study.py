@@ -25,6 +25,7 @@ def test_a_model_learns_with_every_kind_of_codec(codec: str) -> None:
     assert tokens == TINY.tokens and last < first
 
 
+@pytest.mark.slow
 def test_an_interrupted_training_continues_with_the_same_losses(tmp_path: Path) -> None:
     whole = train_with("a", CODECS["transform-16x"], TINY, 0, threads=1)
     state, steps = tmp_path / "state", 0
@@ -37,6 +38,7 @@ def test_an_interrupted_training_continues_with_the_same_losses(tmp_path: Path) 
     assert steps == TINY.steps and again.losses == whole.losses and not state.exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("width", "preset"), [(128, "tiny-1.5m"), (256, "small-6m")])
 def test_each_codec_sends_as_few_bytes_as_its_name_says(width: int, preset: str) -> None:
     size = StudySize(preset, steps=488, seeds=1)

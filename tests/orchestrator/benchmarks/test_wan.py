@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from orchestrator.benchmarks.wan.unlike_machines import efficiency
 from orchestrator.benchmarks.wan.virtual_runs import VirtualRuns
 from orchestrator.benchmarks.wan.wan_run import COMMON, RUNS, WanRun
@@ -15,6 +17,7 @@ def measured(name: str, *settings: str) -> WanRun:
         return runs.measure([*SMALL, *RUNS[name], *settings])
 
 
+@pytest.mark.slow
 def test_a_run_over_slow_links_takes_as_long_as_its_bytes_and_waits_for_them() -> None:
     run = measured("dense")
     assert (run.bytes_per_token, run.step_tokens) == (1024, 256)
@@ -22,6 +25,7 @@ def test_a_run_over_slow_links_takes_as_long_as_its_bytes_and_waits_for_them() -
     assert run.overlap < 0.8
 
 
+@pytest.mark.slow
 def test_a_run_without_limits_takes_as_long_as_its_devices_compute() -> None:
     run = measured("unlimited")
     assert run.seconds > 256 / 1200
@@ -29,5 +33,6 @@ def test_a_run_without_limits_takes_as_long_as_its_devices_compute() -> None:
     assert measured("unlimited, 1f1b").seconds > run.seconds
 
 
+@pytest.mark.slow
 def test_no_run_is_faster_than_the_bound_of_its_machines() -> None:
     assert STEPS > 2 and 0.1 < efficiency([*SMALL, "codec.forward=int4", "codec.backward=int4"], 0) < 1

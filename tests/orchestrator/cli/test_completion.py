@@ -34,6 +34,7 @@ def completed(*lines: str) -> list[str]:
     return [line.strip() for line in done.stdout.splitlines()]
 
 
+@pytest.mark.slow
 def test_bash_completes_commands_settings_and_values() -> None:
     assert completed("tessera si", "tessera simulate optimizer.na", "tessera train optimizer.name=ad") == [
         "simulate",

@@ -103,6 +103,7 @@ def test_a_section_can_be_given_at_once() -> None:
     assert load(None, ["train={steps: 5, seed: 3}"]).train == load(None, ["train.steps=5", "train.seed=3"]).train
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("content", "says"),
     [

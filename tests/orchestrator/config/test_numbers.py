@@ -56,6 +56,7 @@ def test_a_number_has_a_range_that_contains_its_default(setting: Setting) -> Non
     assert setting.default is None or is_inside(setting, setting.default)  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("setting", NUMBERS, ids=lambda setting: setting.key)
 def test_a_number_is_inside_its_range_or_refused_with_key_value_and_range(setting: Setting) -> None:
     name = setting.key.split("[].")[-1]

@@ -207,6 +207,7 @@ def test_an_unknown_tokenizer_is_named(config: DataConfig, name: str) -> None:
         open_tokenised(dataclasses.replace(config, tokenizer=name))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tokenizer", ["bytes", "bpe"])
 def test_processes_that_start_together_build_once(config: DataConfig, tokenizer: str) -> None:
     command = [sys.executable, "-c", OPEN, config.source, config.cache, tokenizer]

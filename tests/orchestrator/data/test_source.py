@@ -78,6 +78,7 @@ def test_an_epoch_has_every_training_window_once(numbered: DataConfig) -> None:
     assert not touched & {every[sample] + offset for sample in held for offset in range(17)}
 
 
+@pytest.mark.slow
 def test_it_is_the_same_in_every_process(config: DataConfig, tmp_path: Path) -> None:
     opener: TokenSourceOpener = OpenTokens(dataclasses.replace(config, tokenizer="bpe", vocab_size=300), TRAIN)
     (tmp_path / "opener").write_bytes(pickle.dumps(opener))

@@ -101,6 +101,7 @@ def test_packages_are_compared_with_what_tessera_needs(monkeypatch: pytest.Monke
     assert found[1].text == "no-such-package is not installed, but Tessera needs >=1"
 
 
+@pytest.mark.slow
 def test_a_gpu_that_torch_cannot_use_is_a_problem(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     import torch
 

@@ -133,6 +133,7 @@ def test_a_file_gets_no_cursor_movements_and_colours_only_if_forced(
     assert ("\x1b[31m" in file.getvalue()) is (colour == "FORCE_COLOR")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("redirection", "errors"),
     [

@@ -39,6 +39,7 @@ def protocol_seconds(layout: list[int], delay_s: float, train: TrainConfig) -> f
     return fmean(after - before for before, after in pairwise(times))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schedule", [ScheduleName.ZERO_BUBBLE, ScheduleName.ONE_F_ONE_B])
 @pytest.mark.parametrize(
     ("layout", "delay_s", "in_flight"),

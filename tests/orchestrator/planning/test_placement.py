@@ -53,5 +53,6 @@ def test_the_participants_that_help_least_are_spare() -> None:
     assert sorted(number for group in found.groups for number in group) == [0, 2, 3, 4]
 
 
+@pytest.mark.slow
 def test_placements_are_nearly_as_good_as_the_best_of_all() -> None:
     assert layout_gap() == pytest.approx(0, abs=0.05)

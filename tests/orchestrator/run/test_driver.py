@@ -117,6 +117,7 @@ def raises(error: BaseException) -> Callable[[], str]:
     return result
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("result", "code", "outcome", "failure"),
     [
@@ -148,6 +149,7 @@ def test_the_report_names_an_error_that_the_driver_does_not_expect(scene: Scene)
     assert json.loads((scene.folder / "x" / "report.json").read_text())["totals"]["failure"] == "KeyError: 'stage'"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("setting", ["faults=[kill stage-0/0 at step 3]", "churn=[join at step 3]"])
 def test_a_scheduled_event_that_did_not_happen_fails_the_run(scene: Scene, setting: str) -> None:
     scene.results = [lambda: "finished"]
@@ -222,6 +224,7 @@ def terminate() -> str:
     return "c"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("answer", "expected"), [(lambda: "c", [0]), (lambda: "", []), (terminate, [])])
 def test_after_ctrl_c_on_a_terminal_the_user_may_let_the_run_continue(
     scene: Scene, exits: list[int], answer: Callable[[], str], expected: list[int]
@@ -253,6 +256,7 @@ def test_ctrl_c_while_connecting_to_the_local_cluster_ends_the_cluster(
     assert scene.run(local=True)[0] == 130 and closed == [True]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("failures", "code"), [(1, 0), (2, 1)])
 def test_a_local_cluster_gets_a_second_attempt_to_start(
     scene: Scene, monkeypatch: pytest.MonkeyPatch, failures: int, code: int
@@ -265,6 +269,7 @@ def test_a_local_cluster_gets_a_second_attempt_to_start(
     assert (found, totals["failure"]) == (code, "Cannot start a local Ray cluster: Ray timed out" if code else "")
 
 
+@pytest.mark.slow
 def test_the_same_run_id_cannot_be_started_twice(scene: Scene, tmp_path: Path) -> None:
     """The second driver is refused while the first one monitors its run, whose files stay as they are."""
 
@@ -280,6 +285,7 @@ def test_the_same_run_id_cannot_be_started_twice(scene: Scene, tmp_path: Path) -
     assert scene.run()[0] == 0, "the id is free after the run"
 
 
+@pytest.mark.slow
 def test_an_invited_run_that_has_finished_is_refused_and_keeps_its_report(scene: Scene, tmp_path: Path) -> None:
     scene.results = [raises(KeyboardInterrupt()), lambda: "finished", lambda: "finished"]
     scene.start("mesh.invitation_dir=/invitation")
@@ -315,6 +321,7 @@ def test_a_finished_run_without_a_report_is_not_a_success(
     assert "Report: " not in output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("events", "code"),
     [
@@ -340,6 +347,7 @@ def test_a_finished_run_whose_final_parameters_are_not_saved_is_not_a_success(
     assert scene.run("train.steps=20")[0] == code
 
 
+@pytest.mark.slow
 def test_a_run_that_lives_on_other_machines_of_the_cluster_keeps_its_files(
     scene: Scene, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

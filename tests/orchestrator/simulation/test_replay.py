@@ -8,6 +8,8 @@ import sys
 
 import pytest
 
+from tests.effort import by_effort
+
 WORLDS = {"membership": 45, "steps": 4007, "elastic": 3, "runtime": 1}
 
 
@@ -26,6 +28,6 @@ def test_a_seed_has_the_same_outcome_in_every_process(world: str) -> None:
             text=True,
             check=True,
         ).stdout
-        for hash_seed in ("0", "2", "5")
+        for hash_seed in by_effort(quick="02", usual="02", long="025")
     }
     assert len(outcomes) == 1

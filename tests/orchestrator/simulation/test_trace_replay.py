@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from orchestrator.scenarios.trace import TraceLine
 from orchestrator.simulation.elastic.trace_replay import Replay, TraceSetting
 
 
+@pytest.mark.slow
 def test_training_continues_through_a_trace_without_stalls() -> None:
     """Six machines begin, four join, three disappear."""
     lines = [TraceLine(0.0, True, f"node{number}") for number in range(6)]

@@ -54,6 +54,7 @@ def read(page: str) -> Reader:
     return reader
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("number", "stages", "steps"),
     [

@@ -80,6 +80,7 @@ def lines(
     return found + [incident.sentence for incident in log.finish(until)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [6, 100])
 def test_the_start_of_a_run_is_one_line(number: int) -> None:
     everybody = [f"p{one}" for one in range(number)]

@@ -71,6 +71,7 @@ def test_a_long_report_is_made_rarely(page: LivePage, clock: list[float], monkey
     assert times == [100.0, 151.0, 202.0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("path", "host", "code"), [("/etc/passwd", "", 404), ("/", "evil.example:80", 403)])
 def test_other_paths_and_host_names_are_refused(page: LivePage, path: str, host: str, code: int) -> None:
     """A web site could point its own name at this machine, and read the page in the user's browser."""

@@ -306,6 +306,7 @@ def test_the_run_does_not_wait_for_a_wandb_that_hangs(
     sink._thread.join(5)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [ValueError("no key"), SystemExit(1), KeyboardInterrupt()])
 def test_a_wandb_that_raises_is_one_log_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, error: BaseException

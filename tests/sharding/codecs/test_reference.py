@@ -85,6 +85,7 @@ UNLIKE_BOUNDARIES = CodecConfig(
 TRANSFORM = CodecConfig(name="transform", ratio=16)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "codec",
     [DENSE, CodecConfig(), CodecConfig(forward="int4", backward="int4"), TRANSFORM, UNLIKE_BOUNDARIES],
@@ -96,6 +97,7 @@ def test_the_reference_equals_stages_that_use_the_same_codec(codec: CodecConfig)
     assert stage_losses(codec) == pytest.approx(expected, rel=1e-5)
 
 
+@pytest.mark.slow
 def test_a_stage_that_misses_what_the_others_have_learned_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     """This is what a state of another version would do."""
     expected = [step.loss for step in reference_steps(TRANSFORM)[:-1]]
@@ -110,6 +112,7 @@ def _take_unless_last(
         take(codecs, name, average)
 
 
+@pytest.mark.slow
 def test_only_dense_tensors_make_the_loss_independent_of_the_number_of_stages() -> None:
     alone, dense, quantized = (
         steps[-1].validation_loss

@@ -77,6 +77,7 @@ def test_one_bit_more_for_each_doubling() -> None:
     assert allocate_bits(sizes, 6).tolist() == [[1, 2, 3]]
 
 
+@pytest.mark.slow
 @BOTH
 def test_what_follows_from_the_ids_needs_no_bits(direction: str) -> None:
     """An activation follows from the id of its token and that before, a gradient from the next one and its own."""
@@ -88,6 +89,7 @@ def test_what_follows_from_the_ids_needs_no_bits(direction: str) -> None:
     assert error(codec, x, tokens) < before / 10
 
 
+@pytest.mark.slow
 @BOTH
 def test_directions_that_tensors_have_are_learned(direction: str) -> None:
     codec, tokens = transform(direction), ids(tokens=512)
@@ -119,6 +121,7 @@ def test_the_sender_gets_the_gradient_of_all_that_the_receiver_makes_of_its_chan
     assert filled.all() and torch.allclose(codec.gradient_of_sent(g, arrays, known), expected, atol=1e-5)
 
 
+@pytest.mark.slow
 @BOTH
 def test_both_sides_stay_together_although_their_sums_are_rounded_differently(direction: str) -> None:
     """Many directions have almost the same size, so their eigenvectors would differ completely."""

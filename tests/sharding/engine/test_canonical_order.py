@@ -36,6 +36,7 @@ def flat(engine: StageEngine) -> np.ndarray:
     return np.concatenate([values.numpy().reshape(-1) for _, values in engine.named_state()])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dtype", ["fp32", "bf16"])
 @pytest.mark.parametrize("config", [SGD, ADAMW, MUON], ids=["sgd", "adamw", "muon"])
 def test_replicas_of_all_zero_stages_take_one_state_and_keep_equal_bits(config: OptimizerConfig, dtype: str) -> None:
@@ -56,6 +57,7 @@ def test_replicas_of_all_zero_stages_take_one_state_and_keep_equal_bits(config: 
         assert len({flat(replica).tobytes() for replica in replicas}) == 1, f"other moments after step {step}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("zero", [0, 2, 3])
 def test_the_gradient_has_the_parameters_in_the_order_of_the_model(zero: int) -> None:
     engine = build_engine(SGD, zero=zero, model=MODEL)

@@ -16,6 +16,7 @@ pytestmark = pytest.mark.usefixtures("one_rank")
 X, LABELS = tokens([0, 1, 2]), tokens([1, 2, 3])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("zero", [0, 1, 2, 3])
 @pytest.mark.parametrize("run_type", ["fp32", "bf16"])
 def test_replicas_that_compute_with_other_types_keep_equal_parameters(run_type: str, zero: int) -> None:

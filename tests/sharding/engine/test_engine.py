@@ -18,6 +18,7 @@ from tests.sharding.support.pipeline import MODEL, STEPS, Pipeline, optimizer, r
 pytestmark = pytest.mark.usefixtures("one_rank")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "bound"), [("sgd", 1e-5), ("adamw", 1e-4)])
 @pytest.mark.parametrize("zero", [0, 1, 2, 3])
 def test_every_zero_stage_equals_plain_torch(zero: int, name: str, bound: float) -> None:
@@ -31,6 +32,7 @@ def test_every_zero_stage_equals_plain_torch(zero: int, name: str, bound: float)
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("integers", ["int8", "int4"])
 def test_with_quantized_tensors_between_stages_it_equals_plain_torch_with_the_same_codec(
     integers: Literal["int8", "int4"],
@@ -44,6 +46,7 @@ def test_with_quantized_tensors_between_stages_it_equals_plain_torch_with_the_sa
     assert pipeline.error(reference("sgd")[1]) > 1e-4, "the codec is in use"
 
 
+@pytest.mark.slow
 def test_a_microbatch_counted_twice_changes_the_parameters() -> None:
     wrong = Pipeline(0, optimizer("sgd"))
     for step in range(STEPS):

@@ -67,6 +67,7 @@ def train(engine: StageEngine, step: int) -> float:
     return loss
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("zero", [0, 1, 2, 3])
 def test_training_equals_that_with_the_muon_of_torch(zero: int, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:

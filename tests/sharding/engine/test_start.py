@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 BUILD = """
 import sys
 from sharding.config import ModelConfig, OptimizerConfig
@@ -16,6 +18,7 @@ print("torch._dynamo" in sys.modules)
 """
 
 
+@pytest.mark.slow
 def test_a_shard_that_does_not_compile_starts_without_torchs_compiler() -> None:
     """Importing it takes a third of the time until a participant is back after a failure."""
     done = subprocess.run([sys.executable, "-c", BUILD], capture_output=True, text=True, check=True)

@@ -14,7 +14,7 @@ import torch
 from sharding.config import OptimizerConfig
 from sharding.optimizers import reproducible
 from sharding.optimizers.builder import build_optimizer
-from tests.sharding.support.updates import CONFIGS, digest, gradients, parameters
+from tests.sharding.support.updates import CONFIGS, digest, digests, gradients, parameters
 
 TORCH = {
     "adamw": lambda groups, c: torch.optim.AdamW(groups, lr=c.lr, betas=(c.beta1, c.beta2), eps=c.eps),
@@ -22,6 +22,7 @@ TORCH = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("config", CONFIGS.values(), ids=CONFIGS)
 def test_parameters_are_those_of_torch_within_rounding(config: OptimizerConfig) -> None:
     mine, theirs = parameters(), parameters()
@@ -50,6 +51,7 @@ def test_square_roots_are_correctly_rounded() -> None:
         assert torch.equal(reproducible.square_root(moved), exact)
 
 
+@pytest.mark.slow
 def test_bits_do_not_depend_on_the_chunk_size_and_the_shape(monkeypatch: pytest.MonkeyPatch) -> None:
     """DeepSpeed updates flattened groups and their partitions instead of the model's parameters."""
     expected = {name: digest(config) for name, config in CONFIGS.items()}
@@ -61,8 +63,8 @@ def test_bits_do_not_depend_on_the_chunk_size_and_the_shape(monkeypatch: pytest.
 @pytest.mark.slow
 def test_bits_do_not_depend_on_the_instruction_set() -> None:
     """torch has other kernels for each."""
-    found = set()
-    for instructions in ("default", "avx2", "avx512"):  # torch takes the best one that the processor has
+    found = {digests()}  # with the best one that the processor has
+    for instructions in ("default", "avx2"):
         command = [sys.executable, "-m", "tests.sharding.support.updates"]
         given = {**os.environ, "ATEN_CPU_CAPABILITY": instructions}
         given["MKL_CBWR"] = "COMPATIBLE" if instructions == "default" else "AUTO"

@@ -91,6 +91,7 @@ def error(found: Result, expected: Result) -> float:
     return max(float((one - other).abs().max() / other.abs().max()) for one, other in pairs)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("model", "weights"),
     [

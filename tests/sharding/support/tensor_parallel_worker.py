@@ -18,10 +18,10 @@ from pathlib import Path
 from typing import Any
 
 import torch
-import torch._dynamo
 
 from sharding.engine.process_group import import_deepspeed
 from sharding.local_config import LocalConfig
+from tests.effort import by_effort
 from tests.sharding.support.moves import ONE, Place, donate, join, receive, twenty_steps, write
 
 
@@ -43,10 +43,12 @@ class Layout:
         return [Place(rank, local, str(folder / f"{self.name} meeting")) for rank in range(local.world_size)]
 
 
+ZERO_STAGES = by_effort(quick=(2,), usual=(2,), long=(0, 1, 2, 3))
+"""Of four ranks with SGD. test_two_ranks.py has all of them in every run."""
 LAYOUTS = (
     Layout("two", (1.0, 1.0), 1, ((1, "fp32", "sgd"), (0, "bf16", "sgd"), (0, "fp32", "muon"))),
     Layout("three unequal", (1.0, 2.0, 1.0), 1, ((0, "fp32", "sgd"), (1, "fp32", "muon")), sequence_parallel=True),
-    Layout("two by two", (1.0, 1.0), 2, (*((zero, "fp32", "sgd") for zero in range(4)), (3, "fp32", "muon"))),
+    Layout("two by two", (1.0, 1.0), 2, (*((zero, "fp32", "sgd") for zero in ZERO_STAGES), (3, "fp32", "muon"))),
 )
 ALONE = (("fp32", "sgd"), ("bf16", "sgd"), ("fp32", "muon"))
 """What one rank trains, for comparison."""
@@ -68,7 +70,7 @@ def run_rank(layout: Layout, place: Place, folder: Path) -> None:
         trained = write(zero, dtype, optimizer, place, folder / f"{layout.name} {dtype} {optimizer}")
         other = UPDATED[optimizer]
         found.append({"trained": trained, "updated": receive(zero, place, folder / other, other)})
-    found[0]["long"] = twenty_steps(layout.cases[-1][0], place)
+    found[0]["long"] = twenty_steps(by_effort(quick=1, usual=1, long=layout.cases[-1][0]), place)
     (folder / f"{layout.name} {place.rank}.json").write_text(json.dumps(found))
     torch.distributed.barrier()
 

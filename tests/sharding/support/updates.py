@@ -65,6 +65,11 @@ def codec_digest() -> str:
     return hashlib.sha256(prediction.state.numpy().tobytes()).hexdigest()
 
 
+def digests() -> str:
+    """Return a line for `transform`, and one for each optimizer."""
+    updated = "".join(f"{name} {digest(config)}\n" for name, config in (*CONFIGS.items(), ("muon", MUON)))
+    return f"transform {codec_digest()}\n{updated}"
+
+
 if __name__ == "__main__":
-    sys.stdout.write(f"transform {codec_digest()}\n")
-    sys.stdout.write("".join(f"{name} {digest(config)}\n" for name, config in (*CONFIGS.items(), ("muon", MUON))))
+    sys.stdout.write(digests())

@@ -9,15 +9,19 @@ import torch
 
 from sharding.local_config import LocalConfig
 from sharding.zero.disk_memory import DiskMemory
+from tests.effort import by_effort
 from tests.sharding.support.engines import state_bytes
 from tests.sharding.support.moves import ONE, Place, twenty_steps
 from tests.sharding.support.pipeline import STEPS, Pipeline, optimizer, reference
 
 pytestmark = pytest.mark.usefixtures("one_rank")
+SOME = [(1, "adamw", "disk"), (2, "sgd", "cpu"), (3, "adamw", "cpu")]
+OTHERS = [(1, "adamw", "cpu"), (2, "sgd", "disk"), (3, "adamw", "disk"), (3, "sgd", "cpu"), (3, "sgd", "disk")]
+"""They follow from `SOME`, as long as all places give the same bits."""
 
 
-@pytest.mark.parametrize("offload", ["cpu", "disk"])
-@pytest.mark.parametrize(("zero", "name"), [(1, "adamw"), (2, "sgd"), (3, "sgd"), (3, "adamw")])
+@pytest.mark.slow
+@pytest.mark.parametrize(("zero", "name", "offload"), by_effort(quick=SOME, usual=SOME, long=SOME + OTHERS))
 def test_training_with_offload_equals_plain_torch(zero: int, name: str, offload: str, tmp_path: Path) -> None:
     losses, parameters = reference(name)
     pipeline = Pipeline(zero, optimizer(name), offload=offload, offload_dir=str(tmp_path / "new"))

@@ -7,6 +7,7 @@ import pytest
 from tests.actors.membership.support.fuzz import Fuzz
 
 
+@pytest.mark.slow
 def test_mutated_messages_never_add_an_unsigned_statement() -> None:
     for seed in (1, 2):
         fuzz = Fuzz(seed)

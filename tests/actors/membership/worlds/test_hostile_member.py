@@ -21,6 +21,7 @@ from orchestrator.simulation.membership.world import MembershipWorld
 from orchestrator.simulation.network import Quality
 from orchestrator.simulation.trace import Trace, Violation
 from orchestrator.simulation.world import Node
+from tests.effort import some_seeds
 
 MEMBERS = 5
 ATTACK_S = 40.0
@@ -88,8 +89,9 @@ def attacked(seed: int) -> Liar:
     return liar
 
 
+@pytest.mark.slow
 def test_no_running_member_stays_dead_because_another_one_lies() -> None:
-    for seed in range(40):
+    for seed in some_seeds(40):
         assert attacked(seed).longest_absence_s < MAX_ABSENCE_S, f"seed {seed}"
 
 
@@ -120,6 +122,7 @@ def doubts(liar: Liar) -> set[tuple[str, str]]:
     }
 
 
+@pytest.mark.slow
 def test_who_lies_repeatedly_is_doubted_and_nobody_else() -> None:
     doubted: Counter[str] = Counter()
     for seed in range(10):

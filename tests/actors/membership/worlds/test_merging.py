@@ -59,6 +59,7 @@ def test_a_member_that_leaves_and_exits_is_not_declared_dead(seed: int) -> None:
             assert core.records[leaver.peer].state is MemberState.LEFT
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_no_member_dies_on_its_own_side_when_a_partition_heals(seed: int) -> None:
     """Each side has declared the other one dead, and these verdicts meet."""

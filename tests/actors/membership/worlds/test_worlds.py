@@ -1,11 +1,10 @@
-"""The membership core in thousands of seeded worlds; and worlds with a planted bug, which have to break.
+"""The membership core in seeded worlds; and worlds with a planted bug, which have to break.
 
-`TESSERA_WORLDS=N` runs more of them; `python -m orchestrator.simulation.membership.seeds --seeds N` runs any number.
+`python -m orchestrator.simulation.membership.seeds --seeds N` runs any number.
 """
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Callable
 
@@ -18,9 +17,9 @@ from actors.membership.state.suspicion import Suspicion
 from orchestrator.simulation.membership import seeds
 from orchestrator.simulation.membership.seeds import KINDS
 from orchestrator.simulation.trace import Violation
+from tests.effort import by_effort
 
-WORLDS = max(50, int(os.environ.get("TESSERA_WORLDS", "2000")))
-"""Of fifty, several reach every kind of fault."""
+WORLDS = by_effort(quick=100, usual=400, long=2000)
 
 
 def test_all_invariants_hold_in_every_world() -> None:
@@ -60,6 +59,7 @@ def _back_without_new_incarnation(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(FailureDetector, "mark_dead", forgetful)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plant", [_no_refutation, _suspicion_halved, _no_rejoin, _back_without_new_incarnation])
 def test_a_planted_bug_is_caught(plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch) -> None:
     plant(monkeypatch)

@@ -126,6 +126,7 @@ class Room:
         return self.decided()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("peers", ["abcd", "abcde", "abcdefg"])
 def test_one_liar_cannot_have_two_decisions_proven_if_the_quorum_tolerates_it(peers: str) -> None:
     ended = 0

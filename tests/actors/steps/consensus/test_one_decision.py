@@ -106,6 +106,7 @@ class Room:
                 self.deliver()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("peers", ["ab", "abc", "abcd", "abcde"])
 def test_no_two_proposers_decide_different_values(peers: str) -> None:
     ended = 0

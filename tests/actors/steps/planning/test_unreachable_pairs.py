@@ -115,6 +115,7 @@ def test_of_two_replicas_that_cannot_reach_each_other_the_one_on_the_only_route_
 LAYOUTS = [voters(a=0, b=0, c=1, d=1), voters(a=0, b=1, c=1, d=2), voters(a=0, b=0, c=1, d=1, e=2, f=2)]
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=300)
 @given(st.sampled_from(LAYOUTS), st.sets(st.sampled_from([a + b for a in "abcdef" for b in "abcdef" if a < b])))
 def test_if_a_route_exists_each_stage_is_served_and_each_worker_reaches_those_that_it_needs(

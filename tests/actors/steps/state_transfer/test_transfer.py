@@ -16,6 +16,7 @@ from orchestrator.simulation.faults import WorldFault
 from orchestrator.simulation.steps.world import StepWorld
 from orchestrator.simulation.trace import Trace
 from tests.actors.steps.support.parts import hash_of_average
+from tests.effort import some_seeds
 
 
 def vector(length: int = 23, smallest: int = 2) -> tuple[Any, Chunking, StateOffer]:
@@ -92,10 +93,11 @@ def joined(world: StepWorld) -> bool:
     return "new" in world.decided[max(world.decided)].hashes
 
 
+@pytest.mark.slow
 def test_a_newcomer_fetches_from_all_providers_and_holds_their_bits() -> None:
     """A provider whose shards are busy may offer its part too late, but not in every run."""
     together = 0
-    for seed in range(8):
+    for seed in some_seeds(8):
         providers: set[str] = set()
 
         def watch(name: str, effect: Any, providers: set[str] = providers) -> list[Any]:
@@ -107,9 +109,10 @@ def test_a_newcomer_fetches_from_all_providers_and_holds_their_bits() -> None:
         assert world.settle(600) == ""
         assert joined(world)
         together += len(providers) == 2
-    assert together >= 4
+    assert together >= len(some_seeds(8)) / 2
 
 
+@pytest.mark.slow
 def test_a_damaged_chunk_is_refused_and_its_provider_named() -> None:
     for seed in range(5):
         liars: list[str] = []
@@ -130,8 +133,9 @@ def test_a_damaged_chunk_is_refused_and_its_provider_named() -> None:
         assert liars[0] in told[0], told
 
 
+@pytest.mark.slow
 def test_dying_providers_cost_only_their_own_work() -> None:
-    for seed in range(10):
+    for seed in some_seeds(10):
         killed: list[str] = []
 
         def strike(name: str, effect: Any, killed: list[str] = killed) -> list[Any]:
@@ -149,8 +153,9 @@ def test_dying_providers_cost_only_their_own_work() -> None:
         assert joined(world)
 
 
+@pytest.mark.slow
 def test_a_dying_newcomer_costs_nothing() -> None:
-    for seed in range(10):
+    for seed in some_seeds(10):
         world = joining(seed, steps=20)
         world.run(10.0 + 0.4 * seed)
         world.crash(world.named("new"))
@@ -159,6 +164,7 @@ def test_a_dying_newcomer_costs_nothing() -> None:
         assert sorted(world.decided) == list(range(21))
 
 
+@pytest.mark.slow
 def test_no_participant_gets_a_stage_beyond_its_share() -> None:
     """A newcomer that asks the replicas of another stage than its own; and again as another process."""
     for again in (False, True):

@@ -129,6 +129,7 @@ def attacked(attack: Attack, **setup: Any) -> StepWorld:
     return world
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "attack",
     [

@@ -38,6 +38,7 @@ def other_sum(world: StepWorld, send: Send, *, signs: bool) -> Send:
     return Send(send.to, message, (values,))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("liar", ["s1r0", "s1r1"])
 @pytest.mark.parametrize("lie", [*REPORTS, "two signed sums", "unsigned sum"])
 def test_the_step_continues_without_the_replica_that_is_wrong_about_the_average(lie: str, liar: str) -> None:
@@ -108,6 +109,7 @@ def final_hashes(world: StepWorld) -> set[str]:
     return {world.named(name).core.context.held.parameter_hash for name in ("s1r0", "s1r1")}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("broken", ["s1r0", "s1r1"])
 @pytest.mark.parametrize(
     ("times", "setup", "rollbacks"),

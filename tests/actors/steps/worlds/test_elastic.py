@@ -25,18 +25,19 @@ from orchestrator.simulation.steps.exact_model import NOISE, parameter_hash
 from orchestrator.simulation.steps.world import StepWorld
 from orchestrator.simulation.trace import Trace, Violation
 from orchestrator.simulation.world import Condition, Node
+from tests.effort import by_effort
 
 WORKERS = MemberReports.workers
-SEEDS = int(os.environ.get("TESSERA_ELASTIC_SEEDS", "400"))
+SEEDS = by_effort(quick=16, usual=50, long=400)
 
 
-def test_hundreds_of_runs_grow_and_shrink_under_faults() -> None:
+def test_runs_grow_and_shrink_under_faults() -> None:
     reached, broken = many(elastic_seeds.one, range(SEEDS), os.cpu_count() or 2)
     for kind, count in sorted(reached.items()):
         print(f"{count:6} seeds reached {kind}")  # noqa: T201  (shown with -s, and when it fails)
     assert not broken, broken[0]
     for kind in ("assigned", "donates", "leaving", "moves", "lost"):  # denials have a test of their own
-        assert reached[f"note {kind}"] > 0 or SEEDS < 400, f"no seed met {kind}"
+        assert reached[f"note {kind}"] > 0 or SEEDS < 50, f"no seed met {kind}"
     assert reached["ended: all committed"] > 0.85 * SEEDS
 
 
@@ -50,6 +51,7 @@ def caught(seeds: int = 300) -> bool:
     return False
 
 
+@pytest.mark.slow
 def test_a_newcomer_that_works_one_commit_early_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     right = view_change._admissible
 
@@ -109,6 +111,7 @@ def other_bits(seed: int) -> OtherBits:
     return world
 
 
+@pytest.mark.slow
 def test_a_replica_that_computes_other_bits_is_detected_and_gets_the_right_ones() -> None:
     """Before it has a vote the attesting replica detects it, and afterwards the leader."""
     outside = inside = 0
@@ -125,6 +128,7 @@ def test_a_replica_that_computes_other_bits_is_detected_and_gets_the_right_ones(
     assert inside
 
 
+@pytest.mark.slow
 def test_hashes_that_are_not_compared_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(view_change, "_attested", lambda *given: True)
     monkeypatch.setattr(StateFetcher, "state_mismatch", lambda self, peer, message: False)
@@ -146,6 +150,7 @@ def test_two_moves_at_once_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     assert caught()
 
 
+@pytest.mark.slow
 def test_an_assignment_taken_from_the_member_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     """Providers and voters that ignore the log let one participant collect the whole model."""
     monkeypatch.setattr(stage_assignment, "allowed", lambda setup, stages: True)
@@ -164,6 +169,7 @@ def test_the_move_with_the_greatest_gain_is_chosen_and_small_gains_are_not() -> 
     assert best_move(rich, {}) is None, "beyond everybody's share"
 
 
+@pytest.mark.slow
 def test_a_fast_stage_gives_up_as_few_replicas_as_needed() -> None:
     world = StepWorld(5, (1, 5), None, Trace(), steps=80, validate_every=0, max_share=1.0, num_microbatches=12)
     assert world.settle(3000) == ""
@@ -223,6 +229,7 @@ def all_wish_to_go(seed: int) -> bool:
     return well and sum(node.condition is Condition.UP for node in world.nodes.values()) == 2
 
 
+@pytest.mark.slow
 def test_a_leaving_participant_makes_sure_that_the_others_know(monkeypatch: pytest.MonkeyPatch) -> None:
     assert all(all_wish_to_go(seed) for seed in range(10))
     monkeypatch.setattr(Departure, "is_released", lambda self: True)

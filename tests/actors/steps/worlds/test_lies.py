@@ -23,8 +23,9 @@ from orchestrator.simulation.seeds import many
 from orchestrator.simulation.steps.seeds import SETTLE_S
 from orchestrator.simulation.steps.world import StepWorld
 from orchestrator.simulation.trace import Trace
+from tests.effort import by_effort
 
-SEEDS = max(20, int(os.environ.get("TESSERA_STEP_SEEDS", "3000")) // 10)
+SEEDS = by_effort(quick=20, usual=50, long=300)
 
 
 def test_runs_with_a_liar_commit_every_step() -> None:
@@ -38,8 +39,8 @@ def test_runs_with_a_liar_commit_every_step() -> None:
 
 def caught(*kinds: Tampering) -> bool:
     """Whether such lies break the contract, or a participant, in any of 900 worlds."""
-    some = (range(first, first + 60) for first in range(0, 900, 60))
-    return any(many(partial(seeds.one, kinds=kinds), worlds, os.cpu_count() or 2)[1] for worlds in some)
+    some = (range(first, first + 8) for first in range(0, 900, 8))
+    return any(many(partial(seeds.one, kinds=kinds), worlds, 1)[1] for worlds in some)
 
 
 @pytest.mark.slow
@@ -60,6 +61,7 @@ def test_believing_one_voter_that_the_run_has_ended_is_caught(monkeypatch: pytes
     assert caught(Tampering.FORGED)
 
 
+@pytest.mark.slow
 def test_a_plain_majority_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     def quorum(self: CommittedView) -> int:
         return self.voters // 2 + 1 if self.number else self.voters

@@ -39,6 +39,7 @@ def cut_links(world: StepWorld, rng: random.Random, most: int) -> Links:
     return cut
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 6, 7, 11, 29, 32, 37, 68, 74, 82, 98, 144])
 def test_a_run_continues_if_some_member_reaches_a_quorum_and_a_route(seed: int) -> None:
     """Up to a third of all links fail after a few steps. In most of these worlds, the first leaders cannot continue."""
@@ -51,6 +52,7 @@ def test_a_run_continues_if_some_member_reaches_a_quorum_and_a_route(seed: int) 
     assert world.settle(1500.0) == ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_a_run_starts_if_some_member_reaches_all(seed: int) -> None:
     """One or two links never work. The first decision needs all members, so only such a member can lead."""

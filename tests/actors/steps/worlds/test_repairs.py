@@ -13,9 +13,10 @@ from orchestrator.simulation.seeds import many
 from orchestrator.simulation.steps import seeds
 from tests.actors.steps.worlds.repairs import out_of_range
 
-WORLDS = 60
+WORLDS = 24
 
 
+@pytest.mark.slow
 def test_chunks_that_are_wrongly_refused_show_in_the_number_of_repairs(monkeypatch: pytest.MonkeyPatch) -> None:
     right, calls = StateFetcher.stored, [0]
 

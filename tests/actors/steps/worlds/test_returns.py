@@ -19,6 +19,7 @@ from orchestrator.simulation.faults import WorldFault
 from orchestrator.simulation.steps import seeds as step_seeds
 from orchestrator.simulation.steps.world import StepWorld
 from orchestrator.simulation.trace import Trace, Violation
+from tests.effort import some_seeds
 
 
 def dies(world: StepWorld, stage: int, seconds: float) -> None:
@@ -43,9 +44,10 @@ def texts(world: StepWorld, kind: str) -> list[str]:
     return [text for _, _, said, text in world.said if said == kind]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", [[1, 1], [2, 2], [2, 2, 2], [3, 1]], ids=str)
 def test_a_run_returns_to_a_commit_of_which_all_stages_have_snapshots(layout: list[int]) -> None:
-    for seed in range(6):
+    for seed in some_seeds(6):
         world = StepWorld(seed, layout, trace=Trace(), steps=12, snapshot_interval=3, validate_every=0)
         while len(world.decided) < 8:
             world.run(0.1)
@@ -61,6 +63,7 @@ def test_a_run_returns_to_a_commit_of_which_all_stages_have_snapshots(layout: li
             )
 
 
+@pytest.mark.slow
 def test_a_run_can_roll_back_more_than_once() -> None:
     world = StepWorld(3, [2, 2], trace=Trace(), steps=40, snapshot_interval=4, validate_every=0)
     for stage, after in ((1, 6), (0, 11), (1, 19)):
@@ -110,6 +113,7 @@ def test_an_unreachable_stage_is_awaited() -> None:
     assert world.invariants.rollbacks == ()
 
 
+@pytest.mark.slow
 def test_a_spare_follows_without_working_and_takes_over_the_stage() -> None:
     world = StepWorld(6, [2, 2], trace=Trace(), steps=30, snapshot_interval=0, on_stage_lost=LostStagePolicy.SPARE)
     world.run(3.0)
@@ -130,6 +134,7 @@ def test_a_spare_follows_without_working_and_takes_over_the_stage() -> None:
     assert world.settle(1000) == ""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", [[1, 1], [2], [3], [2, 2]], ids=str)
 def test_votes_survive_their_processes(layout: list[int]) -> None:
     """All crash. No vote has to be removed."""
@@ -170,6 +175,7 @@ def caught(patch: pytest.MonkeyPatch, seeds: int) -> bool:
     return False
 
 
+@pytest.mark.slow
 def test_a_process_that_forgets_its_vote_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(PaxosInstance, "restore", lambda self, vote: None)
     monkeypatch.setattr(PaxosInstance, "_highest", lambda self: None)

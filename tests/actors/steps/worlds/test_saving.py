@@ -13,6 +13,7 @@ from actors.steps.durability.checkpoint_saver import CheckpointProgress, Checkpo
 from orchestrator.simulation.faults import WorldFault
 from orchestrator.simulation.steps.world import StepWorld
 from orchestrator.simulation.trace import Trace, Violation
+from tests.effort import by_effort, some_seeds
 
 
 def world(seed: int, layout: list[int], **changes: Any) -> StepWorld:
@@ -21,6 +22,7 @@ def world(seed: int, layout: list[int], **changes: Any) -> StepWorld:
     return StepWorld(seed, layout, trace=Trace(), **values)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", [[1], [2, 2], [1, 3, 2]], ids=str)
 def test_every_due_checkpoint_is_written_in_as_many_parts_as_there_are_replicas(layout: list[int]) -> None:
     for seed in range(4):
@@ -31,6 +33,7 @@ def test_every_due_checkpoint_is_written_in_as_many_parts_as_there_are_replicas(
         assert all(run.store.counts[(0, 6), stage] == count for stage, count in enumerate(layout))
 
 
+@pytest.mark.slow
 def test_another_replica_writes_the_part_of_one_that_dies() -> None:
     taken = 0
     for seed in range(20):
@@ -53,8 +56,8 @@ def test_another_replica_writes_the_part_of_one_that_dies() -> None:
 
 @pytest.mark.slow
 def test_faults_while_saving_leave_only_complete_checkpoints() -> None:
-    complete = 0
-    for seed in range(60):
+    complete, seeds = 0, by_effort(quick=10, usual=20, long=60)
+    for seed in range(seeds):
         run = world(seed, [2, 2], snapshot_interval=2)
         rng = run.kernel.rng
         for number in range(4):
@@ -68,13 +71,14 @@ def test_faults_while_saving_leave_only_complete_checkpoints() -> None:
             for stage in range(2):
                 state = run.store.parts[(timeline, commit), stage, 0]
                 assert int(state[-1]) == commit
-    assert complete > 60
+    assert complete > seeds
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", [[2, 2], [3, 3]], ids=str)
 def test_a_holder_that_lost_its_commit_reports_it(layout: list[int]) -> None:
     """The first holder of the commit: it has a part to write, a stage to finalize, and the manifest to write."""
-    for seed in range(8):
+    for seed in some_seeds(8):
         run = world(seed, layout, steps=8, compute_s=1.0, rebalance=False)
         run.shards.load_s = 40.0
         while 2 not in run.decided:
@@ -105,8 +109,9 @@ def test_the_last_checkpoint_is_written_after_all_holders_of_its_stage_restarted
         assert run.store.complete[-1:] == [(0, 4)], f"seed {seed}"
 
 
+@pytest.mark.slow
 def test_a_change_of_view_right_after_the_commit_costs_no_checkpoint() -> None:
-    for seed in range(8):
+    for seed in some_seeds(8):
         run = world(seed, [2, 3], steps=8, rebalance=False)
         while 2 not in run.decided:
             run.run(0.02)
@@ -115,8 +120,9 @@ def test_a_change_of_view_right_after_the_commit_costs_no_checkpoint() -> None:
         assert (0, 3) in run.store.complete, f"seed {seed}"
 
 
+@pytest.mark.slow
 def test_a_lost_stage_is_restored_from_the_newest_checkpoint() -> None:
-    for seed in range(6):
+    for seed in some_seeds(6):
         run = world(seed, [2, 2], steps=20, on_stage_lost=LostStagePolicy.ROLLBACK, compute_s=0.6)
         while (0, 6) not in run.store.complete:
             run.run(0.1)

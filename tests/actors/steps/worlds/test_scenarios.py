@@ -22,6 +22,7 @@ from tests.actors.steps.worlds.stories import (
     Story,
     Stray,
 )
+from tests.effort import by_effort
 
 SEEDS = range(8)
 
@@ -36,6 +37,7 @@ def during(seconds: float, kind: str, *who: str, value: float = 0.0) -> WorldFau
     return WorldFault(4.5, kind, who, seconds, value)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", [[2, 1], [3, 2]], ids=str)
 def test_a_stage_that_learns_its_commit_with_a_change_of_view_applies_it(layout: list[int]) -> None:
     """All of a stage have prepared, and are cut off before the decision; the others commit, and put them out."""
@@ -44,6 +46,7 @@ def test_a_stage_that_learns_its_commit_with_a_change_of_view_applies_it(layout:
     assert any(story.happened for story in stories)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("story", [OnlyTheLeaderKnows, Stray])
 @pytest.mark.parametrize("layout", [[3], [2, 2], [3, 2, 3]], ids=str)
 def test_arranged_scenarios_end_well(story: type[Story], layout: list[int]) -> None:
@@ -59,6 +62,7 @@ def test_a_member_that_was_unreachable_is_readmitted_if_only_it_has_the_corpus(s
     assert ends_well(world)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_the_only_member_with_the_corpus_may_be_away_for_a_while(seed: int) -> None:
     world = StepWorld(seed, [2, 2], Quality(0.02, 0.0), Trace(), without_corpus=("s0r0", "s0r1", "s1r1"), steps=6)
@@ -66,6 +70,7 @@ def test_the_only_member_with_the_corpus_may_be_away_for_a_while(seed: int) -> N
     assert ends_well(world)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_participant_that_returns_with_another_config_is_refused_without_disturbance(seed: int) -> None:
     world = StepWorld(seed, [3, 3], Quality(0.02, 0.0), Trace(), steps=8)
@@ -86,6 +91,7 @@ def test_a_participant_that_returns_with_another_config_is_refused_without_distu
     assert len(world.finished) == 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", [[1, 1], [2, 1]], ids=str)
 @pytest.mark.parametrize(("kind", "value"), [("freeze-shard", 0.0), ("slow", 60.0)])
 def test_slow_shards_that_alone_hold_a_stage_get_more_time(layout: list[int], kind: str, value: float) -> None:
@@ -96,6 +102,7 @@ def test_slow_shards_that_alone_hold_a_stage_get_more_time(layout: list[int], ki
         assert not world.shards.state_lost
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("layout", "pair"), [([2, 1], ("s0r0", "s1r0")), ([1, 2, 1], ("s0r0", "s2r0"))], ids=["2,1", "1,2,1"]
 )
@@ -106,12 +113,14 @@ def test_a_leader_that_cannot_reach_a_needed_member_steps_down(layout: list[int]
         assert ends_well(world)
 
 
+@pytest.mark.slow
 def test_an_average_that_a_repeated_proposal_names_is_still_there() -> None:
     stories = [Overwritten(seed) for seed in range(16)]
     assert all(story.ends_well(90.0) for story in stories)
     assert sum(story.happened for story in stories) > 3, "two averages of a step were made, and the first decided"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_lost_request_for_the_state_is_repeated(seed: int) -> None:
     story = ForgetfulDonor(seed, [3, 3], steps=60, validate_every=0)
@@ -146,6 +155,6 @@ def longest_step(seed: int, kind: str) -> tuple[float, float]:
 @pytest.mark.slow
 def test_a_killed_participant_never_delays_a_step_by_a_whole_timeout(kind: str) -> None:
     """In virtual time. If a microbatch changed its origin, two replicas would count it and one would wait in vain."""
-    for seed in range(40):
+    for seed in range(by_effort(quick=4, usual=8, long=40)):
         longest, usual = longest_step(seed, kind)
         assert longest < usual + 15.0, f"seed {seed}: a step of {longest:.1f} s among steps of {usual:.1f} s"

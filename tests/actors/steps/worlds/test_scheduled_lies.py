@@ -29,6 +29,7 @@ NOTICED = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lie", Lie)
 def test_a_lie_is_noticed_and_harms_nothing(lie: Lie) -> None:
     who, name = ("leader", "s1r2") if lie in (Lie.PROPOSAL, Lie.BALLOT) else ("s1r0", "s1r0")

@@ -1,4 +1,4 @@
-"""The step protocol in virtual time: undisturbed runs, thousands of disturbed ones, and planted bugs that must show."""
+"""The step protocol in virtual time: undisturbed runs, disturbed ones, and planted bugs that must show."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ from actors.steps.member.self_report import SelfReport
 from actors.steps.pipeline.shard_queue import ShardQueue
 from actors.steps.planning.planner import Planner
 from actors.steps.protocol import StepProtocol
+from orchestrator.simulation.aimed import seeds as aimed_seeds
 from orchestrator.simulation.faults import WorldFault
 from orchestrator.simulation.network import Quality
 from orchestrator.simulation.seeds import many
@@ -29,15 +30,16 @@ from orchestrator.simulation.steps.world import StepWorld
 from orchestrator.simulation.trace import Trace, Violation
 from tests.actors.steps.worlds.repairs import out_of_range
 from tests.actors.steps.worlds.stories import OnlyTheLeaderKnows, Story, Stray
+from tests.effort import by_effort, some_seeds
 
-SEEDS = int(os.environ.get("TESSERA_STEP_SEEDS", "3000"))
-STATES = ("work", "average", "vote", "gather", "apply")
+SEEDS = by_effort(quick=50, usual=150, long=3000)
 LAYOUTS = [[1], [3], [1, 1], [2, 1, 2], [2, 2, 2, 2], [1, 3, 1]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("layout", LAYOUTS, ids=str)
 def test_an_undisturbed_run_commits_every_step_and_repeats_nothing(layout: list[int]) -> None:
-    for seed in range(10):
+    for seed in some_seeds(10):
         world = StepWorld(seed, layout, trace=Trace(), rebalance=False)
         assert world.settle(300) == ""
         assert sorted(world.decided) == [0, 1, 2, 3, 4]
@@ -49,37 +51,32 @@ def test_an_undisturbed_run_commits_every_step_and_repeats_nothing(layout: list[
         assert [record.validation_loss is not None for record in records] == [True, False, True, False, True]
 
 
-def test_thousands_of_disturbed_runs_keep_the_contract() -> None:
+def test_disturbed_runs_keep_the_contract() -> None:
     reached, broken = many(step_seeds.one, range(SEEDS), os.cpu_count() or 2)
-    for kind, count in sorted(reached.items()):
-        print(f"{count:6} seeds reached {kind}")  # noqa: T201  (shown with -s, and when it fails)
     assert not broken, broken[0]
-    for kind in (
-        "kill",
-        "kill-midway",
-        "freeze",
-        "partition",
-        "one-way",
-        "pair",
-        "loss",
-        "slow",
-        "kill-shard",
-        "freeze-shard",
-    ):
-        states = {state: (f"{kind} / leader in {state}", f"{kind} / member in {state}") for state in STATES}
-        met = {state: reached[led] + reached[served] for state, (led, served) in states.items()}
-        assert sum(met.values()) > SEEDS / 20, f"few seeds met {kind}: {met}"
-        unmet = [state for state, count in met.items() if not count]
-        assert not unmet or SEEDS < 3000, f"no seed met {kind} while the leader was in {unmet}"  # the rarest: 1 in 500
+    for kind in step_seeds.KINDS:
+        met = sum(count for moment, count in reached.items() if moment.startswith(f"{kind} / "))
+        assert met > SEEDS / 20, f"few seeds met {kind}"
     assert reached["death between effects"] > SEEDS / 20
     assert reached["ended: all committed"] > 0.85 * SEEDS
     assert out_of_range(reached, SEEDS) == {}, "times a seed"
 
 
+@pytest.mark.slow
+def test_every_kind_of_fault_at_the_leader_and_at_a_member_in_every_phase_keeps_the_contract() -> None:
+    """Each of these worlds has random faults, too."""
+    worlds = len(aimed_seeds.TARGETS) * by_effort(quick=1, usual=1, long=10)
+    reached, broken = many(aimed_seeds.one, range(worlds), os.cpu_count() or 2)
+    assert not broken, broken[0]
+    assert [target for target in aimed_seeds.TARGETS if not reached["aimed {} / {} in {}".format(*target)]] == []
+    assert reached["ended: all committed"] > 0.8 * worlds
+
+
+@pytest.mark.slow
 def test_disturbed_runs_finish_with_larger_quorums_and_the_zero_bubble_schedule() -> None:
     """If voters may lie, each follows another leader only after its own timeouts. Their ballots must still meet."""
     one = partial(step_seeds.one, liars=1, schedule=ScheduleName.ZERO_BUBBLE)
-    _, broken = many(one, range(SEEDS // 10), os.cpu_count() or 2)
+    _, broken = many(one, range(by_effort(quick=8, usual=40, long=300)), os.cpu_count() or 2)
     assert not broken, broken[0]
 
 
@@ -115,6 +112,7 @@ def planted(monkeypatch: pytest.MonkeyPatch) -> Iterator[pytest.MonkeyPatch]:
         yield context
 
 
+@pytest.mark.slow
 def test_a_commit_without_a_quorum_is_caught(planted: pytest.MonkeyPatch) -> None:
     planted.setattr(CommittedView, "quorum", property(lambda view: len(view.members) if view.number == 0 else 1))
     assert caught()
@@ -191,6 +189,7 @@ def _export_whatever(self: PlanFollower, event: events.GradientExported) -> None
         self.report_average()
 
 
+@pytest.mark.slow
 def test_the_minority_of_a_partition_pauses_and_returns() -> None:
     world = StepWorld(5, [3, 3, 3], trace=Trace(), steps=40)
     world.run(8.0)
@@ -251,16 +250,18 @@ def resets(seed: int, *names: str) -> int:
     return world.notes["reset"]
 
 
+@pytest.mark.slow
 def test_repeated_microbatches_go_to_the_replicas_that_counted_them(planted: pytest.MonkeyPatch) -> None:
     """Even if the leader does not know that yet; else one microbatch too many costs all gradients of a replica."""
-    assert [resets(seed, "s2r1", "s1r2") for seed in range(8)] == [0] * 8
+    assert [resets(seed, "s2r1", "s1r2") for seed in some_seeds(8)] == [0] * len(some_seeds(8))
     planted.setattr(Planner, "_holders", lambda self, key: ("", "", ""))
     with pytest.raises(Violation, match="did not finish"):  # replicas reset each other again and again
         resets(0, "s2r1", "s1r2")
 
 
+@pytest.mark.slow
 def test_microbatches_of_a_dead_origin_keep_their_replicas() -> None:
-    assert [resets(seed, "s0r1", "s0r3") for seed in range(8)] == [0] * 8
+    assert [resets(seed, "s0r1", "s0r3") for seed in some_seeds(8)] == [0] * len(some_seeds(8))
 
 
 RETURNS = [(2, 26.75, "s1r0"), (7, 28.0, "s1r2"), (9, 18.43, "s0r1"), (11, 25.62, "s0r0"), (14, 22.47, "s0r0")]
@@ -276,6 +277,7 @@ def returning(seed: int, second: float, name: str) -> int:
     return world.notes["reset"]
 
 
+@pytest.mark.slow
 def test_a_leader_continues_with_the_newest_plan_that_a_member_knows(planted: pytest.MonkeyPatch) -> None:
     assert [returning(*given) for given in RETURNS] == [0] * len(RETURNS)
     report = SelfReport.report
@@ -283,6 +285,7 @@ def test_a_leader_continues_with_the_newest_plan_that_a_member_knows(planted: py
     assert any(returning(*given) for given in RETURNS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [3, 5, 8])
 def test_two_silent_replicas_that_are_not_declared_dead_do_not_stop_the_run(seed: int) -> None:
     """Plans change more and more slowly, so silent replicas are replaced, and left out if they do not reset."""
@@ -301,6 +304,7 @@ def test_members_that_all_restart_without_disks_do_not_begin_another_run() -> No
     assert world.decided == committed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pair", [("s0r0", "s0r1"), ("s0r0", "s1r0"), ("s1r0", "s2r0"), ("s0r0", "s2r0")], ids=str)
 def test_two_members_that_cannot_reach_each_other_do_not_stop_the_others(pair: tuple[str, str]) -> None:
     """As behind routers that do not connect some pairs: no one is dead, so no one leaves the view."""

@@ -6,6 +6,8 @@ import asyncio
 import gc
 from pathlib import Path
 
+import pytest
+
 from actors.transport.connections import acceptor
 from actors.transport.connections.address import split_address
 from actors.transport.connections.connection import Connection
@@ -15,6 +17,7 @@ from tests.actors.transport.helpers import start
 from tests.actors.transport.virtual import passes, virtually
 
 
+@pytest.mark.slow
 def test_handshakes_that_lose_their_place_are_freed_without_the_garbage_collector(tmp_path: Path) -> None:
     async def run() -> None:
         ann = await start(Owner.create(tmp_path / "owner"), tmp_path, "ann")

@@ -55,6 +55,7 @@ def exchange(folder: Path, addresses: list[str], namespaces: list[str]) -> dict[
     return sent
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(WHY_NOT is not None, reason=f"netlab: {WHY_NOT}")
 def test_a_shaped_link_includes_the_overhead_of_packets(tmp_path: Path) -> None:
     tag = f"tsn{os.getpid() % 100000}"

@@ -86,6 +86,7 @@ def test_a_message_and_its_answer_take_the_expected_time(tmp_path: Path, size: i
     virtually(run)
 
 
+@pytest.mark.slow
 def test_three_share_one_uplink_and_one_downlink(tmp_path: Path) -> None:
     async def run() -> None:
         owner = Owner.create(tmp_path / "owner")

@@ -99,6 +99,7 @@ def test_chunks_for_one_peer_wait_for_activations_to_another(tmp_path: Path, sha
     asyncio.run(run())
 
 
+@pytest.mark.slow
 @SHAPES
 def test_chunks_are_sent_although_another_peer_reads_nothing(tmp_path: Path, shape: Shape | None) -> None:
     async def run() -> None:
@@ -120,6 +121,7 @@ def test_chunks_are_sent_although_another_peer_reads_nothing(tmp_path: Path, sha
     asyncio.run(run())
 
 
+@pytest.mark.slow
 @SHAPES
 @pytest.mark.parametrize("end", ["left", "lost", "broken"])
 def test_a_closed_link_delays_no_other(tmp_path: Path, shape: Shape | None, end: str) -> None:

@@ -9,6 +9,8 @@ from itertools import permutations
 from pathlib import Path
 from unittest import mock
 
+import pytest
+
 from actors.transport.wire.values import LinkState, Peer
 from tests.actors.transport.gossip.gossiping import GossipNode, in_loop, talkers
 from tests.actors.transport.helpers import QUICK, Note, soon
@@ -34,6 +36,7 @@ def state(one: GossipNode, other: GossipNode) -> LinkState:
     return next(link.state for link in one.transport.links() if link.peer_id == other.peer)
 
 
+@pytest.mark.slow
 @in_loop
 async def test_all_gossip_with_all_although_homes_have_three_links(tmp_path: Path) -> None:
     async with mesh(tmp_path, 3, 6) as nodes:
@@ -44,6 +47,7 @@ async def test_all_gossip_with_all_although_homes_have_three_links(tmp_path: Pat
             assert sum(link.up for link in home.transport.links()) == 3 and not home.links._all
 
 
+@pytest.mark.slow
 @in_loop
 async def test_a_link_forms_with_a_message_and_closes_without_any(tmp_path: Path) -> None:
     async with mesh(tmp_path, 2, 4) as (ann, bob, *public):
@@ -58,6 +62,7 @@ async def test_a_link_forms_with_a_message_and_closes_without_any(tmp_path: Path
         assert not ann.heard.downs and ann.heard.ups.count(bob.peer) == 1
 
 
+@pytest.mark.slow
 @in_loop
 async def test_no_message_is_lost_or_repeated_while_a_link_closes(tmp_path: Path) -> None:
     async with mesh(tmp_path, 2, 1) as (ann, bob, _):
@@ -71,6 +76,7 @@ async def test_no_message_is_lost_or_repeated_while_a_link_closes(tmp_path: Path
             assert [message for _, message, _ in one.heard.messages] == sent and not one.heard.downs
 
 
+@pytest.mark.slow
 @in_loop
 async def test_a_peer_on_standby_is_lost_only_when_it_is_needed(tmp_path: Path) -> None:
     async with mesh(tmp_path, 2, 1) as (ann, bob, _):
@@ -91,6 +97,7 @@ async def test_a_call_that_is_lost_on_its_way_is_repeated(tmp_path: Path) -> Non
         assert len(bob.heard.messages) == 1
 
 
+@pytest.mark.slow
 @in_loop
 async def test_a_home_links_to_the_next_relay_while_one_is_silent(tmp_path: Path) -> None:
     async with mesh(tmp_path, 1, 4) as (ann, *public):

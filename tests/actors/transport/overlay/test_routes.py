@@ -6,6 +6,8 @@ import math
 import random
 from collections import Counter, defaultdict
 
+import pytest
+
 from actors.membership.state.profile import MEMBERSHIP_PROFILES
 from actors.transport.overlay.routes import Overlay
 from orchestrator.simulation.membership.nat_world import NatWorld
@@ -45,6 +47,7 @@ def test_who_takes_a_message_next() -> None:
     assert hops("ann", far, ours, quiet_s=6.0) == {far}
 
 
+@pytest.mark.slow
 def test_a_home_finds_other_relays_when_all_of_its_own_lose_power() -> None:
     world = NatWorld(1, 40, MEMBERSHIP_PROFILES["wan"], range(8))
     world.run(20)
@@ -59,6 +62,7 @@ def test_a_home_finds_other_relays_when_all_of_its_own_lose_power() -> None:
     assert len(set(world.relays_of(home)) - set(dead)) == 3
 
 
+@pytest.mark.slow
 def test_the_death_of_two_relays_takes_none_of_their_homes_along() -> None:
     world = NatWorld(1, 60, MEMBERSHIP_PROFILES["wan"], range(5))
     world.run(10)

@@ -117,6 +117,7 @@ def test_a_voucher_of_another_owner_certifies_nobody_here(owner: Owner, tmp_path
         joined(owner, tmp_path / "n", Voucher.issue(other, "bob", RUN, 9))
 
 
+@pytest.mark.slow
 def test_thousands_of_mutated_certificates_are_refused_without_an_error(owner: Owner, tmp_path: Path) -> None:
     """A participant that fails on what a peer sends restarts, so a member could keep all others from working."""
     newcomer = joined(owner, tmp_path / "n", Voucher.issue(owner, "bob", RUN, 9))

@@ -90,6 +90,7 @@ GOOD = Everything(
 )
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(everything)
 def test_round_trip(message: Everything) -> None:

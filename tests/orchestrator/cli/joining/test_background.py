@@ -120,6 +120,7 @@ def test_hours_are_those_of_this_machine(joined: Path) -> None:
     waiting(lambda seconds: pytest.fail("it waits")).until_allowed(Allowance(now, joined))
 
 
+@pytest.mark.slow
 def test_after_a_pause_a_machine_waits_a_day_for_its_line() -> None:
     said, slept, down = io.StringIO(), [], ConfigError("No answer.")
     find = mock.Mock(side_effect=[down, down, ["host:1"]])

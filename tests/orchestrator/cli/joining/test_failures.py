@@ -228,6 +228,7 @@ ANSWERS: dict[str, tuple[Callable[[Path], Callable[[socket.socket], None]], str]
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("answer", "says"), ANSWERS.values(), ids=ANSWERS.keys())
 def test_what_answers_instead_of_a_participant(
     tmp_path: Path, answer: Callable[[Path], Callable[[socket.socket], None]], says: str

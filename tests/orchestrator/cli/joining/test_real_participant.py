@@ -44,6 +44,7 @@ def test_a_real_participant_answers_those_with_a_ticket(tmp_path: Path) -> None:
     assert other_run.text == other_owner.text == "another run listens there"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("setting", "advertised"),
     [

@@ -104,6 +104,7 @@ def test_an_unchanged_run_resumes_without_a_word(corpus: Path) -> None:
     assert samples(resolved, 5, 7) == samples(config(corpus), 5, 7)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("setting", "sentence"),
     [

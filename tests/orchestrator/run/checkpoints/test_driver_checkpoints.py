@@ -59,6 +59,7 @@ def test_if_no_checkpoint_is_left_the_run_fails_with_the_reason_of_the_last_one(
     assert (code, totals["failure"]) == (1, DAMAGED)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("chosen", "resumed"),
     [([], [20, 10]), (["checkpoint.resume_commit=20"], [20])],
@@ -87,6 +88,7 @@ def test_a_first_loss_far_above_that_of_the_checkpoint_leads_to_the_one_before(
     assert [config.checkpoint.resume_commit for config in scene.launched] == resumed
 
 
+@pytest.mark.slow
 def test_a_run_claims_its_store_and_fails_if_the_final_checkpoint_is_not_there(scene: Scene, tmp_path: Path) -> None:
     store = Store.open(str(tmp_path / "store"))
 

@@ -27,6 +27,7 @@ def shown(url: str, capsys: pytest.CaptureFixture[str], *events: Event, finished
     return well, capsys.readouterr().out.strip()
 
 
+@pytest.mark.slow
 def test_the_final_checkpoint_is_verified_and_named(store_url: str, capsys: pytest.CaptureFixture[str]) -> None:
     store = Store.open(store_url)
     for commit in (10, 20):

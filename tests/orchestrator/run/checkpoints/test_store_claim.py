@@ -47,6 +47,7 @@ def start(resolved: RunConfig, say: Callable[[str], None] = pytest.fail) -> RunC
         return claims[resolved.run_id]
 
 
+@pytest.mark.slow
 def test_a_run_claims_its_store_until_it_ends(store_url: str) -> None:
     claim = start(config(store_url))
     assert (claim.run, claim.first_timeline, claim.resumed) == ("second", 0, "")
@@ -54,6 +55,7 @@ def test_a_run_claims_its_store_until_it_ends(store_url: str) -> None:
     start(config(store_url, run_id="third"))
 
 
+@pytest.mark.slow
 def test_a_store_with_another_training_is_refused(store_url: str) -> None:
     save(Store.open(store_url), CheckpointId(0, 20))
     with pytest.raises(ConfigError) as refusal:
@@ -210,6 +212,7 @@ def test_a_store_that_deletes_nothing_can_hold_checkpoints(tmp_path: Path, monke
             assert run_id in read_claims(Store.open(str(tmp_path)))
 
 
+@pytest.mark.slow
 def test_a_store_that_cannot_be_written_is_refused(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(ConfigError, match=r"^checkpoint\.url=.*/file/below cannot hold checkpoints: writing .* failed"):

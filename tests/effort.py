@@ -1,0 +1,22 @@
+"""How many seeds and combinations the tests try. `scripts/test --quick` and `--long` set the variable."""
+
+from __future__ import annotations
+
+import os
+from typing import TypeVar
+
+VARIABLE = "TESSERA_EFFORT"
+T = TypeVar("T")
+
+
+def by_effort(*, quick: T, usual: T, long: T) -> T:
+    """Return the value for the effort of this run. Raises ValueError if the variable names none."""
+    values, effort = {"quick": quick, "usual": usual, "long": long}, os.environ.get(VARIABLE, "usual")
+    if effort not in values:
+        raise ValueError(f"{VARIABLE} is {effort!r}. Set it to one of {', '.join(values)}.")
+    return values[effort]
+
+
+def some_seeds(count: int) -> range:
+    """Return the seeds of an arranged scenario: `count` in a long run, and half of them otherwise."""
+    return range(by_effort(quick=count // 2, usual=count // 2, long=count))
