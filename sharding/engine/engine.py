@@ -40,7 +40,7 @@ from sharding.measurement.device import peak_flops, peak_memory, synchronize
 from sharding.measurement.stopwatch import Activity, Stopwatch
 from sharding.model.stage import build_stage, initial_value
 from sharding.optimizers.builder import build_matrix_updates, build_optimizer, set_learning_rate
-from sharding.parallel.local_ranks import ModelParallelUnit, form_groups, shares_by_speed
+from sharding.parallel.local_ranks import ModelParallelUnit, calm_gloo_threads, form_groups, shares_by_speed
 from sharding.parallel.slices import parameter_slices
 from sharding.parallel.weight_gradients import WeightGradients
 from sharding.plan.lr_schedule import learning_rate
@@ -128,6 +128,8 @@ class StageEngine:
                 dist_init_required=False,
                 mpu=ModelParallelUnit(ranks) if ranks.tensor.size > 1 else None,
             )
+        if local.world_size > 1:  # DeepSpeed has formed groups, too
+            calm_gloo_threads()
         if local.offload == "disk":
             keep_on_disk(self._optimizer, Path(local.offload_dir))
         self._utils: Any = deepspeed.utils

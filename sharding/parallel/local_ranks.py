@@ -7,8 +7,12 @@ hold the same slices, and DeepSpeed partitions the optimizer state over them.
 
 from __future__ import annotations
 
+import contextlib
+import os
+import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import torch.distributed as dist
@@ -41,6 +45,19 @@ class LocalRanks:
     def data_rank(self) -> int:
         """This process's data parallel rank."""
         return self.rank // self.tensor.size
+
+
+def calm_gloo_threads() -> None:
+    """Keep the threads in which gloo waits for its sockets from interrupting other threads when they wake up.
+
+    Such a thread polls for a lock without a pause. On a busy machine it takes the core from the thread that holds the
+    lock, and spins until its time slice ends. Linux does not let a thread with the batch policy do that.
+    """
+    if sys.platform == "linux":
+        for thread in Path("/proc/self/task").glob("*"):
+            with contextlib.suppress(OSError):  # it has ended, or the system forbids it
+                if (thread / "comm").read_text().startswith("gloo_tcp_loop"):
+                    os.sched_setscheduler(int(thread.name), os.SCHED_BATCH, os.sched_param(0))
 
 
 def form_groups(

@@ -10,9 +10,10 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 ROOT = Path(__file__).resolve().parents[3]
-START = "import gc, runpy, sys; gc.disable(); import torch; gc.freeze(); gc.enable(); "
+START = "import gc, runpy, sys; gc.disable(); from sharding.engine.process_group import import_deepspeed; "
+START += "import_deepspeed('cpu'); gc.freeze(); gc.set_threshold(50_000, 20, 20); gc.enable(); "
 START += "runpy.run_module(sys.argv.pop(1), run_name='__main__', alter_sys=True)"
-"""As `python -m`, but no garbage collection searches the objects of torch."""
+"""As `python -m`, but no garbage collection searches the objects of torch and DeepSpeed."""
 
 
 def run_ranks(module: str, world_size: int, arguments: list[str], seconds: float = 600.0) -> list[dict[str, Any]]:

@@ -7,6 +7,7 @@ Each rank is a process. Modules are imported before the processes are forked, be
 
 from __future__ import annotations
 
+import gc
 import json
 import multiprocessing
 import os
@@ -100,6 +101,8 @@ def main(folder: Path) -> None:
     os.environ.update(RANK="0", LOCAL_RANK="0", WORLD_SIZE="1")
     import_deepspeed("cpu")
     torch.set_num_threads(1)
+    gc.freeze()  # DeepSpeed collects garbage for each engine, which would copy all pages of a fork
+    gc.set_threshold(50_000, 20, 20)
     fork = multiprocessing.get_context("fork")
     starts = [[fork.Process(target=finish, args=(run_alone, folder))]]
     starts += [
