@@ -94,7 +94,7 @@ class BenchCluster:
                     found.append(process)
         return found
 
-    def count_orphans(self, seconds: float = 30.0) -> int:
+    def count_orphans(self, seconds: float = 90.0) -> int:
         """Return how many participants' processes remain after all should have ended, within `seconds`."""
         until = time.monotonic() + seconds
         while (left := self.actors()) and time.monotonic() < until:

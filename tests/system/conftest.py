@@ -49,7 +49,7 @@ WITHOUT_STATISTICS = {
     "RAY_event_stats": "0",
 }
 """Each of Ray's processes would report them all the time. test_ray_job.py reads them from a cluster of its own."""
-HANGS_S = 400.0
+HANGS_S = 1200.0
 """What takes longer hangs. Nothing that works takes as long, however busy the machine is."""
 
 

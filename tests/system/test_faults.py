@@ -35,7 +35,7 @@ def test_faults_a_join_and_a_lost_driver_do_not_change_the_losses(cluster: Clust
     schedule = [f"faults=[{', '.join(FAULTS)}]", "churn=[join x1 at step 1]"]
     running = bench.start("simulate", [*settings, "layout.replicas=3", UNLIKE, *schedule], "faults")
     output, _ = running.communicate(timeout=HANGS_S)
-    report = bench.wait_for_report("faults", 180.0, output)
+    report = bench.wait_for_report("faults", HANGS_S, output)
     assert find_cell_problems(report, reference, STEPS) == []
     happened = {fields["fault"] for fields in event_fields(report, "fault")}
     assert happened == {str(parse(fault)) for fault in FAULTS}

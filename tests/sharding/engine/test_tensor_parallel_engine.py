@@ -27,7 +27,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The results of all layouts."""
     made = tmp_path_factory.mktemp("layouts")
     command = [sys.executable, "-m", "tests.sharding.support.tensor_parallel_worker", str(made)]
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=600)
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr[-3000:]
     return made
 

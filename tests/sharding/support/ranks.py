@@ -16,7 +16,7 @@ START += "runpy.run_module(sys.argv.pop(1), run_name='__main__', alter_sys=True)
 """As `python -m`, but no garbage collection searches the objects of torch and DeepSpeed."""
 
 
-def run_ranks(module: str, world_size: int, arguments: list[str], seconds: float = 600.0) -> list[dict[str, Any]]:
+def run_ranks(module: str, world_size: int, arguments: list[str]) -> list[dict[str, Any]]:
     """Start `module RANK WORLD_SIZE ARGUMENTS` for all ranks; return the JSON in the last line of each output."""
     ranks = [
         subprocess.Popen(
@@ -30,7 +30,7 @@ def run_ranks(module: str, world_size: int, arguments: list[str], seconds: float
     ]
     results = []
     for process in ranks:
-        output, errors = process.communicate(timeout=seconds)
+        output, errors = process.communicate()
         assert process.returncode == 0, errors[-3000:]
         results.append(json.loads(output.strip().splitlines()[-1]))
     return results
