@@ -258,3 +258,10 @@ def test_a_failure_statement_must_be_signed_by_its_reporter() -> None:
     changed[-1] ^= 1
     unchanged(solo, as_another, of_another_run, bytes(changed), bytes(4097))
     assert solo.core.refused == {"bad-signature": 3, "oversized": 1}
+
+
+def test_statements_about_other_incarnations_of_the_member_itself_are_counted() -> None:
+    solo = Solo(6)
+    solo.tell(solo.suspect(0, by=1, incarnation=1))
+    solo.tell(solo.suspect(0, by=2, incarnation=1), solo.suspect(0, by=2, incarnation=9))
+    assert solo.core.refused == {"stale": 1, "unproven": 1}

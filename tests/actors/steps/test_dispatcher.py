@@ -17,8 +17,10 @@ from actors.steps.core.hooks import Hooks
 from actors.steps.core.part import Part, on_message, on_timer
 from actors.steps.core.shard_jobs import Tensors
 from actors.steps.dispatcher import ORDER, Dispatcher, in_order
+from actors.steps.durability.messages import CheckpointAnnounced, PartWritten, StageComplete
 from actors.steps.pipeline.messages import Backward
 from actors.steps.pipeline.stage_worker import StageWorker
+from tests.actors.steps.support.builders import Desk, decision_of, voters
 from tests.actors.steps.support.parts import context
 
 BY_DISPATCHER = {
@@ -100,3 +102,17 @@ def test_hooks_reach_parts_in_any_order_that_keeps_the_declared_one() -> None:
 def test_all_hooks_are_passed_on() -> None:
     names = {name for name in vars(Hooks) if not name.startswith("_")}
     assert names <= vars(dispatcher.AllParts).keys()
+
+
+@pytest.mark.parametrize(
+    "message", [PartWritten(0, 3, 0, 0, b""), StageComplete(0, 3, 0, b""), CheckpointAnnounced(0, 3)], ids=repr
+)
+def test_only_members_are_heard_about_checkpoints(message: Any) -> None:
+    admits = Desk("a", decision_of(voters(a=0, b=0))).core._dispatcher._admits
+    assert admits("b", message, ()) and not admits("x", message, ())
+
+
+def test_after_the_end_of_a_run_only_questions_about_it_and_last_words_are_heard() -> None:
+    """A newcomer may still have to learn that the run has ended, or that it gets no stage."""
+    heard = {kind.__name__ for kind in message_classes() if kind.after_end}
+    assert heard == {"Abort", "Decided", "DecisionRequest", "RemoveVoters", "RequestDenied"}

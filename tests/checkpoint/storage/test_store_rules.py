@@ -238,3 +238,11 @@ def test_a_disk_without_fsync_takes_checkpoints(tmp_path: Path, monkeypatch: pyt
     store = Store.open(str(tmp_path), RetryPolicy(max_attempts=1))
     store.put("a/file", b"content")
     assert store.read("a/file", 0, 7) == b"content"
+
+
+def test_a_folder_that_vanishes_while_it_is_listed_has_no_files(monkeypatch: pytest.MonkeyPatch) -> None:
+    def find(*given: Any, **options: Any) -> None:
+        raise FileNotFoundError
+
+    monkeypatch.setattr(Moody, "find", find)
+    assert Store(Moody(), "/run").files("gone") == {}

@@ -69,3 +69,12 @@ def test_the_last_stage_keeps_several_microbatches_only_if_weight_gradients_wait
     works = (Microbatches(4, 256, 1), LARGE, dataclasses.replace(LARGE, weights_apart=True))
     one, several, waiting = (estimated(LocalConfig(), work, 2).machine.activations for work in works)
     assert one == several < waiting
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "copies"),
+    [(OptimizerConfig("sgd"), 0), (OptimizerConfig("sgd", momentum=0.9), 1), (OptimizerConfig("adamw"), 2)],
+)
+def test_each_moment_of_the_optimizer_is_as_large_as_the_parameters(optimizer: OptimizerConfig, copies: int) -> None:
+    found = estimate_memory(MODEL, partition(MODEL, 3)[1], optimizer, LocalConfig(), SMALL).machine
+    assert found.optimizer_state == copies * found.parameters

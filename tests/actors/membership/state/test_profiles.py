@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from actors.membership.state.profile import MEMBERSHIP_PROFILES, MembershipProfile
@@ -83,3 +85,11 @@ def test_the_whole_mesh_makes_at_most_32_attempts_in_rejoin_s(members: int, seco
     """64 members, each every 6 s: 64 / 6 = 32 / 3 a second."""
     assert LAN.rejoin_interval(members) == seconds
     assert members / LAN.rejoin_interval(members) <= 32 / LAN.rejoin_s
+
+
+def test_the_table_of_the_documentation_has_the_times_of_the_profiles() -> None:
+    page = (Path(__file__).parents[4] / "docs" / "membership.md").read_text()
+    header, _, *rows = page[page.index("| profile |") :].partition("\n\n")[0].replace("`", "").splitlines()
+    settings = header.replace("|", " ").split()[1:-1]
+    told = {row.split()[1]: [float(cell) for cell in row.split("|")[2:-2]] for row in rows}
+    assert told == {name: [getattr(one, key) for key in settings] for name, one in MEMBERSHIP_PROFILES.items()}

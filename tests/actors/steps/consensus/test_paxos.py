@@ -5,7 +5,7 @@ from __future__ import annotations
 from actors.steps.consensus.acceptor_state import Proposal
 from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.consensus.decision import Decision, MemberReport
-from actors.steps.consensus.messages import Accept, Accepted, BallotRejected, Prepare, Promise
+from actors.steps.consensus.messages import Accept, Accepted, BallotRejected, Endorsed, Prepare, Promise
 from actors.steps.consensus.paxos import PaxosInstance
 
 MEMBERS = tuple(Voter(f"p{number}", 1, f"n{number}", 0) for number in range(3))
@@ -100,3 +100,15 @@ def test_view_0_needs_all_members() -> None:
     first = CommittedView.first(Voter(m.peer_id, 0, m.name, m.stage) for m in MEMBERS)
     assert first.quorum == 3
     assert CommittedView(1, MEMBERS).quorum == 2
+
+
+def test_endorsements_count_once_for_each_voter_and_only_for_the_present_proposal() -> None:
+    one = member(int(owner(0)[1]))
+    assert not one.on_endorsed("p1", Endorsed(5, 0, 1)), "it leads nothing"
+    one.start_prepare(0)
+    assert one.proposer is not None and not one.on_endorsed("p1", Endorsed(5, 0, 1)), "it has proposed nothing"
+    one.proposer.proposal = value(1)
+    wrong = [("p1", Endorsed(5, 3, 1)), ("p1", Endorsed(5, 0, 2)), ("stranger", Endorsed(5, 0, 1))]
+    assert not any(one.on_endorsed(*given) for given in wrong) and not one.proposer.endorsed_by
+    completes = [one.on_endorsed(peer, Endorsed(5, 0, 1)) for peer in ("p1", "p1", "p2", "p2", "p0")]
+    assert completes == [False, False, True, False, False]

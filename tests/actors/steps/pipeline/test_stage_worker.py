@@ -11,6 +11,7 @@ from actors.steps.core.setup import ScheduleName
 from actors.steps.core.shard_jobs import Job, JobKind, Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.pipeline.messages import Backward, Forward, MicrobatchDone, PipelineDone
+from actors.steps.pipeline.shard_queue import ShardQueue
 from actors.steps.pipeline.stage_worker import StageWorker
 from tests.actors.steps.support.parts import STEP, clear, context, finish, follow, forward, jobs, mail, way
 
@@ -243,3 +244,23 @@ def test_a_worker_computes_only_for_its_stage_and_needs_no_corpus(me: str, stage
     made.forward("s0a", forward(4, stage, ROUTE), ("in",))
     assert len(jobs(one)) == computes
     assert one.ignored.total() == 1 - computes
+
+
+@pytest.mark.parametrize(
+    ("schedule", "first"),
+    [
+        (ScheduleName.ONE_F_ONE_B, JobKind.BACKWARD),
+        (ScheduleName.ZERO_BUBBLE, JobKind.BACKWARD),
+        (ScheduleName.GPIPE, JobKind.FORWARD),
+    ],
+)
+def test_the_schedule_decides_between_a_forward_and_a_backward_pass(schedule: ScheduleName, first: JobKind) -> None:
+    one = context("s1a", (2, 2, 2))
+    one.setup = replace(one.setup, schedule=schedule)
+    queue = ShardQueue(one)
+    queue.pause()
+    for index, kind in enumerate((JobKind.FORWARD, JobKind.BACKWARD, JobKind.FORWARD, JobKind.BACKWARD)):
+        queue.add(kind, index, Purpose.TRAIN, ())
+    queue.paused = False
+    queue.start()
+    assert [job.kind for job in jobs(one)] == [first, first]

@@ -223,3 +223,12 @@ def test_the_load_by_which_profiles_are_chosen_is_that_of_the_busiest_resource()
     assert StepProfile(seconds=4.0, forward=1.0, backward=1.0, uplink=1.0).load == 0.5
     assert StepProfile(seconds=4.0, forward=1.0, arriving={"A": 3.0}).load == 0.75
     assert StepProfile().load == 0.0
+
+
+def test_a_record_has_the_profiles_that_were_measured_and_of_many_the_busiest(monkeypatch: pytest.MonkeyPatch) -> None:
+    busy = {"a": 1.0, "b": 3.0, "c": 2.0}
+    given = {peer: prepared_of((), profile=StepProfile(seconds=4.0, forward=busy[peer])) for peer in busy}
+    given["d"] = prepared_of(())
+    assert set(commit_record(context(), given, 5.0, [1.0], [], ["A"], 0.0).profiles) == {"A", "B", "C"}
+    monkeypatch.setattr("actors.steps.planning.commit_proposal.MAX_PROFILES", 2)
+    assert set(commit_record(context(), given, 5.0, [1.0], [], ["A"], 0.0).profiles) == {"B", "C"}

@@ -244,3 +244,16 @@ def test_after_a_timeout_all_microbatches_start_again() -> None:
     planner.stalled()
     again = next_plan(context, planner)
     assert again.keys() == routes.keys() and all(route.plan == (6, 0, 2) for route in again.values())
+
+
+def test_a_replica_that_has_completed_a_microbatch_is_no_longer_late() -> None:
+    """So it is better than one that is late now."""
+    context, _, planner, routes = planned(num_microbatches=16)
+    index = next(index for index, route in routes.items() if route.replicas[1] == "c")
+    planner.late(MicrobatchLate(3, index, Purpose.TRAIN, routes[index], "c"))
+    changed = next_plan(context, planner)
+    planner.completed(MicrobatchDone(3, index, Purpose.TRAIN, 0.5, routes[index]))
+    other = next(one for one in changed if one != index)
+    planner.late(MicrobatchLate(3, other, Purpose.TRAIN, changed[other], "d"))
+    last = next_plan(context, planner, 3)
+    assert {route.replicas[1] for one, route in last.items() if one != index} == {"c"}

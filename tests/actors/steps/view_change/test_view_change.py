@@ -242,3 +242,10 @@ def test_an_admitted_spare_is_recorded_and_one_that_becomes_a_worker_is_removed_
     table.joins("x", 1, spare=True)
     table.joins("y", 0)
     assert table.after().spares == ("x",)
+
+
+def test_a_proven_liar_is_removed_unless_it_has_gone_already_or_is_the_leader_itself() -> None:
+    table = Table()
+    proof: Any = object()
+    table.context.proven_liars |= {table.context.me.peer_id: proof, "d": proof, "z": proof}
+    assert (table.view(), table.after().liars_removed) == ("abc", {"d": proof})

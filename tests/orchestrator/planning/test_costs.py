@@ -1,0 +1,118 @@
+"""What a planned run costs, with the numbers worked out by hand.
+
+The model has 256 token ids, a hidden size of 8 and two blocks. A block has 4 x 64 + 3 x 128 + 16 = 656 parameters, the
+embedding 2,048 and the head 2,056. A token is 32 bytes each way, and a microbatch has 8 tokens.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+
+import pytest
+
+from actors.interface.spec import BYTES_PER_PARAMETER
+from actors.transport.emulation.shaping import OVERHEAD
+from actors.transport.wire.frame import MAX_PAYLOAD
+from orchestrator.config.loading import load
+from orchestrator.config.run_config import RunConfig
+from orchestrator.planning.figures import participant_figures
+from orchestrator.planning.layouts.configured import configured_run
+from orchestrator.planning.layouts.forecasts import LayoutForecasts, RunLayout
+from orchestrator.planning.layouts.placement import stages_of
+from orchestrator.planning.layouts.search import find_layouts
+from orchestrator.planning.layouts.stage_costs import StageCosts, sized_model
+from orchestrator.planning.machines.participant import PlannedParticipant
+from orchestrator.planning.run_plan import plan_run
+from orchestrator.planning.steps.connections import HomeConnection
+from orchestrator.planning.steps.pipeline_simulation import BoundaryBytes
+from sharding.plan.flops import forward_flops
+
+FIRST, LAST = stages_of([1, 1])
+LAYOUT = RunLayout((1, 1), ((1,), (0,)), microbatch_size=2, num_microbatches=6)
+HOME = HomeConnection(up=1000.0, down=4000.0, delay_s=0.1)
+TWO = [PlannedParticipant("ann", 1e6, connection=HOME), PlannedParticipant("ben", 2e6, connection=HOME)]
+
+
+def config(*settings: str) -> RunConfig:
+    model = ["hidden_size=8", "num_layers=2", "num_heads=2", "num_kv_heads=2", "intermediate_size=16"]
+    train = ["steps=10", "num_microbatches=6", "microbatch_size=2", "seq_len=4"]
+    layout = ["layout.stages=2", "layout.replicas=1", "layout.max_model_share=0.9", "codec.name=dense"]
+    return load(None, [*(f"model.{one}" for one in model), *(f"train.{one}" for one in train), *layout, *settings])
+
+
+@pytest.mark.parametrize(("settings", "ids"), [([], 256), (["data.tokenizer=bpe", "data.vocab_size=1234"], 1234)])
+def test_the_size_of_the_vocabulary_follows_from_the_tokenizer(settings: list[str], ids: int) -> None:
+    assert sized_model(config(*settings)).vocab_size == ids
+
+
+def test_a_stage_sends_and_receives_at_each_of_its_boundaries() -> None:
+    costs = StageCosts(config("model.num_layers=3"))
+    found = [(cost.sent, cost.received) for cost in map(costs.of, stages_of([1, 1, 1]))]
+    assert found == [(32, 32), (64, 64), (32, 32)]
+    unlike = StageCosts(config("codec.name=quantized", "codec.backward=int4"))
+    assert (unlike.of(FIRST).sent, unlike.of(FIRST).received) == (8 + 3, 4 + 3) == (unlike.of(LAST).received, 7)
+
+
+def test_a_stage_holds_and_averages_its_parameters_unless_they_are_too_large_a_share() -> None:
+    costs = StageCosts(config())
+    assert (costs.of(FIRST).memory, costs.gradient_bytes(LAST)) == (BYTES_PER_PARAMETER * 2704, 4 * 2712)
+    three = StageCosts(config("model.num_layers=3", "layout.stages=3", "layout.max_model_share=0.5"))
+    assert [three.of(stage).memory for stage in stages_of([1, 2])] == [BYTES_PER_PARAMETER * 2704, float("inf")]
+    assert three.of(stages_of([3])[0]).memory == BYTES_PER_PARAMETER * 6072, "a single stage is the whole model"
+
+
+@pytest.mark.parametrize(("recomputes", "passes"), [("false", 3), ("true", 4)])
+def test_a_token_costs_its_passes_and_the_coding_of_its_values(recomputes: str, passes: int) -> None:
+    costs = StageCosts(config(f"local.activation_checkpointing={recomputes}"))
+    assert costs.of(FIRST).flops == passes * forward_flops(costs.model, FIRST, 4) / 4 + 16 * 150
+
+
+@pytest.mark.parametrize(("microbatch_s", "computing_s"), [(0.01, 0.0085), (0.002, 0.001)])
+def test_a_measured_speed_includes_the_start_of_the_blocks_up_to_half(microbatch_s: float, computing_s: float) -> None:
+    costs = StageCosts(config())
+    assert costs.flops_per_s(FIRST, 8 / microbatch_s) == pytest.approx(8 * costs.of(FIRST).flops / computing_s)
+
+
+def test_the_step_of_a_layout_has_the_times_and_bytes_of_its_participants() -> None:
+    forecasts = LayoutForecasts(config(), TWO)
+    step = forecasts.step(LAYOUT)
+    assert step.boundaries == [BoundaryBytes(738, 738)], "256 bytes, a header of 350 and two stages of 66"
+    seconds = [8 * forecasts.costs.of(stage).flops / flops + 0.0015 for stage, flops in ((FIRST, 2e6), (LAST, 1e6))]
+    assert [replica.microbatch_s for replica in step.replicas] == pytest.approx(seconds)
+    assert [replica.connection.delay_s for replica in step.replicas] == pytest.approx([0.104, 0.104])
+    assert (step.update_s, step.decision_bytes) == (pytest.approx(200 * 2712 / 1e6), 1800)
+    planned = forecasts.forecast(LAYOUT)
+    assert (planned.members, planned.tokens_per_s) == ((1, 0), 48 / planned.forecast.seconds)
+
+
+def test_a_microbatch_must_fit_into_a_message() -> None:
+    fits = LayoutForecasts(config(), TWO).fits_message
+    assert fits(MAX_PAYLOAD // 128) and not fits(MAX_PAYLOAD // 128 + 1)
+
+
+def test_the_figures_of_a_participant_follow_from_its_bytes_and_its_work() -> None:
+    plan = plan_run(config(), TWO, 0, lambda count: 0.0)
+    planned = LayoutForecasts(config(), TWO).forecast(LAYOUT)
+    first, seconds = participant_figures(planned, plan)[0], planned.forecast.seconds
+    daily = 6 * 738 * OVERHEAD * 86_400 / seconds / 1e9
+    shares = (6 * planned.step.replicas[0].microbatch_s / seconds, 4.428 / seconds, 1.107 / seconds)
+    assert (first.name, first.stage, first.layers, first.busiest) == ("ben", 0, 1, first.uplink)
+    assert dataclasses.astuple(first)[3:] == pytest.approx((*shares, daily, daily, BYTES_PER_PARAMETER * 2704 / 2**30))
+    assert plan.tokens == 480 and plan_run(config(), TWO, 7.0, lambda count: 0.0).tokens == 7
+
+
+def test_the_search_keeps_the_tokens_of_a_step_and_tries_one_stage_only_if_it_may() -> None:
+    free = find_layouts(config("layout.max_model_share=1"), TWO)
+    assert sorted(one.layout.stages for one in free) == [1, 2]
+    assert [one.tokens for one in free] == [48, 48] and free[0].forecast.seconds < free[1].forecast.seconds
+    assert [one.layout.stages for one in find_layouts(config(), TWO)] == [2]
+    assert find_layouts(config(), TWO[:1]) == []
+
+
+def test_the_participants_of_a_config_have_what_it_emulates_or_else_share_this_machine() -> None:
+    emulated = ["emulate.up_mbps=8", "emulate.delay_ms=10", "emulate.jitter_ms=4"]
+    run = config("layout.replicas=2", *emulated, "emulate.overrides=[{who: stage-1/0, tokens_per_s: 800}]")
+    participants, layout = configured_run(run, lambda count: 1e9 / count)
+    assert layout == RunLayout((1, 1), ((0, 1), (2, 3)), 2, 6)
+    assert [one.flops for one in participants] == [2.5e8, 2.5e8, StageCosts(run).flops_per_s(LAST, 800), 2.5e8]
+    assert (participants[3].name, participants[3].connection) == ("participant-4", HomeConnection.of_mbps(8, 0, 12))
