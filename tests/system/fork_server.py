@@ -32,6 +32,7 @@ MODULES = (
     *("actors.participant.mesh_actor", "actors.shards.shard_actor", "orchestrator.cli.main"),
     *("sharding.engine.engine", "torch.distributed.checkpoint"),
 )
+READY = b"ready\n"
 TITLE_ROOM = " " * 200
 """Ray writes the name of an actor over the command line of its process."""
 
@@ -44,8 +45,12 @@ def fork_server() -> Iterator[str]:
         listener.listen(64)
         command = [sys.executable, "-m", __name__, str(listener.fileno()), TITLE_ROOM]
         root = Path(__file__).resolve().parents[2]
-        with subprocess.Popen(command, cwd=root, stdin=subprocess.PIPE, pass_fds=[listener.fileno()]):
+        pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        with subprocess.Popen(command, cwd=root, pass_fds=[listener.fileno()], **pipes) as server:
             listener.close()
+            assert server.stdout is not None
+            # Ray gives up a worker after a minute, and the imports may take longer on a busy machine.
+            assert READY in server.stdout, "the fork server has ended"
             yield path
 
 
@@ -114,6 +119,8 @@ def main() -> None:
     importlib.import_module("sharding.engine.process_group").import_deepspeed("cpu")
     gc.freeze()
     gc.enable()
+    sys.stdout.flush()
+    os.write(1, b"\n" + READY)
     if (request := serve(socket.socket(fileno=int(sys.argv[1])))) is not None:
         become(request)
 

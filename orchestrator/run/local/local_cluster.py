@@ -15,6 +15,7 @@ import json
 import logging
 import os
 import secrets
+import select
 import shutil
 import signal
 import subprocess
@@ -30,6 +31,8 @@ from actors.interface.errors import reason
 from orchestrator.installation.import_path import ROOT
 
 _SOURCES = "TESSERA_CLUSTER_SOURCES"
+START_TIMEOUT_S = 600.0
+"""`ray.init` waits without end if its first workers have started too late."""
 EXIT_TIMEOUT_S = 20.0
 MAX_ERROR_BYTES = 100_000
 """Of one process, that are saved after a failure."""
@@ -69,7 +72,8 @@ class LocalCluster:
         """Process that all processes of the cluster descend from."""
         assert self._process.stdout is not None
         try:
-            line = self._process.stdout.readline().strip()
+            answered, _, _ = select.select([self._process.stdout], [], [], START_TIMEOUT_S)
+            line = self._process.stdout.readline().strip() if answered else self._give_up()
         except KeyboardInterrupt:
             self.close()
             raise
@@ -77,6 +81,15 @@ class LocalCluster:
             self.close()
             raise RuntimeError(line or "its process ended without a message")
         self.address = line.split()[1]
+
+    def _give_up(self) -> str:
+        """Kill all processes of a cluster that does not start; return the message."""
+        with contextlib.suppress(psutil.Error):
+            owner = psutil.Process(self.pid)
+            for process in (*owner.children(recursive=True), owner):
+                with contextlib.suppress(psutil.Error):
+                    process.kill()
+        return f"it has not started within {START_TIMEOUT_S:.0f} s. The machine may be too busy"
 
     def save_errors(self, path: Path) -> None:
         """Append what its processes have written to standard error: their logs are deleted with the cluster."""

@@ -1,4 +1,4 @@
-"""The folder of a local Ray cluster. Ray itself is replaced."""
+"""The folder and the start of a local Ray cluster. Ray itself does not start."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 
 from orchestrator.run.local import local_cluster
@@ -66,6 +67,7 @@ def test_ctrl_c_while_ray_starts_ends_its_process(short: Path, monkeypatch: pyte
     )  # fmt: skip
     monkeypatch.setenv("TMPDIR", str(short))
     monkeypatch.setattr(local_cluster.subprocess, "Popen", lambda *_, **__: process)
+    monkeypatch.setattr(local_cluster.select, "select", lambda streams, *_: (streams, [], []))
     with pytest.raises(KeyboardInterrupt):
         LocalCluster(dashboard=False, object_store_mb=1)
     assert written == ["end\n"] and not list(short.iterdir())
@@ -84,3 +86,11 @@ def test_ray_gets_a_folder_inside_the_private_one(short: Path, monkeypatch: pyte
     monkeypatch.setattr(local_cluster.signal, "signal", lambda *_: None)
     local_cluster.main()
     assert Path(given["_temp_dir"]).parent == short
+
+
+def test_a_cluster_that_does_not_start_in_time_is_ended(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("orchestrator.run.local.local_cluster.START_TIMEOUT_S", 0.0)
+    before = set(psutil.Process().children(recursive=True))
+    with pytest.raises(RuntimeError, match="has not started within 0 s"):
+        LocalCluster(dashboard=False, object_store_mb=80)
+    assert set(psutil.Process().children(recursive=True)) <= before
