@@ -96,6 +96,8 @@ class StepProfiler:
         self._line_times, self._for_microbatches = [0.0, 0.0], [0.0, 0.0]
         """The time of both lines when it was counted last, and the part for microbatches that is not reported."""
         self._timeline: TimelineRecorder | None = None
+        self._step = -1
+        """The step that began last with a decision."""
         self._forward_share = schedule_of(spec.train).cost(JobKind.FORWARD) / schedule_of(spec.train).cost(JobKind.LOSS)
         """Of a job of the last stage, which computes both passes."""
         self._waited = {"link": 0.0, "peers": 0.0}
@@ -134,10 +136,16 @@ class StepProfiler:
 
     def begin_step(self, step: int) -> None:
         """The step before this one is decided."""
+        self._step = step
         timeline = self._timeline = TimelineRecorder(self._clock()) if step % TIMELINE_EVERY == 1 else None
         for line, state in zip(self._lines, (LineState.SENDING, LineState.RECEIVING), strict=True):
             line.watch = None if timeline is None else partial(timeline.add, state)
             line.fade()
+
+    def works_on(self, step: int) -> None:
+        """The shards get work of a step. If they have fetched its parameters, they have missed its beginning."""
+        if step != self._step:
+            self._timeline = None
 
     def computed(self, job: Job, result: JobResult) -> None:
         """A job has ended."""

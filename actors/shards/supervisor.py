@@ -167,6 +167,7 @@ class ShardSupervisor:
         if group is None:
             return
         self._profiler.begin(averaging=False)
+        self._profiler.works_on(job.step)
         running = group.run(dataclasses.replace(job, payload=()), self.resolve(job.payload))
 
         async def finish() -> None:
@@ -194,6 +195,8 @@ class ShardSupervisor:
         is_update = isinstance(operation, effects.ExportGradient | effects.ApplyUpdate)
         if is_update:
             self._profiler.begin(averaging=isinstance(operation, effects.ExportGradient))
+        if isinstance(operation, effects.ExportGradient):
+            self._profiler.works_on(operation.step)
         if isinstance(operation, effects.ApplyUpdate):
             self._profiler.begin_step(operation.step + 1)
         if isinstance(operation, effects.LoadState) and self._chunks is not None:

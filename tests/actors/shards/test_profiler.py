@@ -147,3 +147,11 @@ def test_emulated_lines_are_busy_for_as_long_as_their_bytes_need() -> None:
     found = profiler.take()
     assert (found.uplink, found.downlink) == (pytest.approx(OVERHEAD), pytest.approx(0.2 * OVERHEAD))
     assert started(world).take().uplink == 0, "the rate is not known"
+
+
+@pytest.mark.parametrize(("begun", "step", "recorded"), [(1, 1, True), (11, 11, True), (2, 2, False), (11, 15, False)])
+def test_every_tenth_step_has_a_timeline_if_its_beginning_was_seen(begun: int, step: int, recorded: bool) -> None:
+    profiler = started(World())
+    profiler.begin_step(begun)
+    profiler.works_on(step)
+    assert (profiler.take().timeline is not None) is recorded
