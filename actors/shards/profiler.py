@@ -126,9 +126,11 @@ class StepProfiler:
             self._working -= 1
             self._updating -= update
 
-    def begin(self, *, averaging: bool) -> None:
-        """The participant begins to average, or to compute microbatches."""
+    def begin(self, *, averaging: bool, step: int = 0) -> None:
+        """The participant begins to average in a step, or to compute microbatches."""
         self._settle()
+        if step != self._step:  # it has fetched the parameters, and missed the beginning of the step
+            self._timeline = None
         if self._began is None:
             self._began = self._settled_at
             self._link_news()
@@ -136,16 +138,12 @@ class StepProfiler:
 
     def begin_step(self, step: int) -> None:
         """The step before this one is decided."""
+        self.begin(averaging=False, step=step)
         self._step = step
         timeline = self._timeline = TimelineRecorder(self._clock()) if step % TIMELINE_EVERY == 1 else None
         for line, state in zip(self._lines, (LineState.SENDING, LineState.RECEIVING), strict=True):
             line.watch = None if timeline is None else partial(timeline.add, state)
             line.fade()
-
-    def works_on(self, step: int) -> None:
-        """The shards get work of a step. If they have fetched its parameters, they have missed its beginning."""
-        if step != self._step:
-            self._timeline = None
 
     def computed(self, job: Job, result: JobResult) -> None:
         """A job has ended."""

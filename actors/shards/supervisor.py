@@ -166,8 +166,7 @@ class ShardSupervisor:
         group = self._group
         if group is None:
             return
-        self._profiler.begin(averaging=False)
-        self._profiler.works_on(job.step)
+        self._profiler.begin(averaging=False, step=job.step)
         running = group.run(dataclasses.replace(job, payload=()), self.resolve(job.payload))
 
         async def finish() -> None:
@@ -192,11 +191,8 @@ class ShardSupervisor:
                 self._snapshot_failed(operation, "earlier snapshots are still being written")
                 return
             self._saving += 1
-        is_update = isinstance(operation, effects.ExportGradient | effects.ApplyUpdate)
-        if is_update:
-            self._profiler.begin(averaging=isinstance(operation, effects.ExportGradient))
         if isinstance(operation, effects.ExportGradient):
-            self._profiler.works_on(operation.step)
+            self._profiler.begin(averaging=True, step=operation.step)
         if isinstance(operation, effects.ApplyUpdate):
             self._profiler.begin_step(operation.step + 1)
         if isinstance(operation, effects.LoadState) and self._chunks is not None:
@@ -204,7 +200,7 @@ class ShardSupervisor:
         running = group.submit(operation)
 
         async def finish() -> None:
-            with self._profiler.working(update=is_update):
+            with self._profiler.working(update=isinstance(operation, effects.ExportGradient | effects.ApplyUpdate)):
                 answer = await running
             if isinstance(answer, StateWritten):
                 answer = await asyncio.to_thread(_exported, answer)

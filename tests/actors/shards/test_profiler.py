@@ -153,5 +153,5 @@ def test_emulated_lines_are_busy_for_as_long_as_their_bytes_need() -> None:
 def test_every_tenth_step_has_a_timeline_if_its_beginning_was_seen(begun: int, step: int, recorded: bool) -> None:
     profiler = started(World())
     profiler.begin_step(begun)
-    profiler.works_on(step)
+    profiler.begin(averaging=False, step=step)
     assert (profiler.take().timeline is not None) is recorded
