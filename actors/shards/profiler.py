@@ -157,7 +157,7 @@ class StepProfiler:
             self._timeline.add(STATES[job.kind], middle, now)
 
     def line_seconds(self) -> tuple[float, float]:
-        """Return how long the own uplink and downlink have needed for microbatches since the last call."""
+        """Return the seconds that microbatches have used this participant's uplink and downlink since the last call."""
         seconds, self._for_microbatches = self._for_microbatches, [0.0, 0.0]
         up, down = (one and one * line.own_share() for one, line in zip(seconds, self._lines, strict=True))
         return up, down

@@ -85,7 +85,7 @@ def serve(listener: socket.socket) -> dict[str, Any] | None:
 
 
 def _look_after(pid: int, client: socket.socket, waiting: dict[int, socket.socket], *, kill: bool) -> None:
-    """Tell the waiting process when its fork has ended. `kill`: nobody waits for it any more."""
+    """Send a fork's exit code to its client if it has ended. `kill`: kill it first, because the client has gone."""
     if kill:
         os.kill(pid, signal.SIGKILL)
     ended, status = os.waitpid(pid, 0 if kill else os.WNOHANG)

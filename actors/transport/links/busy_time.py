@@ -34,8 +34,8 @@ class BusyTime:
 class LineTime(BusyTime):
     """The time in which tensors passed a participant's uplink, or its downlink.
 
-    A transfer is as slow as the slower one of two lines, the sender's and the receiver's. The own line is at least as
-    fast as the fastest peer was served, so the time beyond that was caused by others.
+    The sender's uplink or the receiver's downlink limits a transfer, and both ends wait. The highest rate to any peer
+    is a lower bound of this participant's bandwidth, so slower transfers are attributed to the peers.
     """
 
     def __init__(self) -> None:
