@@ -4,7 +4,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 unset PYTHONDONTWRITEBYTECODE # otherwise every process of a run compiles its imports again
 
 ensure_venv() { # ensure_venv EXTRA
-    local python="${PYTHON:-$(_faster_python)}" stamp wanted
+    local python="${PYTHON:-python3}" stamp wanted
     if ! "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))'; then
         echo "Tessera needs Python 3.11 or newer; set PYTHON to one (this is $("$python" --version 2>&1))." >&2
         exit 1
@@ -20,16 +20,6 @@ ensure_venv() { # ensure_venv EXTRA
         (DS_ACCELERATOR=cpu .venv/bin/python -c 'import ray, torch, deepspeed' >/dev/null 2>&1 &)
     fi
     export PATH="$PWD/.venv/bin:$PATH"
-}
-
-_faster_python() { # python3, or the system's if that has the same version: by default, pyenv builds a slower one
-    local check='import ensurepip, sys; print(*sys.version_info[:2])'
-    local plain='import sys, sysconfig as c; sys.exit("pyenv" not in sys.base_prefix or "optimizations" in c.get_config_var("CONFIG_ARGS"))'
-    if python3 -c "$plain" 2>/dev/null && [ "$(/usr/bin/python3 -c "$check" 2>/dev/null)" = "$(python3 -c "$check")" ]; then
-        echo /usr/bin/python3
-    else
-        echo python3
-    fi
 }
 
 _install() { # with uv, which needs a quarter of pip's time, or else with pip
