@@ -1,4 +1,4 @@
-"""Returns free heap memory to the system."""
+"""Decides when free heap memory returns to the system."""
 
 from __future__ import annotations
 
@@ -7,6 +7,16 @@ import ctypes
 
 MIN_PARAMETERS = 1 << 23
 """Smaller stages keep their heap: they would save little, and getting it back takes time in each step."""
+M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3
+"""Parameters of glibc's `mallopt`."""
+
+
+def keep_heap() -> None:
+    """Keep the memory of freed tensors of up to 32 MiB, so that the next step causes no page faults."""
+    with contextlib.suppress(AttributeError):  # another C library
+        libc = ctypes.CDLL(None)
+        libc.mallopt(M_MMAP_THRESHOLD, 32 << 20)
+        libc.mallopt(M_TRIM_THRESHOLD, 2**31 - 1)
 
 
 def trim_heap(parameters: int) -> None:

@@ -5,17 +5,26 @@ from __future__ import annotations
 import math
 import resource
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 from rich.console import Console
 from rich.table import Table
 
+from checkpoint.storage.file_lock import FileLock
 from orchestrator.benchmarks.codecs.contenders import CODECS, CONFIGURED, DENSE_NAME, SELECTED
 from orchestrator.benchmarks.codecs.page import write_page
 from orchestrator.benchmarks.codecs.results import COLUMNS, codec_results, figures, rows
 from orchestrator.benchmarks.codecs.speed import measure_coding
-from orchestrator.benchmarks.codecs.training import Progress, StudySize, Training, UnfinishedError, train_with
+from orchestrator.benchmarks.codecs.training import (
+    Progress,
+    StudySize,
+    Training,
+    UnfinishedError,
+    open_corpus,
+    train_with,
+)
+from sharding.zero.heap import keep_heap
 
 FULL = StudySize("small-6m", steps=488, seeds=3)
 """Two million tokens at width 256."""
@@ -34,6 +43,8 @@ def compare(
 ) -> dict[str, float]:
     """Do the trainings that the folder does not have yet, show a table, and return the figures.
 
+    Several processes can share a folder. Each takes the trainings that no other one has begun.
+
     Args:
         size: of the study.
         codecs: to compare with `dense`; all that are selected if there are none.
@@ -49,24 +60,15 @@ def compare(
     console, deadline = Console(), time.monotonic() + 60 * minutes
     names = dict.fromkeys([DENSE_NAME, *(codecs or SELECTED)])
     files = {(name, seed): folder / f"{name}-{seed}.json" for seed in range(size.seeds) for name in names}
-    missing = {key: path for key, path in files.items() if not path.exists()}
-    if missing:
+    if missing := {key: path for key, path in files.items() if not path.exists()}:
+        _require_same_data(size, folder, {seed for _, seed in missing})
+        keep_heap()
         _say_needs(console, size, len(missing), folder, threads)
-    for number, ((name, seed), path) in enumerate(missing.items(), 1):
-        progress = Progress(path.with_suffix(".unfinished"), deadline)
-        try:
-            training = train_with(name, CODECS[name], size, seed, threads, progress)
-        except UnfinishedError:
-            console.print(f"{name}, seed {seed}: {progress.step} of {size.steps} steps. The same command continues.")
-            break
-        training.write(path)
-        loss, minutes = training.losses[-1][1], training.seconds / 60
-        console.print(f"{number} of {len(missing)}: {name}, seed {seed}: loss {loss:.4f} after {minutes:.1f} min")
-    results = codec_results(
-        [Training.read(path) for path in files.values() if path.exists()], size.model(1).hidden_size
-    )
+        _train(console, size, missing, threads, deadline)
+    finished = [Training.read(path) for path in files.values() if path.exists()]
+    results = codec_results(finished, size.model(1).hidden_size)
     coding = {name: measure_coding(CONFIGURED[name]) for name in names if name in CONFIGURED}
-    title = f"{size.preset}, {size.tokens:,} tokens, seeds: {size.seeds}"
+    title = f"{size.preset}, {size.tokens:,} tokens, {len(finished)} of {len(files)} trainings"
     cells = rows(results, coding)
     table = Table(*COLUMNS, title=title)
     for row in cells:
@@ -75,6 +77,36 @@ def compare(
     if page is not None:
         write_page(page, title, cells, results)
     return figures(results)
+
+
+def _require_same_data(size: StudySize, folder: Path, seeds: Iterable[int]) -> None:
+    """Refuse to add a training to those of its seed, if they have read other text."""
+    for seed in seeds:
+        for path in folder.glob(f"*-{seed}.json"):
+            if Training.read(path).data != open_corpus(size, seed).fingerprint:
+                raise SystemExit(
+                    f"{path} was trained on the standard library of another Python, so its loss cannot be compared. "
+                    "Use that Python, or another --folder."
+                )
+
+
+def _train(
+    console: Console, size: StudySize, files: Mapping[tuple[str, int], Path], threads: int, deadline: float
+) -> None:
+    """Do these trainings until the deadline, except those of other processes."""
+    for number, ((name, seed), path) in enumerate(files.items(), 1):
+        lock, progress = FileLock(path.with_suffix(".lock")), Progress(path.with_suffix(".unfinished"), deadline)
+        try:
+            if lock.acquire() and not path.exists():
+                training = train_with(name, CODECS[name], size, seed, threads, progress)
+                training.write(path)
+                loss, minutes = training.losses[-1][1], training.seconds / 60
+                console.print(f"{number} of {len(files)}: {name}, seed {seed}: loss {loss:.4f} after {minutes:.1f} min")
+        except UnfinishedError:
+            console.print(f"{name}, seed {seed}: {progress.step} of {size.steps} steps. The same command continues.")
+            return
+        finally:
+            lock.release(delete=True)
 
 
 def _say_needs(console: Console, size: StudySize, trainings: int, folder: Path, threads: int) -> None:

@@ -127,6 +127,8 @@ class Training:
     losses: list[tuple[int, float]]
     """(tokens trained, validation loss in nats), with the codec at the boundaries."""
     seconds: float
+    data: str
+    """Fingerprint of the corpus. The standard libraries of two versions of Python give other losses."""
 
     def write(self, path: Path) -> None:
         """Write the file in one piece, so that an interrupted study has only complete ones."""
@@ -195,7 +197,8 @@ def train_with(
 ) -> Training:
     """Train a new model with a codec at its boundaries.
 
-    With `progress`, continue where it was interrupted. Raises UnfinishedError at its deadline.
+    With `progress`, continue where it was interrupted, and save the state after each validation. Raises
+    UnfinishedError at its deadline.
     """
     torch.set_num_threads(threads)
     tokens = open_corpus(size, seed)
@@ -212,11 +215,13 @@ def train_with(
         if step.validation_loss is not None:
             done.losses.append((step.step * per_step, step.validation_loss))
         done.step, done.seconds = step.step + 1, done.seconds + step.seconds
-        if time.monotonic() > done.deadline and step.tokens:
+        is_late = time.monotonic() > done.deadline
+        if progress and step.tokens and (is_late or step.validation_loss is not None):
             inserted.begin_step(done.step)
             done.save(whole, updates, inserted)
-            raise UnfinishedError
+            if is_late:
+                raise UnfinishedError
 
     train_whole_model(whole, OPTIMIZER, train, tokens, on_step, inserted.begin_step, (done.step, updates))
     done.path.unlink(missing_ok=True) if progress else None
-    return Training(codec, seed, *inserted.bytes_per_token(), done.losses, done.seconds)
+    return Training(codec, seed, *inserted.bytes_per_token(), done.losses, done.seconds, tokens.fingerprint)

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
 
+from checkpoint.storage.file_lock import FileLock
+from orchestrator.benchmarks.codecs import study
 from orchestrator.benchmarks.codecs.contenders import CODECS
 from orchestrator.benchmarks.codecs.page import MARKS, write_page
 from orchestrator.benchmarks.codecs.results import NOT_REACHED, codec_results, figures, rows
@@ -51,7 +54,7 @@ def test_each_codec_sends_as_few_bytes_as_its_name_says(width: int, preset: str)
 
 def training(codec: str, seed: int, losses: list[float], size: float = 512.0) -> Training:
     """Return a training with validations after 0, 100, 200 ... tokens."""
-    return Training(codec, seed, size, size, [(100 * number, loss) for number, loss in enumerate(losses)], 1.0)
+    return Training(codec, seed, size, size, [(100 * number, loss) for number, loss in enumerate(losses)], 1.0, "text")
 
 
 def test_losses_are_compared_with_dense_at_the_same_seed() -> None:
@@ -117,3 +120,22 @@ def test_results_replace_those_that_a_page_had(tmp_path: Path) -> None:
     assert text.count("| mine | 32.0 | 32.0 | 16.0x | 2.2000 | 10.00% |") == 1
     picture = ElementTree.parse(tmp_path / "images" / "codecs.svg")
     assert len(picture.findall("{http://www.w3.org/2000/svg}circle")) == 2
+
+
+@pytest.mark.slow
+def test_a_study_leaves_a_training_to_the_process_that_has_begun_it_and_mixes_no_corpora(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(study, "_say_needs", lambda *_: None)
+    monkeypatch.setattr(study, "keep_heap", lambda: None)
+    monkeypatch.setattr(study, "measure_coding", lambda codec: None)
+    folder = tmp_path / "tiny-1.5m-4-steps"
+    folder.mkdir()
+    other_process = FileLock(folder / "int8-0.lock")
+    assert other_process.acquire()
+    study.compare(TINY, ["int8"], tmp_path, threads=1)
+    assert sorted(path.name for path in folder.iterdir()) == ["dense-0.json", "int8-0.lock"]
+    other_process.release()
+    dataclasses.replace(Training.read(folder / "dense-0.json"), data="other").write(folder / "dense-0.json")
+    with pytest.raises(SystemExit, match="standard library of another Python"):
+        study.compare(TINY, ["int8"], tmp_path, threads=1)
