@@ -116,3 +116,21 @@ def test_the_participants_of_a_config_have_what_it_emulates_or_else_share_this_m
     assert layout == RunLayout((1, 1), ((0, 1), (2, 3)), 2, 6)
     assert [one.flops for one in participants] == [2.5e8, 2.5e8, StageCosts(run).flops_per_s(LAST, 800), 2.5e8]
     assert (participants[3].name, participants[3].connection) == ("participant-4", HomeConnection.of_mbps(8, 0, 12))
+
+
+def test_a_tokenizer_file_is_assumed_to_have_the_ids_of_the_preset_or_else_32000() -> None:
+    run = config()
+    with_file = dataclasses.replace(run, data=dataclasses.replace(run.data, tokenizer="tokenizer.json"))
+    assert sized_model(with_file).vocab_size == 32_000
+    assert sized_model(dataclasses.replace(run, model=dataclasses.replace(run.model, vocab_size=300))).vocab_size == 300
+
+
+def test_transform_costs_ten_products_with_a_matrix_of_its_channels() -> None:
+    """It keeps all 8 channels."""
+    assert StageCosts(config("codec.name=transform")).of(FIRST).flops - StageCosts(config()).of(FIRST).flops == 1280
+
+
+def test_a_speed_from_another_run_is_the_mean_over_its_stages() -> None:
+    costs = StageCosts(config())
+    mean = (costs.flops_per_s(FIRST, 100.0) + costs.flops_per_s(LAST, 100.0)) / 2
+    assert costs.mean_flops_per_s(2, 100.0) == costs.mean_flops_per_s(5, 100.0) == pytest.approx(mean)

@@ -69,3 +69,20 @@ def test_a_file_that_cannot_be_read_is_named(tmp_path: Path) -> None:
     (tmp_path / "binary").write_bytes(b"\xff\xfe")
     with pytest.raises(ConfigError, match="it is not text in UTF-8"):
         read_participants(str(tmp_path / "binary"), float)
+
+
+def test_several_gpus_add_up_their_speed_and_memory_and_a_participant_is_named_after_them(tmp_path: Path) -> None:
+    text = "- {gpu: rtx-4090, gpus: 2}\n- {gpu: t4, memory_gib: 3}\n- {tflops: 1.5, down_mbps: 8.32}"
+    two, limited, other = read(tmp_path, text)
+    assert (two.name, two.flops, two.memory) == ("rtx-4090", pytest.approx(0.8 * 165e12), 48 * 2**30)
+    assert limited.memory == 3 * 2**30
+    assert (other.name, other.flops, other.memory, other.connection.down) == ("participant", 1.5e12, math.inf, 1e6)
+
+
+@pytest.mark.parametrize(
+    "setting",
+    ["count: 0", "count: 10001", "gpus: 0", "gpus: 65", "memory_gib: 0", "memory_gib: 1000001", "tflops: 0"],
+)
+def test_numbers_outside_of_their_range_are_refused(tmp_path: Path, setting: str) -> None:
+    with pytest.raises(ConfigError, match="line 2: " + setting.replace(": ", "=") + " must be"):
+        read(tmp_path, f"- tokens_per_s: 1\n  {setting}")
