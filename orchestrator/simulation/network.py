@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Iterable
+from collections.abc import Hashable, Iterable
 from dataclasses import dataclass
 
 _MAX_LATE_S = 0.3
@@ -56,10 +56,13 @@ class Network:
         self._partitions: dict[int, Partition] = {}
         self._numbers = 0
         self._free_at: dict[str, float] = {}
-        self._ordered: dict[tuple[str, str], float] = {}
+        self._ordered: dict[tuple[str, str, bool], float] = {}
         self._downlinks: dict[str, float] = {}
         """Node -> bytes/s that it can receive over ordered links, if that is limited."""
-        self._received_at: dict[str, float] = {}
+        self._links: dict[tuple[str, str], float] = {}
+        """(Sender, receiver) -> bytes/s of the path between them, if that is limited."""
+        self._passed_at: dict[Hashable, float] = {}
+        """Downlink or path -> when its last message has passed."""
 
     def set_pair(self, sender: str, receiver: str, quality: Quality) -> None:
         """Set the quality of the link from one node to another."""
@@ -68,6 +71,10 @@ class Network:
     def limit_downlink(self, receiver: str, bytes_per_s: float) -> None:
         """Set the rate that all ordered links to a node share."""
         self._downlinks[receiver] = bytes_per_s
+
+    def limit_path(self, one: str, other: str, bytes_per_s: float) -> None:
+        """Set the rate of the ordered link between two nodes in each direction, as a slow relay does."""
+        self._links[one, other] = self._links[other, one] = bytes_per_s
 
     def partition(self, one: Iterable[str], other: Iterable[str], *, both: bool = True) -> int:
         """Begin a partition; returns its number."""
@@ -104,27 +111,37 @@ class Network:
             return at, at + _MAX_LATE_S * rng()
         return (at,)
 
-    def ordered_arrival(self, now: float, sender: str, receiver: str, nbytes: int = 0) -> float | None:
-        """When a message arrives over a reliable, ordered link, which repeats lost ones. None in a partition."""
+    def ordered_arrival(
+        self, now: float, sender: str, receiver: str, nbytes: int = 0, *, urgent: bool = False
+    ) -> float | None:
+        """When a message arrives over a reliable, ordered link, which repeats lost ones. None in a partition.
+
+        Urgent messages have a connection of their own. They take their share of a line, but do not wait for others.
+        """
         if self.blocked(sender, receiver):
             return None
         quality = self._pairs.get((sender, receiver), self.quality)
         at = now + quality.delay_s + quality.jitter_s * self._rng.random()
         waits = self._queue(now, sender, nbytes / quality.up_bytes_per_s) if quality.up_bytes_per_s and nbytes else 0.0
-        if receiver in self._downlinks:  # bytes arrive while later ones are still being sent
-            received_at = max(now, self._received_at.get(receiver, 0.0)) + nbytes / self._downlinks[receiver]
-            self._received_at[receiver], waits = received_at, max(waits, received_at - now)
-        at += waits
+        for place, rate in self._limits(sender, receiver):  # bytes arrive while later ones are still being sent
+            passed_at = self._passed_at[place] = max(now, self._passed_at.get(place, 0.0)) + nbytes / rate
+            waits = max(waits, passed_at - now)
+        at += self.transfer_s(sender, receiver, nbytes) if urgent else waits
         while quality.loss and self._rng.random() < quality.loss:
             at += 2 * quality.delay_s + 0.2
-        at = max(at, self._ordered.get((sender, receiver), 0.0))
-        self._ordered[sender, receiver] = at
+        at = max(at, self._ordered.get((sender, receiver, urgent), 0.0))
+        self._ordered[sender, receiver, urgent] = at
         return at
 
     def transfer_s(self, sender: str, receiver: str, nbytes: int) -> float:
-        """Seconds that a message of this size takes by itself, on the slower one of uplink and downlink."""
+        """Seconds that a message of this size takes by itself, on the slowest one of uplink, path and downlink."""
         up = self._pairs.get((sender, receiver), self.quality).up_bytes_per_s or math.inf
-        return nbytes / min(up, self._downlinks.get(receiver, math.inf))
+        return nbytes / min([up, *(rate for _, rate in self._limits(sender, receiver))])
+
+    def _limits(self, sender: str, receiver: str) -> list[tuple[Hashable, float]]:
+        """Return what limits a message after the sender's uplink, with its rate."""
+        rates = ((receiver, self._downlinks.get(receiver)), ((sender, receiver), self._links.get((sender, receiver))))
+        return [(place, rate) for place, rate in rates if rate]
 
     def _queue(self, now: float, sender: str, seconds: float) -> float:
         """Seconds until the sender has uploaded a message that takes `seconds` by itself."""

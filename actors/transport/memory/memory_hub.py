@@ -46,8 +46,11 @@ class MemoryPeer(Protocol):
 class LinkConditions(Protocol):
     """Delays and losses between memory transports, in seconds."""
 
-    def link_arrivals(self, sender: str, receiver: str, nbytes: int) -> tuple[float, ...]:
-        """Return the delays after which a message over a link arrives: none if it is lost, two if it arrives twice."""
+    def link_arrivals(self, sender: str, receiver: str, nbytes: int, bulk: bool) -> tuple[float, ...]:
+        """Return the delays after which a message over a link arrives: none if it is lost, two if it arrives twice.
+
+        Only `bulk` messages wait for earlier ones that are `bulk`, as a link has one connection for each kind.
+        """
 
     def transfer_s(self, sender: str, receiver: str, nbytes: int) -> float:
         """Return how long the bytes of a message take: on the sender's uplink or the receiver's downlink."""
@@ -75,7 +78,7 @@ class LinkConditions(Protocol):
 class PerfectConditions:
     """Implements `LinkConditions` without delays and losses."""
 
-    def link_arrivals(self, sender: str, receiver: str, nbytes: int) -> tuple[float, ...]:
+    def link_arrivals(self, sender: str, receiver: str, nbytes: int, bulk: bool) -> tuple[float, ...]:
         """At once."""
         return (0.0,)
 

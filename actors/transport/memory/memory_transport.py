@@ -21,7 +21,7 @@ from actors.transport.wire.deadline import Deadline
 from actors.transport.wire.errors import LinkError, WireError
 from actors.transport.wire.frame import MAX_PAYLOAD, build
 from actors.transport.wire.parser import FrameParser
-from actors.transport.wire.schema import MessageRegistry
+from actors.transport.wire.schema import Lane, MessageRegistry
 from actors.transport.wire.values import Array, LinkInfo, LinkState, Peer, SentBytes, TensorSpec
 
 
@@ -210,9 +210,9 @@ class MemoryTransport:
         self._sent.add(frame, message)
         self._sent_to[peer_id] = self._sent_to.get(peer_id, 0) + frame.nbytes
         copies = [memoryview(bytes(buffer)) for buffer in frame.buffers]
-        conditions = self._hub.conditions
-        seconds = conditions.transfer_s(self._peer_id, peer_id, frame.nbytes)
-        for delay in conditions.link_arrivals(self._peer_id, peer_id, frame.nbytes):
+        conditions, bulk = self._hub.conditions, frame.kind.lane is Lane.BULK
+        seconds = conditions.transfer_s(self._peer_id, peer_id, frame.nbytes) if bulk else 0.0
+        for delay in conditions.link_arrivals(self._peer_id, peer_id, frame.nbytes, bulk):
             other.loop.call_later(delay, other.take, self, copies, seconds)
             if seconds:
                 self.loop.call_later(delay, self._count_upload, peer_id, frame.nbytes, seconds)

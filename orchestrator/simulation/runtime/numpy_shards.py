@@ -142,7 +142,7 @@ class NumpyShardGroup:
                 self._times = replace(times, forward=times.forward + busy)
             else:
                 self._times = replace(times, backward=times.backward + busy)
-            return JobResult(*self._shard.compute(job, tensors), seconds, self._times)
+            return JobResult(*self._shard.compute(job, tensors), busy, self._times)
 
         return self._do(seconds, compute)
 

@@ -27,9 +27,9 @@ class SimulatedLinks:
     ) -> None:
         self._now, self._network, self._rng, self._condition = now, network, rng, condition
 
-    def link_arrivals(self, sender: str, receiver: str, nbytes: int) -> tuple[float, ...]:
+    def link_arrivals(self, sender: str, receiver: str, nbytes: int, bulk: bool) -> tuple[float, ...]:
         """As over TCP: in order, and late instead of lost. A partition loses messages together with their link."""
-        at = self._network.ordered_arrival(self._now(), sender, receiver, nbytes)
+        at = self._network.ordered_arrival(self._now(), sender, receiver, nbytes, urgent=not bulk)
         return () if at is None else (at - self._now(),)
 
     def transfer_s(self, sender: str, receiver: str, nbytes: int) -> float:
