@@ -81,6 +81,23 @@ class NoMicrobatchDone(RunEvent):
 
 
 @dataclass(frozen=True)
+class StragglerAvoided(RunEvent):
+    """A worker or a link has held up all microbatches in flight, so they take other routes."""
+
+    kind: ClassVar[str] = "straggler"
+    step: int
+    participants: tuple[str, ...]
+    """Name and stage of the worker, or of both ends of the link."""
+    seconds: float
+
+    @property
+    def sentence(self) -> str:
+        """Name the worker or the link."""
+        what = ("the link between " if len(self.participants) > 1 else "") + " and ".join(self.participants)
+        return f"step {self.step}: all microbatches have waited for {what} for {self.seconds:.0f} s, and go around it"
+
+
+@dataclass(frozen=True)
 class AveragingRestarted(RunEvent):
     """An averaging round could not be completed."""
 

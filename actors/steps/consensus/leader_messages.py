@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from actors.steps.consensus.commit_record import StepProfile, Traffic
 from actors.steps.consensus.decision import MemberReport
-from actors.steps.consensus.planned_route import RouteTable
+from actors.steps.consensus.planned_route import RouteTable, SlowLink
 from actors.steps.schema.message import SlotMessage
 from actors.steps.schema.signed_sum import SignedSum
 
@@ -49,6 +49,10 @@ class Plan(SlotMessage):
     """Members that compute in this step."""
     reset: tuple[str, ...]
     """Workers that must discard what they counted in this step, as another replica has counted some of it, too."""
+    slow_links: tuple[SlowLink, ...] = ()
+    """Links that routes avoid. Later leaders do the same."""
+    slow_workers: dict[str, float] = field(default_factory=dict)
+    """Workers that have held up this step -> their estimated tokens/s."""
 
 
 @dataclass(frozen=True)

@@ -22,6 +22,15 @@ class PlannedRoute:
 
 
 @dataclass(frozen=True)
+class SlowLink:
+    """A link between replicas of two neighbouring stages that has held up a step."""
+
+    ends: tuple[str, str]
+    """Peer ids, the earlier stage first."""
+    step: int
+
+
+@dataclass(frozen=True)
 class RouteTable:
     """Routes of many microbatches as they are sent: with numbers of members instead of peer ids, which are long.
 

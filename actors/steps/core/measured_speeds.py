@@ -1,6 +1,11 @@
-"""How fast participants compute, as they have measured it."""
+"""How fast participants compute, as they have measured it, and which links between them are slow."""
 
 from __future__ import annotations
+
+from actors.steps.consensus.planned_route import SlowLink
+
+AVOIDED_STEPS = 10
+"""Routes try a slow link again after this many steps."""
 
 
 class MeasuredSpeeds:
@@ -8,6 +13,12 @@ class MeasuredSpeeds:
 
     def __init__(self) -> None:
         self._speeds: dict[str, float] = {}
+        self.slow_links: tuple[SlowLink, ...] = ()
+        """As the newest plan has named them."""
+
+    def avoided_links(self, step: int) -> tuple[SlowLink, ...]:
+        """Return the slow links that routes avoid in a step."""
+        return tuple(link for link in self.slow_links if link.step <= step < link.step + AVOIDED_STEPS)
 
     def learn(self, speeds: dict[str, float]) -> None:
         """Take newer measurements: peer id -> tokens/s, 0 if there is none."""

@@ -12,8 +12,8 @@ FACTOR = 10.0
 """Timeout afterwards, as a multiple of the longest such wait."""
 FADE = 0.99
 """Factor by which a measured time fades with each later wait: a slow hour does not lengthen all later timeouts."""
-
-
+MAX_DOUBLINGS = 5
+"""A timeout is doubled at most this often in one step."""
 SUSPECT_AT = 0.5
 """Share of the timeout after which the mesh probes the peer that is awaited."""
 
@@ -34,6 +34,28 @@ class _Wait:
         if self.hinted or not self.peer:
             return math.inf
         return self.since + SUSPECT_AT * (self.deadline - self.since)
+
+
+class Backoff:
+    """Doubles the timeouts of a step's microbatches when one expires, as TCP does (RFC 6298).
+
+    A late microbatch is sent again. If it was only waiting for a slow link, its copy makes the queue longer. Without
+    longer timeouts, none would ever be in time again.
+    """
+
+    def __init__(self) -> None:
+        self._doublings = 0
+        self._started: dict[Hashable, int] = {}
+        """Timer -> the doublings with which it was started."""
+
+    def factor(self, key: Hashable) -> float:
+        """Return by how much the timeout of a timer that starts now is longer than usual."""
+        self._started[key] = self._doublings
+        return 2.0**self._doublings
+
+    def expired(self, key: Hashable) -> None:
+        """A timer has expired. Timers that were started with the same factor double it only once."""
+        self._doublings = min(MAX_DOUBLINGS, max(self._doublings, self._started.get(key, 0) + 1))
 
 
 class AdaptiveTimeouts:

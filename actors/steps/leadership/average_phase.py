@@ -62,7 +62,7 @@ class AveragePhase(Phase):
         context, averaging = self._context, self._slot.averaging
         if not averaging.is_current(sender, message):
             return self.name
-        if worst := averaging.stalled(sender, message):
+        if worst := averaging.stalled(sender, message, self._slot.planner.lateness):
             self._slot.exclude(worst, "its part of the average is missing or not finite")
         return self._break_off(f"{context.name(sender)} waits for {context.names(message.missing)}")
 

@@ -32,7 +32,7 @@ from actors.steps.leadership.work_phase import WorkPhase
 from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
 from actors.steps.view_change.admission_queue import AdmissionQueue
 
-TIMERS = ("gather", "done", "prepared", "heartbeat", "start", "lost", "saving")
+TIMERS = ("gather", "done", "straggler", "prepared", "heartbeat", "start", "lost", "saving")
 
 
 class Leader(Part):

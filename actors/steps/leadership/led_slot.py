@@ -72,6 +72,7 @@ class LedSlot:
             context.notify(StepPaused(context.step, reason.value, detail))
         self.paused = pause
         context.timeouts.cancel(("done",))
+        context.timeouts.cancel(("straggler",))
 
     def resume(self) -> None:
         """Continue, with a new plan."""

@@ -140,6 +140,11 @@ class WorkPhase(Phase):
             return self.name
         self._context.timeouts.restart(self._context.now, ("done",))
         self._slot.planner.completed(message)
+        if straggler := self._slot.planner.straggler:
+            now = self._context.now
+            self._context.timeouts.after(now, ("straggler",), max(0.0, straggler.due - now), "")
+        else:
+            self._context.timeouts.cancel(("straggler",))
         return self._advance()
 
     def microbatch_late(self, message: MicrobatchLate) -> LeaderPhase:
@@ -148,7 +153,10 @@ class WorkPhase(Phase):
         return self._after_exclusions()
 
     def timeout(self, timer: str, text: str) -> LeaderPhase:
-        """When no microbatch comes through, other origins drive what is left."""
+        """When no microbatch comes through, other origins drive what is left. A straggler is avoided earlier."""
+        if timer == "straggler":
+            self._slot.planner.avoid_straggler()
+            return self._after_exclusions()
         if timer != "done":
             return self.consider()
         self._context.notify(NoMicrobatchDone(self._context.step, text))

@@ -126,6 +126,9 @@ class PlanFollower(Part):
         context.plan.workers = frozenset(plan.workers)
         context.plan.interrupted &= context.plan.workers - context.peers.reachable
         context.adopt_plan(context.plan.last_order, plan.routes)
+        if not context.view.tolerated:  # a liar could lead all later microbatches past the other replicas of its stage
+            context.speeds.slow_links = plan.slow_links
+            self._worker.slowed_to(plan.slow_workers.get(context.me.peer_id, 0.0))
         if context.me.peer_id in plan.reset:
             self._worker.reset()
             self._self_report.send()

@@ -10,6 +10,7 @@ from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_message, on_timer
 from actors.steps.core.shard_jobs import Purpose, TokensOf
 from actors.steps.core.step_state import StepContext
+from actors.steps.core.timers import Backoff
 from actors.steps.pipeline.messages import Forward, MicrobatchDone, MicrobatchLate, PipelineDone
 
 Key = tuple[Purpose, int]
@@ -23,6 +24,7 @@ class MicrobatchOrigin(Part):
         self._queue: deque[Key] = deque()
         self._flying: dict[Key, PlannedRoute] = {}
         self._done: dict[Key, MicrobatchDone] = {}
+        self._backoff = Backoff()
 
     def decided(self, change: DecisionChange) -> None:
         """In another step, forget the microbatches of the last one."""
@@ -31,6 +33,7 @@ class MicrobatchOrigin(Part):
                 self._landed(key)
             self._queue.clear()
             self._done.clear()
+            self._backoff = Backoff()
 
     def follow_plan(self) -> None:
         """Continue microbatches whose route has not changed, and start the others; report again what is done."""
@@ -67,6 +70,7 @@ class MicrobatchOrigin(Part):
         context.notify(MicrobatchOverdue(context.me.name, index, text))
         late = MicrobatchLate(context.step_id, index, purpose, route, route.replicas[0])
         context.send(context.leader.peer_id, late)
+        self._backoff.expired((purpose, index))
         self._await_result((purpose, index), route)
 
     def _landed(self, key: Key) -> None:
@@ -88,7 +92,8 @@ class MicrobatchOrigin(Part):
             f"step {context.step}, {purpose} microbatch {index}: {context.me.name} sent it into the pipeline through "
             f"{context.named(route.replicas[0])} and it did not come back"
         )
-        context.timeouts.start(context.now, ("origin", *key), "origin", text, self._depth(), route.replicas[0])
+        times = self._backoff.factor(key)
+        context.timeouts.start(context.now, ("origin", *key), "origin", text, self._depth(), route.replicas[0], times)
 
     def _depth(self) -> int:
         """Number of waits inside this one: the origin waits longer than stage 0, stage 0 longer than stage 1, and so

@@ -9,6 +9,7 @@ count it again.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
@@ -20,6 +21,7 @@ from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event, on_message, on_timer
 from actors.steps.core.shard_jobs import COUNTED, JobKind, Payload, Purpose, Tensors
 from actors.steps.core.step_state import StepContext
+from actors.steps.core.timers import Backoff
 from actors.steps.pipeline.messages import Backward, Forward, MicrobatchDone, MicrobatchLate, PipelineDone
 from actors.steps.pipeline.schedules import SCHEDULES
 from actors.steps.pipeline.shard_queue import ShardQueue
@@ -49,6 +51,7 @@ class StageWorker(Part):
         self._unplanned: dict[tuple[str, Key], tuple[Forward, Payload]] = {}
         """If voters may lie: (sender, microbatch) -> what has come before its plan, which may never be made."""
         self._queue = ShardQueue(context)
+        self._backoff = Backoff()
         self._losses: dict[int, float] = {}
         """Job of a backward pass under way -> loss of its microbatch."""
         self.counted: dict[int, float] = {}
@@ -72,6 +75,7 @@ class StageWorker(Part):
         self._drop()
         self._queue.paused = False
         self._unplanned.clear()
+        self._backoff = Backoff()
 
     def reset(self) -> None:
         """Discard everything that was counted, also in the shards. The leader plans it again."""
@@ -199,7 +203,8 @@ class StageWorker(Part):
             f"step {context.step}, {message.purpose} microbatch {message.index}: {context.me.name} "
             f"(stage {context.me.stage}) sent the activation to {context.named(peer)} and got no gradient back"
         )
-        context.timeouts.start(context.now, ("hop", message.purpose, message.index), "hop", text, self._depth(), peer)
+        key = ("hop", message.purpose, message.index)
+        context.timeouts.start(context.now, key, "hop", text, self._depth(), peer, self._backoff.factor(key))
 
     @on_timer("hop")
     def overdue(self, timer: str, purpose: Purpose, index: int, text: str) -> None:
@@ -208,6 +213,7 @@ class StageWorker(Part):
         context.notify(MicrobatchOverdue(context.me.name, index, text))
         peer = message.route.replicas[message.stage + 1]
         context.send(context.leader.peer_id, MicrobatchLate(message.step_id, index, purpose, message.route, peer))
+        self._backoff.expired((timer, purpose, index))
         self._await_gradient(message, peer)
 
     def _count(self, index: int, loss: float) -> bool:
@@ -225,6 +231,15 @@ class StageWorker(Part):
     def _learn_speed(self) -> None:
         if self._tokens and self._busy > 0:
             self.tokens_per_s = self._tokens / max(self._busy, self._uploading, self._downloading)
+
+    def slowed_to(self, tokens_per_s: float) -> None:
+        """The leader estimates that this replica has become so slow; 0 says nothing. Forget faster times.
+
+        The replica cannot measure that itself: the microbatches that are slow are taken from it before they are done.
+        """
+        if 0 < tokens_per_s < (self.tokens_per_s or math.inf):
+            self.tokens_per_s, self._tokens = tokens_per_s, self._context.setup.tokens_per_microbatch
+            self._busy, self._uploading, self._downloading = self._tokens / tokens_per_s, 0.0, 0.0
 
     def confirms(self, counted: Mapping[str, Iterable[int]]) -> bool:
         """Whether what was counted here has come from, and gone to, those who have counted it in the stages beside."""

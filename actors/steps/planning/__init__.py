@@ -1,4 +1,5 @@
 """What a leader knows of a step and decides about it: reports, plans, averaging, the proposed commit.
 
-Imports: actors.run_events, actors.steps.consensus, actors.steps.core, actors.steps.pipeline, actors.steps.schema.
+Imports: actors.run_events, actors.steps.consensus, actors.steps.core, actors.steps.pipeline, actors.steps.routing,
+    actors.steps.schema.
 """

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
 from actors.steps.consensus.decision import Decision
@@ -107,15 +107,19 @@ class AveragingRounds:
         self.reports[sender] = message
         return self.members <= self.reports.keys()
 
-    def stalled(self, sender: str, message: AveragingStalled) -> str:
-        """Handle a report that parts are missing; returns the member that has stalled too often, or an empty string."""
+    def stalled(self, sender: str, message: AveragingStalled, late: Collection[str] = ()) -> str:
+        """Handle a report that parts are missing; returns the member that has stalled too often, or an empty string.
+
+        `late`: members that have held up microbatches. If only the sender has, its own downlink is the likely cause.
+        """
         stage_of, members = self._member_reports.stage_of, self.members
         missing = {peer for peer in message.missing if peer in members and stage_of(peer) == stage_of(sender)}
         accused = self._accused.setdefault(sender, set())
         accused.update(missing)
         # A liar could otherwise have all other replicas of its stage left out, one after the other.
         doubted = 0 < self._context.view.tolerated <= len(accused & self._member_reports.excluded)
-        blamed = [sender] if doubted or not missing else sorted(missing)  # a set's order differs between processes
+        own_fault = doubted or not missing or (sender in late and missing.isdisjoint(late))
+        blamed = [sender] if own_fault else sorted(missing)  # a set's order differs between processes
         self._stuck.update(blamed)
         worst = max(blamed, key=lambda peer: self._stuck[peer])
         return worst if self.stalls_too_often(worst) else ""

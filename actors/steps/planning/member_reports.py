@@ -6,8 +6,8 @@ from collections.abc import Collection
 
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.core.step_state import StepContext
-from actors.steps.planning.connected_workers import disconnected, find_route
 from actors.steps.planning.counted_microbatches import CountedMicrobatches
+from actors.steps.routing.connected_workers import disconnected, find_route
 
 MAX_RESETS = 4
 """After more resets in a slot, workers must reach all workers of neighbouring stages. A higher value repeats more work

@@ -6,20 +6,22 @@ from collections import Counter
 from dataclasses import dataclass
 from itertools import pairwise
 
-from actors.run_events.planning import CountedTwice, MicrobatchesRepeated
+from actors.run_events.planning import CountedTwice, MicrobatchesRepeated, StragglerAvoided
 from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.leader_messages import Plan
-from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
+from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber, SlowLink
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
+from actors.steps.core.timers import MAX_DOUBLINGS
 from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
-from actors.steps.planning.connected_workers import connected
-from actors.steps.planning.member_reports import MemberReports
-from actors.steps.planning.route_choice import RouteChoice
+from actors.steps.planning.member_reports import MAX_RESETS, MemberReports
+from actors.steps.routing.connected_workers import connected
+from actors.steps.routing.route_choice import RouteChoice
+from actors.steps.routing.stragglers import Segment, Straggler, StragglerWatch, segments
 
 Key = tuple[Purpose, int]
-MAX_DOUBLINGS = 5
-"""The timeout of a plan is doubled at most this often."""
+STRAGGLER_SPEED = 0.25
+"""A straggler's speed is taken as this share of the highest that it can have had, until it has measured a new one."""
 
 
 @dataclass(frozen=True)
@@ -48,10 +50,15 @@ class Planner:
         self._finished: dict[Key, PlanNumber] = {}
         """Microbatch -> plan of the newest route on which it was completed."""
         self._stalls = 0
-        """Timeouts since the last microbatch was completed."""
+        """Timeouts in this slot. Progress does not reset them: a slow link would get copies of microbatches again."""
         self._validated: dict[int, float] = {}
         self._overdue: set[Key] = set()
         """Microbatches that did not come back in time since the last plan."""
+        self._slow_workers: dict[str, float] = {}
+        """Stragglers of this step -> tokens/s. They count as late, also if a microbatch comes back from them."""
+        self._watch = StragglerWatch[Key](context.setup, context.times.decided_at, {})
+        self.straggler: Straggler | None = None
+        """What all microbatches in flight wait for."""
         self.planned = False
         """Whether the last plan is still valid."""
 
@@ -82,7 +89,6 @@ class Planner:
     def completed(self, message: MicrobatchDone) -> None:
         """A microbatch was completed."""
         member_reports, route = self._member_reports, message.route
-        self._stalls = 0
         for peer in (route.origin, *route.replicas):
             self._late.pop(peer, None)
         self._finished[message.purpose, message.index] = route.plan
@@ -92,6 +98,42 @@ class Planner:
             member_reports.counted.completed(message.index, message.loss, route.replicas)
             if member_reports.counted.missing([message.index]):
                 self.planned = False  # a worker that counted it is excluded
+        self.straggler = self._watch.completed(self._context.now, (message.purpose, message.index), self._share_without)
+
+    def _share_without(self, segment: Segment) -> float:
+        """Return the share of its stage's speed that is left without a worker. Without a link, all of it is left, but
+        only if both ends have other replicas: else the link stands for the worker that has them."""
+        reports, speeds = self._member_reports, self._context.speeds
+        if reports.resets > MAX_RESETS:
+            return 0.0
+        stages = reports.by_stage([peer for peer in reports.active_workers() if not self.lateness[peer]])
+        left = [
+            sum(speeds.of(other) for other in stages[reports.stage_of(peer) or 0] if other != peer) for peer in segment
+        ]
+        return float(all(left)) if len(segment) > 1 else left[0] / (left[0] + speeds.of(segment[0]))
+
+    @property
+    def lateness(self) -> Counter[str]:
+        """Worker -> how often it has held up microbatches."""
+        return self._late + Counter(self._slow_workers.keys())
+
+    def avoid_straggler(self) -> None:
+        """Give other routes to the microbatches that pass the straggler, if there still is one."""
+        context, straggler = self._context, self.straggler
+        if straggler is None:
+            return
+        seconds = context.now - straggler.since
+        match straggler.segment:
+            case (one, other):
+                avoided = context.speeds.avoided_links(context.step)
+                context.speeds.slow_links = (*avoided, SlowLink((one, other), context.step))
+            case (worker,):
+                highest = (straggler.returned + 1) * context.setup.tokens_per_microbatch / seconds
+                self._slow_workers[worker] = STRAGGLER_SPEED * highest
+        self._overdue.update(key for key, route in context.plan.routes.items() if straggler.segment in segments(route))
+        self.planned = False
+        names = tuple(map(context.named, straggler.segment))
+        context.notify(StragglerAvoided(context.step, names, seconds))
 
     def late(self, message: MicrobatchLate) -> None:
         """A microbatch did not come back from a participant in time: others get what that one has."""
@@ -104,7 +146,7 @@ class Planner:
         """If replicas have counted the same microbatch, order `number` tells all but one to discard their gradients."""
         context, member_reports = self._context, self._member_reports
         member_reports.counted.workers = frozenset(member_reports.workers())
-        for peer in sorted(member_reports.counted.to_reset(lambda peer: self._late[peer])):
+        for peer in sorted(member_reports.counted.to_reset(lambda peer: self.lateness[peer])):
             member_reports.resetting[peer] = number
             member_reports.resets += 1
             member_reports.counted.forget(peer)
@@ -132,11 +174,14 @@ class Planner:
         }
         if again := sorted(chosen & member_reports.counted.ever_counted):
             context.notify(MicrobatchesRepeated(context.step, tuple(again)))
-        self.planned = True
+        done = context.setup.num_microbatches - len(left.train)
+        self._watch = StragglerWatch(context.setup, context.times.decided_at, routes, done)
+        self.planned, self.straggler = True, None
         self._overdue.clear()
         member_reports.counted.interrupted.clear()
         reset = tuple(sorted(member_reports.resetting))
-        return Plan(*place, context.step, context.route_table(routes), tuple(workers), reset)
+        slow = context.speeds.avoided_links(context.step), dict(self._slow_workers)
+        return Plan(*place, context.step, context.route_table(routes), tuple(workers), reset, *slow)
 
     def _routes(self, place: PlanNumber, workers: list[str], left: RemainingWork) -> dict[Key, PlannedRoute]:
         context, member_reports, before = self._context, self._member_reports, self._context.plan.routes
@@ -145,7 +190,8 @@ class Planner:
             member_reports.origins(),
             {peer: context.speeds.of(peer) for peer in workers},
             member_reports.unreachable,
-            self._late,
+            self.lateness,
+            self._slow_links(),
         )
         keys = [(Purpose.VALIDATE, index) for index in left.validate] + [(Purpose.TRAIN, index) for index in left.train]
         kept = {key: before[key] for key in keys if key in before and self._continues(key, before[key], choice)}
@@ -155,6 +201,13 @@ class Planner:
             key: kept[key] if key in kept else PlannedRoute(place, *choice.choose(key[1], self._holders(key)))
             for key in keys
         }
+
+    def _slow_links(self) -> dict[str, set[str]]:
+        """Return the links to avoid. After many resets, repeated microbatches must reach those that have them."""
+        context, found = self._context, dict[str, set[str]]()
+        for link in context.speeds.avoided_links(context.step) if self._member_reports.resets <= MAX_RESETS else ():
+            found.setdefault(link.ends[0], set()).add(link.ends[1])
+        return found
 
     def _continues(self, key: Key, route: PlannedRoute, choice: RouteChoice) -> bool:
         """Whether a microbatch is under way on its route, and can come back."""

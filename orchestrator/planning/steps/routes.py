@@ -1,4 +1,4 @@
-"""Which replicas serve which microbatch: the rule of `actors/steps/planning/route_choice.py`, for thousands of them."""
+"""Which replicas serve which microbatch: the rule of `actors/steps/routing/route_choice.py`, for thousands of them."""
 
 from __future__ import annotations
 

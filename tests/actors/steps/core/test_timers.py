@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from actors.steps.core.timers import AdaptiveTimeouts
+from actors.steps.core.timers import AdaptiveTimeouts, Backoff
 
 FLOOR = 2.0
 FIRST = 12.0
@@ -206,3 +206,22 @@ def test_stopping_all_timers_keeps_what_was_measured() -> None:
     assert one.is_running("key")
     one.clear()
     assert (one.is_running("key"), one.next_deadline(), one.timeout("kind")) == (False, None, 5.0)
+
+
+def test_timers_that_expire_together_double_the_timeout_once_and_up_to_32_times() -> None:
+    backoff, factors = Backoff(), []
+    for _ in range(7):
+        factors.append((backoff.factor("a"), backoff.factor("b")))
+        backoff.expired("a")
+        backoff.expired("b")
+    assert factors == [(factor, factor) for factor in (1, 2, 4, 8, 16, 32, 32)]
+
+
+def test_a_timer_from_before_the_doublings_does_not_undo_them() -> None:
+    backoff = Backoff()
+    backoff.factor("old")
+    for _ in range(2):
+        backoff.factor("new")
+        backoff.expired("new")
+    backoff.expired("old")
+    assert backoff.factor("old") == 4

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from actors.steps.consensus.leader_messages import Heartbeat, Plan, ReadyToCommit, ResendOrder, StartAveraging
+from actors.steps.consensus.planned_route import SlowLink
 from actors.steps.core.effects import Discard, ExportGradient
 from actors.steps.core.events import Received
 from actors.steps.core.shard_jobs import Purpose
@@ -188,3 +189,11 @@ def test_an_order_to_average_waits_for_the_update_under_way() -> None:
     other.context.held.commit, other.context.held.applying = STEP - 1, PendingUpdate(STEP, vector(1), 1.0, (), 1)
     other.dispatcher.handle(Received(LEADER, plan(3, slot=slot)))
     assert other.context.plan.last_order == (slot, 0, 3), "a plan does not wait"
+
+
+@pytest.mark.parametrize("liars", [0, 1])
+def test_what_a_leader_says_about_stragglers_is_believed_only_among_friends(liars: int) -> None:
+    one, links = Follower(decided={"liars": liars}), (SlowLink(("s0a", "s1b"), STEP),)
+    one.worker.tokens_per_s = 50.0
+    one.follow(plan(slow_links=links, slow_workers={"s1a": 5.0, "s0a": 1.0}))
+    assert (one.context.speeds.slow_links, one.worker.tokens_per_s) == (((), 50.0) if liars else (links, 5.0))

@@ -146,3 +146,9 @@ def test_another_step_begins_without_microbatches_of_the_last_one() -> None:
     assert mail(one, MicrobatchDone) == [] and flying(one) == []
     follow(one, made, {1: ROUTE, 2: ROUTE})
     assert flying(one) == [(TRAIN, 1), (TRAIN, 2)]
+
+
+def test_after_a_timeout_microbatches_get_twice_the_time() -> None:
+    one, made = origin(1)
+    made.overdue("origin", TRAIN, 1, "late")
+    assert one.timeouts.expired(71.9) == [] and len(one.timeouts.expired(72.0)) == 1

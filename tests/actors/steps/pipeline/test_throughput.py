@@ -82,3 +82,15 @@ def test_work_that_took_no_time_is_no_speed() -> None:
     assert made.counted == {0: 0.0} and made.tokens_per_s == 0.0
     count(one, made, 1, 0.5)
     assert made.tokens_per_s == pytest.approx(400.0)
+
+
+def test_the_leaders_estimate_of_a_straggler_replaces_its_faster_measurements() -> None:
+    one, made = worker()
+    count(one, made, 0, 1.0)
+    for other in (0.0, -1.0, 200.0, float("nan")):
+        made.slowed_to(other)
+        assert made.tokens_per_s == 100.0
+    made.slowed_to(10.0)
+    assert made.tokens_per_s == 10.0
+    count(one, made, 1, 6.0)
+    assert made.tokens_per_s == 12.5, "one microbatch in 10 s and one in 6 s"

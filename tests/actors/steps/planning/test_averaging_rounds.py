@@ -213,3 +213,12 @@ def test_a_member_that_is_late_twice_stalls_too_often() -> None:
         one.add("c", report)
         assert one.not_ready() == ["b", "d"]
         assert [one.stalls_too_often(peer) for peer in "abcd"] == [False, hopeless, False, hopeless]
+
+
+@pytest.mark.parametrize(("late", "blamed"), [("a", "a"), ("ab", "b"), ("b", "b"), ("c", "b")])
+def test_a_member_that_misses_a_part_is_blamed_itself_if_only_it_has_held_up_microbatches(
+    late: str, blamed: str
+) -> None:
+    _, _, one = table()
+    one.begin(2)
+    assert [one.stalled("a", AveragingStalled(6, 0, 2, ("b",)), late) for _ in range(2)] == ["", blamed]

@@ -236,7 +236,7 @@ def test_each_plan_without_progress_doubles_the_timeout_up_to_32_times() -> None
         factors.append(planner.timeout_factor)
     assert factors == [1, 2, 4, 8, 16, 32, 32, 32] and not planner.planned
     planner.completed(done(1, "c", "a"))
-    assert planner.timeout_factor == 1, "there is progress"
+    assert planner.timeout_factor == 32, "the cause may be a slow link, which lets one through now and then"
 
 
 def test_after_a_timeout_all_microbatches_start_again() -> None:

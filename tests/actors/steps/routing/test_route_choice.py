@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from actors.steps.planning.route_choice import RouteChoice
+from actors.steps.routing.route_choice import RouteChoice
 
 NONE = ("", "")
 """No replica of either stage has the microbatch."""
@@ -102,3 +102,19 @@ def test_all_replicas_of_a_route_reach_the_next_one(holders: tuple[str, ...]) ->
     for index in range(8):
         _, replicas = one.choose(index, holders)
         assert all(b not in unreachable.get(a, ()) and a not in unreachable.get(b, ()) for a, b in pairwise(replicas))
+
+
+@pytest.mark.parametrize(
+    ("fields", "route"),
+    [
+        ({}, ("a", "d")),
+        ({"late": {"d": 1}}, ("a", "c")),
+        ({"late": {"c": 1, "d": 1}}, ("a", "d")),
+        ({"unreachable": {"d": ("a",)}}, ("a", "c")),
+    ],
+    ids=str,
+)
+def test_a_slow_link_is_used_only_if_the_other_way_is_cut_or_late(
+    fields: dict[str, Any], route: tuple[str, str]
+) -> None:
+    assert choice(["a", "cd"], "a", slow_links={"a": {"c"}}, **fields).choose(0, ("a", "c")) == ("a", route)

@@ -10,9 +10,10 @@ import zlib
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import pairwise
 
 from actors.steps.consensus.committed_view import Route
-from actors.steps.planning.connected_workers import Unreachable, connected, find_route
+from actors.steps.routing.connected_workers import Unreachable, connected, find_route
 
 
 @dataclass
@@ -25,6 +26,7 @@ class RouteChoice:
         speeds: worker -> tokens/s.
         unreachable: worker -> peers that it cannot reach.
         late: worker -> how often it has not answered in time. It gets work only if its stage has no better one.
+        slow_links: worker -> workers of the next stage that it should not send to, if there is another way.
     """
 
     stages: Sequence[Sequence[str]]
@@ -32,6 +34,7 @@ class RouteChoice:
     speeds: Mapping[str, float]
     unreachable: Unreachable
     late: Mapping[str, int]
+    slow_links: Unreachable = field(default_factory=dict)
     _assigned: Counter[str] = field(default_factory=Counter)
     """Worker -> microbatches that it computes."""
     _originated: Counter[str] = field(default_factory=Counter)
@@ -48,9 +51,17 @@ class RouteChoice:
         """
         ranked = [self._ranked(stage, index, holder) for stage, holder in enumerate(holders)]
         replicas = find_route(ranked, self.unreachable)
+        if any(other in self.slow_links.get(one, ()) for one, other in pairwise(replicas)):
+            replicas = self._around_slow_links(ranked, replicas)
         origin = replicas[0] if replicas[0] in self.origins else self._nearest_origin(replicas[0])
         self.take(origin, replicas)
         return origin, replicas
+
+    def _around_slow_links(self, ranked: Sequence[Sequence[str]], replicas: Route) -> Route:
+        """Return the best route without slow links; `replicas` if there is none, or if its workers are later."""
+        avoided = {peer: {*others, *self.slow_links.get(peer, ())} for peer, others in self.unreachable.items()}
+        routes = [route for route in (find_route(ranked, avoided), replicas) if route]
+        return min(routes, key=lambda route: sum(self.late.get(worker, 0) for worker in route))
 
     def _ranked(self, stage: int, index: int, holder: str) -> list[str]:
         """Return the workers of a stage, the best one for a microbatch first."""
