@@ -82,6 +82,7 @@ class StepProtocol:
         proofs = DecisionProofs(setup.run_id, signatures, owner_signed, setup.config_hash)
         self._context = context = _begin(setup, me, members, vote, process, proofs, now)
         self._kept_vote: object = None
+        self._kept_view = -1
 
         self._worker = worker = StageWorker(context)
         self._quorum = quorum = Quorum(context)
@@ -189,12 +190,15 @@ class StepProtocol:
         return effects
 
     def _acceptor_state_to_save(self) -> list[Effect]:
-        """If this event led to a promise or a vote, save it before its message is sent."""
+        """If this event led to a promise or a vote, save it before its message is sent.
+
+        A new view is saved at once, too. If all voters forgot it, they would wait for a quorum of the view before it.
+        """
         paxos = self._context.paxos
-        given, first = paxos.unsaved_state, self._kept_vote is None
-        if given is None or not (paxos.unsaved or (given != self._kept_vote and (first or paxos.has_promised))):
+        given, new_view = paxos.unsaved_state, self._kept_view != paxos.view.number
+        if given is None or not (paxos.unsaved or (given != self._kept_vote and (new_view or paxos.has_promised))):
             return []
-        self._kept_vote, paxos.unsaved = given, False
+        self._kept_vote, self._kept_view, paxos.unsaved = given, paxos.view.number, False
         state, proofs = paxos.acceptor_state(self._context.process.restart_count), self._context.proofs
         proven = replace(state, removals=proofs.removals, proof=proofs.newest, view_changes=proofs.view_changes)
         return [SaveAcceptorState(proven)]

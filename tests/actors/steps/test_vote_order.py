@@ -111,6 +111,14 @@ def test_the_first_event_of_a_process_writes_its_restart_count() -> None:
     assert kept(one.performed[0]).restart_count == 5
 
 
+def test_a_new_view_is_written_as_soon_as_it_is_known_and_a_commit_only_with_the_next_vote() -> None:
+    one = desk("b", up="ab")
+    assert not any(isinstance(effect, effects.SaveAcceptorState) for effect in one.hear("a", Decided(NEXT)))
+    one = desk("b", up="ab")
+    changed = decision_of(voters(a=0, b=0), slot=7, view=3, assignments=DECISION.assignments)
+    assert kept(one.hear("a", Decided(changed))).decision == changed
+
+
 def test_in_view_0_nothing_is_written_as_no_generation_is_known() -> None:
     one = Desk("b", decision_of(ABC, view=0), stages=1)
     done = one.hear("c", Prepare(6, 2, 0))
