@@ -9,7 +9,7 @@ import torch
 from sharding.codecs.base import Known
 from sharding.codecs.boundary import build_boundary
 from sharding.codecs.coefficients.bit_allocation import MOST_BITS, STEPS_PER_BIT, allocate_bits
-from sharding.codecs.coefficients.matrix_quantizer import decode_matrix, encode_matrix
+from sharding.codecs.coefficients.matrix_quantizer import decode_matrix, encode_matrix, from_logarithm, to_logarithm
 from sharding.codecs.coefficients.prediction import Prediction
 from sharding.codecs.transform import TransformCodec
 from sharding.config import CodecConfig, ModelConfig
@@ -179,3 +179,10 @@ def test_the_sender_learns_that_larger_activations_have_larger_errors() -> None:
     more = boundary.decode_gradient(gradient, x, arrays, known) - boundary.backward.decode(gradient, known=known)
     assert (more * x).sum((1, 2)) == pytest.approx(error.square().sum((1, 2)), rel=0.03)
     assert not boundary.forward.gradient_of_rounding(0 * x, error, boundary.forward.encode(0 * x, known), known).any()
+
+
+def test_sizes_travel_as_sixteenths_of_a_doubling_and_zero_stays_zero() -> None:
+    steps = to_logarithm(torch.tensor([0.0, 1e-9, 0.5, 1.0, 2.0, 1e9]))
+    assert steps.tolist() == [0, 0, 112, 128, 144, 255]
+    assert from_logarithm(steps).tolist() == pytest.approx([0, 0, 0.5, 1, 2, 2 ** (127 / 16)])
+    assert from_logarithm(torch.tensor([1])).item() == pytest.approx(2 ** (-127 / 16))

@@ -60,3 +60,12 @@ def test_a_process_constructs_its_own_stages_and_nothing_else(zero: int) -> None
     audit.reset()
     Pipeline(zero, optimizer("sgd"))
     assert audit.constructed_elements() == sum(stage_parameters(MODEL, stage) for stage in partition(MODEL, 2))
+
+
+def test_the_hash_of_the_parameters_changes_with_them_and_not_with_the_zero_stage() -> None:
+    one, other = Pipeline(0, optimizer("sgd")), Pipeline(1, optimizer("sgd"))
+    before = one.engines[0].parameter_hash()
+    assert other.engines[0].parameter_hash() == before != one.engines[1].parameter_hash()
+    for step in range(2):
+        one.train(step)
+    assert one.engines[0].parameter_hash() != before

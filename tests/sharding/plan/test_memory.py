@@ -78,3 +78,19 @@ def test_the_last_stage_keeps_several_microbatches_only_if_weight_gradients_wait
 def test_each_moment_of_the_optimizer_is_as_large_as_the_parameters(optimizer: OptimizerConfig, copies: int) -> None:
     found = estimate_memory(MODEL, partition(MODEL, 3)[1], optimizer, LocalConfig(), SMALL).machine
     assert found.optimizer_state == copies * found.parameters
+
+
+@pytest.mark.parametrize(
+    ("settings", "block"),
+    [
+        ({}, 4 * (12 * 768 + 4 * 2048)),
+        ({"dtype": "bf16"}, 4 * 12 * 768 + 2 * 4 * 2048),
+        ({"tensor_parallel": 2}, 4 * (12 * 768 + 4 * 1024)),
+        ({"tensor_parallel": 2, "sequence_parallel": True}, 4 * (7 * 768 + 4 * 1024)),
+        ({"data_parallel": 2}, 2 * (12 * 768 + 4 * 2048)),
+    ],
+    ids=str,
+)
+def test_each_block_keeps_its_activations_for_each_token_in_flight(settings: dict[str, Any], block: int) -> None:
+    """Four microbatches of 1,024 tokens pass three blocks."""
+    assert estimated(LocalConfig(**settings), LARGE).machine.activations == 4 * 1024 * 3 * block

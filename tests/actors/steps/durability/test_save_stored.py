@@ -65,3 +65,10 @@ def test_a_peer_that_comes_back_learns_the_newest_checkpoint() -> None:
     one.saved.newest_checkpoint = (0, 0)
     made.peer_up("s0b")
     assert words(one) == [("s0b", CheckpointAnnounced(0, 0))]
+
+
+@pytest.mark.parametrize(("found", "ends"), [(PLACE, True), ((0, STEP - 1), False)])
+def test_a_participant_stops_saving_a_checkpoint_that_it_finds_in_the_store(found: tuple[int, int], ends: bool) -> None:
+    one, made = saving()
+    made.listed(CheckpointsListed((found,)))
+    assert one.timeouts.is_running(("save",)) is not ends

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from actors.run_events.planning import AveragingRestarted
+from actors.run_events.planning import AveragingRestarted, MemberExcluded
 from actors.steps.consensus.leader_messages import (
     AveragingStalled,
     Plan,
@@ -273,3 +273,16 @@ def test_the_last_order_is_sent_again_to_a_member_that_missed_it() -> None:
     assert [(to, order.number) for to, order in sent(desk.hear("c", ResendOrder(8, 0)), Plan)] == [("c", 1)]
     all_counted(desk)
     assert [(to, order.number) for to, order in sent(desk.hear("c", ResendOrder(8, 0)), StartAveraging)] == [("c", 2)]
+
+
+def test_nonsense_about_an_earlier_round_excludes_nobody() -> None:
+    desk = desk_of()
+    number = all_counted(desk).number
+    assert not reported(desk.hear("b", prepared("b", number - 1, tokens_per_s=-1.0)), MemberExcluded)
+    assert reported(desk.hear("b", prepared("b", number, tokens_per_s=-1.0)), MemberExcluded)
+
+
+def test_while_a_commit_is_voted_on_the_leader_waits_for_no_microbatch_and_no_average() -> None:
+    desk = desk_of()
+    assert sent(all_prepared(desk, all_counted(desk).number), Accept)
+    assert not any(desk.core.context.timeouts.is_running((timer,)) for timer in ("done", "prepared"))

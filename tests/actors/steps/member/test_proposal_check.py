@@ -97,6 +97,9 @@ def test_a_leader_does_not_commit_as_the_only_holder_of_a_stage_with_three_repli
         ({"clip_factor": 0.1}, "changes the last commit"),
         ({"resumed_from": (0, 3)}, "changes the last commit"),
         ({"spares": ("b",)}, "not asked to be a spare"),
+        ({"spares": ("b", "b")}, "a spare twice"),
+        ({"assignments": {**KNOWN.assignments, "x": (0, 1)}}, "one stage at a time"),
+        ({"members": (replace(FOUR[0], generation=2), *FOUR[1:]), "view_number": 3}, "not asked for another vote"),
     ],
 )
 def test_a_change_has_nothing_but_what_was_asked_for(changes: dict[str, Any], wrong: str) -> None:
@@ -158,6 +161,9 @@ def test_a_return_to_an_earlier_commit_needs_the_proposals_of_two_leaders() -> N
         {"assignments": {**KNOWN.assignments, "x": (0,)}},
         {"tickets": {"g/a": "a"}},
         {"resumed_from": (0, 1)},
+        {"spares": ("b",)},
+        {"averages": {0: "x", 1: "y"}},
+        {"holders": ("a", "c")},
     ],
 )
 def test_the_second_leader_cannot_add_anything_to_a_rollback(changes: dict[str, Any]) -> None:

@@ -186,6 +186,7 @@ def test_a_plan_resets_the_replica_with_fewer_of_the_microbatches_that_two_have_
     planner.reset_double_counts(8)
     assert member_reports.resetting == {"d": 8} and "d" not in member_reports.counted.counted
     assert not planner.planned, "a new plan has to say so"
+    assert member_reports.resets == 1, "after several, routes follow stricter rules"
     assert planner.plan(8, planner.remaining()).reset == ("d",)
     assert reported(context.out, CountedTwice) == [CountedTwice(3, "D (stage 1)")]
 

@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from actors.steps.consensus.paxos import PaxosInstance
-from actors.steps.core.effects import ApplyUpdate
-from actors.steps.core.events import StateLoaded
+from actors.steps.core.effects import ApplyUpdate, StoreChunk
+from actors.steps.core.events import StateLoaded, StateNotLoaded
 from actors.steps.state_transfer.messages import ChunkRequest, StateMismatch, StateRequest
 from tests.actors.steps.state_transfer.giving import (
     STATE,
@@ -179,3 +179,23 @@ def test_the_user_hears_once_that_steps_come_faster_than_they_are_fetched() -> N
         for commit in range(5, 22):
             made.offer("s0b", average_offer(commit))
     assert notes(one) == ["outrun"]
+
+
+def test_a_state_that_the_disk_has_lost_is_reported_and_fetched_again() -> None:
+    one, made = behind()
+    made.seek()
+    give(made, "s0b", state_offer(), STATE)
+    assert one.held.loading and one.timeouts.is_running(("load",))
+    clear(one)
+    made.not_loaded(StateNotLoaded(STEP, "it is gone"))
+    assert not one.held.loading and not one.timeouts.is_running(("load",))
+    assert notes(one) == ["damaged"] and mail(one, StateRequest)
+
+
+def test_a_chunk_of_another_length_is_damaged_and_is_not_stored() -> None:
+    one, made = behind()
+    made.seek()
+    made.offer("s0b", state_offer())
+    clear(one)
+    send(made, "s0b", chunk_of(state_offer(), STATE, 0)[0], (vector(1, 2, 3),))
+    assert notes(one) == ["damaged"] and not wanted(one, StoreChunk)
