@@ -180,9 +180,10 @@ def test_mutated_contents_are_refused_with_a_sentence_or_lead_to_a_config(ticket
 
 
 def test_thousands_of_damaged_tickets_are_refused_with_a_sentence(ticket: Ticket) -> None:
+    """The last character stays: base64 may not use all its bits, so another one can mean the same ticket."""
     text, rng = ticket.encode(), random.Random(5)
     for _ in range(3000):
-        place, length = rng.randrange(len(PREFIX), len(text)), rng.randrange(3)
+        place, length = rng.randrange(len(PREFIX), len(text) - 2), rng.randrange(3)
         damaged = text[:place] + "".join(rng.choices("ABCxyz019-_", k=rng.randrange(3))) + text[place + length :]
         if damaged != text:
             with pytest.raises(ConfigError, match="This ticket is damaged"):
