@@ -90,11 +90,20 @@ def head() -> Iterator[Head]:
         ]
         variables = {
             "HOME": str(folder),
+            "PYTHONUNBUFFERED": "1",
             "RAY_TMPDIR": str(folder),
             "RAY_metrics_report_interval_ms": "1000",
             "RAY_JOB_STOP_WAIT_TIME_S": "30",
         }
         with started([RAY, "start", "--head", "--block", *options], folder, **variables) as process:
+            log = folder / "ray.log"
+
+            def has_started() -> bool:
+                """The job server answers earlier, when the start of the node can still fail."""
+                assert process.status() != psutil.STATUS_ZOMBIE, f"`ray start` has failed:\n{log.read_text()}"
+                return "Ray runtime started" in log.read_text()
+
+            wait_for(has_started, "the start of Ray")
             yield Head(folder, process, port)
 
 
