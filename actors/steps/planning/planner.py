@@ -103,10 +103,10 @@ class Planner:
     def _share_without(self, segment: Segment) -> float:
         """Return the share of its stage's speed that is left without a worker. Without a link, all of it is left, but
         only if both ends have other replicas: else the link stands for the worker that has them."""
-        reports, speeds = self._member_reports, self._context.speeds
+        reports, speeds, late = self._member_reports, self._context.speeds, self.lateness
         if reports.resets > MAX_RESETS:
             return 0.0
-        stages = reports.by_stage([peer for peer in reports.active_workers() if not self.lateness[peer]])
+        stages = reports.by_stage([peer for peer in reports.active_workers() if peer not in late])
         left = [
             sum(speeds.of(other) for other in stages[reports.stage_of(peer) or 0] if other != peer) for peer in segment
         ]
@@ -146,7 +146,8 @@ class Planner:
         """If replicas have counted the same microbatch, order `number` tells all but one to discard their gradients."""
         context, member_reports = self._context, self._member_reports
         member_reports.counted.workers = frozenset(member_reports.workers())
-        for peer in sorted(member_reports.counted.to_reset(lambda peer: self.lateness[peer])):
+        late = self.lateness
+        for peer in sorted(member_reports.counted.to_reset(lambda peer: late[peer])):
             member_reports.resetting[peer] = number
             member_reports.resets += 1
             member_reports.counted.forget(peer)
@@ -220,7 +221,7 @@ class Planner:
             and self._context.plan.interrupted.isdisjoint(members)
             and all(connected(one, other, choice.unreachable) for one, other in pairwise(members))
             and not any(
-                self._late[peer] and not all(self._late[other] for other in stage)
+                peer in choice.late and not all(other in choice.late for other in stage)
                 for peer, stage in zip(route.replicas, choice.stages, strict=True)
             )
         )
