@@ -111,6 +111,7 @@ class AveragingRounds:
         """Handle a report that parts are missing; returns the member that has stalled too often, or an empty string.
 
         `late`: members that have held up microbatches. If only the sender has, its own downlink is the likely cause.
+        That does not count if voters may lie: lateness is what others say about a member.
         """
         stage_of, members = self._member_reports.stage_of, self.members
         missing = {peer for peer in message.missing if peer in members and stage_of(peer) == stage_of(sender)}
@@ -118,7 +119,8 @@ class AveragingRounds:
         accused.update(missing)
         # A liar could otherwise have all other replicas of its stage left out, one after the other.
         doubted = 0 < self._context.view.tolerated <= len(accused & self._member_reports.excluded)
-        own_fault = doubted or not missing or (sender in late and missing.isdisjoint(late))
+        only_late = sender in late and missing.isdisjoint(late) and not self._context.view.tolerated
+        own_fault = doubted or not missing or only_late
         blamed = [sender] if own_fault else sorted(missing)  # a set's order differs between processes
         self._stuck.update(blamed)
         worst = max(blamed, key=lambda peer: self._stuck[peer])

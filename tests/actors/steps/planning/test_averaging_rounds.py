@@ -222,3 +222,10 @@ def test_a_member_that_misses_a_part_is_blamed_itself_if_only_it_has_held_up_mic
     _, _, one = table()
     one.begin(2)
     assert [one.stalled("a", AveragingStalled(6, 0, 2, ("b",)), late) for _ in range(2)] == ["", blamed]
+
+
+def test_if_voters_may_lie_a_member_is_not_blamed_because_others_have_called_it_late() -> None:
+    context = context_of(decision_of(voters(a=0, b=0, c=1, d=1), liars=1))
+    one = AveragingRounds(context, survey_of(context, **{peer: report_of() for peer in "abcd"}))
+    one.begin(2)
+    assert [one.stalled("a", AveragingStalled(6, 0, 2, ("b",)), "a") for _ in range(2)] == ["", "b"]
