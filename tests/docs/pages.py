@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 import shlex
+import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -63,6 +64,13 @@ def examples(page: Path) -> list[str]:
     """Return the `tessera` command lines of any page."""
     found = re.findall(r"^ *((?:tessera|python -m orchestrator) .*)$", page.read_text(), re.MULTILINE)
     return list(map(_without_comment, found))
+
+
+def write_texts(folder: Path) -> None:
+    """Create the folder of text files that a reader of the guides trains on."""
+    folder.mkdir()
+    for page in REFERENCE:
+        shutil.copy(page, folder)
 
 
 def _without_comment(line: str) -> str:

@@ -26,7 +26,7 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.run import driver
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from tests.checkpoint.support.small_checkpoint import save
-from tests.docs.pages import GUIDES, REFERENCE, ROOT, blocks, examples, tessera_arguments
+from tests.docs.pages import GUIDES, REFERENCE, ROOT, blocks, examples, tessera_arguments, write_texts
 
 FOLDERS = ("cluster_configs", "docs", "scripts")
 
@@ -55,7 +55,7 @@ def reader(tmp_path: Path, cache: Path, monkeypatch: pytest.MonkeyPatch) -> None
     """The place of a user who follows a page: a folder with the project's files."""
     for name in FOLDERS:
         (tmp_path / name).symlink_to(ROOT / name)
-    shutil.copytree(ROOT / "docs", tmp_path / "texts", ignore=shutil.ignore_patterns("*.png"))
+    write_texts(tmp_path / "texts")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.setenv("XDG_CACHE_HOME", str(cache))

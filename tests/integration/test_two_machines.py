@@ -17,7 +17,7 @@ import pytest
 from orchestrator.cli.main import main
 from orchestrator.testbed.netlab.lab import inside, lab, unavailable
 from orchestrator.testbed.netlab.router import SiteConfig
-from tests.docs.pages import ROOT, blocks, tessera_arguments
+from tests.docs.pages import ROOT, blocks, tessera_arguments, write_texts
 
 WHY_NOT = unavailable()
 STEPS = 2
@@ -52,7 +52,7 @@ def test_three_machines_train_together_with_the_addresses_of_their_invitation(
     first.mkdir()
     monkeypatch.chdir(first)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    shutil.copytree(ROOT / "docs", "texts", ignore=shutil.ignore_patterns("*.png"))
+    write_texts(Path("texts"))
     Path(guide.config.file).write_text(guide.config.text)
     (invite,) = guide.lines("tessera invite ")
     assert main([*(tessera_arguments(invite) or []), "--address", "10.77.8.3:7000", *MORE]) == 0
