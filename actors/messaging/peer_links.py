@@ -150,6 +150,11 @@ class PeerLinks:
         if to in self._up:
             self._queues.put(to, message, payload)
 
+    def absent(self, peer_id: str, seconds: float) -> None:
+        """Report a voter as gone if gossip does not list it, because gossip will never report its death."""
+        if peer_id not in self._peers:
+            self._tell(events.PeerLost(peer_id, f"it has not been in the mesh for {seconds:.0f} s", gone=True))
+
     def _not_sent(self, peer: str, reason: str) -> None:
         """Only log it: a lost link is reported by `down`."""
         log.debug("%s: %s", peer[:8], reason)

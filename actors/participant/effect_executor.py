@@ -70,6 +70,8 @@ class EffectExecutor:
                 self._spawn(self._checkpoints.commit(effect))
             case effects.SuspectPeer(peer, reason):
                 self._gossip.hint(peer, reason)
+            case effects.PeerAbsent(peer, seconds):
+                self._peers.absent(peer, seconds)
             case effects.Notify(event):
                 self._log.add(event)
             case effects.Committed(record):

@@ -29,6 +29,7 @@ from actors.steps.leadership.leader import Leader
 from actors.steps.leadership.leader_election import LeaderElection
 from actors.steps.leadership.leader_phase import LeaderPhase
 from actors.steps.leadership.quorum import Quorum
+from actors.steps.member.absent_voters import AbsentVoters
 from actors.steps.member.acceptor import PaxosAcceptor
 from actors.steps.member.decision_log import DecisionLog
 from actors.steps.member.departure import Departure
@@ -99,7 +100,7 @@ class StepProtocol:
         acceptor = PaxosAcceptor(context, election, report, check)
         joiner_check = JoinerCheck(context, leader, election)
         parts = (quorum, saver, decisions, leader, election, report, worker, origin, follower, stage_state, averaging)
-        others = (LocalSnapshots(context), fetcher, provider, departure, acceptor, joiner_check)
+        others = (LocalSnapshots(context), fetcher, provider, departure, acceptor, joiner_check, AbsentVoters(context))
         self._dispatcher = Dispatcher(context, (*parts, *others), arrange)
         decisions.begin()
 

@@ -212,6 +212,14 @@ class SuspectPeer:
 
 
 @dataclass(frozen=True)
+class PeerAbsent:
+    """A voter has been unreachable for long. If the mesh does not know it, `PeerLost` answers that it is gone."""
+
+    peer: str
+    seconds: float
+
+
+@dataclass(frozen=True)
 class Failed:
     """The run cannot continue. All participants have been told."""
 
@@ -255,6 +263,7 @@ Effect = (
     | DecisionTaken
     | Notify
     | SuspectPeer
+    | PeerAbsent
     | StoreChunk
     | GiveWay
     | Failed

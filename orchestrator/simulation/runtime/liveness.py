@@ -11,6 +11,8 @@ from orchestrator.simulation.world import Condition
 
 MAX_DEAD_S = {Condition.CRASHED: 25.0, Condition.MACHINE_CRASHED: 75.0}
 """A process that is dead for longer has no vote, if steps are committed meanwhile."""
+MAX_UNKNOWN_S = 150.0
+"""The same for a process that died while the others restarted, so that their mesh has never heard of it."""
 MAX_WITHOUT_VOTE_S = 60.0
 """A process that runs without disturbance for longer has a vote."""
 
@@ -41,15 +43,19 @@ class LivenessChecks:
     def check(self, home: Home, participant: StepProtocol) -> None:
         """Check what one participant knows."""
         if participant.started and not participant.finished and participant.is_voter and not participant.paused:
-            self._check_the_dead(participant)
+            self._check_the_dead(home, participant)
         self._check_vote(home, participant)
 
-    def _check_the_dead(self, participant: StepProtocol) -> None:
+    def _check_the_dead(self, observer: Home, participant: StepProtocol) -> None:
         context, now = participant.context, self._now()
         for member in context.view.members:
             home = self._homes[member.peer_id]
             limit = MAX_DEAD_S.get(home.condition)
             if limit is None or now - max(home.since, self.disturbed_at) < limit:
+                continue
+            assert observer.runtime is not None
+            is_known = member.peer_id in observer.runtime.gossip.core.records
+            if not is_known and now - max(observer.since, self.disturbed_at) < MAX_UNKNOWN_S:
                 continue
             decided_since = context.now - context.times.decided_at < now - home.since - limit
             if decided_since:
