@@ -112,10 +112,10 @@ def planted(monkeypatch: pytest.MonkeyPatch) -> Iterator[pytest.MonkeyPatch]:
         yield context
 
 
-@pytest.mark.slow
 def test_a_commit_without_a_quorum_is_caught(planted: pytest.MonkeyPatch) -> None:
     planted.setattr(CommittedView, "quorum", property(lambda view: len(view.members) if view.number == 0 else 1))
-    assert caught()
+    with pytest.raises(Violation, match="commits another step 2 than others did"):
+        OnlyTheLeaderKnows(0, [3]).ends_well()
 
 
 def test_a_leader_that_ignores_accepted_proposals_is_caught(planted: pytest.MonkeyPatch) -> None:
