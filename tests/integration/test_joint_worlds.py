@@ -48,6 +48,7 @@ def test_all_invariants_hold_in_runs_with_random_faults() -> None:
         pytest.param(31015, id="a founder returns without its disk, and with an earlier clock"),
         pytest.param(70145, id="all die before they vote in a new view, and a voter of the old one loses its disk"),
         pytest.param(71208, id="a voter leaves while the others restart, so their mesh never hears of it"),
+        pytest.param(72331, id="a founder without its disk is cut off until the last decision"),
     ],
 )
 def test_rare_worlds(seed: int) -> None:

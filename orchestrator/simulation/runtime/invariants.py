@@ -76,9 +76,10 @@ class RunInvariants:
         if decision.slot >= 0 and self.decisions.get(decision.slot) is not decision:
             self._decided(decision, participant)
         if participant not in self._told:
-            self._told[participant] = decision.slot
             self._newest_process_at = max(self.decisions, default=0)
-        elif self._told[participant] < 0:  # the records of a newcomer begin with its first decision
+            is_guess = decision.slot == 0 < self._newest_process_at  # a founder without its disk is a newcomer
+            self._told[participant] = -1 if is_guess else decision.slot
+        elif self._told[participant] < 0 < decision.slot:  # the records of a newcomer begin with its first decision
             self._told[participant] = decision.slot
         match effect:
             case effects.SaveAcceptorState(vote):
