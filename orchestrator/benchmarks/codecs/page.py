@@ -1,60 +1,38 @@
-"""Writes the results of the study into a page: a table, and a picture of loss over compression."""
+"""Writes the results of a study into a page: a table, and a picture beside the page."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from pathlib import Path
 
-from orchestrator.benchmarks.codecs.contenders import CONTROLS
+from orchestrator.benchmarks.codecs.picture import draw_results
 from orchestrator.benchmarks.codecs.results import COLUMNS, CodecResult
-from orchestrator.telemetry.page.markup import Markup, join, tag
-from orchestrator.telemetry.page.scale import Scale, padded, ticks
 
-WIDTH, HEIGHT = 720, 400
-LEFT, RIGHT, TOP, BOTTOM = 56, 130, 16, 44
-INK, GRID, POINT, CONTROL = "#57606a", "#d0d7de", "#0969da", "#bc4c00"
+END_MARK = "<!-- end of results -->"
 
 
-MARKS = ("<!-- results -->", "<!-- end of results -->")
-PICTURE = "images/codecs.svg"
+def start_mark(study: str) -> str:
+    """Return the line of a page after which the results of a study begin."""
+    return f"<!-- results: {study} -->"
 
 
-def write_page(path: Path, title: str, cells: Sequence[Sequence[str]], results: Sequence[CodecResult]) -> None:
-    """Replace what is between the marks, and write the picture to a folder beside the page."""
-    head, _, rest = path.read_text().partition(MARKS[0])
-    _, _, tail = rest.partition(MARKS[1])
+def split_page(path: Path, study: str) -> tuple[str, str, str]:
+    """Return the text before, between and after the marks of a study. Raises SystemExit if the page lacks them."""
+    head, start, rest = (path.read_text() if path.is_file() else "").partition(start_mark(study))
+    between, end, tail = rest.partition(END_MARK)
+    if not end:
+        raise SystemExit(f"--docs {path}: add the lines {start_mark(study)} and {END_MARK} where the results belong.")
+    return head + start, between, end + tail
+
+
+def write_page(
+    path: Path, study: str, title: str, cells: Sequence[Sequence[str]], results: Sequence[CodecResult]
+) -> None:
+    """Replace what is between the marks of a study, and write its picture. Raises as `split_page`."""
+    head, _, tail = split_page(path, study)
     lines = [" | ".join(row) for row in (COLUMNS, ["---"] * len(COLUMNS), *cells)]
     table = "\n".join(f"| {line} |" for line in lines)
-    picture = f"![Loss of the codecs over their compression]({PICTURE})"
-    path.write_text(f"{head}{MARKS[0]}\n{title}:\n\n{table}\n\n{picture}\n{MARKS[1]}{tail}")
-    (path.parent / PICTURE).write_text(_picture(results) + "\n")
-
-
-def _picture(results: Sequence[CodecResult]) -> Markup:
-    ratios = [math.log2(one.ratio) for one in results]
-    across = Scale(min(ratios), max(ratios), LEFT, WIDTH - RIGHT)
-    up = Scale(*padded(0.0, max(one.excess for one in results) * 100, zero=True), HEIGHT - BOTTOM, TOP)
-    parts: list[Markup] = [_text("fewer bytes than bf16", (LEFT + WIDTH - RIGHT) / 2, HEIGHT - 6, "middle")]
-    for value in ticks(up.low, up.high):
-        parts.append(tag("line", x1=LEFT, x2=WIDTH - RIGHT, y1=up(value), y2=up(value), stroke=GRID))
-        parts.append(_text(f"{value:g} %", LEFT - 8, up(value) + 4, "end"))
-    powers = range(math.ceil(across.low), math.floor(across.high) + 1)
-    parts += [_text(f"{2.0**power:g}x", across(power), HEIGHT - BOTTOM + 18, "middle") for power in powers]
-    for one in results:
-        x, y = across(math.log2(one.ratio)), up(one.excess * 100)
-        colour = CONTROL if one.codec in CONTROLS else POINT
-        parts.append(tag("circle", cx=x, cy=y, r=4, fill=colour))
-        parts.append(_text(one.codec, x + 8, y + 4, "start", colour))
-    return tag(
-        "svg",
-        join(parts),
-        xmlns="http://www.w3.org/2000/svg",
-        viewBox=f"0 0 {WIDTH} {HEIGHT}",
-        font_family="sans-serif",
-        font_size="12",
-    )
-
-
-def _text(value: str, x: float, y: float, anchor: str, colour: str = INK) -> Markup:
-    return tag("text", value, x=x, y=y, text_anchor=anchor, fill=colour)
+    picture = f"images/codecs-{study}.svg"
+    (path.parent / picture).parent.mkdir(exist_ok=True)
+    (path.parent / picture).write_text(draw_results(results) + "\n")
+    path.write_text(f"{head}\n{title}:\n\n{table}\n\n![Loss of the codecs above that of dense]({picture})\n{tail}")

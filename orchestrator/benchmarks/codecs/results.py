@@ -8,6 +8,10 @@ from dataclasses import dataclass
 from itertools import pairwise
 from statistics import mean, stdev
 
+from rich import box
+from rich.console import Console
+from rich.table import Column, Table
+
 from orchestrator.benchmarks.codecs.contenders import CONTROLS, DENSE_NAME, SUBSPACE, SUBSPACE_QUANTIZED
 from orchestrator.benchmarks.codecs.speed import CodingTime
 from orchestrator.benchmarks.codecs.training import Training
@@ -23,6 +27,8 @@ class CodecResult:
     """What the trainings of one codec show, compared with `dense` at the same seeds."""
 
     codec: str
+    seeds: int
+    """Pairs of finished trainings."""
     forward_bytes: float
     backward_bytes: float
     ratio: float
@@ -35,6 +41,8 @@ class CodecResult:
     """Standard deviation of the excess between seeds; NaN with one seed."""
     tokens_to_loss: float
     """Tokens to the goal over those of `dense`. A training that did not reach it counts as `NOT_REACHED`."""
+    curve: tuple[tuple[int, float], ...]
+    """(tokens, mean relative excess) at each validation but that of the untrained model."""
 
 
 def codec_results(trainings: Iterable[Training], hidden_size: int) -> list[CodecResult]:
@@ -53,9 +61,14 @@ def codec_results(trainings: Iterable[Training], hidden_size: int) -> list[Codec
 
 def _compare(codec: str, pairs: Sequence[tuple[Training, Training]], hidden_size: int) -> CodecResult:
     one = pairs[0][0]
-    excess = [training.losses[-1][1] / dense.losses[-1][1] - 1 for training, dense in pairs]
+
+    def excess_at(validation: int) -> list[float]:
+        return [training.losses[validation][1] / dense.losses[validation][1] - 1 for training, dense in pairs]
+
+    excess = excess_at(-1)
     return CodecResult(
         codec,
+        len(pairs),
         one.forward_bytes,
         one.backward_bytes,
         ratio=2 * 2 * hidden_size / (one.forward_bytes + one.backward_bytes),
@@ -63,6 +76,7 @@ def _compare(codec: str, pairs: Sequence[tuple[Training, Training]], hidden_size
         excess=mean(excess),
         spread=stdev(excess) if len(excess) > 1 else math.nan,
         tokens_to_loss=mean(_tokens_to_loss(training, dense) for training, dense in pairs),
+        curve=tuple((tokens, mean(excess_at(number))) for number, (tokens, _) in enumerate(one.losses) if tokens),
     )
 
 
@@ -102,6 +116,7 @@ def figures(results: Sequence[CodecResult]) -> dict[str, float]:
 LINK_MBPS = 80
 COLUMNS = (
     "codec",
+    "seeds",
     "bytes a token, forward",
     "backward",
     "fewer than bf16",
@@ -122,6 +137,7 @@ def rows(results: Sequence[CodecResult], coding: Mapping[str, CodingTime]) -> li
         time = coding.get(one.codec)
         cells = (
             one.codec,
+            str(one.seeds),
             f"{one.forward_bytes:.1f}",
             f"{one.backward_bytes:.1f}",
             f"{one.ratio:.1f}x",
@@ -134,3 +150,15 @@ def rows(results: Sequence[CodecResult], coding: Mapping[str, CodingTime]) -> li
         )
         found.append(cells)
     return found
+
+
+def print_tables(console: Console, title: str, cells: Sequence[Sequence[str]]) -> None:
+    """Print what `rows` returns as two tables, loss and costs, because one would not fit into 80 columns."""
+    for heading, columns in ((title, (1, 4, 5, 6, 7)), (None, (2, 3, 8, 9, 10))):
+        table = Table(Column(COLUMNS[0], no_wrap=True), title=heading, box=box.SIMPLE_HEAD, padding=(0, 0, 0, 1))
+        for number in columns:
+            words = (*COLUMNS[number].split(), *(row[number] for row in cells))
+            table.add_column(COLUMNS[number], justify="right", width=max(map(len, words)))
+        for row in cells:
+            table.add_row(row[0], *(row[number] for number in columns))
+        console.print(table)

@@ -9,12 +9,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 from rich.console import Console
-from rich.table import Table
 
 from checkpoint.storage.file_lock import FileLock
 from orchestrator.benchmarks.codecs.contenders import CODECS, CONFIGURED, DENSE_NAME, SELECTED
-from orchestrator.benchmarks.codecs.page import write_page
-from orchestrator.benchmarks.codecs.results import COLUMNS, codec_results, figures, rows
+from orchestrator.benchmarks.codecs.page import split_page, write_page
+from orchestrator.benchmarks.codecs.results import codec_results, figures, print_tables, rows
 from orchestrator.benchmarks.codecs.speed import measure_coding
 from orchestrator.benchmarks.codecs.training import (
     Progress,
@@ -51,16 +50,19 @@ def compare(
         folder: of the finished trainings, with a folder for each size.
         threads: torch threads.
         page: of the documentation, into which the table and a picture are written.
-        minutes: after which the study is interrupted.
+        minutes: after which the study is interrupted; with 0 it shows what is finished.
     """
     if unknown := [name for name in codecs if name not in CODECS]:
         raise SystemExit(f"--codec {unknown[0]}: the study has no such codec. Use one of {', '.join(CODECS)}.")
-    folder = folder / f"{size.preset}-{size.steps}-steps"
+    if page is not None:
+        split_page(page, size.name)  # fails now, and not after hours
+    folder = folder / size.name
     folder.mkdir(parents=True, exist_ok=True)
     console, deadline = Console(), time.monotonic() + 60 * minutes
     names = dict.fromkeys([DENSE_NAME, *(codecs or SELECTED)])
     files = {(name, seed): folder / f"{name}-{seed}.json" for seed in range(size.seeds) for name in names}
-    if missing := {key: path for key, path in files.items() if not path.exists()}:
+    missing = {key: path for key, path in files.items() if not path.exists()}
+    if missing and minutes > 0:
         _require_same_data(size, folder, {seed for _, seed in missing})
         keep_heap()
         _say_needs(console, size, len(missing), folder, threads)
@@ -70,12 +72,9 @@ def compare(
     coding = {name: measure_coding(CONFIGURED[name]) for name in names if name in CONFIGURED}
     title = f"{size.preset}, {size.tokens:,} tokens, {len(finished)} of {len(files)} trainings"
     cells = rows(results, coding)
-    table = Table(*COLUMNS, title=title)
-    for row in cells:
-        table.add_row(*row)
-    console.print(table)
+    print_tables(console, title, cells)
     if page is not None:
-        write_page(page, title, cells, results)
+        write_page(page, size.name, title, cells, results)
     return figures(results)
 
 

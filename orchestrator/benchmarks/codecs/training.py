@@ -47,6 +47,11 @@ class StudySize:
     """Validations of a training, at equal distances. Their losses show how many tokens a codec costs."""
 
     @property
+    def name(self) -> str:
+        """Name of the study's folder, and of its place in a page."""
+        return f"{self.preset}-{self.steps}-steps"
+
+    @property
     def tokens(self) -> int:
         """Tokens of one training."""
         return self.steps * self.sequences * self.seq_len

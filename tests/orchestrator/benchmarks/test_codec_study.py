@@ -8,16 +8,19 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
+from rich.console import Console
 
 from checkpoint.storage.file_lock import FileLock
 from orchestrator.benchmarks.codecs import study
 from orchestrator.benchmarks.codecs.contenders import CODECS
-from orchestrator.benchmarks.codecs.page import MARKS, write_page
-from orchestrator.benchmarks.codecs.results import NOT_REACHED, codec_results, figures, rows
+from orchestrator.benchmarks.codecs.page import END_MARK, split_page, start_mark, write_page
+from orchestrator.benchmarks.codecs.picture import BOTTOM, TOP, draw_results
+from orchestrator.benchmarks.codecs.results import NOT_REACHED, codec_results, figures, print_tables, rows
 from orchestrator.benchmarks.codecs.training import Progress, StudySize, Training, UnfinishedError, train_with
 from sharding.model.stage import whole_model
 
 TINY = StudySize("tiny-1.5m", steps=4, seeds=1, sequences=2, seq_len=64, validations=1)
+DOCS = Path(__file__).parents[3] / "docs"
 
 
 @pytest.mark.slow
@@ -108,18 +111,54 @@ def test_a_finished_training_is_read_from_its_file(tmp_path: Path) -> None:
     assert [path.name for path in tmp_path.iterdir()] == ["one.json"]
 
 
-def test_results_replace_those_that_a_page_had(tmp_path: Path) -> None:
+def test_results_replace_those_that_a_page_had_of_the_same_study(tmp_path: Path) -> None:
     page = tmp_path / "codecs.md"
-    page.write_text(f"before\n{MARKS[0]}\nold\n{MARKS[1]}\nafter\n")
-    (tmp_path / "images").mkdir()
+    other = f"{start_mark('other')}\nkept\n{END_MARK}\n"
+    page.write_text(f"{other}{start_mark('this')}\nold\n{END_MARK}\nafter\n")
     results = codec_results([training("dense", 0, [4.0, 2.0]), training("mine", 0, [4.0, 2.2], size=32.0)], 256)
     for _ in range(2):
-        write_page(page, "a model", rows(results, {}), results)
+        write_page(page, "this", "a model", rows(results, {}), results)
     text = page.read_text()
-    assert text.startswith("before\n") and text.endswith("\nafter\n") and "old" not in text
-    assert text.count("| mine | 32.0 | 32.0 | 16.0x | 2.2000 | 10.00% |") == 1
-    picture = ElementTree.parse(tmp_path / "images" / "codecs.svg")
-    assert len(picture.findall("{http://www.w3.org/2000/svg}circle")) == 2
+    assert text.startswith(other) and text.endswith("\nafter\n") and "old" not in text
+    assert text.count("| mine | 1 | 32.0 | 32.0 | 16.0x | 2.2000 | 10.00% |") == 1
+    assert (tmp_path / "images" / "codecs-this.svg").exists()
+
+
+def test_a_page_without_a_place_for_the_results_is_refused_before_the_first_training(tmp_path: Path) -> None:
+    page = tmp_path / "codecs.md"
+    page.write_text("no marks")
+    with pytest.raises(SystemExit, match=f"add the lines {start_mark(TINY.name)} and"):
+        study.compare(TINY, [], tmp_path, threads=1, page=page)
+    assert list(tmp_path.iterdir()) == [page] and page.read_text() == "no marks"
+
+
+def test_the_picture_shows_codecs_that_are_better_than_dense_and_keeps_their_names_apart() -> None:
+    losses = {"dense": 2.0, "better": 1.8, "worse": 2.2, "as bad": 2.2}
+    results = codec_results([training(name, 0, [4.0, 3.0, loss]) for name, loss in losses.items()], 256)
+    assert [excess for _, excess in results[1].curve] == pytest.approx([0.0, -0.1])
+    picture = ElementTree.fromstring(draw_results(results))
+    heights = [float(one.attrib["cy"]) for one in picture.findall("{*}circle")]
+    assert len(heights) == 3 and all(TOP < height < BOTTOM for height in heights)
+    labels = {one.text: float(one.attrib["y"]) for one in picture.findall("{*}text")}
+    assert abs(labels["worse"] - labels["as bad"]) >= 12
+
+
+def test_every_cell_can_be_read_in_a_terminal_of_80_columns() -> None:
+    losses = {"dense": (2.0, 2.0), "subspace-quantized-16x": (2.2, 2.5)}
+    trainings = [training(name, seed, [4.0, both[seed]]) for name, both in losses.items() for seed in range(2)]
+    cells, console = rows(codec_results(trainings, 256), {}), Console(width=80)
+    with console.capture() as printed:
+        print_tables(console, "a model", cells)
+    assert all(cell in printed.get() for row in cells for cell in row), printed.get()
+
+
+def test_the_documented_losses_are_those_of_the_kept_trainings() -> None:
+    trainings = map(Training.read, sorted((DOCS / "data" / study.FULL.name).glob("*.json")))
+    _, documented, _ = split_page(DOCS / "codecs.md", study.FULL.name)
+    results = codec_results(trainings, 256)
+    assert len(results) > 1
+    for row in rows(results, {}):
+        assert f"| {' | '.join(row[:8])} |" in documented, "run scripts/bench codecs with --folder docs/data and --docs"
 
 
 @pytest.mark.slow
