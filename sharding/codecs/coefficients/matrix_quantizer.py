@@ -3,19 +3,17 @@
 A row's values are rounded to the best levels for normally distributed ones. The decoded values are then a little larger
 than the levels, so that they do not shrink on average.
 
-Legend: R sequences, N rows of a matrix, M values of a row, A rows that have the same number of bits, P planes, W bytes
-of a plane.
+Legend: R sequences, N rows of a matrix, M values of a row, P planes, W bytes of a plane.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 import torch
 from torch import Tensor
+from torch.nn.functional import pad
 
 from sharding.codecs.coefficients.bit_allocation import MOST_BITS, STEPS_PER_BIT, allocate_bits
-from sharding.codecs.coefficients.normal_levels import normal_levels
+from sharding.codecs.coefficients.level_tables import from_codes, to_codes
 from sharding.codecs.coefficients.planes import pack, unpack
 
 ONE = 128
@@ -25,23 +23,20 @@ TINY = torch.finfo(torch.float32).tiny
 
 def encode_matrix(x_RNM: Tensor, planes: int) -> tuple[Tensor, Tensor]:
     """Return the uint8 sizes of rows [R, N], and planes [R, P, W]. There must be a plane for each row at least."""
-    sequences, _, columns = x_RNM.shape
     sizes_RN1 = to_logarithm(root_mean_square(x_RNM, -1))
     relative = (x_RNM / from_logarithm(sizes_RN1).clamp_(min=TINY)).flatten(0, 1).contiguous()
-    planes_RPW = torch.zeros(sequences, planes, -(-columns // 8), dtype=torch.uint8, device=x_RNM.device)
-    for bits, chosen_A, planes_AP in _by_bits(sizes_RN1.squeeze(-1), planes):
-        codes_AM = torch.bucketize(relative[chosen_A], _tensor(normal_levels(bits).thresholds, relative))
-        planes_RPW.flatten(0, 1)[planes_AP] = pack(codes_AM.to(torch.uint8), bits)
-    return sizes_RN1.squeeze(-1), planes_RPW
+    bits_RN = allocate_bits(sizes_RN1.squeeze(-1).long(), planes)
+    all_planes = pack(to_codes(relative, bits_RN.flatten())).flatten(0, 1)
+    sent_RPW = all_planes.index_select(0, _sent_planes(bits_RN)).unflatten(0, (len(x_RNM), -1))
+    return sizes_RN1.squeeze(-1), pad(sent_RPW, (0, 0, 0, planes - sent_RPW.shape[1]))
 
 
 def decode_matrix(sizes_RN: Tensor, planes_RPW: Tensor, columns: int) -> Tensor:
     """Return the values [R, N, M] with M = `columns`, fp32."""
-    relative = torch.zeros(sizes_RN.numel(), columns, device=sizes_RN.device)
-    for bits, chosen_A, planes_AP in _by_bits(sizes_RN, planes_RPW.shape[1]):
-        best = normal_levels(bits)
-        codes_AM = unpack(planes_RPW.flatten(0, 1)[planes_AP], columns)
-        relative[chosen_A] = (_tensor(best.levels, relative) / (1 - best.error))[codes_AM.int()]
+    bits_RN = allocate_bits(sizes_RN.long(), planes_RPW.shape[1])
+    sent = planes_RPW[:, : MOST_BITS * sizes_RN.shape[1]].flatten(0, 1)
+    all_planes = sent.new_zeros(8 * sizes_RN.numel(), sent.shape[1]).index_copy_(0, _sent_planes(bits_RN), sent)
+    relative = from_codes(unpack(all_planes.unflatten(0, (-1, 8)), columns), bits_RN.flatten())
     return relative.view(*sizes_RN.shape, columns) * from_logarithm(sizes_RN).unsqueeze(-1)
 
 
@@ -61,18 +56,6 @@ def from_logarithm(steps: Tensor) -> Tensor:
     return torch.exp2((steps.float() - ONE) / STEPS_PER_BIT).masked_fill_(steps == 0, 0)
 
 
-def _by_bits(sizes_RN: Tensor, planes: int) -> Iterator[tuple[int, Tensor, Tensor]]:
-    """Yield each number of bits with the rows [A] that have it, and their planes [A, P].
-
-    Rows and planes are counted over all sequences, which have `planes` planes each.
-    """
-    bits_RN, device = allocate_bits(sizes_RN.long(), planes), sizes_RN.device
-    first_RN = torch.arange(len(bits_RN), device=device).unsqueeze(-1) * planes + bits_RN.cumsum(-1) - bits_RN
-    for bits in range(1, MOST_BITS + 1):
-        chosen_A = (bits_RN.flatten() == bits).nonzero().flatten()
-        if len(chosen_A):
-            yield bits, chosen_A, first_RN.flatten()[chosen_A, None] + torch.arange(bits, device=device)
-
-
-def _tensor(values: tuple[float, ...], like: Tensor) -> Tensor:
-    return torch.tensor(values, dtype=torch.float32, device=like.device)
+def _sent_planes(bits_RN: Tensor) -> Tensor:
+    """Return which planes are sent. They are counted over all sequences, with eight for each row."""
+    return (torch.arange(8, device=bits_RN.device) < bits_RN.unsqueeze(-1)).flatten().nonzero().flatten()

@@ -1,6 +1,6 @@
-"""Codes of a few bits as planes. A plane has one bit of each code of a token, and eight codes share a byte.
+"""Codes of a few bits as planes. A plane has one bit of each code of a row, and eight codes share a byte.
 
-Legend: N tokens, D codes of a token, W bytes of a plane, P planes of a token.
+Legend: N rows, M codes of a row, W bytes of a plane.
 """
 
 from __future__ import annotations
@@ -8,23 +8,29 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-
-def pack(codes_ND: Tensor, bits: int) -> Tensor:
-    """Return the planes [N, P, W] of uint8 codes with P = `bits` bits."""
-    padded_ND = torch.nn.functional.pad(codes_ND, (0, -codes_ND.shape[-1] % 8))
-    parts_N18W = torch.unflatten(padded_ND, -1, (1, 8, -1))
-    bit_P11, place_81 = _shifts(bits, codes_ND.device)
-    return (((parts_N18W >> bit_P11) & 1) << place_81).sum(2, dtype=torch.uint8)
+SWAPS = ((7, 0x00AA00AA00AA00AA), (14, 0x0000CCCC0000CCCC), (28, 0x00000000F0F0F0F0))
+"""Distance and places of the bits that change sides in squares of 2, 4 and 8 (Warren, Hacker's Delight, section 7-3)."""
 
 
-def unpack(planes_NPW: Tensor, width: int) -> Tensor:
+def pack(codes_NM: Tensor) -> Tensor:
+    """Return all eight planes [N, 8, W] of uint8 codes, that of the lowest bit first."""
+    padded_NM = torch.nn.functional.pad(codes_NM, (0, -codes_NM.shape[-1] % 8))
+    return _transpose_bits(torch.unflatten(padded_NM, -1, (8, -1)))
+
+
+def unpack(planes_N8W: Tensor, width: int) -> Tensor:
     """Return the uint8 codes [N, width] of these planes."""
-    bit_P11, place_81 = _shifts(planes_NPW.shape[1], planes_NPW.device)
-    bits_NP8W = ((planes_NPW.unsqueeze(2) >> place_81) & 1) << bit_P11
-    return bits_NP8W.sum(1, dtype=torch.uint8).flatten(1)[:, :width]
+    return _transpose_bits(planes_N8W).flatten(1)[:, :width]
 
 
-def _shifts(bits: int, device: torch.device) -> tuple[Tensor, Tensor]:
-    """Return the position of each plane in a code, and that of each code in a byte."""
-    positions = torch.arange(8, dtype=torch.uint8, device=device)
-    return positions[:bits, None, None], positions[:, None]
+def _transpose_bits(bytes_N8W: Tensor) -> Tensor:
+    """Return bytes [N, 8, W] in which bit i of [n, j, w] is bit j of the given [n, i, w].
+
+    Each eight bytes are one integer, because torch shifts that as fast as a single byte.
+    """
+    rows, _, size = bytes_N8W.shape
+    squares = bytes_N8W.mT.flatten().clone().view(torch.int64)
+    for distance, places in SWAPS:
+        differences = (squares >> distance).bitwise_xor_(squares).bitwise_and_(places)
+        squares.bitwise_xor_(differences).bitwise_xor_(differences << distance)
+    return squares.view(torch.uint8).view(rows, size, 8).mT

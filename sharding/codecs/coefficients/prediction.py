@@ -87,8 +87,8 @@ class Prediction:
     def of(self, ids: Tensor) -> Tensor:
         """Return the prediction [B, T, K] for ids [B, T + 1]."""
         self._table_VK = self._table_VK.to(ids.device)
-        before_N, after_N = self._rows_of(ids)
-        return (self._table_VK[before_N] + self._table_VK[after_N]).view(len(ids), -1, self._kept)
+        before_NK, after_NK = (self._table_VK.index_select(0, rows_N) for rows_N in self._rows_of(ids))
+        return before_NK.add_(after_NK).view(len(ids), -1, self._kept)
 
     def basis(self, device: torch.device) -> Tensor:
         """Return the orthonormal basis [K, K], a direction in each column."""
