@@ -1,6 +1,6 @@
 """Sends the first channels of a tensor: what the other side cannot predict of them, with few bits. See docs/codecs.md.
 
-Legend: B batch, T tokens, D hidden size, K channels that are sent, F = D - K channels that the receiver fills.
+Legend: B batch, T tokens, D hidden size, K channels that are sent.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from sharding.codecs.base import NOTHING, Arrays, Known, check_arrays
-from sharding.codecs.coefficients.fixed_random import fixed_signs
+from sharding.codecs.coefficients.filling import filling
 from sharding.codecs.coefficients.matrix_quantizer import TINY, decode_matrix, encode_matrix, root_mean_square
 from sharding.codecs.coefficients.prediction import Prediction
 from sharding.codecs.coefficients.rotated_quantizer import decode_rotated, encode_rotated
@@ -19,8 +19,6 @@ from sharding.codecs.coefficients.table_size import LISTED
 from sharding.codecs.formats import TransformFormat
 from sharding.codecs.shared_memory import share_memory
 
-FILL = 0.5
-"""Size of the filled channels of an activation, relative to those that were sent."""
 SMALLEST_SHARE = 1e-3
 """Of the mean variance. Smaller coefficients have one bit anyway, so their size does not matter to the others."""
 
@@ -55,18 +53,7 @@ class TransformCodec:
         x_BTK = self._sent_channels(arrays, device, known.ids)
         if known.ids is None or not self.format.by_channel:
             return pad(x_BTK, (0, self.format.width - self.format.kept)).to(self._dtype)
-        return torch.cat((x_BTK, self._filling(known.ids) * root_mean_square(x_BTK, -1)), -1).to(self._dtype)
-
-    def gradient_of_sent(self, g_BTD: Tensor, arrays: Arrays, known: Known) -> Tensor:
-        """Return the gradient [B, T, K] of the sent channels, from that of the activation that `decode` has returned.
-
-        The filled channels grow with the sent ones. Without their part, the model would grow these without end.
-        """
-        if known.ids is None or self.format.kept == self.format.width:
-            return g_BTD[..., : self.format.kept]
-        kept, x_BTK = self.format.kept, self._sent_channels(arrays, str(g_BTD.device), known.ids)
-        of_size_BT1 = (g_BTD[..., kept:] * self._filling(known.ids)).sum(-1, keepdim=True)
-        return g_BTD[..., :kept] + of_size_BT1 / kept * (x_BTK / root_mean_square(x_BTK, -1).clamp(min=TINY))
+        return torch.cat((x_BTK, filling(known.ids, self.format.width - self.format.kept)), -1).to(self._dtype)
 
     def gradient_of_rounding(self, x_BTD: Tensor, g_BTD: Tensor, arrays: Arrays, known: Known) -> Tensor:
         """Return the gradient [B, T, D] that an activation has because the size of its rounding error depends on it.
@@ -122,11 +109,6 @@ class TransformCodec:
         if ids is not None:
             x_BTK = x_BTK + self.prediction.of(self._predictors(ids))
         return x_BTK * share_memory(arrays[-1]).to(device).view(torch.bfloat16).float().unsqueeze(-1)
-
-    def _filling(self, ids: Tensor) -> Tensor:
-        """Return a fixed vector [B, T, F] for each token's id, so that the sent channels need not carry the id."""
-        table_VF = fixed_signs(LISTED + 1, self.format.width - self.format.kept, ids.device)
-        return FILL * table_VF[pad(ids % LISTED, (1, 0), value=LISTED)]
 
     def _predictors(self, ids: Tensor) -> Tensor:
         """Return [B, T + 1] ids, with an unlisted one where `ids` has none.

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 SWAPS = ((7, 0x00AA00AA00AA00AA), (14, 0x0000CCCC0000CCCC), (28, 0x00000000F0F0F0F0))
-"""Distance and places of the bits that change sides in squares of 2, 4 and 8 (Warren, Hacker's Delight, section 7-3)."""
+"""Distance and places of the bits that change sides in squares of 2, 4 and 8 (Warren, Hacker's Delight, 7-3)."""
 
 
 def pack(codes_NM: Tensor) -> Tensor:

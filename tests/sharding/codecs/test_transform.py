@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import numpy as np
 import pytest
 import torch
@@ -9,7 +11,11 @@ import torch
 from sharding.codecs.base import Known
 from sharding.codecs.boundary import build_boundary
 from sharding.codecs.coefficients.bit_allocation import MOST_BITS, STEPS_PER_BIT, allocate_bits
+from sharding.codecs.coefficients.filling import filling
+from sharding.codecs.coefficients.level_tables import to_codes
 from sharding.codecs.coefficients.matrix_quantizer import decode_matrix, encode_matrix, from_logarithm, to_logarithm
+from sharding.codecs.coefficients.normal_levels import normal_levels
+from sharding.codecs.coefficients.planes import pack, unpack
 from sharding.codecs.coefficients.prediction import Prediction
 from sharding.codecs.transform import TransformCodec
 from sharding.config import CodecConfig, ModelConfig
@@ -59,6 +65,33 @@ def test_rows_with_large_values_get_more_bits() -> None:
     x = torch.randn(1, 500, 128, generator=torch.Generator().manual_seed(0))
     x[:, ::2] *= 1e-2
     assert ((rounded(x, 2) - x).square().mean() / x.square().mean()).item() == pytest.approx(0.0358, rel=0.08)
+
+
+def test_the_tables_give_each_value_the_code_of_a_search_through_the_thresholds() -> None:
+    for bits in range(1, MOST_BITS + 1):
+        thresholds = torch.tensor(normal_levels(bits).thresholds)
+        beside = [thresholds.nextafter(torch.tensor(side)) for side in (-9.0, 9.0)]
+        values = torch.cat((thresholds, *beside, torch.arange(-9, 9, 1 / 256), torch.tensor([-math.inf, math.inf])))
+        codes = to_codes(values[None], torch.tensor([bits]))
+        assert codes[0].tolist() == torch.bucketize(values, thresholds).tolist()
+
+
+@pytest.mark.parametrize("width", [1, 8, 13, 64])
+def test_a_plane_has_one_bit_of_each_code(width: int) -> None:
+    codes = torch.randint(0, 256, (3, width), dtype=torch.uint8, generator=torch.Generator().manual_seed(0))
+    planes = pack(codes)
+    bits = np.unpackbits(planes.numpy()[:, :, None], axis=2, bitorder="little").reshape(3, 8, -1)[..., :width]
+    assert np.array_equal(bits, np.unpackbits(codes.numpy()[:, None], axis=1, bitorder="little"))
+    assert torch.equal(unpack(planes, width), codes)
+
+
+def test_the_filled_channels_tell_the_last_three_tokens_and_no_later_one() -> None:
+    tokens = ids(1, 12)
+    other = tokens.clone()
+    other[0, 5] += 1
+    before, after = filling(tokens[:, 1:], 512), filling(other[:, 1:], 512)
+    assert (before != after).any(-1)[0].nonzero().flatten().tolist() == [5, 6, 7]
+    assert before.square().mean().sqrt().item() == pytest.approx(1, rel=0.03)
 
 
 def test_the_bits_of_a_sequence_are_all_given_and_never_more_to_a_smaller_group() -> None:
@@ -111,14 +144,13 @@ def test_the_errors_of_similar_gradients_cancel() -> None:
         assert (decoded[0, tokens].mean(0) - mean).norm() < 0.05 * mean.norm()
 
 
-def test_the_sender_gets_the_gradient_of_all_that_the_receiver_makes_of_its_channels() -> None:
+def test_the_filled_channels_do_not_grow_with_the_sent_ones() -> None:
+    """If they did, the model could grow its activations at no cost, and diverged at high ratios."""
     codec, known = transform("forward", ratio=12), Known(ids()[:, 1:])
-    x, g = torch.randn(2, 2, 64, WIDTH, generator=torch.Generator().manual_seed(6))
-    arrays = codec.encode(x, known)
-    sent, filled = codec.decode(arrays, known=known).chunk(2, -1)
-    size = sent.requires_grad_().norm(dim=-1, keepdim=True)
-    (expected,) = torch.autograd.grad(torch.cat((sent, filled * size / size.detach()), -1), sent, g)
-    assert filled.all() and torch.allclose(codec.gradient_of_sent(g, arrays, known), expected, atol=1e-5)
+    x = torch.randn(2, 64, WIDTH, generator=torch.Generator().manual_seed(6))
+    small, large = (codec.decode(codec.encode(size * x, known), known=known).chunk(2, -1) for size in (1, 64))
+    assert torch.equal(64 * small[0], large[0])
+    assert small[1].all() and torch.equal(small[1], large[1])
 
 
 @pytest.mark.slow
@@ -175,7 +207,7 @@ def test_the_sender_learns_that_larger_activations_have_larger_errors() -> None:
     x, known = 5 * torch.randn(2, 256, 32), Known(torch.zeros(2, 255, dtype=torch.int64))
     arrays = boundary.forward.encode(x, known)
     error = boundary.forward.decode(arrays, known=known) - x
-    gradient = boundary.encode_gradient(error, arrays, known)
+    gradient = boundary.backward.encode(error, known)
     more = boundary.decode_gradient(gradient, x, arrays, known) - boundary.backward.decode(gradient, known=known)
     assert (more * x).sum((1, 2)) == pytest.approx(error.square().sum((1, 2)), rel=0.03)
     assert not boundary.forward.gradient_of_rounding(0 * x, error, boundary.forward.encode(0 * x, known), known).any()
