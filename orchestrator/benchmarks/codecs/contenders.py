@@ -10,6 +10,7 @@ import numpy as np
 from torch import Tensor
 
 from orchestrator.benchmarks.codecs.bottleneck import insert_bottlenecks
+from orchestrator.benchmarks.codecs.dense_with_ids import insert_ids
 from orchestrator.benchmarks.codecs.subspace import SubspaceCodec
 from orchestrator.benchmarks.codecs.training import STAGES, Insert, StudySize
 from sharding.codecs.boundary import build_boundaries
@@ -21,9 +22,9 @@ from sharding.plan.partition import partition
 
 DENSE_NAME = "dense"
 SUBSPACE, SUBSPACE_QUANTIZED = "subspace-16x", "subspace-quantized-16x"
-BOTTLENECK = "bottleneck-16x"
-CONTROLS = frozenset({BOTTLENECK, SUBSPACE, SUBSPACE_QUANTIZED})
-"""Published codecs, for comparison."""
+BOTTLENECK, DENSE_WITH_IDS = "bottleneck-16x", "dense-with-ids"
+CONTROLS = frozenset({BOTTLENECK, DENSE_WITH_IDS, SUBSPACE, SUBSPACE_QUANTIZED})
+"""What runs cannot use, for comparison."""
 
 
 class ConfiguredCodec:
@@ -66,8 +67,11 @@ CONFIGURED: dict[str, CodecConfig] = {
 CODECS: dict[str, Insert] = {
     **{name: partial(ConfiguredCodec, codec=codec) for name, codec in CONFIGURED.items()},
     BOTTLENECK: partial(insert_bottlenecks, ratio=16),
+    DENSE_WITH_IDS: insert_ids,
     SUBSPACE: partial(SubspaceCodec, bits=None, ratio=16),
     SUBSPACE_QUANTIZED: partial(SubspaceCodec, bits=4.0, ratio=16),
 }
-SELECTED = (DENSE_NAME, "transform-4x", "transform-16x", "transform-64x", SUBSPACE, SUBSPACE_QUANTIZED)
+SELECTED = (DENSE_NAME, "transform-4x", "transform-16x", "transform-64x", SUBSPACE, SUBSPACE_QUANTIZED, DENSE_WITH_IDS)
 """Codecs that are compared if none are named: the best for each ratio, and the controls."""
+FIRST_SEED_ONLY = frozenset({DENSE_WITH_IDS})
+"""Those of `SELECTED` that are no codec, and only explain the results of the others."""

@@ -12,7 +12,7 @@ from rich import box
 from rich.console import Console
 from rich.table import Column, Table
 
-from orchestrator.benchmarks.codecs.contenders import CONTROLS, DENSE_NAME, SUBSPACE, SUBSPACE_QUANTIZED
+from orchestrator.benchmarks.codecs.contenders import CONTROLS, DENSE_NAME, DENSE_WITH_IDS, SUBSPACE, SUBSPACE_QUANTIZED
 from orchestrator.benchmarks.codecs.speed import CodingTime
 from orchestrator.benchmarks.codecs.training import Training
 
@@ -20,6 +20,11 @@ GOAL = 0.75
 """`tokens_to_loss` counts the tokens until the loss that `dense` has after this share of its tokens."""
 NOT_REACHED = 1 / GOAL
 """All tokens of a training, relative to those until the goal."""
+CONTROL_FIGURES = {
+    SUBSPACE: "subspace_loss_excess_at_16x",
+    SUBSPACE_QUANTIZED: "subspace_quantized_loss_excess_at_16x",
+    DENSE_WITH_IDS: "dense_with_ids_loss_excess",
+}
 
 
 @dataclass(frozen=True)
@@ -108,9 +113,7 @@ def figures(results: Sequence[CodecResult]) -> dict[str, float]:
             found[f"best_loss_excess_at_{ratio}x"] = best.excess
             if ratio == 16:
                 found["tokens_to_loss_ratio_at_16x"] = best.tokens_to_loss
-    for control, figure in ((SUBSPACE, "subspace"), (SUBSPACE_QUANTIZED, "subspace_quantized")):
-        found |= {f"{figure}_loss_excess_at_16x": result.excess for result in results if result.codec == control}
-    return found
+    return found | {CONTROL_FIGURES[one.codec]: one.excess for one in results if one.codec in CONTROL_FIGURES}
 
 
 LINK_MBPS = 80

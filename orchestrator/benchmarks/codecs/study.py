@@ -11,7 +11,7 @@ from pathlib import Path
 from rich.console import Console
 
 from checkpoint.storage.file_lock import FileLock
-from orchestrator.benchmarks.codecs.contenders import CODECS, CONFIGURED, DENSE_NAME, SELECTED
+from orchestrator.benchmarks.codecs.contenders import CODECS, CONFIGURED, DENSE_NAME, FIRST_SEED_ONLY, SELECTED
 from orchestrator.benchmarks.codecs.page import split_page, write_page
 from orchestrator.benchmarks.codecs.results import codec_results, figures, print_tables, rows
 from orchestrator.benchmarks.codecs.speed import measure_coding
@@ -60,7 +60,12 @@ def compare(
     folder.mkdir(parents=True, exist_ok=True)
     console, deadline = Console(), time.monotonic() + 60 * minutes
     names = dict.fromkeys([DENSE_NAME, *(codecs or SELECTED)])
-    files = {(name, seed): folder / f"{name}-{seed}.json" for seed in range(size.seeds) for name in names}
+    files = {
+        (name, seed): folder / f"{name}-{seed}.json"
+        for seed in range(size.seeds)
+        for name in names
+        if seed == 0 or codecs or name not in FIRST_SEED_ONLY
+    }
     missing = {key: path for key, path in files.items() if not path.exists()}
     if missing and minutes > 0:
         _require_same_data(size, folder, {seed for _, seed in missing})

@@ -12,7 +12,7 @@ from rich.console import Console
 
 from checkpoint.storage.file_lock import FileLock
 from orchestrator.benchmarks.codecs import study
-from orchestrator.benchmarks.codecs.contenders import CODECS
+from orchestrator.benchmarks.codecs.contenders import CODECS, CONTROLS
 from orchestrator.benchmarks.codecs.page import END_MARK, split_page, start_mark, write_page
 from orchestrator.benchmarks.codecs.picture import BOTTOM, TOP, draw_results
 from orchestrator.benchmarks.codecs.results import NOT_REACHED, codec_results, figures, print_tables, rows
@@ -24,7 +24,7 @@ DOCS = Path(__file__).parents[3] / "docs"
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("codec", ["transform-16x", "subspace-16x", "subspace-quantized-16x", "bottleneck-16x"])
+@pytest.mark.parametrize("codec", ["transform-16x", *sorted(CONTROLS)])
 def test_a_model_learns_with_every_kind_of_codec(codec: str) -> None:
     training = train_with(codec, CODECS[codec], TINY, 0, threads=1)
     (_, first), *_, (tokens, last) = training.losses
@@ -93,6 +93,7 @@ def test_a_codec_that_compresses_more_counts_for_lower_ratios_and_controls_never
         training("a", 0, [4.0, 2.2], size=100.0),
         training("b", 0, [4.0, 2.1], size=20.0),
         training("subspace-16x", 0, [4.0, 2.04], size=20.0),
+        training("dense-with-ids", 0, [4.0, 1.9]),
     ]
     assert figures(codec_results(trainings, 256)) == pytest.approx(
         {
@@ -100,6 +101,7 @@ def test_a_codec_that_compresses_more_counts_for_lower_ratios_and_controls_never
             "best_loss_excess_at_16x": 0.05,
             "tokens_to_loss_ratio_at_16x": 100 * 1.5 / 1.9 / 75,
             "subspace_loss_excess_at_16x": 0.02,
+            "dense_with_ids_loss_excess": -0.05,
         }
     )
 
