@@ -148,6 +148,8 @@ def _fewer_bytes(codec: Mapping[str, Any], averaging: float, *, sends_gradients:
         return "; more microbatches in a step (train.num_microbatches) would make averaging rarer"
     if codec.get("name") == "dense":
         return "; codec.name=quantized would send fewer bytes"
+    if codec.get("name") == "transform":
+        return "; a higher codec.ratio would send fewer bytes"
     setting, tensors = ("backward", "gradients") if sends_gradients else ("forward", "activations")
     return f"; codec.{setting}=int4 would halve the bytes of {tensors}" if codec.get(setting) == "int8" else ""
 

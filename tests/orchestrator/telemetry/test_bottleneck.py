@@ -75,6 +75,7 @@ def test_both_lines_are_named_if_it_is_unclear_which_is_slow() -> None:
         ("a0", INT8, 0.1, "; codec.forward=int4 would halve the bytes of activations"),
         ("a2", INT8, 0.1, "; codec.backward=int4 would halve the bytes of gradients"),
         ("a2", INT8 | {"backward": "int4"}, 0.1, ""),
+        ("a0", INT8 | {"name": "transform"}, 0.1, "; a higher codec.ratio would send fewer bytes"),
         ("a0", INT8, 0.6, "; more microbatches in a step (train.num_microbatches) would make averaging rarer"),
         ("a0", None, 0.1, ""),
     ],
