@@ -96,8 +96,9 @@ class CodecConfig:
     """How activations and their gradients travel between stages."""
 
     name: Literal["dense", "quantized", "transform"] = "quantized"
-    """`quantized`: as integers of 8 or 4 bits. `transform`: far fewer bytes, at a cost in loss;
-    see docs/codecs.md. `dense`: all values."""
+    """`quantized`: as integers of 8 or 4 bits. `transform`: far fewer bytes, but the boundaries become a part of the
+    model; see docs/codecs.md. `dense`: all values. With mesh.profile=wan and a hidden size of 256 or more, the default
+    is `transform`, unless this section has another setting than `ratio`."""
     forward: Literal["int8", "int4"] = "int8"
     """`quantized`: type of activations. int4 needs half the bytes, but the model learns less from each token."""
     backward: Literal["int8", "int4"] = "int8"

@@ -15,7 +15,7 @@ class MeshConfig:
     """How participants reach each other, and which of them run at this site."""
 
     profile: Literal["local", "lan", "wan"] = "local"
-    """Network between participants; it sets all timeouts. Over the internet: wan."""
+    """Network between participants; it sets all timeouts, and the default of codec.name. Over the internet: wan."""
     listen: str = AUTO
     """Host that participants bind, or host:port for a single one. `auto`: the address of their Ray node; with an
     invitation all IPv4 interfaces (all interfaces if the invitation has an IPv6 address), at the port in it."""

@@ -17,11 +17,15 @@ from orchestrator.ledger.genesis import settings_hash
 from sharding.config import ModelConfig
 from sharding.plan.presets import PRESETS
 
+TRANSFORM_WIDTH = 256
+"""The smallest hidden size at which `transform` is a default; see docs/codecs.md."""
+
 
 def load(path: str | None = None, overrides: Sequence[str] = ()) -> RunConfig:
     """Return the checked config of a run. Raises ConfigError.
 
     Later sources override earlier ones: defaults, the model's preset, the YAML file, `overrides` (`train.steps=20`).
+    The default of `codec.name` depends on the network and the model.
     """
     given: Given = {} if path is None else from_file(path)
     for override in overrides:
@@ -30,8 +34,17 @@ def load(path: str | None = None, overrides: Sequence[str] = ()) -> RunConfig:
     from_preset = next((values for name, values in PRESETS.items() if name == preset), {})
     sizes = {f"model.{name}": value for name, value in from_preset.items() if name != "vocab_size"}
     config = validated(sizes | given)  # the tokenizer decides the vocabulary
+    config = _with_default_codec(config, given)
     check(config)
     return config
+
+
+def _with_default_codec(config: RunConfig, given: Given) -> RunConfig:
+    """Return the config with `transform` if it is of a wide model over the internet, and chooses no codec."""
+    is_chosen = any(key.startswith("codec.") and key != "codec.ratio" for key in given)
+    if is_chosen or config.mesh.profile != "wan" or config.model.hidden_size < TRANSFORM_WIDTH:
+        return config
+    return dataclasses.replace(config, codec=dataclasses.replace(config.codec, name="transform"))
 
 
 def as_dict(config: RunConfig) -> dict[str, Any]:

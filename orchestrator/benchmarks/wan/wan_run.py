@@ -25,6 +25,7 @@ COMMON = [
     "layout.replicas=1",
     "layout.max_model_share=1.0",
     "local.threads=1",
+    "mesh.profile=wan",
     "train.schedule=zero-bubble",
     "train.num_microbatches=32",
     "train.microbatch_size=4",

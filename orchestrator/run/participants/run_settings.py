@@ -36,14 +36,14 @@ def is_decided(key: str) -> bool:
 def shared_settings(config_text: str) -> dict[str, Any]:
     """Return what a participant needs to know of a run's config, which is YAML.
 
-    Defaults are left out, except for the model's: its preset has other ones.
+    Defaults are left out, except for those that depend on other settings: the model's sizes and the codec's name.
     """
     defaults = dict(flat(as_dict(RunConfig())))
     given = dict(flat(yaml.safe_load(config_text)))
     found = {
         key: value
         for key, value in given.items()
-        if may_share(key, value) and (key.startswith("model.") or value != defaults.get(key))
+        if may_share(key, value) and (key.startswith(("model.", "codec.name")) or value != defaults.get(key))
     }
     if not may_share("data.source", given.get("data.source", STANDARD_LIBRARY)):  # a folder of the owner's machine
         found["data.source"] = NO_CORPUS

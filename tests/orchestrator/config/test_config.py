@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from orchestrator.cli.main import main
-from orchestrator.config.loading import config_hash, load
+from orchestrator.config.loading import as_yaml, config_hash, load
 from orchestrator.config.run_config import ConfigError, RunConfig
 from sharding.plan.partition import partition, share
 
@@ -24,6 +24,26 @@ def test_defaults_then_preset_then_yaml_then_command_line(tmp_path: Path) -> Non
     assert config.train.steps == 9
     with pytest.raises(dataclasses.FrozenInstanceError):
         config.train.steps = 1  # type: ignore[misc]
+
+
+@pytest.mark.parametrize(
+    ("settings", "codec"),
+    [
+        ([], "transform"),
+        (["codec.ratio=64"], "transform"),
+        (["mesh.profile=lan"], "quantized"),
+        (["model.preset=tiny-1.5m"], "quantized"),
+        (["codec.name=quantized"], "quantized"),
+        (["codec.forward=int4"], "quantized"),
+    ],
+)
+def test_a_wide_model_over_the_internet_has_transform_unless_it_chooses(
+    settings: list[str], codec: str, tmp_path: Path
+) -> None:
+    config = load(None, ["model.preset=small-6m", "mesh.profile=wan", *settings])
+    assert config.codec.name == codec
+    (tmp_path / "written.yaml").write_text(as_yaml(config))
+    assert load(str(tmp_path / "written.yaml")) == config
 
 
 @pytest.mark.parametrize("path", SHIPPED, ids=lambda path: path.name)

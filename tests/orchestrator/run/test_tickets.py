@@ -86,6 +86,12 @@ def test_a_ticket_has_what_the_run_decides_and_nothing_of_the_owners_machine(run
     assert (joined.run_id, joined.local.threads, joined.mesh.profile) == ("a-run", 2, "wan")
 
 
+@pytest.mark.parametrize(("chosen", "codec"), [([], "transform"), (["codec.name=quantized"], "quantized")])
+def test_a_joiner_has_the_codec_of_the_run(chosen: list[str], codec: str, tmp_path: Path) -> None:
+    ticket = issue(load(None, [*(one for one in GIVEN if not one.startswith("codec.")), *chosen]), tmp_path)
+    assert joining_config(ticket, prepare(ticket), []).codec.name == codec
+
+
 def test_a_joiner_keeps_its_key_and_gets_a_stage_from_the_run(ticket: Ticket) -> None:
     folder = prepare(ticket)
     assert prepare(ticket) == folder
