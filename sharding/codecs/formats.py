@@ -113,15 +113,14 @@ class TransformFormat:
     bits: float
     """Of a message, for each value of the tensor."""
     by_channel: bool
-    """Whether a row has one coefficient of all tokens, as for activations, or all coefficients of one token. Only then
-    do columns have weights."""
+    """Whether a row has one coefficient of all tokens, as for activations, or all coefficients of one token."""
 
     def arrays(self, shape: Shape) -> tuple[ArraySpec, ...]:
         """Return the arrays of a tensor [..., T, D]. Their size is `bits` for each value, rounded down to a plane."""
         *batch, tokens, _ = shape
         rows, columns = (self.kept, tokens) if self.by_channel else (tokens, self.kept)
         sizes, scale, plane = ArraySpec("uint8", (rows,)), ArraySpec("uint16", (1,)), -(-columns // 8)
-        others = (scale,) if self.by_channel else (ArraySpec("uint8", (columns,)), scale)
+        others = ArraySpec("uint8", (columns,)), scale
         left = tokens * self.width * self.bits / 8 - sum(array.nbytes for array in (sizes, *others))
         planes = ArraySpec("uint8", (max(rows, int(left / max(1, plane))), plane))
         return tuple(ArraySpec(array.dtype, (*batch, *array.shape)) for array in (sizes, planes, *others))

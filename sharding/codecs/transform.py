@@ -12,7 +12,14 @@ from torch.nn.functional import pad
 
 from sharding.codecs.base import NOTHING, Arrays, Known, check_arrays
 from sharding.codecs.coefficients.filling import filling
-from sharding.codecs.coefficients.matrix_quantizer import TINY, decode_matrix, encode_matrix, root_mean_square
+from sharding.codecs.coefficients.matrix_quantizer import (
+    TINY,
+    decode_matrix,
+    encode_matrix,
+    from_logarithm,
+    root_mean_square,
+    to_logarithm,
+)
 from sharding.codecs.coefficients.prediction import Prediction
 from sharding.codecs.coefficients.rotated_quantizer import decode_rotated, encode_rotated
 from sharding.codecs.coefficients.table_size import LISTED
@@ -43,9 +50,16 @@ class TransformCodec:
 
     def encode(self, tensor: Tensor, known: Known = NOTHING) -> Arrays:
         """Return the arrays of a message. They are computed on the tensor's device."""
-        z_BTK, scale_B1 = self._unpredicted(tensor, known)
+        x_BTK = tensor.detach()[..., : self.format.kept].float()
+        scale_B1 = root_mean_square(x_BTK.flatten(1), -1).bfloat16()
+        x_BTK = x_BTK / scale_B1.float().clamp(min=TINY).unsqueeze(-1)
         planes = self.format.arrays(tuple(tensor.shape))[1].shape[-2]
-        parts = encode_matrix(z_BTK.mT, planes) if self.format.by_channel else encode_rotated(z_BTK, planes)
+        if self.format.by_channel:
+            gains_BT1 = to_logarithm(root_mean_square(x_BTK, -1)).clamp_(min=1)
+            z_BTK = self._unpredicted(x_BTK / from_logarithm(gains_BT1), known.ids)
+            parts = *encode_matrix(z_BTK.mT, planes), gains_BT1.squeeze(-1)
+        else:
+            parts = encode_rotated(self._unpredicted(x_BTK, known.ids), planes)
         return tuple(np.ascontiguousarray(part.cpu().numpy()) for part in (*parts, scale_B1.view(torch.uint16)))
 
     def decode(self, arrays: Arrays, device: str = "cpu", known: Known = NOTHING) -> Tensor:
@@ -58,21 +72,25 @@ class TransformCodec:
     def gradient_of_rounding(self, x_BTD: Tensor, g_BTD: Tensor, arrays: Arrays, known: Known) -> Tensor:
         """Return the gradient [B, T, D] that an activation has because the size of its rounding error depends on it.
 
-        With a fixed number of bits, the error grows with the geometric mean of the coefficients' sizes. The product of
-        error and gradient is what that adds to the loss. So the model learns to send what is easy to round, as it
-        learns step sizes in LSQ (Esser et al., arXiv 1902.08153).
+        With a fixed number of bits, the error of a token grows with its own size, and with the geometric mean of the
+        coefficients' sizes in its sequence. The product of error and gradient is what that adds to the loss. So the
+        model learns to send what is easy to round, as it learns step sizes in LSQ (Esser et al., arXiv 1902.08153).
 
         Args:
             x_BTD: the activation that was sent as `arrays`.
             g_BTD: the gradient that has come back.
         """
-        kept, (z_BTK, _) = self.format.kept, self._unpredicted(x_BTD, known)
-        basis_KK = self.prediction.basis(z_BTK.device)
-        error_BTK = (self._coefficients(arrays, str(z_BTK.device), known.ids) - z_BTK) @ basis_KK.T
-        harm_B11 = (g_BTD[..., :kept].float() * error_BTK).sum((1, 2), keepdim=True)  # the scales cancel
+        kept, device = self.format.kept, str(x_BTD.device)
+        sizes_BT1, basis_KK = self._sizes(arrays, device).clamp(min=TINY), self.prediction.basis(x_BTD.device)
+        x_BTK = x_BTD.detach()[..., :kept].float() / sizes_BT1
+        z_BTK = self._unpredicted(x_BTK, known.ids)
+        error_BTK = (self._coefficients(arrays, device, known.ids) - z_BTK) @ basis_KK.T
+        harm_BT1 = (g_BTD[..., :kept].float() * error_BTK).sum(-1, keepdim=True)
         squares_B1K = z_BTK.square().sum(1, keepdim=True)
         growth_BTK = z_BTK / (squares_B1K + SMALLEST_SHARE * squares_B1K.mean(-1, keepdim=True) + TINY) / kept
-        return pad(harm_B11 * growth_BTK @ basis_KK.T, (0, self.format.width - kept)).to(g_BTD.dtype)
+        of_direction_BTK = (harm_BT1 * sizes_BT1).sum(1, keepdim=True) / sizes_BT1 * growth_BTK @ basis_KK.T
+        of_size_BT1 = harm_BT1 - (of_direction_BTK * x_BTK).sum(-1, keepdim=True)
+        return pad(of_direction_BTK + of_size_BT1 / kept * x_BTK, (0, self.format.width - kept)).to(g_BTD.dtype)
 
     def observe(self, arrays: Arrays, device: str, known: Known) -> Tensor:
         """Return what both sides learn from a message: sums to be added over all messages of the step."""
@@ -81,34 +99,41 @@ class TransformCodec:
         self._unpacked = None
         return self.prediction.observe(z_BTK, self._predictors(known.ids))
 
-    def _unpredicted(self, tensor: Tensor, known: Known) -> tuple[Tensor, Tensor]:
-        """Return the coefficients [B, T, K] before rounding, and the bf16 scales [B, 1] to which they are relative."""
-        x_BTK = tensor.detach()[..., : self.format.kept].float()
-        scale_B1 = root_mean_square(x_BTK.flatten(1), -1).bfloat16()
-        x_BTK = x_BTK / scale_B1.float().clamp(min=TINY).unsqueeze(-1)
-        if known.ids is not None:
-            x_BTK = x_BTK - self.prediction.of(self._predictors(known.ids))
-        return x_BTK @ self.prediction.basis(x_BTK.device), scale_B1
+    def _unpredicted(self, x_BTK: Tensor, ids: Tensor | None) -> Tensor:
+        """Return the coefficients [B, T, K] before rounding, of channels that were divided by their `_sizes`."""
+        if ids is not None:
+            x_BTK = x_BTK - self.prediction.of(self._predictors(ids))
+        return x_BTK @ self.prediction.basis(x_BTK.device)
+
+    def _sizes(self, arrays: Arrays, device: str) -> Tensor:
+        """Return what a message is relative to: the size of each token [B, T, 1], or for gradients of each sequence.
+
+        Some tokens have far larger activations than the others (Sun et al., arXiv 2402.17762). Without a gain for each
+        token they would be clipped, and the model would grow them further in vain.
+        """
+        scale_B11 = share_memory(arrays[-1]).to(device).view(torch.bfloat16).float().unsqueeze(-1)
+        if not self.format.by_channel:
+            return scale_B11
+        return scale_B11 * from_logarithm(share_memory(arrays[-2]).to(device)).unsqueeze(-1)
 
     def _coefficients(self, arrays: Arrays, device: str, ids: Tensor | None) -> Tensor:
         check_arrays(self.format, arrays, () if ids is None else (len(ids), ids.shape[1] + 1, self.format.width))
         if self._unpacked is None or self._unpacked[0] is not arrays:
-            self._unpacked = arrays, self._unpack(arrays, device, ids)
+            self._unpacked = arrays, self._unpack(arrays, device)
         return self._unpacked[1].to(device)
 
-    def _unpack(self, arrays: Arrays, device: str, ids: Tensor | None) -> Tensor:
+    def _unpack(self, arrays: Arrays, device: str) -> Tensor:
         parts = [share_memory(array).to(device) for array in arrays[:-1]]
         if not self.format.by_channel:
             return decode_rotated(*parts)
-        assert ids is not None, "the number of tokens follows from the ids"
-        return decode_matrix(parts[0], parts[1], ids.shape[1] + 1).mT
+        return decode_matrix(parts[0], parts[1], parts[2].shape[1]).mT
 
     def _sent_channels(self, arrays: Arrays, device: str, ids: Tensor | None) -> Tensor:
         z_BTK = self._coefficients(arrays, device, ids)
         x_BTK = z_BTK @ self.prediction.basis(z_BTK.device).T
         if ids is not None:
             x_BTK = x_BTK + self.prediction.of(self._predictors(ids))
-        return x_BTK * share_memory(arrays[-1]).to(device).view(torch.bfloat16).float().unsqueeze(-1)
+        return x_BTK * self._sizes(arrays, device)
 
     def _predictors(self, ids: Tensor) -> Tensor:
         """Return [B, T + 1] ids, with an unlisted one where `ids` has none.

@@ -27,7 +27,7 @@ def encode_matrix(x_RNM: Tensor, planes: int) -> tuple[Tensor, Tensor]:
     relative = (x_RNM / from_logarithm(sizes_RN1).clamp_(min=TINY)).flatten(0, 1).contiguous()
     bits_RN = allocate_bits(sizes_RN1.squeeze(-1).long(), planes)
     all_planes = pack(to_codes(relative, bits_RN.flatten())).flatten(0, 1)
-    sent_RPW = all_planes.index_select(0, _sent_planes(bits_RN)).unflatten(0, (len(x_RNM), -1))
+    sent_RPW = torch.unflatten(all_planes.index_select(0, _sent_planes(bits_RN)), 0, (len(x_RNM), -1))
     return sizes_RN1.squeeze(-1), pad(sent_RPW, (0, 0, 0, planes - sent_RPW.shape[1]))
 
 
@@ -36,7 +36,7 @@ def decode_matrix(sizes_RN: Tensor, planes_RPW: Tensor, columns: int) -> Tensor:
     bits_RN = allocate_bits(sizes_RN.long(), planes_RPW.shape[1])
     sent = planes_RPW[:, : MOST_BITS * sizes_RN.shape[1]].flatten(0, 1)
     all_planes = sent.new_zeros(8 * sizes_RN.numel(), sent.shape[1]).index_copy_(0, _sent_planes(bits_RN), sent)
-    relative = from_codes(unpack(all_planes.unflatten(0, (-1, 8)), columns), bits_RN.flatten())
+    relative = from_codes(unpack(torch.unflatten(all_planes, 0, (-1, 8)), columns), bits_RN.flatten())
     return relative.view(*sizes_RN.shape, columns) * from_logarithm(sizes_RN).unsqueeze(-1)
 
 

@@ -31,7 +31,8 @@ RIDGE = 1e-4
 class Prediction:
     """The prediction and the basis of the activations or gradients at one boundary.
 
-    Tensors are relative to the root mean square of their sequence, because gradients shrink during a training.
+    Activations are relative to the size of their token, and gradients to that of their sequence: both change as a
+    model trains.
 
     Args:
         vocab_size: number of token ids.

@@ -133,6 +133,14 @@ def test_directions_that_tensors_have_are_learned(direction: str) -> None:
     assert error(codec, x, tokens) < before / 4
 
 
+def test_a_token_with_a_massive_activation_is_not_clipped_and_leaves_the_others_their_accuracy() -> None:
+    codec, known = transform("forward"), Known(ids(1, 256)[:, 1:])
+    x = torch.randn(1, 256, WIDTH, generator=torch.Generator().manual_seed(7))
+    x[0, 9] *= 1000
+    errors = (codec.decode(codec.encode(x, known), known=known) - x).square().sum(-1) / x.square().sum(-1)
+    assert errors.max() < 0.08
+
+
 def test_the_errors_of_similar_gradients_cancel() -> None:
     """All tokens have the same gradient, and most have a tenth of it. Neither kind may have a bias."""
     codec, known = transform("backward"), Known(ids(1, 1024)[:, 1:])
