@@ -38,10 +38,17 @@ class Boundary:
         codecs = {Direction.FORWARD: self.forward, Direction.BACKWARD: self.backward}
         return {direction: codec for direction, codec in codecs.items() if isinstance(codec, TransformCodec)}
 
+    def encode_gradient(self, g_BTD: Tensor, activations: Arrays, known: Known) -> Arrays:
+        """Return the message with the gradient of the activations that came in another message."""
+        if isinstance(self.forward, TransformCodec) and self.forward.format.by_channel:
+            g_BTD = g_BTD * self.forward.received_sizes(activations, str(g_BTD.device))
+        return self.backward.encode(g_BTD, known)
+
     def decode_gradient(self, gradient: Arrays, x_BTD: Tensor, activations: Arrays, known: Known) -> Tensor:
         """Return the gradient of `x_BTD`, which was sent as `activations`, from the message that has come back."""
         g_BTD = self.backward.decode(gradient, str(x_BTD.device), known)
         if isinstance(self.forward, TransformCodec) and self.forward.format.by_channel:
+            g_BTD = (g_BTD / self.forward.received_sizes(activations, str(g_BTD.device))).to(g_BTD.dtype)
             return g_BTD + self.forward.gradient_of_rounding(x_BTD, g_BTD, activations, known)
         return g_BTD
 

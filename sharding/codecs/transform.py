@@ -69,6 +69,16 @@ class TransformCodec:
             return pad(x_BTK, (0, self.format.width - self.format.kept)).to(self._dtype)
         return torch.cat((x_BTK, filling(known.ids, self.format.width - self.format.kept)), -1).to(self._dtype)
 
+    def received_sizes(self, arrays: Arrays, device: str) -> Tensor:
+        """Return the root mean square [B, T, 1] of each token of an activation, with its filled channels; 1 if it is 0.
+
+        Gradients travel multiplied by it. A large token has a small gradient, but changes much with the weights. With
+        the same error as the others, it would dominate the gradient of the weights, and grow without a limit.
+        """
+        share = self.format.kept / self.format.width
+        sizes_BT1 = (share * self._sizes(arrays, device).square() + (1 - share)).sqrt()
+        return sizes_BT1.masked_fill_(sizes_BT1 == 0, 1)
+
     def gradient_of_rounding(self, x_BTD: Tensor, g_BTD: Tensor, arrays: Arrays, known: Known) -> Tensor:
         """Return the gradient [B, T, D] that an activation has because the size of its rounding error depends on it.
 
@@ -109,7 +119,7 @@ class TransformCodec:
         """Return what a message is relative to: the size of each token [B, T, 1], or for gradients of each sequence.
 
         Some tokens have far larger activations than the others (Sun et al., arXiv 2402.17762). Without a gain for each
-        token they would be clipped, and the model would grow them further in vain.
+        token, they would be clipped and make the others less accurate.
         """
         scale_B11 = share_memory(arrays[-1]).to(device).view(torch.bfloat16).float().unsqueeze(-1)
         if not self.format.by_channel:

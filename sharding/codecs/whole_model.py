@@ -42,7 +42,7 @@ class Crossing:
 
     def gradient(self, x_BTD: Tensor, activations: Arrays, g_BTD: Tensor, known: Known) -> Tensor:
         """Return the gradient that the previous stage receives, and add up what both sides learn."""
-        arrays, device = self.boundary.backward.encode(g_BTD, known), str(g_BTD.device)
+        arrays, device = self.boundary.encode_gradient(g_BTD, activations, known), str(g_BTD.device)
         for direction, sums in self.boundary.observe(activations, arrays, known, device).items():
             self._sums[direction] = self._sums[direction] + sums if direction in self._sums else sums
         return self.boundary.decode_gradient(arrays, x_BTD, activations, known)

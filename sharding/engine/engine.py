@@ -228,7 +228,7 @@ class StageEngine:
         sent: Arrays = ()
         if inputs:
             with self.stopwatch.during(Activity.CODEC):
-                sent = self._codecs.before.backward.encode(gradients[0], microbatch.known)
+                sent = self._codecs.before.encode_gradient(gradients[0], microbatch.received, microbatch.known)
         if count:
             for name, one in zip(self._others, gradients[len(inputs) :], strict=True):
                 self._accumulator.add(name, one)

@@ -3,8 +3,8 @@
 The first layers of a language model mostly work out which tokens came last. The receiver knows that from the ids, so
 the sent channels are free for the rest.
 
-The vectors have the size of a new embedding, 1. If they grew with the sent channels, nothing would limit the size of
-these: some tokens would grow a thousandfold and take all bits.
+The vectors have the size of a new embedding, 1. It does not follow that of the sent channels, so the model has a reason
+to keep these at a similar size.
 
 Legend: B batch, T tokens, F channels that are filled, V rows of a table.
 """

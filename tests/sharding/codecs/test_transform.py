@@ -17,6 +17,7 @@ from sharding.codecs.coefficients.matrix_quantizer import decode_matrix, encode_
 from sharding.codecs.coefficients.normal_levels import normal_levels
 from sharding.codecs.coefficients.planes import pack, unpack
 from sharding.codecs.coefficients.prediction import Prediction
+from sharding.codecs.formats import Direction
 from sharding.codecs.transform import TransformCodec
 from sharding.config import CodecConfig, ModelConfig
 
@@ -141,6 +142,18 @@ def test_a_token_with_a_massive_activation_is_not_clipped_and_leaves_the_others_
     assert errors.max() < 0.08
 
 
+def test_the_small_gradient_of_a_large_token_is_as_accurate_as_the_others() -> None:
+    """Its prediction is as large as that of the others, so the difference from it would hide the gradient."""
+    model, tokens = ModelConfig(hidden_size=WIDTH, vocab_size=VOCABULARY), ids(1, 256)
+    boundary, known = build_boundary(CodecConfig(name="transform", ratio=4), model), Known(tokens[:, 1:])
+    x, g = torch.randn(2, 1, 256, WIDTH, generator=torch.Generator().manual_seed(8))
+    teach(boundary.learners[Direction.BACKWARD], g, tokens)
+    x[0, 9], g[0, 9] = 100 * x[0, 9], g[0, 9] / 100
+    arrays = boundary.forward.encode(x, known)
+    back = boundary.decode_gradient(boundary.encode_gradient(g, arrays, known), x, arrays, known)
+    assert (back - g)[0, 9].norm() < 0.4 * g[0, 9].norm()
+
+
 def test_the_errors_of_similar_gradients_cancel() -> None:
     """All tokens have the same gradient, and most have a tenth of it. Neither kind may have a bias."""
     codec, known = transform("backward"), Known(ids(1, 1024)[:, 1:])
@@ -153,7 +166,7 @@ def test_the_errors_of_similar_gradients_cancel() -> None:
 
 
 def test_the_filled_channels_do_not_grow_with_the_sent_ones() -> None:
-    """If they did, the model could grow its activations at no cost, and diverged at high ratios."""
+    """If they did, the model could grow its activations at no cost."""
     codec, known = transform("forward", ratio=12), Known(ids()[:, 1:])
     x = torch.randn(2, 64, WIDTH, generator=torch.Generator().manual_seed(6))
     small, large = (codec.decode(codec.encode(size * x, known), known=known).chunk(2, -1) for size in (1, 64))
@@ -215,8 +228,9 @@ def test_the_sender_learns_that_larger_activations_have_larger_errors() -> None:
     x, known = 5 * torch.randn(2, 256, 32), Known(torch.zeros(2, 255, dtype=torch.int64))
     arrays = boundary.forward.encode(x, known)
     error = boundary.forward.decode(arrays, known=known) - x
-    gradient = boundary.backward.encode(error, known)
-    more = boundary.decode_gradient(gradient, x, arrays, known) - boundary.backward.decode(gradient, known=known)
+    gradient = boundary.encode_gradient(error, arrays, known)
+    sent = boundary.backward.decode(gradient, known=known) / boundary.forward.received_sizes(arrays, "cpu")
+    more = boundary.decode_gradient(gradient, x, arrays, known) - sent
     assert (more * x).sum((1, 2)) == pytest.approx(error.square().sum((1, 2)), rel=0.03)
     assert not boundary.forward.gradient_of_rounding(0 * x, error, boundary.forward.encode(0 * x, known), known).any()
 
