@@ -16,7 +16,6 @@ from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.steps.pipeline_simulation import BoundaryBytes, StageReplica
 from orchestrator.planning.steps.planned_step import PlannedStep, StepForecast
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
-from sharding.plan.partition import stage_parameters
 
 HANDLING_S = 0.004
 """A message is handled by two processes on its way from shard to shard, in addition to the network's delay."""
@@ -24,8 +23,6 @@ HEADER_BYTES, ROUTE_BYTES = 350, 66
 """Of a message between stages, besides its tensors; and more for each stage of its route."""
 DECISION_BYTES, MEMBER_BYTES = 1000, 400
 """Of a decision, and more for each member (`scripts/bench hostile --only proofs`)."""
-UPDATE_FLOPS = 200.0
-"""Exporting the gradient of a parameter and updating it takes as long as this many FLOPs of a matrix product."""
 
 
 @dataclass(frozen=True)
@@ -83,24 +80,28 @@ class LayoutForecasts:
             BoundaryBytes(*(header + tokens * boundary_bytes_per_token(codec, costs.model, way) for way in Direction))
             for codec in map(config.codec.at, range(layout.stages - 1))
         ]
-        replicas, updates = list[StageReplica](), list[float]()
+        replicas = list[StageReplica]()
         for stage, group in zip(stages_of(layout.layers), layout.groups, strict=True):
-            cost, update = costs.of(stage), UPDATE_FLOPS * stage_parameters(costs.model, stage)
+            cost = costs.of(stage)
             for participant in (self.participants[number] for number in group):
                 home = participant.connection
                 connection = dataclasses.replace(home, delay_s=home.delay_s + HANDLING_S)
                 seconds = tokens * cost.flops / participant.flops + cost.microbatch_s
                 replicas.append(StageReplica(stage.index, seconds, connection))
-                updates.append(update / participant.flops)
         return PlannedStep(
             replicas,
             layout.num_microbatches,
             boundaries,
             [costs.gradient_bytes(stage) for stage in stages_of(layout.layers)],
             schedule_of(config.train),
-            max(updates),
+            self._update_s(layout.layers, layout.groups),
             DECISION_BYTES + MEMBER_BYTES * len(replicas),
         )
+
+    def _update_s(self, layers: Sequence[int], groups: Groups) -> float:
+        """Return the longest update of all participants."""
+        slowest = (min(self.participants[number].flops for number in group) for group in groups)
+        return max(map(self.costs.update_s, stages_of(layers), slowest))
 
     def fits_message(self, microbatch_size: int) -> bool:
         """Whether the activation of a microbatch is small enough for a message."""
@@ -110,7 +111,7 @@ class LayoutForecasts:
     def estimate(self, layers: Sequence[int], groups: Groups, numbers: Sequence[int]) -> Floats:
         """Return about how long a step takes with each of these numbers of microbatches."""
         train, stages = self._config.train, stages_of(layers)
-        return estimate_seconds(
+        return self._update_s(layers, groups) + estimate_seconds(
             self.participants,
             groups,
             [self.costs.of(stage) for stage in stages],

@@ -9,7 +9,7 @@ from statistics import fmean
 from actors.interface.spec import BYTES_PER_PARAMETER
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.layouts.placement import StageCost
-from sharding.codecs.coefficients.table_size import learned_sums
+from sharding.codecs.coefficients.table_size import learned_sums, learning_flops
 from sharding.codecs.formats import Direction, TransformFormat, boundary_bytes_per_token, message_format
 from sharding.config import CodecConfig, ModelConfig
 from sharding.plan.flops import BACKWARD_COST, forward_flops
@@ -26,6 +26,12 @@ CODEC_FLOPS = 150.0
 """Encoding or decoding a value as int8 takes as long as this many FLOPs of a matrix product, measured on a CPU core."""
 TRANSFORM_PRODUCTS = 10
 """Each side of a boundary with `transform` multiplies a token by about so many K x K matrices."""
+UPDATE_FLOPS = 200.0
+"""Exporting the gradient of a parameter and updating it takes as long as this many FLOPs of a matrix product."""
+LEARNING_SHARE = 0.25
+"""`transform` learns in float64, at this share of the speed at which a CPU trains."""
+LEARNING_FLOPS_PER_S = 70e9
+"""It learns on the CPU, so at most at this speed, whatever GPU there is: that of four cores."""
 BLOCK_S = 0.0015
 """Time to start the operations of one block for a microbatch, forward and backward, measured on a CPU core."""
 
@@ -70,6 +76,12 @@ class StageCosts:
         """Return the size of what the replicas of a stage average."""
         sums = sum(len(Direction) * sum(learned_sums(self.model.vocab_size, kept)) for kept in self._channels(stage))
         return float(GRADIENT_BYTES * (stage_parameters(self.model, stage) + sums))
+
+    def update_s(self, stage: StageSpec, flops_per_s: float) -> float:
+        """Return how long a participant of this speed updates its stage, with what its codecs learn."""
+        learning = sum(len(Direction) * learning_flops(self.model.vocab_size, kept) for kept in self._channels(stage))
+        learning_s = learning / min(LEARNING_SHARE * flops_per_s, LEARNING_FLOPS_PER_S)
+        return UPDATE_FLOPS * stage_parameters(self.model, stage) / flops_per_s + learning_s
 
     def _codecs(self, stage: StageSpec) -> Iterator[tuple[CodecConfig, Direction]]:
         """Yield the codec of each boundary of a stage, and the direction in which the stage sends there."""

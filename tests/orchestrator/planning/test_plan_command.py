@@ -65,7 +65,7 @@ def test_fewer_bytes_help_slow_links_and_larger_steps_help_averaging() -> None:
     links, averaging = speeds("emulate.up_mbps=0.5"), speeds("layout.replicas=2", "emulate.up_mbps=2")
     assert links["codec.name=dense"] < 0.5 and links["codec.name=transform"] > 1.5 > links["train.num_microbatches=64"]
     assert averaging["train.num_microbatches=64"] > 1.5
-    assert speeds()["codec.name=transform"] == pytest.approx(1, abs=0.05)
+    assert 0.9 < speeds()["codec.name=transform"] < 1, "with fast links, it only costs time"
 
 
 def plan(capsys: pytest.CaptureFixture[str], *arguments: str) -> str:

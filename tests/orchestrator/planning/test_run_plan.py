@@ -105,4 +105,5 @@ def test_a_single_stage_has_no_codec_and_a_larger_step_hides_its_averaging() -> 
     (change,) = setting_changes(run, participants, RunLayout((2,), ((0, 1),), 2, 6))
     costs = LayoutForecasts(run, participants).step(RunLayout((2,), ((0, 1),), 2, 6))
     computing_s, averaging_s = 3 * costs.replicas[0].microbatch_s, costs.gradient_bytes[0] / 1e4
-    assert change.speed == pytest.approx((computing_s + averaging_s) / (computing_s + averaging_s / 4))
+    once_s = averaging_s + costs.update_s
+    assert change.speed == pytest.approx((computing_s + once_s) / (computing_s + once_s / 4))

@@ -7,6 +7,7 @@ import math
 import numpy as np
 import pytest
 import torch
+from torch.utils.flop_counter import FlopCounterMode
 
 from sharding.codecs.base import Known
 from sharding.codecs.boundary import build_boundary
@@ -17,6 +18,7 @@ from sharding.codecs.coefficients.matrix_quantizer import decode_matrix, encode_
 from sharding.codecs.coefficients.normal_levels import normal_levels
 from sharding.codecs.coefficients.planes import pack, unpack
 from sharding.codecs.coefficients.prediction import Prediction
+from sharding.codecs.coefficients.table_size import learning_flops
 from sharding.codecs.formats import Direction
 from sharding.codecs.transform import TransformCodec
 from sharding.config import CodecConfig, ModelConfig
@@ -240,3 +242,11 @@ def test_sizes_travel_as_sixteenths_of_a_doubling_and_zero_stays_zero() -> None:
     assert steps.tolist() == [0, 0, 112, 128, 144, 255]
     assert from_logarithm(steps).tolist() == pytest.approx([0, 0, 0.5, 1, 2, 2 ** (127 / 16)])
     assert from_logarithm(torch.tensor([1])).item() == pytest.approx(2 ** (-127 / 16))
+
+
+def test_the_flops_of_learning_are_those_that_torch_counts() -> None:
+    prediction = Prediction(vocab_size=100, kept=256, rate=0.5)
+    sums = prediction.observe(torch.randn(2, 400, 256), torch.randint(100, (2, 401)))
+    with FlopCounterMode(display=False) as counter:
+        prediction.learn(sums)
+    assert learning_flops(100, 256) == pytest.approx(counter.get_total_flops(), rel=0.06), "numpy does small blocks"
