@@ -20,7 +20,8 @@ from typing import Any
 
 import psutil
 
-from orchestrator.testbed.cluster import CpuUsage, bench_cluster, step_durations
+from orchestrator.testbed.cluster import bench_cluster, step_durations
+from orchestrator.testbed.cpu_usage import CpuUsage
 
 INTERVAL, STEPS = 3, 12
 STEP_S = 10.0

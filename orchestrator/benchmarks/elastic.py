@@ -13,7 +13,8 @@ from statistics import median
 from typing import Any
 
 from orchestrator.benchmarks.memory_growth import measure_memory_growth
-from orchestrator.testbed.cluster import PHASES, SMALL_MODEL, CpuUsage, bench_cluster, step_durations
+from orchestrator.testbed.cluster import PHASES, SMALL_MODEL, bench_cluster, step_durations
+from orchestrator.testbed.cpu_usage import CpuUsage
 from orchestrator.testbed.verify import relative_error, steps_lost
 
 PACE = ["emulate.tokens_per_s=110", "train.num_microbatches=16"]

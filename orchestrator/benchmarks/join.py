@@ -7,7 +7,8 @@ from itertools import pairwise
 from statistics import median
 from typing import Any
 
-from orchestrator.testbed.cluster import CpuUsage, bench_cluster
+from orchestrator.testbed.cluster import bench_cluster
+from orchestrator.testbed.cpu_usage import CpuUsage
 
 LINK_MBPS = 80.0
 STEP_S = 60.0

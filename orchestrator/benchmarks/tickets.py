@@ -18,7 +18,8 @@ from pathlib import Path
 from typing import Any
 
 from orchestrator.installation.import_path import ROOT
-from orchestrator.testbed.cluster import BenchCluster, CpuUsage, bench_cluster
+from orchestrator.testbed.cluster import BenchCluster, bench_cluster
+from orchestrator.testbed.cpu_usage import CpuUsage
 
 RUN_ID = "with-a-ticket"
 SETTINGS = [

@@ -1,4 +1,4 @@
-"""A Ray cluster for several runs, for tests and benchmarks, and measures of their reports and of CPU usage."""
+"""A Ray cluster for several runs, for tests and benchmarks, and measures of their reports."""
 
 from __future__ import annotations
 
@@ -124,26 +124,3 @@ def step_durations(report: dict[str, Any], skip: int = 2) -> list[float]:
     """Return the seconds from commit to commit, without the first `skip` commits."""
     times = [step["time"] for step in report["steps"]][skip:]
     return [after - before for before, after in pairwise(times)]
-
-
-class CpuUsage:
-    """Measures the CPU usage of the machine while it is entered, over all times together."""
-
-    def __init__(self) -> None:
-        self._busy = self._all = 0.0
-
-    def __enter__(self) -> CpuUsage:
-        self._before = psutil.cpu_times()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        after = psutil.cpu_times()
-        spent = {name: getattr(after, name) - getattr(self._before, name) for name in after._fields}
-        idle = spent["idle"] + spent.get("iowait", 0.0)
-        self._all += sum(spent.values())
-        self._busy += sum(spent.values()) - idle
-
-    @property
-    def busy_share(self) -> float:
-        """Share of all cores' time that was not idle, between 0 and 1."""
-        return self._busy / self._all if self._all else 0.0

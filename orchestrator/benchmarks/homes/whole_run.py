@@ -16,7 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from orchestrator.run.participants.tickets import Ticket
-from orchestrator.testbed.cluster import SMALL_MODEL, BenchCluster, CpuUsage
+from orchestrator.testbed.cluster import SMALL_MODEL, BenchCluster
+from orchestrator.testbed.cpu_usage import CpuUsage
 from orchestrator.testbed.netlab.lab import lab
 from orchestrator.testbed.netlab.machine import UserMachine
 from orchestrator.testbed.netlab.nat import (

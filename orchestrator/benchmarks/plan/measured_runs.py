@@ -10,7 +10,8 @@ from orchestrator.benchmarks.plan.compared_step import ComparedStep
 from orchestrator.config.loading import load
 from orchestrator.planning.layouts.configured import configured_run
 from orchestrator.planning.layouts.forecasts import LayoutForecasts
-from orchestrator.testbed.cluster import CpuUsage, bench_cluster, step_durations
+from orchestrator.testbed.cluster import bench_cluster, step_durations
+from orchestrator.testbed.cpu_usage import CpuUsage
 
 COMMON = [
     "model.hidden_size=64",
@@ -57,6 +58,14 @@ RUNS: dict[str, list[str]] = {
         "emulate.up_mbps=0.5",
         "emulate.delay_ms=25",
     ],
+    "3 stages of 2, slow links, transform": [
+        "layout.stages=3",
+        "layout.replicas=2",
+        "codec.name=transform",
+        "emulate.tokens_per_s=800",
+        "emulate.up_mbps=2",
+        "emulate.delay_ms=25",
+    ],
     "5 stages, long delay": [
         "layout.stages=5",
         "train.max_in_flight=2",
@@ -100,13 +109,14 @@ def predicted_seconds(settings: Sequence[str]) -> float:
 
 def compare(only: str) -> dict[str, float]:
     """Run all simulations whose name contains `only`, and return the figures."""
-    found, cpu = dict[str, ComparedStep](), CpuUsage()
+    found, reports, cpu = dict[str, ComparedStep](), [], CpuUsage()
     with bench_cluster() as bench:
         for number, (name, settings) in enumerate((name, one) for name, one in RUNS.items() if only in name):
             settings = [*COMMON, *settings]
             with cpu:
                 report = bench.run("simulate", settings, f"plan{number}", seconds=300)
+            reports.append(report)
             run = found[name] = ComparedStep(predicted_seconds(settings), median(step_durations(report)))
             sys.stderr.write(f"{name}: {run}\n")
-    errors = [run.error for run in found.values()]
-    return {"plan_error_p50": median(errors), "plan_error_max": max(errors), "cpu_busy_share": cpu.busy_share}
+    errors, busy = [run.error for run in found.values()], cpu.busy_share_in_steps(reports)
+    return {"plan_error_p50": median(errors), "plan_error_max": max(errors), "cpu_busy_share": busy}

@@ -5,10 +5,11 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Sequence
 from statistics import fmean
-from typing import Self
+from typing import Any, Self
 
 from orchestrator.benchmarks.wan.wan_run import STAGES, WanRun
-from orchestrator.testbed.cluster import BenchCluster, CpuUsage, bench_cluster, step_durations
+from orchestrator.testbed.cluster import BenchCluster, bench_cluster, step_durations
+from orchestrator.testbed.cpu_usage import CpuUsage
 
 
 class RealRuns:
@@ -17,7 +18,7 @@ class RealRuns:
     def __init__(self) -> None:
         self._open = contextlib.ExitStack()
         self._cluster: BenchCluster | None = None
-        self._count = 0
+        self._reports: list[dict[str, Any]] = []
         self._cpu = CpuUsage()
 
     def __enter__(self) -> Self:
@@ -30,9 +31,9 @@ class RealRuns:
         """Make a run."""
         if self._cluster is None:
             self._cluster = self._open.enter_context(bench_cluster())
-        self._count += 1
         with self._cpu:
-            report = self._cluster.run("simulate", settings, f"wan{self._count}", seconds=900)
+            report = self._cluster.run("simulate", settings, f"wan{len(self._reports)}", seconds=900)
+        self._reports.append(report)
         seconds, tokens = fmean(step_durations(report, skip=0)), sum(step["tokens"] for step in report["steps"])
         return WanRun(
             seconds,
@@ -43,4 +44,4 @@ class RealRuns:
 
     def figures(self) -> dict[str, float]:
         """Return what tells whether the machine was idle enough."""
-        return {"cpu_busy_share": self._cpu.busy_share} if self._count else {}
+        return {"cpu_busy_share": self._cpu.busy_share_in_steps(self._reports)} if self._reports else {}
