@@ -9,6 +9,7 @@ scripts/bench wan [--virtual] [--only FIGURE ...] [--set section.key=value ...] 
 scripts/bench hostile [--only flood|dials|memory|proofs|mutations] [--json PATH]
 scripts/bench homes [--run | --large] [--mbytes N] [--json PATH] [--repeats N]
 scripts/bench codecs [--short | --search] [--codec NAME] [--json PATH]
+scripts/bench drift [--codec NAME] [--json PATH]
 scripts/bench tickets [--json PATH] [section.key=value ...]
 scripts/bench local [--only FIGURE ...] [--json PATH]
 scripts/bench gpu [--preset PRESET ...] [--device cpu] [--json PATH]
@@ -33,6 +34,7 @@ from rich.table import Table
 from orchestrator.benchmarks import checkpoint, elastic, tickets
 from orchestrator.benchmarks.codecs import command as codecs
 from orchestrator.benchmarks.devices import gpu, local
+from orchestrator.benchmarks.drift import command as drift
 from orchestrator.benchmarks.homes import links as homes
 from orchestrator.benchmarks.hostile import measure as hostile
 from orchestrator.benchmarks.membership import processes
@@ -64,6 +66,7 @@ BENCHMARKS = {
     "plan": plan,
     "wan": wan,
     "codecs": codecs,
+    "drift": drift,
     "hostile": hostile,
     "homes": homes,
     "local": local,
