@@ -99,14 +99,15 @@ def reason(plan: RunPlan) -> str:
     best = plan.best
     stages, replicas = best.layout.stages, len(best.layout.groups[0])
     text = f"{_number(stages, 'stage')} with {_number(replicas, 'participant')} each {'is' if stages == 1 else 'are'} "
-    text += "the fastest."
     others = [one for one in plan.layouts if one.layout.stages != stages]
+    text += "the best." if any(one.forecast.seconds < best.forecast.seconds for one in others) else "the fastest."
     fewer = next((one for one in others if one.layout.stages < stages), None)
     more = next((one for one in others if one.layout.stages > stages), None)
     for other in (fewer, more):
         if other is not None:
             longer = other.forecast.seconds / best.forecast.seconds - 1
-            text += f" With {other.layout.stages}, a step takes {share(longer)} longer."
+            text += f" With {other.layout.stages}, a step takes {share(abs(longer))} "
+            text += "longer." if longer >= 0 else "less time: too little for more stages."
     if spare := len(plan.participants) - len(best.members):
         verb = "is" if spare == 1 else "are"
         text += f" {_number(spare, 'participant')} {verb} spare: with more in the stages, a step takes longer."

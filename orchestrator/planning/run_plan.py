@@ -15,6 +15,10 @@ from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.setting_changes import SettingChange, setting_changes
 from sharding.plan.partition import partition
 
+TOLERANCE = 0.03
+"""A layout with fewer stages is better even if its step takes this much longer, which is a plan's usual error. Each
+further boundary costs traffic, adds a codec's error, and is one more place where the run can lose a stage."""
+
 
 @dataclass(frozen=True)
 class RunPlan:
@@ -25,7 +29,7 @@ class RunPlan:
     configured: PlannedLayout | None
     """The layout of the config; None if it does not fit the participants."""
     layouts: Sequence[PlannedLayout]
-    """The best layout for each of some numbers of stages, the fastest first."""
+    """The best layout for each of some numbers of stages: the best of all, then the others by their speed."""
     changes: Sequence[SettingChange]
     """What other settings would do to the speed of the best layout."""
     tokens: float
@@ -33,7 +37,7 @@ class RunPlan:
 
     @property
     def best(self) -> PlannedLayout:
-        """The fastest layout, with the timeline of its step."""
+        """The layout with the fewest stages of those that are about the fastest, with the timeline of its step."""
         return self.layouts[0]
 
 
@@ -63,10 +67,12 @@ def plan_run(
     configured = forecasts.forecast(layout) if layout is not None else None
     if configured is not None and configured.forecast.seconds <= layouts[0].forecast.seconds:
         layouts = [configured, *(one for one in layouts if one.layout.stages != configured.layout.stages)]
-    best = forecasts.forecast(layouts[0].layout, record=True)
+    longest = (1 + TOLERANCE) * layouts[0].forecast.seconds
+    chosen = min((one for one in layouts if one.forecast.seconds <= longest), key=lambda one: one.layout.stages)
+    best, others = forecasts.forecast(chosen.layout, record=True), [one for one in layouts if one is not chosen]
     changes = setting_changes(config, participants, best.layout)
     total = tokens or run_tokens(config)
-    return RunPlan(forecasts.costs, participants, configured, [best, *layouts[1:]], changes, total)
+    return RunPlan(forecasts.costs, participants, configured, [best, *others], changes, total)
 
 
 def _why_nothing_fits(config: RunConfig, participants: int) -> str:

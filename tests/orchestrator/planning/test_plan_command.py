@@ -92,7 +92,7 @@ def test_a_plan_for_a_file_of_participants_as_json(tmp_path: Path, capsys: pytes
     found: dict[str, Any] = json.loads(plan(capsys, "--participants", str(people), "--tokens", "1e9", "--json"))
     best = found["best"]
     assert best["days"] == pytest.approx(1e9 / best["tokens_per_s"] / 86400)
-    assert best["step_s"] == min(layout["step_s"] for layout in found["layouts"])
+    assert best["step_s"] <= 1.03 * min(layout["step_s"] for layout in found["layouts"])
     assert sum(best["layers_per_stage"]) == 6
     assert len(found["participants"]) == best["stages"] * best["replicas"] <= 5
     assert all(0 < one["computes"] <= 1 and one["gb_up_per_day"] > 0 for one in found["participants"])

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from orchestrator.planning import run_plan
 from orchestrator.planning.layouts import search
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, RunLayout
 from orchestrator.planning.layouts.search import find_layouts
 from orchestrator.planning.machines.participant import PlannedParticipant
+from orchestrator.planning.plan_text import reason
 from orchestrator.planning.run_plan import RunPlan, plan_run
 from orchestrator.planning.setting_changes import setting_changes
 from orchestrator.planning.steps.connections import HomeConnection
@@ -42,6 +44,18 @@ def test_the_best_layout_has_a_timeline_and_is_no_slower_than_that_of_the_config
     assert seconds == sorted(seconds) and seconds[0] <= found.configured.forecast.seconds
     assert sorted(one.layout.stages for one in found.layouts) == [2, 3, 4]
     assert [bool(one.forecast.pipeline.passes) for one in found.layouts] == [True, False, False]
+
+
+def test_more_stages_are_not_chosen_for_a_gain_that_a_plan_cannot_tell(monkeypatch: pytest.MonkeyPatch) -> None:
+    def found() -> RunPlan:
+        return plan(alike(3, 1e4), "model.num_layers=12")
+
+    three, two = found().layouts
+    gain = two.forecast.seconds / three.forecast.seconds - 1
+    for tolerance, stages, words in ((0.99 * gain, [3, 2], "longer"), (1.01 * gain, [2, 3], "less time")):
+        monkeypatch.setattr(run_plan, "TOLERANCE", tolerance)
+        assert [one.layout.stages for one in found().layouts] == stages
+        assert f"% {words}" in reason(found())
 
 
 def test_a_config_that_is_as_fast_as_the_best_layout_takes_its_place() -> None:
