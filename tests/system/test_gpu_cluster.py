@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 from ray.cluster_utils import Cluster as RayCluster
 
+from orchestrator.run.local.ray_privacy import private_api_server
 from tests.system.conftest import PACED, ROOT, Cluster, committed, wait_for
 from tests.system.fork_server import FORKED
 
@@ -46,7 +47,8 @@ def gpus(forks: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterat
         monkeypatch.setenv("RAY_TMPDIR", folder)  # Ray writes the address of its newest cluster there
         (Path(folder) / "ray").mkdir()
         options = {"num_cpus": 2, "num_gpus": 0, "include_dashboard": False, "no_monitor": True, **NODE}
-        nodes = RayCluster(initialize_head=True, head_node_args=options)
+        with private_api_server(Path(folder)):
+            nodes = RayCluster(initialize_head=True, head_node_args=options)
         running = Cluster(nodes.address, tmp_path / "out", os.getpid())
         try:
             for _ in range(2):

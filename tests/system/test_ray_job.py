@@ -23,6 +23,7 @@ import pytest
 import yaml
 
 from orchestrator.run.local.local_cluster import use_token
+from orchestrator.run.local.ray_privacy import private_environment
 from tests.ports import free_ports
 from tests.system.conftest import PACED, ROOT, SMALL, wait_for
 
@@ -89,7 +90,7 @@ def head() -> Iterator[Head]:
             f"--object-store-memory={128 << 20}",
         ]
         variables = {
-            "HOME": str(folder),
+            **private_environment(folder),
             "PYTHONUNBUFFERED": "1",
             "RAY_TMPDIR": str(folder),
             "RAY_metrics_report_interval_ms": "1000",

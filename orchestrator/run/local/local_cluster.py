@@ -29,6 +29,7 @@ import psutil
 
 from actors.interface.errors import reason
 from orchestrator.installation.import_path import ROOT
+from orchestrator.run.local.ray_privacy import private_api_server
 
 _SOURCES = "TESSERA_CLUSTER_SOURCES"
 START_TIMEOUT_S = 600.0
@@ -185,16 +186,17 @@ def main() -> None:
     terminated = threading.Event()
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
-        ray.init(
-            include_dashboard=options["dashboard"],
-            object_store_memory=options["object_store_mb"] << 20,
-            _temp_dir=os.path.join(options["temp"], "r"),  # Ray opens it to all users, but not the folder around it
-            _node_ip_address="127.0.0.1",
-            num_cpus=os.cpu_count(),
-            configure_logging=True,
-            logging_level=logging.WARNING,
-            log_to_driver=False,
-        )
+        with private_api_server(Path(options["temp"], "home")):
+            ray.init(
+                include_dashboard=options["dashboard"],
+                object_store_memory=options["object_store_mb"] << 20,
+                _temp_dir=os.path.join(options["temp"], "r"),  # Ray opens it to all users, but not its parent
+                _node_ip_address="127.0.0.1",
+                num_cpus=os.cpu_count(),
+                configure_logging=True,
+                logging_level=logging.WARNING,
+                log_to_driver=False,
+            )
     except Exception as error:  # whatever Ray raises is reported to the driver
         sys.stdout.write(f"{reason(error)}\n")
         sys.stdout.flush()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import io
 import json
 import shutil
@@ -81,6 +82,7 @@ def test_ray_gets_a_folder_inside_the_private_one(short: Path, monkeypatch: pyte
     fake.get_runtime_context = lambda: types.SimpleNamespace(gcs_address="127.0.0.1:1")
     options = {"dashboard": False, "object_store_mb": 1, "temp": str(short)}
     monkeypatch.setitem(sys.modules, "ray", fake)
+    monkeypatch.setattr(local_cluster, "private_api_server", contextlib.nullcontext)
     monkeypatch.setattr(sys, "argv", ["local_cluster", json.dumps(options)])
     monkeypatch.setattr(sys, "stdin", io.StringIO("end\n"))
     monkeypatch.setattr(local_cluster.signal, "signal", lambda *_: None)
