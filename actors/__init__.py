@@ -1,4 +1,1 @@
-"""Participants: their processes, shards, membership, step protocol and transport. Words: docs/glossary.md.
-
-Imports: nothing else of the project.
-"""
+"""Participants: their processes, shards, membership, step protocol and transport. Words: docs/glossary.md."""

@@ -1,4 +1,1 @@
-"""Checkpoints of a model that no process holds as a whole: write, commit, read, verify. See docs/checkpoints.md.
-
-Imports: checkpoint.format, checkpoint.storage.
-"""
+"""Checkpoints of a model that no process holds as a whole: write, commit, read, verify. See docs/checkpoints.md."""

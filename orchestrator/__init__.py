@@ -1,4 +1,1 @@
-"""The user's side: command line, config, data, launching, telemetry, simulation, benchmarks.
-
-Imports: orchestrator.cli, orchestrator.installation.
-"""
+"""The user's side: command line, config, data, launching, telemetry, simulation, benchmarks."""

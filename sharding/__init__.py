@@ -1,4 +1,1 @@
-"""The model: its partition into stages, and the computation of one stage.
-
-Imports: nothing else of the project.
-"""
+"""The model: its partition into stages, and the computation of one stage."""

@@ -1,5 +1,1 @@
-"""Finding participants and being found: a file with addresses, the local network, and a port in the home router.
-
-Imports: actors.messaging, actors.run_events, actors.transport.connections, actors.transport.gossip, checkpoint.format,
-    checkpoint.storage.
-"""
+"""Finding participants and being found: a file with addresses, the local network, and a port in the home router."""

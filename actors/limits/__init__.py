@@ -1,4 +1,1 @@
-"""What the owner of a machine lets a participant use: time, traffic, and a share of the processor or GPU.
-
-Imports: checkpoint.storage.
-"""
+"""What the owner of a machine lets a participant use: time, traffic, and a share of the processor or GPU."""

@@ -1,4 +1,1 @@
-"""What happens in a run, as typed records: one dataclass for each kind, with its fields and its sentence.
-
-Imports: nothing else of the project.
-"""
+"""What happens in a run, as typed records: one dataclass for each kind, with its fields and its sentence."""

@@ -1,4 +1,1 @@
-"""The files of a checkpoint: names, indexes, receipts, the manifest.
-
-Imports: nothing else of the project.
-"""
+"""The files of a checkpoint: names, indexes, receipts, the manifest."""

@@ -1,4 +1,1 @@
-"""A stage's whole state as one file: on the own disk, and on its way between replicas.
-
-Imports: checkpoint, checkpoint.format, checkpoint.storage.
-"""
+"""A stage's whole state as one file: on the own disk, and on its way between replicas."""

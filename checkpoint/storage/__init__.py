@@ -1,4 +1,1 @@
-"""Places for files: fsspec stores, and the local disk.
-
-Imports: checkpoint.format.
-"""
+"""Places for files: fsspec stores, and the local disk."""

@@ -1,4 +1,1 @@
-"""Training data: settings, errors and hashes. `corpus` reads text, `tokens` encodes it, `samples` makes microbatches.
-
-Imports: nothing else of the project.
-"""
+"""Training data: `corpus` reads text, `tokens` encodes it, `samples` makes microbatches."""

@@ -1,4 +1,1 @@
-"""What an installation of Tessera consists of: versions, its packages on the import path, run configs.
-
-Imports: nothing else of the project.
-"""
+"""What an installation of Tessera consists of: versions, its packages on the import path, run configs."""

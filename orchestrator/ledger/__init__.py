@@ -1,4 +1,1 @@
-"""What proves a finished run: its first participants, signed by the owner, and all decisions with their signatures.
-
-Imports: actors.steps.consensus, actors.transport.wire, orchestrator.telemetry.format.
-"""
+"""What proves a finished run: its first participants, signed by the owner, and all decisions with their signatures."""

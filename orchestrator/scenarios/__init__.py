@@ -1,4 +1,1 @@
-"""Scheduled joins and leaves, written as sentences or replayed from traces of real machines.
-
-Imports: nothing else of the project.
-"""
+"""Scheduled joins and leaves, written as sentences or replayed from traces of real machines."""

@@ -1,4 +1,1 @@
-"""Virtual time: clock, network, nodes and random faults. One seed replays a run exactly.
-
-Imports: actors.interface.
-"""
+"""Virtual time: clock, network, nodes and random faults. One seed replays a run exactly."""

@@ -1,4 +1,1 @@
-"""Codecs encode tensors at the boundary between two stages as arrays for messages, and decode them.
-
-Imports: sharding, sharding.codecs.coefficients, sharding.model, sharding.plan.
-"""
+"""Codecs encode tensors at the boundary between two stages as arrays for messages, and decode them."""

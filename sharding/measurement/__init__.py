@@ -1,4 +1,1 @@
-"""Measures one shard: seconds by activity, and the speed and memory of its device.
-
-Imports: nothing else of the project.
-"""
+"""Measures one shard: seconds by activity, and the speed and memory of its device."""

@@ -1,4 +1,1 @@
-"""The decoder as torch modules, one for each stage, and the loss.
-
-Imports: sharding, sharding.parallel, sharding.plan.
-"""
+"""The decoder as torch modules, one for each stage, and the loss."""

@@ -1,4 +1,1 @@
-"""SGD, AdamW and Muon, with equal bits on all machines.
-
-Imports: sharding, sharding.parallel.
-"""
+"""SGD, AdamW and Muon, with equal bits on all machines."""

@@ -1,4 +1,1 @@
-"""The local devices of a participant: their ranks, and layers that are split over them (tensor parallelism).
-
-Imports: sharding.plan.
-"""
+"""The local devices of a participant: their ranks, and layers that are split over them (tensor parallelism)."""

@@ -1,4 +1,1 @@
-"""Model presets and parameter counts, the partition of layers into stages, the learning rate; without torch.
-
-Imports: sharding.
-"""
+"""Model presets and parameter counts, the partition of layers into stages, the learning rate; without torch."""

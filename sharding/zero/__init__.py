@@ -1,4 +1,1 @@
-"""How DeepSpeed's ZeRO is set up: its config, optimizer state on disk, and memory for its updates.
-
-Imports: sharding.
-"""
+"""How DeepSpeed's ZeRO is set up: its config, optimizer state on disk, and memory for its updates."""

@@ -1,1 +1,1 @@
-"""The shape of the tree: sizes, import rules, cycles, duplicate names. `scripts/shape` prints them, tests hold them."""
+"""The shape of the tree: import rules, cycles, and what the docs name."""

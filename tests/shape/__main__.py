@@ -1,4 +1,4 @@
-"""Prints the shape of the tree: sizes, cycles, duplicate class names, files in each folder."""
+"""Prints the shape of the tree: sizes and import cycles."""
 
 from __future__ import annotations
 
@@ -40,13 +40,6 @@ def main() -> None:
         console.print(f"import cycles between {what}: {len(found)}")
         for group in found:
             console.print(f"  {', '.join(group)}")
-    duplicates = measures.class_names(modules.values())
-    console.print(f"class names that are defined more than once: {len(duplicates)}")
-    for name, places in duplicates.items():
-        console.print(f"  {name}: {', '.join(places)}")
-    console.print("files in each folder:")
-    for folder, count in sorted(measures.folder_sizes(modules.values()).items(), key=lambda item: (-item[1], item[0])):
-        console.print(f"  {count:3} {folder}")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Sizes of files, functions and folders, and class names that stand for more than one thing."""
+"""Sizes of files and functions."""
 
 from __future__ import annotations
 
@@ -31,27 +31,6 @@ def function_sizes(modules: Iterable[Module]) -> list[Size]:
         for node in ast.walk(module.tree)
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
     )
-
-
-def folder_sizes(modules: Iterable[Module]) -> dict[str, int]:
-    """Return folder -> number of Python files in it, `__init__.py` included."""
-    counts: dict[str, int] = defaultdict(int)
-    for module in modules:
-        counts[module.folder] += 1
-    return dict(counts)
-
-
-def class_names(modules: Iterable[Module]) -> dict[str, list[str]]:
-    """Return the names that more than one class has -> the modules that define them.
-
-    A class whose docstring says `Not the <name> of <module>` is left out: its author knows of the other one.
-    """
-    places: dict[str, list[str]] = defaultdict(list)
-    for module in modules:
-        for node in module.tree.body:
-            if isinstance(node, ast.ClassDef) and f"Not the `{node.name}` of" not in (ast.get_docstring(node) or ""):
-                places[node.name].append(module.name)
-    return {name: where for name, where in sorted(places.items()) if len(where) > 1}
 
 
 def quantile(sizes: list[Size], share: float) -> int:

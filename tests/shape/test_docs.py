@@ -60,14 +60,3 @@ def test_every_file_and_class_in_backticks_exists(page: Path) -> None:
     assert not missing, f"these do not exist: {', '.join(missing)}"
     unknown = sorted(named(page, CLASS) - classes())
     assert not unknown, f"there are no such classes: {', '.join(unknown)}"
-
-
-def test_the_architecture_page_shows_every_folder() -> None:
-    page = (ROOT / "docs" / "architecture.md").read_text()
-    shown, parents = set(), [""]
-    for indent, folder in re.findall(r"^((?: {4})*)(\w+/)", page, re.MULTILINE):
-        depth = len(indent) // 4
-        parents[depth + 1 :] = [parents[depth] + folder]
-        shown.add(parents[-1])
-    folders = {module.folder.replace(".", "/") + "/" for module in load().values()}
-    assert not shown ^ folders

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import re
 from functools import cache
 
 import pytest
@@ -55,15 +54,6 @@ def test_there_is_no_import_cycle_between_files_or_folders() -> None:
     """Type-checking and local imports count, too."""
     assert cycles(file_graph(modules())) == []
     assert cycles(folder_graph(modules())) == []
-
-
-def test_every_folder_says_what_it_is_and_what_it_imports() -> None:
-    for folder, imported in folder_graph(modules()).items():
-        docstring = ast.get_docstring(modules()[folder].tree) or ""
-        concept, _, imports = docstring.partition("\n\nImports: ")
-        assert concept and "\n" not in concept, f"{folder}: the first line of __init__.py says what the folder is"
-        named = set(re.findall(r"[\w.]*\w", imports)) if not imports.startswith("nothing else") else set()
-        assert named == imported, f"{folder}/__init__.py: the folder imports {', '.join(sorted(imported)) or 'nothing'}"
 
 
 def test_a_mesh_actor_does_not_import_torch() -> None:

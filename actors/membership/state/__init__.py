@@ -1,4 +1,1 @@
-"""What the parts of the membership protocol share: signed statements, messages, timing, the member table.
-
-Imports: actors.run_events.
-"""
+"""What the parts of the membership protocol share: signed statements, messages, timing, the member table."""

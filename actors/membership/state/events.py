@@ -14,7 +14,7 @@ from actors.run_events.base import RunEvent
 
 @dataclass(slots=True)
 class Received:
-    """A message from a peer that the link has authenticated. Not the `Received` of the step protocol."""
+    """A message from a peer that the link has authenticated."""
 
     peer: str
     message: Message
@@ -76,7 +76,7 @@ class Revoke:
 
 @dataclass(slots=True)
 class Tick:
-    """A deadline may have passed. Not the `Tick` of the step protocol."""
+    """A deadline may have passed."""
 
 
 Event = Received | LinkBroken | Unreachable | Hint | Join | Update | Leave | Revoke | Tick
@@ -86,10 +86,7 @@ Event = Received | LinkBroken | Unreachable | Hint | Join | Update | Leave | Rev
 
 @dataclass(slots=True)
 class Send:
-    """Send a message to a peer, over an open link or to one of the addresses, without waiting for it.
-
-    Not the `Send` of the step protocol.
-    """
+    """Send a message to a peer, over an open link or to one of the addresses, without waiting for it."""
 
     peer: str
     addresses: tuple[str, ...]

@@ -1,4 +1,1 @@
-"""Averaging gradients between the replicas of a stage.
-
-Imports: actors.steps.consensus, actors.steps.core, actors.steps.schema.
-"""
+"""Averaging gradients between the replicas of a stage."""

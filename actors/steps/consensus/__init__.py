@@ -1,4 +1,1 @@
-"""Paxos for one slot after the other, the committed view, decisions. Its counters are explained in docs/glossary.md.
-
-Imports: actors.steps.schema.
-"""
+"""Paxos for one slot after the other, the committed view, decisions. Its counters are explained in docs/glossary.md."""

@@ -1,4 +1,1 @@
-"""Which replicas serve a microbatch: by their speed, around those that are cut off, and around stragglers.
-
-Imports: actors.steps.consensus, actors.steps.core.
-"""
+"""Which replicas serve a microbatch: by their speed, around those that are cut off, and around stragglers."""

@@ -1,4 +1,1 @@
-"""What a message class declares about itself: when it is admitted, and how it travels.
-
-Imports: nothing else of the project.
-"""
+"""What a message class declares about itself: when it is admitted, and how it travels."""

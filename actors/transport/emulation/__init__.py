@@ -1,4 +1,1 @@
-"""Emulated home connections: bandwidth, delay and jitter.
-
-Imports: actors.transport.wire.
-"""
+"""Emulated home connections: bandwidth, delay and jitter."""

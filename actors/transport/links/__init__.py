@@ -1,4 +1,1 @@
-"""Reliable links to peers. `backpressure` admits bytes to a queue; `liveness` decides when a peer is lost.
-
-Imports: actors.transport.connections, actors.transport.emulation, actors.transport.wire.
-"""
+"""Reliable links to peers. `backpressure` admits bytes to a queue; `liveness` decides when a peer is lost."""

@@ -1,4 +1,1 @@
-"""Ed25519 identities, certificates and TLS contexts.
-
-Imports: actors.transport.wire, checkpoint.storage.
-"""
+"""Ed25519 identities, certificates and TLS contexts."""

@@ -1,4 +1,1 @@
-"""The wire format: message schemas, frames, and their strict parser.
-
-Imports: nothing else of the project.
-"""
+"""The wire format: message schemas, frames, and their strict parser."""

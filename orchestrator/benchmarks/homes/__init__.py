@@ -1,5 +1,1 @@
-"""A benchmark of participants at home, on a small internet in network namespaces.
-
-Imports: actors.membership.state, actors.transport.overlay, orchestrator.run.participants,
-    orchestrator.simulation.membership, orchestrator.testbed, orchestrator.testbed.netlab.
-"""
+"""A benchmark of participants at home, on a small internet in network namespaces."""

@@ -1,4 +1,1 @@
-"""Sources of text: files, the Python standard library, Hugging Face datasets.
-
-Imports: checkpoint.storage, orchestrator.data.
-"""
+"""Sources of text: files, the Python standard library, Hugging Face datasets."""

@@ -1,4 +1,1 @@
-"""Training and validation microbatches, as a pure function of corpus and settings.
-
-Imports: actors.interface, actors.steps.core, orchestrator.data, orchestrator.data.tokens.
-"""
+"""Training and validation microbatches, as a pure function of corpus and settings."""

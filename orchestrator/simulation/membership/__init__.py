@@ -1,5 +1,1 @@
-"""Worlds of gossip meshes.
-
-Imports: actors.membership, actors.membership.state, actors.run_events, actors.transport.overlay,
-    orchestrator.simulation.
-"""
+"""Worlds of gossip meshes."""

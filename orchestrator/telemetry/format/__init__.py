@@ -1,4 +1,1 @@
-"""Formats figures, names and states as text, and values as JSON files.
-
-Imports: actors.interface, checkpoint.storage.
-"""
+"""Formats figures, names and states as text, and values as JSON files."""

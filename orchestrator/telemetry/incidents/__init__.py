@@ -1,4 +1,1 @@
-"""What happened in a run: the events that many participants report, as one incident for each thing that happened.
-
-Imports: actors.interface, actors.run_events, actors.steps.consensus.
-"""
+"""What happened in a run: the events that many participants report, as one incident for each thing that happened."""

@@ -1,4 +1,1 @@
-"""The report's HTML page: charts, timeline, picture of the mesh.
-
-Imports: actors.steps.consensus, orchestrator.telemetry.format.
-"""
+"""The report's HTML page: charts, timeline, picture of the mesh."""

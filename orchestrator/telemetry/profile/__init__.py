@@ -1,4 +1,1 @@
-"""Where the time of a run goes, and what limits its speed.
-
-Imports: actors.steps.consensus.
-"""
+"""Where the time of a run goes, and what limits its speed."""

@@ -1,4 +1,1 @@
-"""What `transform` computes with: the prediction of tensors, and few bits for the coefficients that are left.
-
-Imports: sharding.optimizers.
-"""
+"""What `transform` computes with: the prediction of tensors, and few bits for the coefficients that are left."""
