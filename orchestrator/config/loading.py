@@ -9,6 +9,7 @@ from typing import Any
 
 import yaml
 
+from orchestrator.config.added_settings import without_added_defaults
 from orchestrator.config.checks import check
 from orchestrator.config.given import Given, from_argument, from_file
 from orchestrator.config.run_config import RunConfig
@@ -72,7 +73,7 @@ def shared_values(config: RunConfig) -> dict[str, Any]:
         shared["data"] = {"fingerprint": config.data.fingerprint}
     else:
         shared["data"].pop("cache")
-    return shared
+    return without_added_defaults(shared)
 
 
 def config_hash(config: RunConfig) -> str:

@@ -9,6 +9,7 @@ from omegaconf import OmegaConf
 
 from actors.run_events.driver import SettingChanged
 from checkpoint.format.manifest import Manifest
+from orchestrator.config.added_settings import with_defaults
 from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.checkpoints.saved_tokenizer import advice
@@ -57,7 +58,8 @@ def saved_settings(manifest: Manifest) -> Settings:
     except Exception:  # neither yaml nor omegaconf has a common exception
         return {}
     sections = found if isinstance(found, dict) else {}
-    return {str(name): values for name, values in sections.items() if isinstance(values, dict)}
+    stored = {str(name): values for name, values in sections.items() if isinstance(values, dict)}
+    return with_defaults(stored) if stored else {}
 
 
 def samples_per_step(train: dict[str, Any]) -> int:

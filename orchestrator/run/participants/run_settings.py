@@ -7,6 +7,7 @@ from typing import Any
 
 import yaml
 
+from orchestrator.config.added_settings import without_added_defaults
 from orchestrator.config.loading import SHARED_CHECKPOINT_SETTINGS, SHARED_SECTIONS, as_dict
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS, STANDARD_LIBRARY
@@ -39,7 +40,7 @@ def shared_settings(config_text: str) -> dict[str, Any]:
     Defaults are left out, except for those that depend on other settings: the model's sizes and the codec's name.
     """
     defaults = dict(flat(as_dict(RunConfig())))
-    given = dict(flat(yaml.safe_load(config_text)))
+    given = dict(flat(without_added_defaults(yaml.safe_load(config_text))))
     found = {
         key: value
         for key, value in given.items()
