@@ -47,13 +47,16 @@ def join_group(rank: int, world_size: int, rendezvous: str, device: str) -> None
     if dist.is_initialized():
         return
     if sys.platform == "linux":
-        os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
+        for name in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"):  # all ranks are on this machine
+            os.environ.setdefault(name, "lo")
+    # DeepSpeed selects the GPU with the number LOCAL_RANK. Ray shows each shard only its own, as number 0.
+    local = rank % torch.cuda.device_count() if device == "cuda" else rank
     # Without LOCAL_SIZE, ZeRO 3 on a CPU starts a process to count NUMA nodes each time that it reduces gradients.
     sizes = {"WORLD_SIZE": world_size, "LOCAL_SIZE": world_size}
-    os.environ.update({key: str(value) for key, value in {"RANK": rank, "LOCAL_RANK": rank, **sizes}.items()})
+    os.environ.update({key: str(value) for key, value in {"RANK": rank, "LOCAL_RANK": local, **sizes}.items()})
     stores: Any = dist  # torch does not declare its stores as exported
     store = stores.HashStore() if world_size == 1 else stores.FileStore(rendezvous, world_size)
     backend = "nccl" if device == "cuda" and world_size > 1 else "gloo"
     if device == "cuda":
-        torch.cuda.set_device(rank % torch.cuda.device_count())
+        torch.cuda.set_device(local)
     dist.init_process_group(backend, store=store, rank=rank, world_size=world_size, timeout=COLLECTIVE_TIMEOUT)
