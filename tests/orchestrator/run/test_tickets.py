@@ -47,6 +47,12 @@ def state_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
 
 
+@pytest.fixture(autouse=True)
+def network(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The joiner's machine is in a network, also if this one is not."""
+    monkeypatch.setattr("orchestrator.cli.joining.join.own_addresses", lambda: {"IPv4": "192.0.2.4"})
+
+
 @pytest.fixture
 def run() -> RunConfig:
     return load(None, GIVEN)

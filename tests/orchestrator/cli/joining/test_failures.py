@@ -247,7 +247,8 @@ def test_what_answers_instead_of_a_participant(
         ("no-such-home.invalid:7000", "the name is not known .Check the DNS of this machine"),
     ],
 )
-def test_addresses_without_an_answer(tmp_path: Path, address: str, says: str) -> None:
+def test_addresses_without_an_answer(tmp_path: Path, address: str, says: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(greeting, "own_addresses", lambda: {"IPv4": "192.0.2.4"})
     one = ticket(tmp_path, address)
     with pytest.raises(ConfigError, match=says):
         check_reachable(greeter(one, prepare(one)), [address])
