@@ -7,7 +7,7 @@ import gc
 import pytest
 from hypothesis import settings
 
-from orchestrator.run.local.local_cluster import use_token
+from orchestrator.run.local.local_cluster import use_loopback, use_token
 
 pytest_plugins = ["tests.checkpoint.support.store_urls"]
 FIRST = (
@@ -20,6 +20,7 @@ settings.register_profile("tests", deadline=None)  # no test asserts a time
 settings.load_profile("tests")
 gc.set_threshold(50_000, 20, 20)  # simulated worlds make many short-lived objects, which reference counts free
 use_token()  # Ray reads its token when it is imported, and some test modules import it
+use_loopback()
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from actors.transport.connections.address import is_wildcard, join_address, split_address
+from actors.transport.connections.address import is_loopback, is_wildcard, join_address, split_address
 
 AUTO = "auto"
 NOWHERE = "none"
@@ -23,6 +23,13 @@ class ListenAddress:
     """`auto`: the bound one, or with all interfaces bound the address of the Ray node."""
     advertised_port: int = 0
     """0: the bound one."""
+
+    @property
+    def expects_other_machines(self) -> bool:
+        """Whether it leaves a host open that other machines have to reach, so that loopback cannot be that host."""
+        if self.host != AUTO:
+            return is_wildcard(self.host) and self.advertised_host == AUTO
+        return self.advertised_host not in (AUTO, NOWHERE) and not is_loopback(self.advertised_host)
 
     def advertised(self, bound: str, node_host: str) -> str:
         """Return the `host:port` to which others connect; empty if they cannot.

@@ -156,6 +156,9 @@ class ParticipantProcess:
             gossip=receiver.gossip,
         )
         node_host = ray.util.get_node_ip_address()
+        is_open = spec.address.expects_other_machines or spec.lan_discovery or spec.rendezvous
+        if is_open and is_loopback(node_host):  # a Ray cluster that was started for this run
+            node_host = own_addresses().get("IPv4", node_host)
         host = node_host if spec.address.host == AUTO else spec.address.host
         try:
             bound = await self._listen_at(host, transport)
@@ -165,8 +168,7 @@ class ParticipantProcess:
                 "the program that uses this port, or choose another address with `mesh.listen`"
             ) from error
         self._endpoint = Endpoint(transport, receiver, spec.address.advertised(bound, node_host))
-        lan_host = own_addresses().get("IPv4", node_host) if is_loopback(node_host) else node_host
-        self._lan_address = (lan_host if is_wildcard(host) else host, split_address(bound)[1])
+        self._lan_address = (node_host if is_wildcard(host) else host, split_address(bound)[1])
         transport.relayed.forwarding.budget = self._relay_budget
         transport.gossip.speed_tests.allowed = not (spec.limits.up_mbps or spec.limits.gb_per_day)
         transport.on_renewal, self._tcp = self._take_renewal, transport

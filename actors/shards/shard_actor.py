@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any
 import ray
 
 from actors.shards.group import BuiltStage, JobResult, ShardTimes
+from actors.shards.priority import lower_priority
 from actors.shards.shard import Shard
 from actors.steps.core.shard_jobs import JobKind
 from actors.steps.pipeline.schedules import schedule_of
@@ -45,6 +46,7 @@ class ShardActor:
     """Holds one shard of a stage. Methods without a concurrency group run one at a time, in the order of the calls."""
 
     def __init__(self, spec: ParticipantSpec, rank: int, rendezvous: str) -> None:
+        lower_priority()
         self._spec, self._rank, self._rendezvous = spec, rank, rendezvous
         self._engine: Any = None
         self._shard: Any = None

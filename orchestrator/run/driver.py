@@ -34,7 +34,7 @@ from orchestrator.run.driver_faults import DriverFaults
 from orchestrator.run.errors import RunFailedError, TerminatedError
 from orchestrator.run.interrupts import INTERRUPTED, ignored_interrupts, install_sigterm_handler, sigterm_raises
 from orchestrator.run.local.active_runs import ActiveRun
-from orchestrator.run.local.local_cluster import LocalCluster, has_this_project, worker_python_path
+from orchestrator.run.local.local_cluster import LocalCluster, has_this_project, worker_environment
 from orchestrator.run.local.ray_job import submission_id
 from orchestrator.run.local.run_claim import claim_name, claimed_run
 from orchestrator.run.monitor import RunMonitor
@@ -295,7 +295,7 @@ def _connect(config: RunConfig, cluster: LocalCluster | None) -> None:
     else:
         source, address = "RAY_ADDRESS", os.environ.get("RAY_ADDRESS") or "auto"
     os.environ["RAY_OVERRIDE_JOB_RUNTIME_ENV"] = "1"  # accept a Ray job with a PYTHONPATH; the one below includes it
-    runtime_env = None if has_this_project(address) else {"env_vars": {"PYTHONPATH": worker_python_path()}}
+    runtime_env = None if has_this_project(address) else {"env_vars": worker_environment()}
     with contextlib.chdir(ROOT):  # Ray's workers import from the driver's working folder first
         connect_to_ray(address, source, runtime_env=runtime_env)
 

@@ -8,7 +8,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -19,6 +19,7 @@ import pytest
 from orchestrator.run.local.local_cluster import LocalCluster, use_token
 from orchestrator.testbed.cluster import BenchCluster
 from tests.system.fork_server import ADDRESS, FORKED, fork_server
+from tests.system.ray_watch import failing_without, ray_servers
 
 signal.signal(signal.SIGINT, signal.default_int_handler)
 """A background job of a shell ignores SIGINT, and so would every command that these tests start."""
@@ -62,6 +63,8 @@ class Cluster:
     root_pid: int
     """Process that all actors descend from."""
     started: list[subprocess.Popen[str]] = field(default_factory=list)
+    servers: list[psutil.Process] = field(default_factory=list)
+    """Ray's own processes. A test fails when one of them ends."""
 
     def command(self, name: str, *settings: str, run_id: str) -> list[str]:
         """Return the command line of a run on this cluster."""
@@ -124,10 +127,25 @@ class Cluster:
         return report
 
 
-def wait_for(condition: Callable[[], bool], what: str, every: float = 0.1) -> None:
-    """Check a condition every `every` seconds; fail after `HANGS_S`."""
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item: pytest.Function) -> Generator[None, None, None]:
+    """A test fails as soon as the Ray of one of its fixtures has died, whatever it waits for."""
+    with failing_without([one for fixture in item.funcargs.values() for one in getattr(fixture, "servers", ())]):
+        return (yield)
+
+
+def wait_for(
+    condition: Callable[[], bool], what: str, every: float = 0.1, *, of: subprocess.Popen[str] | None = None
+) -> None:
+    """Check a condition every `every` seconds; fail after `HANGS_S`, or when the command `of` has ended without it."""
     end = time.monotonic() + HANGS_S
-    while not condition():
+    while True:
+        has_ended = of is not None and of.poll() is not None
+        if condition():
+            return
+        if of is not None and has_ended:
+            output = of.communicate(timeout=HANGS_S)[0] if of.stdout and not of.stdout.closed else ""
+            pytest.fail(f"the command has ended with code {of.returncode} before {what}:\n{output}")
         assert time.monotonic() < end, f"waited {HANGS_S:.0f} s for {what}"
         time.sleep(every)
 
@@ -170,7 +188,7 @@ def no_forks(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(scope="package")
 def cluster(forks: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     local = LocalCluster(dashboard=False, object_store_mb=128)
-    running = Cluster(local.address, tmp_path_factory.mktemp("out"), os.getpid())
+    running = Cluster(local.address, tmp_path_factory.mktemp("out"), os.getpid(), servers=ray_servers(local.pid))
     try:
         yield running
     finally:

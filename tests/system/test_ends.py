@@ -26,8 +26,7 @@ def start_training(cluster: Cluster, run_id: str) -> tuple[subprocess.Popen[str]
     before_steps = committed(cluster.output, run_id)
     process = cluster.start("simulate", *LONG, run_id=run_id)
     trains = lambda: 2 <= committed(cluster.output, run_id) != before_steps  # noqa: E731
-    wait_for(lambda: trains() or process.poll() is not None, "the first steps")
-    assert process.poll() is None, process.stdout and process.stdout.read()
+    wait_for(trains, "the first steps", of=process)
     meshes = [pid for pid in cluster.processes("ray::MeshActor") if pid not in before]
     shards = [pid for pid in cluster.processes("ray::ShardActor") if pid not in before]
     assert len(meshes) == len(shards) == 2

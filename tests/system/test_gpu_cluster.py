@@ -18,6 +18,7 @@ from ray.cluster_utils import Cluster as RayCluster
 from orchestrator.run.local.ray_privacy import private_api_server
 from tests.system.conftest import PACED, ROOT, Cluster, committed, wait_for
 from tests.system.fork_server import FORKED
+from tests.system.ray_watch import ray_servers
 
 pytestmark = pytest.mark.system
 
@@ -53,6 +54,7 @@ def gpus(forks: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterat
         try:
             for _ in range(2):
                 nodes.add_node(num_cpus=4, num_gpus=2, **NODE)
+            running.servers = ray_servers(os.getpid())
             yield running
         finally:
             running.end_commands()
@@ -71,8 +73,7 @@ def test_participants_run_where_the_gpus_are_and_leave_nothing_behind(gpus: Clus
     """Each participant has two devices. One is killed and gets its room again; then the driver is killed."""
     layout = ["layout.stages=2", "layout.replicas=1", "local.data_parallel=2", "train.validate_every=0"]
     process = gpus.start("train", *layout, *PACED, "train.steps=100000", run_id="gpus")
-    wait_for(lambda: committed(gpus.output, "gpus") >= 1 or process.poll() is not None, "the first step")
-    assert process.poll() is None, process.communicate()[0]
+    wait_for(lambda: committed(gpus.output, "gpus") >= 1, "the first step", of=process)
     found = look(gpus)
     meshes = {name: place for name, place in found["actors"].items() if name.count("/") == 3}
     shards = {name: place for name, place in found["actors"].items() if name.count("/") == 4}
@@ -89,7 +90,7 @@ def test_participants_run_where_the_gpus_are_and_leave_nothing_behind(gpus: Clus
 
     seen = committed(gpus.output, "gpus")
     os.kill(next(iter(meshes.values()))[1], signal.SIGKILL)
-    wait_for(lambda: committed(gpus.output, "gpus") > seen + 2, "steps after the restart")
+    wait_for(lambda: committed(gpus.output, "gpus") > seen + 2, "steps after the restart", of=process)
     process.kill()
     process.communicate()
     assert len(look(gpus)["groups"]) == 2, "the participants continue without their driver"

@@ -22,10 +22,12 @@ import psutil
 import pytest
 import yaml
 
+from actors.shards.priority import SHARD_NICENESS
 from orchestrator.run.local.local_cluster import use_token
 from orchestrator.run.local.ray_privacy import private_environment
 from tests.ports import free_ports
 from tests.system.conftest import PACED, ROOT, SMALL, wait_for
+from tests.system.ray_watch import niceness, ray_servers
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("no_forks")]
 
@@ -44,6 +46,8 @@ class Head:
     process: psutil.Process
     port: int
     """Of its dashboard and job server."""
+    servers: list[psutil.Process]
+    """Ray's own processes. A test fails when one of them ends."""
 
     @property
     def url(self) -> str:
@@ -75,9 +79,10 @@ def started(command: list[str], folder: Path, **variables: str) -> Iterator[psut
 
 
 @pytest.fixture
-def head() -> Iterator[Head]:
+def head(monkeypatch: pytest.MonkeyPatch) -> Iterator[Head]:
     """Ray opens its folder to all users, so it is inside a private one. Paths of sockets must be short."""
     use_token()
+    monkeypatch.delenv("RAY_worker_niceness", raising=False)
     gcs, port, agent, client = free_ports(4)
     with tempfile.TemporaryDirectory(prefix="tj-", dir="/tmp", ignore_cleanup_errors=True) as name:
         folder = Path(name)
@@ -105,7 +110,7 @@ def head() -> Iterator[Head]:
                 return "Ray runtime started" in log.read_text()
 
             wait_for(has_started, "the start of Ray")
-            yield Head(folder, process, port)
+            yield Head(folder, process, port, [process, *ray_servers(process.pid)])
 
 
 def submit(head: Head, working_folder: Path) -> None:
@@ -195,10 +200,15 @@ def test_a_job_is_found_by_its_name_and_leaves_nothing_when_it_is_stopped(head: 
         found = list_actors(address=head.url, filters=[("ray_namespace", "=", "tessera"), ("state", "=", "ALIVE")])
         return sorted(actor.name for actor in found)
 
+    def trains(server: str) -> bool:
+        jobs = JobSubmissionClient(head.url)
+        assert not jobs.get_job_status(RUN).is_terminal(), f"the job has ended:\n{jobs.get_job_logs(RUN)}"
+        return exports_the_loss(head, server)
+
     with prometheus(head) as server:
         wait_for(lambda: client() is not None, "the job server")
         submit(head, working_folder)
-        wait_for(lambda: exports_the_loss(head, server), "the first loss in Prometheus")
+        wait_for(lambda: trains(server), "the first loss in Prometheus", 0.5)
     names = actors()
     assert {name.rpartition("/")[0] for name in names if name.count("/") == 3} == {
         f"tessera/{RUN}/stage-{stage}" for stage in range(2)
@@ -206,13 +216,16 @@ def test_a_job_is_found_by_its_name_and_leaves_nothing_when_it_is_stopped(head: 
     assert len(names) == 4, "each participant has one shard"
     assert len(processes(head)) >= 5
     assert with_torch(head) == ["ray::ShardActor"] * 2, "neither the driver nor a mesh process imports it"
+    own = os.nice(0)
+    assert niceness(head.process.pid) == {"ray::MeshActor": {own}, "ray::ShardActor": {max(own, SHARD_NICENESS)}}
     (unpacked,) = (head.folder / "ray/session_latest/runtime_resources/working_dir_files").glob("_ray_pkg_*/")
     assert (unpacked / "orchestrator").exists()
     assert [name for name in NOT_UPLOADED if (unpacked / name).exists()] == []
 
     jobs = JobSubmissionClient(head.url)
     assert jobs.stop_job(RUN)
-    wait_for(lambda: jobs.get_job_status(RUN) == JobStatus.STOPPED, "the end of the job")
+    wait_for(lambda: jobs.get_job_status(RUN).is_terminal(), "the end of the job")
+    assert jobs.get_job_status(RUN) == JobStatus.STOPPED
     report = json.loads((head.folder / "tessera" / RUN / "report.json").read_text())
     assert report["totals"]["outcome"] == "stopped"
     assert [event["data"]["submission_id"] for event in report["events"] if event["kind"] == "job"] == [RUN]

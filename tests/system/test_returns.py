@@ -41,7 +41,7 @@ def test_a_run_continues_from_local_snapshots_after_all_processes_are_killed(clu
     reference = cluster.reference(*settings, run_id="returns-plain")
     saving = [f"checkpoint.url={tmp_path}", "checkpoint.interval=3", "checkpoint.keep_last=9"]
     running = bench.start("simulate", [*settings, *saving], "returns")
-    wait_for(lambda: committed(bench.folder, "returns") >= 9, "step 9")
+    wait_for(lambda: committed(bench.folder, "returns") >= 9, "step 9", of=running)
     for process in bench.actors():
         with contextlib.suppress(psutil.Error):  # it may have died with another one
             process.kill()

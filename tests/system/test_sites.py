@@ -155,7 +155,7 @@ def test_strangers_are_refused_and_no_process_holds_another_stage_until_sigterm_
         assert [one["observer"] for one in found] == names
         return len({one["view"] for one in found}) == 1
 
-    wait_for(agreed, "all participants to report the same view")  # changes may spread between two requests
+    wait_for(agreed, "all participants to report the same view", of=process)  # changes may spread between two requests
     unknown = subprocess.run(
         status_command(cluster, "hostile", "--via", "zoe"), cwd=ROOT, check=False, capture_output=True, text=True
     )
@@ -172,7 +172,7 @@ def test_strangers_are_refused_and_no_process_holds_another_stage_until_sigterm_
     watch.send_signal(signal.SIGINT)
     assert watch.wait(timeout=HANGS_S) == 0
     seen = committed(cluster.output, "hostile")
-    wait_for(lambda: committed(cluster.output, "hostile") >= seen + 3, "three more steps")
+    wait_for(lambda: committed(cluster.output, "hostile") >= seen + 3, "three more steps", of=process)
     after = status(cluster, "hostile")
     assert sum(after["refused"].values()) >= 3, after["refused"]  # type: ignore[attr-defined]
     assert any(event["kind"] == "refused" for event in after["events"])  # type: ignore[attr-defined]
@@ -188,7 +188,7 @@ def test_strangers_are_refused_and_no_process_holds_another_stage_until_sigterm_
 def test_somebody_joins_with_a_ticket_and_leaves_and_the_ticket_works_once(cluster: Cluster, tmp_path: Path) -> None:
     run = ["layout.stages=2", "layout.replicas=1", "layout.rebalance=false", "train.steps=2000"]
     training = cluster.start("simulate", *run, *PACED, run_id="with-ticket")
-    wait_for(lambda: committed(cluster.output, "with-ticket") > 0, "the first step")
+    wait_for(lambda: committed(cluster.output, "with-ticket") > 0, "the first step", of=training)
     tessera, forked = [sys.executable, "-m", "orchestrator"], [*FORKED, "-m", "orchestrator"]
     assert main(["delegate", "with-ticket", "lab", f"--out={tmp_path / 'lab'}"]) == 0
     ticket = [*forked, "ticket", "with-ticket", "--address", cluster.address, f"--delegate={tmp_path / 'lab'}"]
@@ -207,7 +207,9 @@ def test_somebody_joins_with_a_ticket_and_leaves_and_the_ticket_works_once(clust
         return started
 
     first = join("first", f"ray.address={cluster.address}")
-    wait_for(lambda: len(committed_steps(cluster.output, "with-ticket")[-1]["counted"]) == 3, "the newcomer's work")
+    wait_for(
+        lambda: len(committed_steps(cluster.output, "with-ticket")[-1]["counted"]) == 3, "the newcomer's work", of=first
+    )
     renew = [*forked, "renew", "with-ticket", "--address", cluster.address]
     assert "The ticket of lab_" in subprocess.check_output(renew, cwd=ROOT, text=True)
     output, _ = (second := join("second")).communicate(timeout=HANGS_S)  # with a Ray cluster of its own
@@ -224,7 +226,7 @@ def assert_trains_without_a_reader_until_ctrl_c(cluster: Cluster, process: subpr
     assert process.stdout is not None
     process.stdout.close()
     steps = committed(cluster.output, run_id)
-    wait_for(lambda: committed(cluster.output, run_id) > steps + 5, "steps after the output is closed")
+    wait_for(lambda: committed(cluster.output, run_id) > steps + 5, "steps after the output is closed", of=process)
     actors = [*cluster.processes("ray::MeshActor"), *cluster.processes("ray::ShardActor")]
     assert len(actors) >= 4
     process.send_signal(signal.SIGINT)

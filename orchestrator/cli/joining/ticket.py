@@ -114,7 +114,10 @@ def _explain(ticket: Ticket, profile: str) -> None:
         f"{ticket.voucher.expiry:%Y-%m-%d}. Send it like a password."
     ]
     if all(is_loopback(split_address(address)[0]) for _, address in ticket.addresses):
-        lines.append("The participants of this run listen on this machine only, so the command works only here.")
+        lines.append(
+            "The participants of this run listen on this machine only, so the command works only here. For other "
+            "machines, start the run with mesh.listen=0.0.0.0."
+        )
     elif profile != "wan":
         lines.append("This run has the timeouts of a local network. For the internet, start it with mesh.profile=wan.")
     sys.stderr.write("\n".join(lines) + "\n")

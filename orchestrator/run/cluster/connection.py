@@ -15,6 +15,7 @@ import ray
 from actors.interface.spec import NAMESPACE
 from actors.transport.connections.address import join_address, split_address
 from orchestrator.config.run_config import ConfigError
+from orchestrator.run.local.local_cluster import is_local_cluster, use_loopback
 
 ANSWER_S = 10.0
 """Time that a cluster has to answer. Ray itself would try for minutes and log each attempt. With less time, a busy
@@ -51,6 +52,8 @@ def connect_to_ray(address: str, source: str, **options: Any) -> None:
         raise ClusterUnreachableError(
             "No Ray cluster runs on this machine. Start one with `ray start --head`, or set ray.address."
         )
+    if is_local_cluster(address):  # Ray would look for it at the machine's address
+        use_loopback()
     try:
         ray.init(address=address, namespace=NAMESPACE, log_to_driver=False, logging_level="ERROR", **options)
     except (ConnectionError, RuntimeError, ValueError) as error:

@@ -28,6 +28,7 @@ from typing import Any
 import psutil
 
 from actors.interface.errors import reason
+from actors.shards.priority import priority_environment
 from orchestrator.installation.import_path import ROOT
 from orchestrator.run.local.ray_privacy import private_api_server
 
@@ -47,7 +48,7 @@ DRIVER_ENDED = (
 
 
 class LocalCluster:
-    """A local Ray cluster, from the driver's side."""
+    """A local Ray cluster, from the driver's side. It listens on 127.0.0.1 only."""
 
     def __init__(self, dashboard: bool, object_store_mb: int, terminal: int = 2) -> None:
         """Start it. Raises RuntimeError with Ray's message if it does not start.
@@ -57,6 +58,7 @@ class LocalCluster:
             object_store_mb: size of the object store.
             terminal: file descriptor for what the user must know if the driver dies; by default standard error.
         """
+        use_loopback()
         self._temp = _make_private_folder()
         self.token = os.environ.get("RAY_AUTH_TOKEN", "")
         options = {"dashboard": dashboard, "object_store_mb": object_store_mb, "temp": self._temp, "terminal": terminal}
@@ -143,9 +145,11 @@ def use_token(token: str = "") -> None:
 def use_loopback() -> None:
     """Let Ray use 127.0.0.1, as it does on macOS. On Linux it takes the machine's address, which a laptop may lose.
 
-    Call this before `ray` is imported, also to connect to such a cluster.
+    Call this also to connect to such a cluster. It holds for this process and its children.
     """
     os.environ["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"
+    if (constants := sys.modules.get("ray._private.ray_constants")) is not None:  # Ray has read the variable already
+        vars(constants)["ENABLE_RAY_CLUSTER"] = False
 
 
 def worker_python_path() -> str:
@@ -158,18 +162,33 @@ def has_this_project(address: str) -> bool:
 
     Its workers need no runtime environment, with which each of them would start Python and import Ray twice.
     """
+    return _sources_at(address) == worker_python_path()
+
+
+def is_local_cluster(address: str) -> bool:
+    """Whether a `LocalCluster` that uses loopback is at an address."""
+    return address.startswith("127.0.0.1:") and _sources_at(address) is not None
+
+
+def _sources_at(address: str) -> str | None:
+    """Return the PYTHONPATH of the `LocalCluster` at an address; None if there is none."""
     for process in psutil.process_iter(["name"]):
         with contextlib.suppress(psutil.Error):  # it has ended, or belongs to another user
             if process.info["name"] == "raylet" and f"--gcs-address={address}" in process.cmdline():
-                return process.environ().get(_SOURCES) == worker_python_path()
-    return False
+                return process.environ().get(_SOURCES)
+    return None
+
+
+def worker_environment() -> dict[str, str]:
+    """Return the variables that Ray's workers need, in any cluster."""
+    return {"PYTHONPATH": worker_python_path(), **priority_environment()}
 
 
 def _environment() -> dict[str, str]:
     """Return the environment of the cluster: plain logs, no usage statistics, little memory for allocator arenas."""
     return {
         **os.environ,
-        "PYTHONPATH": worker_python_path(),
+        **worker_environment(),
         _SOURCES: worker_python_path(),
         "RAY_DEDUP_LOGS": "0",
         "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
+import os
 import queue
 import threading
 from collections.abc import Mapping
@@ -33,6 +34,7 @@ class WandbSink:
     def __init__(self, mode: str, project: str, run_id: str, folder: Path, config: Mapping[str, Any]) -> None:
         if mode not in MODES:
             raise ValueError(f"telemetry.wandb={mode} must be one of {', '.join(MODES)}.")
+        os.environ.setdefault("WANDB_ERROR_REPORTING", "false")  # its reports go to its makers, also when it is offline
         self._folder = folder
         self._arguments: dict[str, Any] = {"mode": mode, "project": project, "name": run_id, "config": dict(config)}
         self._queue: queue.Queue[dict[str, Any]] = queue.Queue(maxsize=MAX_QUEUED_STEPS)

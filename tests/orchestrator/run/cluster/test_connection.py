@@ -22,7 +22,7 @@ from orchestrator.run.cluster.connection import CLUSTER_ID_METHOD, ClusterUnreac
 @pytest.fixture(autouse=True)
 def processes(monkeypatch: pytest.MonkeyPatch) -> list[types.SimpleNamespace]:
     """The processes of this machine: a Ray node is one of them."""
-    found = [types.SimpleNamespace(info={"name": name}) for name in ("bash", "raylet")]
+    found = [types.SimpleNamespace(info={"name": name}, cmdline=list) for name in ("bash", "raylet")]
     monkeypatch.setattr(connection.psutil, "process_iter", lambda _: found)
     return found
 

@@ -1,0 +1,33 @@
+"""The priorities of a participant's processes: normal for the MeshActor, lower for its shards.
+
+Ray starts its workers at niceness 15, and only root can undo that. A MeshActor that waits for a processor answers late,
+and others suspect it. So all workers start at 0, and shards lower their own priority.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+
+import psutil
+
+_WORKERS, _SHARDS = "RAY_worker_niceness", "TESSERA_SHARD_NICENESS"
+SHARD_NICENESS = 5
+"""A shard gets a third of the processor time of a normal process. At 15 it gets 4 %, and one busy program lets it miss
+its deadlines."""
+
+
+def priority_environment() -> dict[str, str]:
+    """Return the variables for Ray's workers. A niceness that the user has set for them applies to the shards."""
+    return {_WORKERS: "0", _SHARDS: os.environ.get(_SHARDS) or os.environ.get(_WORKERS) or str(SHARD_NICENESS)}
+
+
+def lower_priority() -> None:
+    """Give this process the niceness of a shard, unless it is nicer already."""
+    wanted = os.environ.get(_SHARDS, "")
+    niceness = int(wanted) if wanted.isdecimal() else SHARD_NICENESS
+    # On Linux each thread has its own niceness, and passes it on to those that it starts.
+    for target in [thread.id for thread in psutil.Process().threads()] if sys.platform == "linux" else [0]:
+        with contextlib.suppress(OSError):  # the thread has ended
+            os.setpriority(os.PRIO_PROCESS, target, max(niceness, os.getpriority(os.PRIO_PROCESS, target)))
