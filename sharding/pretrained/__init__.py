@@ -1,0 +1,1 @@
+"""Pretrained models in the format of Hugging Face: their files, settings and tensors."""

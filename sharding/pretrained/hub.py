@@ -1,0 +1,128 @@
+"""The files of a model, from a folder or from the Hugging Face Hub. Does not import torch."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+CONFIG = "config.json"
+HUB_NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?", re.ASCII)
+MAX_JSON_BYTES = 32 << 20
+"""Of a config or an index of tensors. Those of real models have less than a tenth of it."""
+
+
+class PretrainedError(ValueError):
+    """A pretrained model cannot be fetched or used. The message is one sentence for the user."""
+
+
+def is_folder(source: str) -> bool:
+    """Whether a source is a folder of this machine. As in transformers, a folder goes before a name of the Hub."""
+    return os.path.isdir(os.path.expanduser(source))
+
+
+def is_model_source(text: str) -> bool:
+    """Whether a text is a folder, or has the form of a name on the Hub and names no file."""
+    if is_folder(text):
+        return True
+    return bool(HUB_NAME.fullmatch(text)) and not text.endswith(".json") and not os.path.exists(text)
+
+
+def model_file(source: str, revision: str, name: str, *, required: bool = False) -> Path | None:
+    """Return a file of a model, after downloading it if necessary; None if the model has no such file.
+
+    Args:
+        source: a folder, or a name on the Hub.
+        revision: branch, tag or commit on the Hub; empty for `main`. A folder has none.
+        name: of the file.
+        required: without a network, whether the file exists is unknown. One that is not required then counts as
+            missing if other files of the model are in the cache.
+
+    Raises PretrainedError.
+    """
+    if is_folder(source):
+        path = Path(source).expanduser() / name
+        return path if path.is_file() else None
+    if not HUB_NAME.fullmatch(source):
+        raise PretrainedError(f"{source} is neither a folder of this machine nor a name such as owner/model.")
+    from huggingface_hub import errors, hf_hub_download
+
+    with explained(source, revision):
+        try:
+            return Path(hf_hub_download(source, name, revision=revision or None))
+        except errors.LocalEntryNotFoundError:
+            if required or not any(cached_file(source, revision, one) for one in (CONFIG, "tokenizer.json")):
+                raise
+        except errors.EntryNotFoundError:
+            pass
+    return None
+
+
+def required_file(source: str, revision: str, name: str) -> Path:
+    """Return a file that the model must have. Raises PretrainedError."""
+    if (path := model_file(source, revision, name, required=True)) is None:
+        raise PretrainedError(f"The model {source} has no file {name}.")
+    return path
+
+
+def cached_file(source: str, revision: str, name: str) -> Path | None:
+    """Return a file of a model on the Hub if this machine has it already."""
+    from huggingface_hub import try_to_load_from_cache
+
+    found = try_to_load_from_cache(source, name, revision=revision or None)
+    return Path(found) if isinstance(found, str) else None
+
+
+def read_json(path: Path, source: str) -> dict[str, Any]:
+    """Return the object in a model's JSON file. Raises PretrainedError."""
+    try:
+        if path.stat().st_size > MAX_JSON_BYTES:
+            raise ValueError(f"it is larger than {MAX_JSON_BYTES >> 20} MiB")
+        found = json.loads(path.read_bytes())
+        if not isinstance(found, dict):
+            raise ValueError("it is no JSON object")
+    except (OSError, ValueError, RecursionError) as error:
+        raise PretrainedError(f"{path.name} of the model {source} cannot be read: {error}.") from None
+    return found
+
+
+@contextmanager
+def explained(source: str, revision: str) -> Iterator[None]:
+    """Turn the errors of the Hub's client into a PretrainedError."""
+    try:
+        yield
+    except PretrainedError:
+        raise
+    except Exception as error:  # the client passes on the errors of several libraries, without a common one
+        raise PretrainedError(_sentence(error, source, revision)) from None
+
+
+def _sentence(error: Exception, source: str, revision: str) -> str:
+    from huggingface_hub import constants, errors
+
+    login = "log in with `hf auth login` or set HF_TOKEN"
+    if isinstance(error, errors.LocalEntryNotFoundError) and isinstance(error.__cause__, errors.HfHubHTTPError):
+        error = error.__cause__  # the Hub has answered
+    status = error.response.status_code if isinstance(error, errors.HfHubHTTPError) else 0
+    if isinstance(error, errors.GatedRepoError):
+        return f"The model {source} is gated: accept its terms on its page on the Hub, then {login} on this machine."
+    if isinstance(error, errors.RevisionNotFoundError):
+        return f"The model {source} has no revision {revision or 'main'}."
+    if isinstance(error, errors.RepositoryNotFoundError | errors.HFValidationError) or status in (401, 403, 404):
+        return f"{source} is no folder, and the Hub gives no model of this name: check it, or for a private one {login}."
+    if getattr(error, "errno", 0) in (errno.ENOSPC, errno.EDQUOT) or "No space left on device" in str(error):
+        return (
+            f"The disk of {constants.HF_HUB_CACHE} is too full for the model {source}: make room, or set HF_HOME to a "
+            "folder on another disk."
+        )
+    if isinstance(error, PermissionError) or getattr(error, "errno", 0) == errno.EROFS:
+        return f"The model {source} cannot be stored in {constants.HF_HUB_CACHE}: set HF_HOME to a writable folder."
+    if constants.HF_HUB_OFFLINE:
+        return f"The model {source} is not in this machine's cache, and HF_HUB_OFFLINE forbids downloading it."
+    cause = " ".join(str(error.__cause__ or error).split("\n")[0].split()).rstrip(".")[:200]
+    return f"The model {source} cannot be downloaded ({cause}): check the network, or name a folder that has it."
