@@ -47,5 +47,5 @@ class CheckpointConfig:
 
     @property
     def first_commit(self) -> int:
-        """The commit that the run starts from: that of the resumed checkpoint, or 0."""
-        return self.resumed.commit if self.resumed else 0
+        """The commit that the run starts from: that of the resumed checkpoint, or 0. Guests know it, too."""
+        return self.resume_commit or 0

@@ -39,6 +39,7 @@ from actors.shards.supervisor import MakeShards, ShardSupervisor, describe_failu
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.membership_messages import RemoveVoters, removal_text
 from actors.steps.core import events
+from actors.steps.core.store_access import has_store
 from actors.steps.protocol import StepProtocol
 from actors.transport.connections.messages import SOFTWARE
 
@@ -352,11 +353,15 @@ class ParticipantRuntime:
 
     @property
     def keeps_report(self) -> bool:
-        """Whether this participant writes the report when no driver does: the first reachable member of the view."""
+        """Whether this participant writes the report and renews the claim of the store when no driver does.
+
+        That is the first reachable member of the view; guests and sites without the store come last.
+        """
         if self._steps is None:
             return False
         context = self._steps.protocol.context
         here = [member.peer_id for member in context.view.members if member.peer_id in context.peers.reachable]
+        here.sort(key=lambda peer: (peer in context.decision.tickets.values(), not has_store(context, peer)))
         return bool(here) and here[0] == self.transport.peer_id
 
     def voters_with_tickets(self) -> list[MemberRecord]:

@@ -97,6 +97,36 @@ class CheckpointAbandoned(RunEvent):
 
 
 @dataclass(frozen=True)
+class StoreFailed(RunEvent):
+    """One participant cannot write to the store, and others do its work."""
+
+    kind: ClassVar[str] = "checkpoint"
+    severity: ClassVar[Severity] = Severity.WARNING
+    participant: str
+    error: str
+
+    @property
+    def sentence(self) -> str:
+        """Give the error."""
+        return f"{self.participant} cannot write to the checkpoint store, so others write in its place: {self.error}"
+
+
+@dataclass(frozen=True)
+class StageWithoutStore(RunEvent):
+    """No replica of some stage can write to the store, so checkpoints end until one comes that can."""
+
+    kind: ClassVar[str] = "checkpoint"
+    severity: ClassVar[Severity] = Severity.WARNING
+    cause: str
+    """With the remedy."""
+
+    @property
+    def sentence(self) -> str:
+        """Give cause and remedy."""
+        return f"no checkpoint can be written from now on: {self.cause}"
+
+
+@dataclass(frozen=True)
 class CheckpointNotWritten(RunEvent):
     """A participant cannot write its part of a checkpoint. The next checkpoint is tried again."""
 

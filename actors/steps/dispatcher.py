@@ -89,6 +89,10 @@ class AllParts(Hooks):
         for part in self._overriding["parameters_missing"]:
             part.parameters_missing()
 
+    def stores_changed(self) -> None:
+        for part in self._overriding["stores_changed"]:
+            part.stores_changed()
+
     def checkpoints_changed(self) -> None:
         for part in self._overriding["checkpoints_changed"]:
             part.checkpoints_changed()

@@ -120,3 +120,5 @@ class DecisionRequest(Message):
     after_end = True
 
     slot: int
+    has_store: bool | None = None
+    """Whether the sender can use the run's checkpoint store. It says so when a link forms."""

@@ -61,5 +61,8 @@ class Hooks:
     def parameters_missing(self) -> None:
         """The shards lack the parameters that the step needs, and no decided update leads to them."""
 
+    def stores_changed(self) -> None:
+        """A peer has said whether it can use the checkpoint store."""
+
     def checkpoints_changed(self) -> None:
         """Another checkpoint is known, or one has failed."""

@@ -61,7 +61,8 @@ class HeldParameters:
 
 @dataclass
 class KnownPeers:
-    """What is known of other participants. Written by the dispatcher; `generations` by `JoinerCheck`."""
+    """What is known of other participants. Written by the dispatcher; `generations` by `JoinerCheck`, `stores` by
+    `DecisionLog`."""
 
     reachable: set[str] = field(default_factory=set)
     """Peers that can be reached, and this participant itself."""
@@ -77,6 +78,8 @@ class KnownPeers:
     """Tickets with which peers have come, by their certificates; none for those that the owner has invited itself."""
     generations: dict[str, int] = field(default_factory=dict)
     """Newest generation of each peer that asked to be admitted."""
+    stores: dict[str, bool] = field(default_factory=dict)
+    """Whether a peer can use the checkpoint store, if it has said so; see `store_access.py`."""
 
     def holder(self, peer: str) -> str:
         """Return who speaks through a peer: one ticket, or a group of them, can bring several keys."""

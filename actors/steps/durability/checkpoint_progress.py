@@ -12,7 +12,7 @@ class CheckpointProgress:
     place: tuple[int, int]
     """Timeline and commit."""
     holders: dict[str, int]
-    """Participants that held the commit, in order -> stage."""
+    """Participants that held the commit and have a part to write, in order -> stage."""
     stage: int
     """This participant's stage."""
     asked: set[int] = field(default_factory=set)

@@ -6,25 +6,38 @@
 The first reachable replica finalizes the stage, and the first reachable holder of the commit writes the manifest. If it
 fails, the next one repeats that, which does no harm. The part of a lost replica is written by another one that still
 holds the commit. A checkpoint that is incomplete when the next one is due is abandoned. Receipts are opaque here.
+
+Only participants that can use the store get any of this work: see `store_access.py`. One whose store has failed keeps
+trying its part, but others do not wait for it.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
-from actors.run_events.checkpoints import CheckpointAbandoned, CheckpointDelayed, CheckpointNotWritten, PartTakenOver
+from actors.run_events.checkpoints import (
+    CheckpointAbandoned,
+    CheckpointDelayed,
+    CheckpointNotWritten,
+    PartTakenOver,
+    StageWithoutStore,
+    StoreFailed,
+)
 from actors.steps.consensus.decision import NO_CHECKPOINT, Decision
 from actors.steps.core import effects, events
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event, on_message, on_timer
 from actors.steps.core.step_state import StepContext
+from actors.steps.core.store_access import has_store, without_store, writers
 from actors.steps.durability.checkpoint_progress import CheckpointProgress
 from actors.steps.durability.messages import CheckpointAnnounced, PartWritten, StageComplete
 
 MAX_EARLY = 256
 MAX_REASON = 400
 """Characters of a reason that is sent to others."""
+MAX_NAMED = 3
+"""Replicas that a warning names."""
 
 
 class CheckpointSaver(Part):
@@ -39,6 +52,10 @@ class CheckpointSaver(Part):
         """Messages about a checkpoint that has not begun here."""
         self._announced: dict[str, tuple[int, int]] = {}
         """Peer -> the newest checkpoint that was looked for in the store because of it."""
+        self._failed_at: dict[str, int] = {}
+        """Peer -> the newest commit that its store has not taken."""
+        self._warned: set[int] = set()
+        """Stages of which the user knows that no replica has a store."""
 
     # Beginning and ending
 
@@ -54,17 +71,46 @@ class CheckpointSaver(Part):
         if change.next_step:
             self._plan(change.decision)
         if change.decision.members != change.before.members:
-            self.peers_changed()
+            self.stores_changed()
+
+    def stores_changed(self) -> None:
+        """Warn as soon as a stage has no replica with a store, and take over the parts of those without one."""
+        context = self._context
+        if context.setup.checkpoint_interval:
+            stages = {member.peer_id: member.stage for member in context.view.members}
+            warned, self._warned = self._warned, set(without_store(context, stages))
+            if self._warned - warned:
+                context.notify(StageWithoutStore(self._why_impossible(stages)))
+        self.peers_changed()
+
+    def _why_impossible(self, holders: Mapping[str, int]) -> str:
+        """Return why these participants cannot write a checkpoint, and the remedy; empty if they can."""
+        unsaved = without_store(self._context, holders)
+        if not unsaved:
+            return ""
+        peers = [peer for replicas in unsaved.values() for peer in replicas]
+        names = self._context.names(peers[:MAX_NAMED]) + (" and others" if len(peers) > MAX_NAMED else "")
+        return (
+            f"stage {', '.join(map(str, unsaved))} is held only by participants without checkpoint.url ({names}). "
+            "Add a machine that reaches the store: `tessera join TICKET checkpoint.url=URL`"
+        )
 
     def _plan(self, decision: Decision) -> None:
         context, setup, commit = self._context, self._context.setup, decision.step
         due = setup.checkpoint_interval > 0 and decision.record is not None and commit > setup.first_commit
         due = due and (commit % setup.checkpoint_interval == 0 or commit == setup.steps)
-        stages = {member.peer_id: member.stage for member in decision.members}
-        holders = {peer: stages.get(peer, -1) for peer in sorted(decision.holders)}
-        self._due = (
-            CheckpointProgress(self._place(commit), holders, holders.get(context.me.peer_id, -1)) if due else None
-        )
+        self._due = None
+        if due:
+            self._assign(writers(context, decision.holders))
+
+    def _assign(self, holders: dict[str, int]) -> None:
+        """These participants write the checkpoint of the step under way, unless that is impossible."""
+        context, place = self._context, self._place(self._context.step)
+        if why := self._why_impossible(holders):
+            context.saved.failed_checkpoint = max(context.saved.failed_checkpoint, place)
+            context.notify(CheckpointNotWritten(context.step, why))
+        else:
+            self._due = CheckpointProgress(place, holders, holders.get(context.me.peer_id, -1))
 
     def slot_begun(self) -> None:
         """If a due commit will not be in the shards, others write this participant's part."""
@@ -157,12 +203,15 @@ class CheckpointSaver(Part):
             missing = part not in now.parts and part not in now.asked
             others = [one for one in here if one != peer]
             if missing and (late or peer not in here) and others[:1] == [context.me.peer_id]:
-                writer, is_late = context.name(peer), peer in here
-                context.notify(PartTakenOver(now.place[1], context.me.name, writer, is_late))
+                if has_store(context, peer) and not self._is_failing(now, peer):
+                    context.notify(PartTakenOver(now.place[1], context.me.name, context.name(peer), peer in here))
                 self._write(now, part)
 
     def _able(self, peers: Iterable[str]) -> list[str]:
-        """Return the holders that can be reached, serve the same stage, and have not lost the commit."""
+        """Return the holders that can be reached, serve the same stage, have a store, and have not lost the commit.
+
+        Those whose store has failed count only if there are no others.
+        """
         context, now = self._context, self._now
         if now is None:
             return []
@@ -170,7 +219,14 @@ class CheckpointSaver(Part):
             member.peer_id: member.stage for member in context.view.members if member.peer_id in context.peers.reachable
         }
         lost = {*context.peers.gone, *now.unable}
-        return [peer for peer in peers if peer not in lost and serving.get(peer) == now.holders[peer]]
+        here = [peer for peer in peers if peer not in lost and serving.get(peer) == now.holders[peer]]
+        able = [peer for peer in here if has_store(context, peer)]
+        return [peer for peer in able if not self._is_failing(now, peer)] or able
+
+    def _is_failing(self, now: CheckpointProgress, peer: str) -> bool:
+        """Whether a peer's store has failed at this checkpoint, or at one of the two before: attempts take time."""
+        since = now.place[1] - 2 * self._context.setup.checkpoint_interval
+        return peer in self._failed_at and self._failed_at[peer] >= since
 
     def _is_our_turn(self, peers: Iterable[str]) -> bool:
         """Whether it is this participant's turn: it is the first able holder, or those before it did not act."""
@@ -218,12 +274,20 @@ class CheckpointSaver(Part):
 
     @on_event(events.SaveFailed)
     def failed(self, event: events.SaveFailed) -> None:
-        """The store or a disk does not accept it. The next checkpoint is tried again."""
-        place = (event.timeline, event.commit)
-        self._context.notify(CheckpointNotWritten(event.commit, event.reason))
-        if self._now is not None and place == self._now.place:
-            self._now.sealing = self._now.committing = False
-            self._context.send_members(CheckpointAnnounced(*place, event.reason[:MAX_REASON]))
+        """The store or a disk does not accept it. Another holder tries, if there is one; else the checkpoint fails."""
+        context, now, place = self._context, self._now, (event.timeline, event.commit)
+        me, alone = context.me.peer_id, True
+        self._failed_at[me] = event.commit
+        if now is not None and place == now.place:
+            now.sealing = now.committing = False
+            others = self._able(now.holders if now.stage in now.stages else now.writers)
+            alone = any(not self._is_failing(now, peer) for peer in others)
+        replaced = place <= context.saved.newest_checkpoint or (alone and now is not None and place == now.place)
+        if replaced:
+            context.notify(StoreFailed(context.me.name, event.reason))
+        else:
+            context.notify(CheckpointNotWritten(event.commit, event.reason))
+        context.send_members(CheckpointAnnounced(*place, event.reason[:MAX_REASON], alone))
 
     # What others report
 
@@ -259,15 +323,22 @@ class CheckpointSaver(Part):
     def _stored(self, peer: str, message: CheckpointAnnounced) -> None:
         """A checkpoint exists, or a participant cannot write its part. If voters may lie, the store is asked."""
         context, place = self._context, (message.timeline, message.commit)
+        if message.failure and context.may_exist(place):
+            self._failed_at[peer] = message.commit
+            if message.alone:
+                self._take_over()
+                self._advance()
+                return
         if not context.may_exist(place) or place <= context.saved.newest_checkpoint:
             context.ignore("an impossible or known checkpoint")
             return
         if message.failure:
             context.saved.failed_checkpoint = max(context.saved.failed_checkpoint, place)
         elif context.view.tolerated and peer != context.me.peer_id:
-            if context.setup.checkpoint_interval and place > self._announced.get(peer, NO_CHECKPOINT):
+            if place > self._announced.get(peer, NO_CHECKPOINT):
                 self._announced[peer] = place
-                context.out.append(effects.ListCheckpoints())
+                if context.setup.checkpoint_interval:
+                    context.out.append(effects.ListCheckpoints())
         else:
             context.saved.newest_checkpoint = place
             if self._now is not None and place >= self._now.place:
@@ -287,11 +358,15 @@ class CheckpointSaver(Part):
 
     @property
     def settled(self) -> bool:
-        """Whether the checkpoint that is due exists, or has failed."""
-        context = self._context
-        return context.setup.checkpoint_interval == 0 or self._place(context.step) <= max(
-            context.saved.newest_checkpoint, context.saved.failed_checkpoint
-        )
+        """Whether the checkpoint that is due exists, or has failed. Without a store, others' word is taken for it."""
+        context, place = self._context, self._place(self._context.step)
+        if place <= max(context.saved.newest_checkpoint, context.saved.failed_checkpoint):
+            return True
+        if context.setup.checkpoint_interval:
+            return False
+        announced = any(place <= said for peer, said in self._announced.items() if has_store(context, peer))
+        holders = writers(context, context.decision.holders)
+        return announced or not holders or bool(without_store(context, holders))
 
     def peer_up(self, peer: str) -> None:
         """It may have missed the newest checkpoint, and progress of the one under way."""

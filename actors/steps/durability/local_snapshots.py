@@ -91,11 +91,11 @@ class LocalSnapshots(Part):
         return context.step > 0 and context.step in context.rollback_candidates
 
     def _source(self) -> tuple[int, int] | None:
-        """The checkpoint that the step under way began from, if any."""
+        """The checkpoint that the step under way began from, if any. Without a store, replicas provide it."""
         context = self._context
         if context.step == context.setup.first_commit and context.setup.resumed_timeline >= 0:
             return context.setup.resumed_timeline, context.step
-        source = context.decision.resumed_from
+        source = context.decision.resumed_from if context.setup.checkpoint_interval else None
         return source if source is not None and source[1] == context.step else None
 
     @on_event(CheckpointUnusable)

@@ -44,3 +44,5 @@ class CheckpointAnnounced(Message):
     commit: int
     failure: str = ""
     """Why it has failed; empty if it exists."""
+    alone: bool = False
+    """It has failed at the sender only. Others write it in its place."""

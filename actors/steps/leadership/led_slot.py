@@ -15,7 +15,7 @@ from actors.steps.planning.disruptions import Disruptions
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.planning.planner import Planner
 from actors.steps.view_change.admission_queue import AdmissionQueue
-from actors.steps.view_change.lost_stage import LostStageWatch
+from actors.steps.view_change.lost_stage import LostStageWatch, leaves_rollback_to_others
 from actors.steps.view_change.view_change import next_view
 
 STEP_DOWN_HEARTBEATS = 4
@@ -137,8 +137,8 @@ class LedSlot:
     def should_step_down(self) -> bool:
         """Whether another member should try to lead; asked with every heartbeat.
 
-        That is so when this leader has been stuck for a while, and another member reaches one that it misses, or
-        when voters refuse its proposal: a ballot cannot have another one.
+        That is so when this leader has been stuck for a while, and another member reaches one that it misses or
+        has the store that it lacks, or when voters refuse its proposal: a ballot cannot have another one.
         """
         context, proposer = self.context, self.context.paxos.proposer
         if (
@@ -157,4 +157,6 @@ class LedSlot:
         if self._stuck_heartbeats < STEP_DOWN_HEARTBEATS:
             return False
         missing = self.member_reports.missing_stages() if context.has_quorum else ()
+        if missing and leaves_rollback_to_others(context):
+            return True
         return bool(self.member_reports.reached_by_others(missing or range(context.setup.stages)))

@@ -13,6 +13,7 @@ from actors.steps.core.effects import Committed, DecisionTaken, Finished, ServeS
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_message, on_timer
 from actors.steps.core.step_state import StepContext
+from actors.steps.core.store_access import has_store
 from actors.steps.leadership.leader import Leader
 from actors.steps.member.decision_check import DecisionCheck
 from actors.steps.member.departure import Departure
@@ -43,7 +44,8 @@ class DecisionLog(Part):
 
     def peer_up(self, peer: str) -> None:
         """It may know decisions that this participant has missed."""
-        self._context.greet(peer, DecisionRequest(self._context.decision.slot))
+        context = self._context
+        context.greet(peer, DecisionRequest(context.decision.slot, has_store(context, context.me.peer_id)))
 
     @on_message(DecisionRequest)
     def requested(self, peer: str, message: DecisionRequest) -> None:
@@ -51,6 +53,10 @@ class DecisionLog(Part):
 
         If it is ahead of this one, it is asked back: when this one asked, it may have had no link to it yet.
         """
+        stores = self._context.peers.stores
+        if message.has_store is not None and stores.get(peer) != message.has_store and not self._context.finished:
+            stores[peer] = message.has_store
+            self._context.everyone.stores_changed()
         self._context.send_newer_decision(peer, message.slot)
         if message.slot > self._context.decision.slot:
             self._context.send(peer, DecisionRequest(self._context.decision.slot))

@@ -11,6 +11,7 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.core.effects import ListCheckpoints
 from actors.steps.core.setup import LostStagePolicy
 from actors.steps.core.step_state import StepContext
+from actors.steps.core.store_access import others_have_store
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.view_change.admission_queue import AdmissionQueue
 from actors.steps.view_change.rollback import NoRollback, checkpoint_rollback, lost_stages, snapshot_rollback
@@ -23,6 +24,11 @@ class StartFailure:
     reason: str
     damaged_checkpoint: tuple[int, int] | None
     """Timeline and commit; None if the store failed, so that the checkpoint may be whole."""
+
+
+def leaves_rollback_to_others(context: StepContext) -> bool:
+    """Whether this leader cannot list the checkpoints to which the run may return, and another member can."""
+    return context.setup.on_stage_lost is LostStagePolicy.ROLLBACK and others_have_store(context)
 
 
 class LostStageWatch:
@@ -49,6 +55,8 @@ class LostStageWatch:
         if not lost:
             self._since = math.inf
             return NoRollback(why)
+        if leaves_rollback_to_others(context):
+            return NoRollback(f"{why}, and a leader with a checkpoint store has to choose the checkpoint")
         if self._since == math.inf:
             self._since = context.now
             if setup.on_stage_lost is LostStagePolicy.ROLLBACK:

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 from actors.steps.core.stage_assignment import allowed, held_by, pending
 from actors.steps.core.step_state import StepContext
+from actors.steps.core.store_access import is_last_with_store
 
 MIN_GAIN = 1.2
 """A move must make the run faster by this factor, as predicted from measured speeds."""
@@ -114,7 +115,12 @@ def successor(context: StepContext, workers: Collection[str], leaving: Collectio
 
 
 def _may_serve(context: StepContext, peer: str, stage: int) -> bool:
-    """Whether a stage fits into a member's memory, and into its share of the model."""
+    """Whether a stage fits into a member's memory, and into its share of the model.
+
+    The last replica of a stage that can write checkpoints stays where it is.
+    """
+    if is_last_with_store(context, peer):
+        return False
     capacity = context.process.memory if peer == context.me.peer_id else context.peers.capacities.get(peer, 0)
     fits = not capacity or context.setup.needs(stage) <= capacity
     return fits and allowed(context.setup, (*held_by(context.decision, peer), stage))

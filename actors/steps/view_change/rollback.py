@@ -10,6 +10,7 @@ from actors.steps.consensus.decision import NO_CHECKPOINT, Decision
 from actors.steps.consensus.membership_messages import AdmissionRequest
 from actors.steps.core.stage_assignment import may_hold
 from actors.steps.core.step_state import StepContext
+from actors.steps.core.store_access import without_store
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.view_change.admission_queue import AdmissionQueue
 
@@ -105,8 +106,14 @@ def checkpoint_rollback(
     for peer, join in admission_queue.joiners.items():
         if join.stage in found and _may_enter(context, peer, join):
             found[join.stage].add(peer)
-    if empty := [str(stage) for stage, peers in found.items() if not peers]:
-        stages = ", ".join(empty)
+    empty = {stage for stage, peers in found.items() if not peers}
+    if context.setup.checkpoint_interval:  # every stage gives up what it holds, so each needs a way back
+        serving = {one.peer_id: one.stage for one in context.view.members if one.peer_id in context.peers.reachable}
+        serving |= {peer: stage for stage, peers in found.items() for peer in peers}
+        snapshots = snapshot_commits(context, member_reports, admission_queue)
+        empty |= {stage for stage in without_store(context, serving) if commit not in snapshots[stage]}
+    if empty:
+        stages = ", ".join(map(str, sorted(empty)))
         return NoRollback(f"no reachable participant can load the checkpoint of commit {commit} for stage {stages}")
     return _rollback(context, admission_queue, found, commit, (timeline, commit))
 

@@ -14,6 +14,7 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.membership_messages import AdmissionRequest
 from actors.steps.core.stage_assignment import first_assignments, may_hold, stage_for, strengths
 from actors.steps.core.step_state import StepContext
+from actors.steps.core.store_access import has_store, without_store
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.view_change.admission_queue import AdmissionQueue, StageDenial
 from actors.steps.view_change.rebalance import due_move, successor
@@ -81,7 +82,7 @@ class _Draft:
                 self.spares = self.spares | {peer} if join.report.spare else self.spares - {peer}
 
     def assign(self) -> None:
-        """Give a stage to each participant that has none: the slowest one that fits."""
+        """Give a stage to each participant that has none: the slowest one that fits, or one that needs its store."""
         context, waiting = self._context, self._admission_queue
         strength = strengths(context, waiting.leaving)
         standing_by = Counter(stages[-1] for peer, stages in self.assignments.items() if peer in self.spares)
@@ -89,6 +90,9 @@ class _Draft:
             if peer in self.assignments or peer not in context.peers.reachable or peer in context.peers.gone:
                 continue
             poor: Mapping[int, float] = {**standing_by} if wanted.spare else strength
+            if has_store(context, peer):
+                unsaved = without_store(context, {one.peer_id: one.stage for one in self.members.values()})
+                poor = {**poor, **dict.fromkeys(unsaved, -1.0)}
             ticket = context.peers.tickets.get(peer)
             if ticket and self.tickets.get(ticket, peer) != peer:
                 self.denied[peer] = StageDenial.TICKET_USED

@@ -38,7 +38,7 @@ def test_a_reachable_peer_is_asked_for_newer_decisions() -> None:
     one.clear()
     one.tell(PeerUp("s1a"))
     assert "s1a" in one.context.peers.reachable and one.context.peers.gone == {}
-    assert one.mail(DecisionRequest) == [("s1a", DecisionRequest(one.context.decision.slot))]
+    assert one.mail(DecisionRequest) == [("s1a", DecisionRequest(one.context.decision.slot, has_store=False))]
     one.clear()
     assert one.tell(PeerUp("s1a")) == [], "it was there already"
 

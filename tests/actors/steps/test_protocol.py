@@ -89,7 +89,7 @@ def test_waiting_for_stages_to_be_built_is_no_pause() -> None:
 def test_a_peer_that_comes_up_is_asked_for_decisions_once() -> None:
     desk = desk_of(up="a")
     done = desk.give(events.PeerUp("c"))
-    assert sent(done, DecisionRequest) == [("c", DecisionRequest(5))]
+    assert sent(done, DecisionRequest) == [("c", DecisionRequest(5, has_store=False))]
     assert [to for to, _ in sent(done, ReportUpdate)] == ["a"], "b reaches c now"
     assert desk.give(events.PeerUp("c")) == [], "that is known"
 
@@ -228,8 +228,8 @@ def test_a_leader_learns_the_checkpoints_in_the_store_and_failures_are_reported(
     assert any(isinstance(effect, effects.ListCheckpoints) for effect in desk.wait(10.0))
     ((_, proposal), *_) = sent(desk.give(events.CheckpointsListed(((0, 2),))), Accept)
     assert proposal.decision.resumed_from == (0, 2)
-    assert notes(desk.give(events.SaveFailed(0, 2, "full")), "checkpoint") == [
-        "the checkpoint of commit 2 cannot be written: full"
+    assert notes(desk.give(events.SaveFailed(0, 3, "full")), "checkpoint") == [
+        "the checkpoint of commit 3 cannot be written: full"
     ]
 
 

@@ -214,7 +214,6 @@ def test_results_of_another_checkpoint_change_nothing() -> None:
     nothing.part_saved(events.PartSaved(*PLACE, 0, b"x"))
     nothing.stage_sealed(events.StageFinalized(*PLACE, b"x"))
     nothing.overdue("save", "late")
-    nothing.failed(events.SaveFailed(*PLACE, "full"))
     nothing.receive("s1a", CheckpointAnnounced(*PLACE))
     nothing.peers_changed()
     assert words(idle) == []

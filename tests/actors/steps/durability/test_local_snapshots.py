@@ -112,7 +112,7 @@ def test_a_state_of_the_newest_timeline_is_restored_as_such() -> None:
 def test_a_state_that_is_not_on_disk_comes_from_the_checkpoint_of_the_step(
     setup: dict[str, int], source: tuple[int, int], fetched: FetchCheckpoint | None
 ) -> None:
-    one, made = local_snapshots(decided={"resumed_from": source}, **setup)
+    one, made = local_snapshots(decided={"resumed_from": source}, checkpoint_interval=3, **setup)
     assert made.restore() is (fetched is not None)
     assert wanted(one, FetchCheckpoint) == ([fetched] if fetched else [])
 

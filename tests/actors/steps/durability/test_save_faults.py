@@ -272,10 +272,12 @@ def test_a_failing_store_is_reported_to_all_with_the_reason() -> None:
     clear(one)
     made.failed(events.SaveFailed(*PLACE, "x" * 500))
     assert sorted(words(one)) == [
-        (peer, CheckpointAnnounced(*PLACE, "x" * 400)) for peer in ("s0a", "s0b", "s1a", "s1b")
+        (peer, CheckpointAnnounced(*PLACE, "x" * 400, alone=True)) for peer in ("s0a", "s0b", "s1a", "s1b")
     ]
     made.peers_changed()
+    assert not tasks(one), "it is the turn of the other replica"
+    made.receive("s0b", CheckpointAnnounced(*PLACE, "full", alone=True))
     assert FinalizeStage(*PLACE, (b"part 0", b"part 1")) in tasks(one), "it may be tried again"
     clear(one)
     made.failed(events.SaveFailed(0, STEP - 3, "old"))
-    assert notes(one) == ["checkpoint"] and words(one) == []
+    assert notes(one) == ["checkpoint"] and all(word.alone for _, word in words(one))

@@ -1,0 +1,56 @@
+"""Which participants can use the run's checkpoint store. Pure functions.
+
+A guest, which has come with a ticket, usually cannot, and neither can a site without `checkpoint.url`. Each participant
+says which it is when a link forms.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+from actors.steps.core.step_state import StepContext
+
+
+def is_guest(context: StepContext, peer: str) -> bool:
+    """Whether a participant has come with a ticket."""
+    return peer in context.peers.tickets or peer in context.decision.tickets.values()
+
+
+def has_store(context: StepContext, peer: str) -> bool:
+    """Whether a participant can use the store. Until it has said so, a guest cannot, and others are like this one."""
+    own = context.setup.checkpoint_interval > 0
+    if peer == context.me.peer_id:
+        return own
+    said = context.peers.stores.get(peer)
+    return own and not is_guest(context, peer) if said is None else said
+
+
+def others_have_store(context: StepContext) -> bool:
+    """Whether this participant has no store, but a member that it can reach has."""
+    members = (member.peer_id for member in context.view.members if member.peer_id in context.peers.reachable)
+    return not has_store(context, context.me.peer_id) and any(has_store(context, peer) for peer in members)
+
+
+def writers(context: StepContext, holders: Iterable[str]) -> dict[str, int]:
+    """Return the holders of a commit that get a part of its checkpoint, in order -> stage.
+
+    Guests get one only in a stage that nobody else holds. All members must find the same, so only the decision counts.
+    """
+    guests, members = set(context.decision.tickets.values()), map(context.view.member, sorted(holders))
+    stages = {member.peer_id: member.stage for member in members if member is not None}
+    hosted = {stage for peer, stage in stages.items() if peer not in guests}
+    return {peer: stage for peer, stage in stages.items() if peer not in guests or stage not in hosted}
+
+
+def without_store(context: StepContext, stages: Mapping[str, int]) -> dict[int, list[str]]:
+    """Return stage -> its participants, for the stages in which none of them has a store. `stages`: peer -> stage."""
+    saved = {stage for peer, stage in stages.items() if has_store(context, peer)}
+    unsaved = sorted(set(stages.values()) - saved)
+    return {stage: [peer for peer in stages if stages[peer] == stage] for stage in unsaved}
+
+
+def is_last_with_store(context: StepContext, peer: str) -> bool:
+    """Whether no checkpoint could be written if this member left its stage."""
+    member = context.view.member(peer)
+    replicas = context.view.replicas(member.stage) if member is not None else ()
+    return [one.peer_id for one in replicas if has_store(context, one.peer_id)] == [peer]
