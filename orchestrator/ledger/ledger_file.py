@@ -6,8 +6,10 @@ A decision is kept as it was sent, because its signatures are about all of it.
 from __future__ import annotations
 
 import base64
+import heapq
+import json
 import zlib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +18,8 @@ from actors.transport.wire.errors import WireError
 from actors.transport.wire.fields import Budget, converter_for
 from actors.transport.wire.schema import MAX_HEADER, pack, unpack
 from orchestrator.ledger.genesis import Genesis, LedgerError
-from orchestrator.telemetry.format.files import Journal, read_journal
+from orchestrator.telemetry.format.files import Journal, placed_lines
+from orchestrator.telemetry.format.ranges import Ranges
 
 NAME = "decisions.jsonl"
 FORMAT = 2
@@ -33,13 +36,17 @@ class LedgerFile:
     """
 
     def __init__(self, folder: Path, *, resume: bool = False) -> None:
-        lines = read_journal(folder / NAME) if resume else []
-        self._slots = {line.get("slot") for line in _newest_run(lines)}
+        self._slots = Ranges()
+        for _, _, line in placed_lines(folder / NAME) if resume else ():
+            if "genesis" in line:
+                self._slots = Ranges()
+            elif isinstance(slot := line.get("slot"), int):
+                self._slots.add(slot)
         self._journal = Journal(folder, resume=resume, name=NAME)
 
     def begin(self, genesis: Genesis) -> None:
         """A run begins, or begins again. Raises OSError; the line is then written later."""
-        self._slots.clear()
+        self._slots = Ranges()
         self._journal.append({"format": FORMAT, "genesis": genesis.to_dict()})
 
     def add(self, proven: ProvenDecision) -> None:
@@ -58,29 +65,76 @@ class LedgerFile:
         self._journal.close()
 
 
+class Ledger:
+    """The newest run in the ledger of a folder. Each iteration reads its decisions from the file, by slot.
+
+    The lines are mostly in order, so the stretches that are in order are merged, and nothing is sorted in memory.
+    Raises LedgerError, also while it is iterated.
+    """
+
+    def __init__(self, folder: Path) -> None:
+        self._path = folder / NAME
+        self._stretches: list[tuple[int, int, int]] = []
+        """First slot, and offsets of the beginning and the end."""
+        first = self._find_stretches()
+        if first is None:
+            raise LedgerError(f"{folder} has no {NAME}, which has the signatures of the run's participants.")
+        if "genesis" not in first:
+            raise LedgerError(
+                f"{self._path} does not begin with the run's first participants. Only a site that has begun the run "
+                "knows them: verify its report."
+            )
+        if (found := first.get("format")) != FORMAT:
+            raise LedgerError(
+                f"{self._path} has format {found}, and this Tessera reads format {FORMAT}. Use the version that has "
+                "trained the run."
+            )
+        self.genesis = Genesis.from_dict(first["genesis"])
+
+    def _find_stretches(self) -> dict[str, Any] | None:
+        """Return the last genesis, or the first line if there is none."""
+        first, newest = None, 0
+        for start, end, line in placed_lines(self._path):
+            if first is None or "genesis" in line:
+                first, self._stretches = line, []
+                continue
+            slot = _slot(line)
+            if self._stretches and self._stretches[-1][2] == start and slot >= newest:
+                self._stretches[-1] = (*self._stretches[-1][:2], end)
+            else:
+                self._stretches.append((slot, start, end))
+            newest = slot
+        return first
+
+    def __iter__(self) -> Iterator[ProvenDecision]:
+        waiting = sorted(self._stretches)
+        try:
+            with self._path.open("rb") as file:
+                while waiting:
+                    _, start, end = heapq.heappop(waiting)
+                    file.seek(start)
+                    while start < end:
+                        line = json.loads(text := file.readline())
+                        if waiting and _slot(line) > waiting[0][0]:
+                            heapq.heappush(waiting, (_slot(line), start, end))
+                            break
+                        start += len(text)
+                        yield _decoded(line)
+        except LedgerError:
+            raise
+        except (OSError, ValueError) as error:
+            raise LedgerError(f"{self._path} cannot be read, or was changed meanwhile: {error}") from None
+
+
 def read_ledger(folder: Path) -> tuple[Genesis, list[ProvenDecision]]:
-    """Return the beginning of the newest run in the ledger, and its decisions by slot. Raises LedgerError."""
-    lines = read_journal(folder / NAME)
-    if not lines:
-        raise LedgerError(f"{folder} has no {NAME}, which has the signatures of the run's participants.")
-    begun = _newest_run(lines)
-    if "genesis" not in begun[0]:
-        raise LedgerError(
-            f"{folder / NAME} does not begin with the run's first participants. Only a site that has begun the run "
-            "knows them: verify its report."
-        )
-    if (found := begun[0].get("format")) != FORMAT:
-        raise LedgerError(
-            f"{folder / NAME} has format {found}, and this Tessera reads format {FORMAT}. Use the version that has "
-            "trained the run."
-        )
-    decisions = [_decoded(line) for line in begun[1:]]
-    return Genesis.from_dict(begun[0]["genesis"]), sorted(decisions, key=lambda one: one.decision.slot)
+    """Return the beginning of a short run and all its decisions at once; see `Ledger`. Raises LedgerError."""
+    ledger = Ledger(folder)
+    return ledger.genesis, list(ledger)
 
 
-def _newest_run(lines: list[dict[str, Any]]) -> list[dict[str, Any]]:
-    """Return the lines from the last genesis on, or all if there is none."""
-    return lines[max((number for number, line in enumerate(lines) if "genesis" in line), default=0) :]
+def _slot(line: Mapping[str, Any]) -> int:
+    slot = line.get("slot")
+    return slot if isinstance(slot, int) else 0
 
 
 def _encoded(proven: ProvenDecision) -> str:

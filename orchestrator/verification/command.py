@@ -13,7 +13,7 @@ from rich.console import Console
 from rich.table import Table
 
 from orchestrator.ledger.genesis import Genesis, LedgerError, fingerprint
-from orchestrator.ledger.ledger_file import read_ledger
+from orchestrator.ledger.ledger_file import Ledger
 from orchestrator.telemetry.config import TelemetryConfig
 from orchestrator.verification.contributions import Contribution, contributions
 from orchestrator.verification.proven_run import ProvenRun, follow
@@ -38,13 +38,16 @@ def verify_run(target: str, owner: str, *, as_json: bool, console: Console) -> i
     """
     folder = _folder(target)
     report = _read_report(folder / "report.json")
-    genesis, decisions = read_ledger(folder)
+    ledger = Ledger(folder)
+    genesis = ledger.genesis
     genesis.check(_read(Path(owner)) if owner else "")
-    run = follow(genesis, decisions)
+    run = follow(genesis, ledger)
     try:
         wrong = [run.problem] if run.problem else []
         wrong += differences(report, genesis, run)
         shares = contributions(run, _parameters(genesis))
+    except LedgerError:
+        raise
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise LedgerError(f"{folder / 'report.json'} is not the report of a run: {error!r}") from None
     if as_json:

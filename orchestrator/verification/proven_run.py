@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Mapping, Sequence, ValuesView
 from dataclasses import dataclass, field
+from functools import cached_property
+from itertools import islice
 
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.membership_messages import RemoveVoters, removal_text
@@ -11,6 +13,7 @@ from actors.steps.consensus.proof import DecisionProofs, ProvenDecision
 from actors.transport.security.identity import is_signed
 from orchestrator.ledger.chain import DecisionChain
 from orchestrator.ledger.genesis import Genesis
+from orchestrator.telemetry.format.ranges import Ranges
 
 
 class Checker:
@@ -25,12 +28,56 @@ class Checker:
         return is_signed(peer_id, body, signature)
 
 
+class ProvenCommits(Mapping[int, Decision]):
+    """Step -> decision, read again for each use, because those of a long run do not fit into memory.
+
+    `values` reads them once, in order.
+
+    Args:
+        decisions: by slot.
+        count: how many of them are proven.
+        rollbacks: slot and step of each.
+    """
+
+    def __init__(self, decisions: Iterable[ProvenDecision], count: int, rollbacks: Sequence[tuple[int, int]]) -> None:
+        self._decisions, self._count, self._rollbacks = decisions, count, rollbacks
+
+    def in_order(self) -> Iterator[tuple[int, Decision]]:
+        """Yield the steps that no later rollback has given up, with their decisions."""
+        for proven in islice(self._decisions, self._count):
+            decision, record = proven.decision, proven.decision.record
+            if record is not None and all(slot < decision.slot or record.step < step for slot, step in self._rollbacks):
+                yield record.step, decision
+
+    def __iter__(self) -> Iterator[int]:
+        return (step for step, _ in self.in_order())
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self)
+
+    def __getitem__(self, step: int) -> Decision:
+        for found, decision in self.in_order():
+            if found == step:
+                return decision
+        raise KeyError(step)
+
+    def values(self) -> ValuesView[Decision]:
+        """Return the decisions."""
+        in_order = self.in_order
+
+        class Decisions(ValuesView[Decision]):
+            def __iter__(self) -> Iterator[Decision]:
+                return (decision for _, decision in in_order())
+
+        return Decisions(self)
+
+
 @dataclass(frozen=True)
 class ProvenRun:
     """What the decisions of a run say."""
 
     proofs: DecisionProofs
-    commits: dict[int, Decision] = field(default_factory=dict)
+    commits: Mapping[int, Decision] = field(default_factory=dict)
     """Step -> the decision that committed it, without steps that a rollback has given up."""
     decisions: int = 0
     """Number of decisions that are proven."""
@@ -38,15 +85,20 @@ class ProvenRun:
     """Whether the last one ends the run."""
     problem: str = ""
     """Why the decisions after the proven ones prove nothing; empty if all are proven."""
+    rollbacks: tuple[int, ...] = ()
+    """The step from which each rollback has given up steps."""
+    span: int = 0
+    """Highest step less lowest step of all that were committed, those that were given up included."""
 
-    @property
+    @cached_property
     def steps(self) -> int:
         """Number of steps that have trained the model. The closing one only validates it."""
         return sum(decision.record is not None and decision.record.tokens > 0 for decision in self.commits.values())
 
 
 def follow(genesis: Genesis, decisions: Iterable[ProvenDecision]) -> ProvenRun:
-    """Check decisions, ordered by slot, up to the first that is not proven."""
+    """Check decisions, ordered by slot, up to the first that is not proven. The result iterates them again."""
+    decisions = list(decisions) if isinstance(decisions, Iterator) else decisions
 
     def owner_signed(message: RemoveVoters) -> bool:
         return genesis.owner_signed(
@@ -54,15 +106,27 @@ def follow(genesis: Genesis, decisions: Iterable[ProvenDecision]) -> ProvenRun:
         )
 
     proofs = DecisionProofs(genesis.run_id, Checker(), owner_signed, genesis.config_hash)
-    chain, commits, count = DecisionChain(proofs, genesis.view), dict[int, Decision](), 0
+    chain, count, committed = DecisionChain(proofs, genesis.view), 0, Ranges()
+    rollbacks: list[tuple[int, int]] = []
     newest: Decision | None = None
-    problem = ""
+    problem, last = "", -1
     for proven in decisions:
         if problem := chain.follow(proven):
             break
         newest, count = proven.decision, count + 1
+        step = newest.step if newest.record is None else newest.record.step
+        if step <= last:  # a rollback gives up the steps from its own on; its decision may be missing here
+            rollbacks.append((newest.slot - (newest.record is not None), step))
         if newest.record is not None:
-            commits[newest.record.step] = newest
-        else:  # a rollback gives up the steps from its own on
-            commits = {step: decision for step, decision in commits.items() if step < newest.step}
-    return ProvenRun(proofs, commits, count, newest is not None and newest.finished, problem)
+            committed.add(step)
+        last = step if newest.record is not None else min(last, step - 1)
+    ranges = committed.ranges()
+    return ProvenRun(
+        proofs,
+        ProvenCommits(decisions, count, rollbacks),
+        count,
+        newest is not None and newest.finished,
+        problem,
+        tuple(step for _, step in rollbacks),
+        ranges[-1][1] - ranges[0][0] if ranges else 0,
+    )

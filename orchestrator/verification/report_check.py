@@ -2,18 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import Any
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Generic, TypeVar
 
 from orchestrator.ledger.genesis import Genesis
 from orchestrator.telemetry.format.files import plain
-from orchestrator.telemetry.report.report import Report
+from orchestrator.telemetry.format.ranges import Ranges
+from orchestrator.telemetry.report.step_series import STEP_PEAKS, VALIDATION_PEAKS, step_entry
+from orchestrator.telemetry.report.thinned_series import MAX_POINTS, Measure, ThinnedSeries, can_be_thinned
+from orchestrator.telemetry.report.totals import StepFigures, StepSums, totals
 from orchestrator.verification.proven_run import ProvenRun
 
 UNSIGNED = ("outcome", "failure", "steps_lost")
 """Totals that do not follow from the committed steps."""
 LOCAL = ("checkpoint", "data")
 """Sections of the config that a site may write in another way than the run has agreed on."""
+ROUNDED = ("seconds", "tokens_per_s")
+"""Totals whose last digits depend on the order of the sum."""
+T = TypeVar("T")
 
 
 def differences(report: Mapping[str, Any], genesis: Genesis, run: ProvenRun) -> list[str]:
@@ -31,25 +38,106 @@ def _settings(report: Mapping[str, Any], genesis: Genesis) -> Iterator[str]:
                 yield f"{section}.{key} is {shown.get(key)} in the report, and was {value} in the run."
 
 
+class SeriesCheck(Generic[T]):
+    """Compares `steps` or `validation` of a report with the proven points, which it takes in order.
+
+    A thinned series must have the last point, and the first one and the peaks of each interval.
+
+    Args:
+        what: a point is called, before its step.
+        shown: the report's points.
+        every: width of the intervals, as the report states it.
+        peaks: by which the series is thinned.
+        run: its decisions.
+    """
+
+    def __init__(
+        self, what: str, shown: Sequence[Mapping[str, Any]], every: int, peaks: Sequence[Measure[T]], run: ProvenRun
+    ) -> None:
+        self._what, self._rollbacks = what, run.rollbacks
+        self._unmatched = {point["step"]: point for point in shown}
+        self._absent, self._wrong = Ranges(), list[str]()
+        if len(self._unmatched) < len(shown):
+            self._wrong.append("The report has a step more than once.")
+        if every != 1 and not can_be_thinned(every, run.span):
+            self._wrong.append(
+                f"The report is thinned to intervals of {every} steps, and the run is too short for that."
+            )
+            every = 1
+        self._selection = ThinnedSeries(peaks, every=every) if every > 1 else None
+        self._found: set[int] = set()
+        self._last, self._count = -1, 0
+
+    def shown(self, step: int) -> Mapping[str, Any] | None:
+        """Return the report's point of a step that was not taken yet."""
+        return self._unmatched.get(step)
+
+    def take(self, key: tuple[int, int], point: T, entry: Mapping[str, Any]) -> None:
+        """Take the next proven point, and its entry as a report would have it."""
+        step = self._last = key[0]
+        self._count += 1
+        if (shown := self._unmatched.pop(step, None)) is not None:
+            self._wrong += _values(f"{self._what} {step}", shown, plain(entry))
+            self._found.add(step)
+        elif self._selection is None:
+            self._absent.add(step)
+        if self._selection is not None:
+            self._selection.put(key, point)
+
+    def differences(self) -> Iterator[str]:
+        """Yield what is wrong, after all points were taken."""
+        yield from self._wrong
+        if self._selection is not None:
+            if self._count <= MAX_POINTS and not self._rollbacks:
+                yield f"The report has thinned a series of only {self._count} points."
+            every = self._selection.every
+            cut = {step // every for step in self._rollbacks}  # steps that were given up may have been their peaks
+            needed = {step for step, _ in self._selection.selected() if step // every not in cut or step % every == 0}
+            for step in {*needed, self._last} - {-1} - self._found:
+                self._absent.add(step)
+        for first, last in self._absent.ranges():
+            rest = "" if first == last else f", and so are all up to step {last}"
+            yield f"{self._what} {first} is missing in the report{rest}."
+        for step in sorted(self._unmatched):
+            yield f"{self._what} {step} is in the report, and in no decision."
+
+
 def _steps(report: Mapping[str, Any], run: ProvenRun) -> Iterator[str]:
-    """Build the report again from the decisions. Only the times of its steps are taken as they are."""
-    times = {step["step"]: step["time"] for step in report["steps"]}
-    again = Report(str(report["run_id"]))
-    for step, decision in sorted(run.commits.items()):
-        if decision.record is not None:
-            again.add_commit(decision.record, times.get(step, 0.0))
-    right = again.to_dict()
-    for name, what in (("steps", "step"), ("validation", "the validation before step")):
-        proven, shown = ({entry["step"]: entry for entry in one[name]} for one in (right, report))
-        for step in sorted(proven.keys() | shown.keys()):
-            if step not in shown:
-                yield f"{what} {step} is missing in the report."
-            elif step not in proven:
-                yield f"{what} {step} is in the report, and in no decision."
-            else:
-                yield from _values(f"{what} {step}", shown[step], proven[step])
-    totals = {key: value for key, value in right["totals"].items() if key not in UNSIGNED}
-    yield from _values("the totals", report["totals"], totals)
+    """Compare series and totals with the decisions. Only the times of the steps are taken as they are."""
+    series = report.get("series", {})
+    steps = SeriesCheck("step", report["steps"], series.get("steps_every", 1), STEP_PEAKS, run)
+    held_out = SeriesCheck(
+        "the validation before step", report["validation"], series.get("validation_every", 1), VALIDATION_PEAKS, run
+    )
+    sums, timed, validation = StepSums(), list[dict[str, Any]](), list[dict[str, Any]]()
+    present = Ranges()
+    for record in (decision.record for decision in run.commits.values() if decision.record is not None):
+        key = (record.step, record.commit)
+        present.add(record.step)
+        sums.add(figures := StepFigures.of(record))
+        if figures.trains:
+            shown = steps.shown(record.step)
+            entry = step_entry(record, 0.0 if shown is None else shown["time"])
+            steps.take(key, (record, 0.0), entry)
+            timed += [] if shown is None else [entry]
+        if record.validation_loss is not None:
+            validation = [{"step": record.step, "loss": record.validation_loss}]
+            held_out.take(key, record.validation_loss, validation[0])
+    yield from steps.differences()
+    yield from held_out.differences()
+    if series:
+        missing = sum(last - first + 1 for first, last in present.gaps())
+        yield from _values("the series", series, {"thinned": series["steps_every"] > 1, "steps_missing": missing})
+    yield from _totals(report["totals"], plain(totals(timed, validation, sums)), is_old=not series)
+
+
+def _totals(shown: Mapping[str, Any], proven: dict[str, Any], *, is_old: bool) -> Iterator[str]:
+    if is_old and "microbatches_by_participant" not in shown:
+        del proven["microbatches_by_participant"]
+    for key in ROUNDED:
+        if isinstance(shown.get(key), float) and proven[key] is not None and math.isclose(shown[key], proven[key]):
+            del proven[key]
+    return _values("the totals", shown, {key: value for key, value in proven.items() if key not in UNSIGNED})
 
 
 def _values(where: str, shown: Mapping[str, Any], proven: Mapping[str, Any]) -> Iterator[str]:

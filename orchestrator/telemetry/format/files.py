@@ -6,14 +6,14 @@ import contextlib
 import json
 import math
 import os
-from collections.abc import Mapping, Sequence, Set
+from collections.abc import Iterator, Mapping, Sequence, Set
 from pathlib import Path
 from typing import Any
 
 from checkpoint.storage.atomic_file import atomic_write
 
 MAX_PENDING_BYTES = 16 << 20
-"""Memory for lines of a journal while its disk is full. Later lines are left out; report.json has their content."""
+"""Memory for lines of a journal while its disk is full. Later lines are left out; the totals still count them."""
 
 
 def plain(value: Any) -> Any:
@@ -69,7 +69,10 @@ class Journal:
         if self.path.exists() and not resume:
             self.path.rename(_free_name(self.path))
         self._file = self.path.open("ab+", buffering=0)
+        self._descriptor = self._file.fileno()
         self._pending = bytearray()
+        self.known = 0
+        """Bytes at the file's beginning that this process has written itself, or read with `news`."""
         if end := self._file.seek(0, os.SEEK_END):
             self._file.seek(end - 1)
             if self._file.read(1) != b"\n":  # the last writer died while writing a line
@@ -78,17 +81,34 @@ class Journal:
     def append(self, record: Mapping[str, Any]) -> None:
         """Write one line. Raises OSError; a later call then writes this line, too."""
         if len(self._pending) < MAX_PENDING_BYTES:
-            self._pending += _compact(plain(record)).encode() + b"\n"
+            self._pending += _line(record)
         self.flush()
 
     def flush(self) -> None:
         """Write the lines that earlier calls could not write. Raises OSError."""
         while self._pending:
-            del self._pending[: self._file.write(self._pending)]
+            written = self._file.write(self._pending)
+            del self._pending[:written]
+            if os.lseek(self._descriptor, 0, os.SEEK_CUR) == self.known + written:  # nobody else has written in between
+                self.known += written
+
+    def news(self) -> Iterator[dict[str, Any]]:
+        """Yield the lines from the first one on that another process has written since the last call."""
+        for _, end, line in placed_lines(self.path, self.known):
+            yield line
+            self.known = end
 
     def close(self) -> None:
         """Close the file."""
         self._file.close()
+
+
+def _line(record: Mapping[str, Any]) -> bytes:
+    try:
+        text = _compact(record).encode()
+    except (TypeError, ValueError):  # few lines need `plain`, which takes ten times as long
+        text = _compact(plain(record)).encode()
+    return text + b"\n"
 
 
 def _free_name(path: Path) -> Path:
@@ -98,13 +118,23 @@ def _free_name(path: Path) -> Path:
     return other
 
 
-def read_journal(path: Path) -> list[dict[str, Any]]:
-    """Return the lines of a journal, without incomplete ones; none if the file does not exist."""
+def placed_lines(path: Path, start: int = 0) -> Iterator[tuple[int, int, dict[str, Any]]]:
+    """Yield the lines of a journal from the offset `start` on, each with the offsets of its beginning and its end.
+
+    Lines that are incomplete or damaged are left out. A file that does not exist has none.
+    """
     if not path.exists():
-        return []
-    records = []
+        return
     with path.open("rb") as file:
-        for line in file:
+        end = file.seek(start)
+        for text in file:
+            start, end, line = end, end + len(text), None
             with contextlib.suppress(ValueError, RecursionError):
-                records.append(json.loads(line))
-    return [record for record in records if isinstance(record, dict)]
+                line = json.loads(text)
+            if isinstance(line, dict):
+                yield start, end, line
+
+
+def read_journal(path: Path) -> list[dict[str, Any]]:
+    """Return all lines of a short journal at once; see `placed_lines`."""
+    return [line for _, _, line in placed_lines(path)]

@@ -29,6 +29,7 @@ from orchestrator.telemetry.incidents.notices import Notices
 from orchestrator.telemetry.incidents.outages import Outages, in_few_lines
 from orchestrator.telemetry.incidents.pauses import Pauses
 from orchestrator.telemetry.incidents.run_history import RunHistory
+from orchestrator.telemetry.incidents.step_times import StepTime
 
 FOLLOWED: dict[str, type[RunEvent]] = {
     one.__name__: one
@@ -43,6 +44,8 @@ FOLLOWED: dict[str, type[RunEvent]] = {
 REORDER_S = 1.0
 """Events wait this long for earlier ones of other participants. Less: causes come after their effects. More: the user
 reads everything later."""
+MAX_WAITING = 4096
+"""Beyond this, the earliest do not wait any longer: a journal that is read brings a whole run at once."""
 
 
 class IncidentLog:
@@ -54,7 +57,7 @@ class IncidentLog:
     """
 
     def __init__(self, began: float, expected: int = 0) -> None:
-        self._waiting: list[tuple[float, int, Event | CommitRecord]] = []
+        self._waiting: list[tuple[float, int, Event | StepTime]] = []
         self._count = itertools.count()
         self._history = RunHistory()
         self._notices = Notices(self._history)
@@ -64,11 +67,22 @@ class IncidentLog:
 
     def add(self, event: Event) -> None:
         """Take an event. Several participants may report the same."""
-        heapq.heappush(self._waiting, (event.time, next(self._count), event))
+        self._wait(event.time, event)
 
     def add_commit(self, record: CommitRecord, at: float) -> None:
         """Take a committed step."""
-        heapq.heappush(self._waiting, (at, next(self._count), record))
+        self._wait(at, StepTime(record.step, record.tokens, record.seconds))
+
+    def _wait(self, at: float, item: Event | StepTime) -> None:
+        heapq.heappush(self._waiting, (at, next(self._count), item))
+        if len(self._waiting) > MAX_WAITING:
+            at, _, item = heapq.heappop(self._waiting)
+            self._take(at, item)
+
+    @property
+    def dropped(self) -> int:
+        """Number of old incidents that are not kept."""
+        return self._history.dropped
 
     def advance(self, now: float) -> list[Incident]:
         """Return the incidents that a user should read now: those that have ended, and once those that last."""
@@ -92,9 +106,9 @@ class IncidentLog:
         """Return all incidents for report.json, by their beginning."""
         return [incident.to_dict() for incident in sorted(self._history.incidents, key=lambda one: one.began)]
 
-    def _take(self, at: float, item: Event | CommitRecord) -> None:
+    def _take(self, at: float, item: Event | StepTime) -> None:
         """Take an event or a commit whose turn it is."""
-        if isinstance(item, CommitRecord):
+        if isinstance(item, StepTime):
             self._history.steps.add(item, at)
             self._settle(at, committed=True)
             return
@@ -112,4 +126,4 @@ class IncidentLog:
         self._pauses.advance(now, committed)
 
     def _news(self, now: float) -> list[Incident]:
-        return in_few_lines([incident for incident in self._history.incidents if incident.is_news(now)])
+        return in_few_lines(self._history.news(now))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import deque
+
 from actors.interface.status import Event
 from actors.run_events.base import Severity
 from actors.run_events.membership import PartitionDetected, PartitionHealed
@@ -27,6 +29,7 @@ class Notices:
     def __init__(self, history: RunHistory) -> None:
         self._history = history
         self._known: dict[object, Notice] = {}
+        self._unsettled: deque[Notice] = deque(maxlen=MAX_KNOWN)
 
     def take(self, at: float, event: Event) -> None:
         """Take an event."""
@@ -45,6 +48,7 @@ class Notices:
         self._known[key] = notice
         if len(self._known) > MAX_KNOWN:
             del self._known[next(iter(self._known))]
+        self._unsettled.append(notice)
         self._history.add(notice)
 
     def _is_expected(self, refusal: Event) -> bool:
@@ -58,8 +62,10 @@ class Notices:
 
     def advance(self, now: float) -> None:
         """Settle notices that are old enough."""
-        for notice in self._known.values():
+        for notice in self._unsettled:
             notice.is_settled |= now - notice.began >= GATHER_S
+        while self._unsettled and self._unsettled[0].is_settled:
+            self._unsettled.popleft()
 
 
 def _is_refusal(event: Event) -> bool:

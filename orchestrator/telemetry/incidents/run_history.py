@@ -17,6 +17,9 @@ class RunHistory:
 
     def __init__(self) -> None:
         self.incidents: deque[Incident] = deque(maxlen=MAX_INCIDENTS)
+        self.dropped = 0
+        self._untold: deque[Incident] = deque(maxlen=MAX_INCIDENTS)
+        """Those that may still be news."""
         self.steps = StepTimes()
         self.joining: set[str] = set()
         """Participants that have no vote yet."""
@@ -30,12 +33,22 @@ class RunHistory:
 
     def add(self, incident: Incident) -> None:
         """Add an incident."""
+        self.dropped += len(self.incidents) == MAX_INCIDENTS
         self.incidents.append(incident)
+        self._untold.append(incident)
+
+    def news(self, now: float) -> list[Incident]:
+        """Return the incidents that a user should read now."""
+        news = [incident for incident in self._untold if incident.is_news(now)]
+        if news:
+            self._untold = deque((one for one in self._untold if not one.is_settled), maxlen=MAX_INCIDENTS)
+        return news
 
     def remove(self, incident: Incident) -> None:
         """Remove an incident, unless it was dropped already."""
-        with contextlib.suppress(ValueError):
-            self.incidents.remove(incident)
+        for incidents in (self.incidents, self._untold):
+            with contextlib.suppress(ValueError):
+                incidents.remove(incident)
 
     def effect(self, began: float, ended: float) -> str:
         """Return what an incident has cost, as the end of a sentence."""

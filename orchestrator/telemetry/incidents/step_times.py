@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import statistics
 from collections import deque
+from typing import NamedTuple
 
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.telemetry.incidents.incident import about
@@ -13,6 +14,14 @@ USUAL_STEPS = 10
 MAX_STEPS = 1000
 MIN_SHARE, MIN_S = 0.25, 0.5
 """A step counts as slow if it took longer than usual by this share of the usual time, and by this many seconds."""
+
+
+class StepTime(NamedTuple):
+    """What incidents need of a commit record."""
+
+    step: int
+    tokens: int
+    seconds: float
 
 
 class StepTimes:
@@ -27,7 +36,7 @@ class StepTimes:
         """Whether a step is committed."""
         return bool(self._steps)
 
-    def add(self, record: CommitRecord, at: float) -> None:
+    def add(self, record: CommitRecord | StepTime, at: float) -> None:
         """Take a committed step; the last record of a run trains nothing and does not count."""
         if record.tokens:
             self._steps.append((record.step + 1, record.seconds, at))

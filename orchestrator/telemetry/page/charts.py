@@ -28,6 +28,8 @@ class Series:
     css: str
     points: Sequence[tuple[int, float]]
     dots: bool = False
+    every: int = 1
+    """Of a thinned series, only the first point in so many steps is a fair sample; the others are peaks."""
 
 
 def line_chart(series: Sequence[Series], label: str, write: Callable[[float], str], *, zero: bool = False) -> Markup:
@@ -78,11 +80,22 @@ def _line(series: Series, across: Scale, up: Scale) -> Markup:
         noisy = len(places) >= NOISY and not series.dots
         parts.append(_polyline(places, f"curve {series.css}{' faint' if noisy else ' thin' if series.dots else ''}"))
         if noisy:
-            parts.append(_polyline(_smooth(places), f"curve {series.css}"))
+            parts.append(
+                _polyline(
+                    _smooth([places[i] for i in samples([x for x, _ in series.points], series.every)]),
+                    f"curve {series.css}",
+                )
+            )
     if series.dots or len(places) == 1:
         radius = 3.2 if len(places) <= MANY_DOTS else 2.0
         parts += [tag("circle", cx=x, cy=y, r=radius, class_=f"dot {series.css}") for x, y in places]
     return join(parts)
+
+
+def samples(steps: Sequence[int], every: int) -> list[int]:
+    """Return the places of the first step in each interval of `every` steps, and of the last step."""
+    last = len(steps) - 1
+    return [i for i, step in enumerate(steps) if i in (0, last) or step // every != steps[i - 1] // every]
 
 
 def _polyline(places: Sequence[tuple[float, float]], css: str) -> Markup:

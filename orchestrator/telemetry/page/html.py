@@ -4,23 +4,23 @@ from __future__ import annotations
 
 import json
 import time
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from orchestrator.telemetry.format.text import count, layers, loss, loss_unit, moment, share, size
-from orchestrator.telemetry.page.charts import Series, line_chart, stacked_bars
+from orchestrator.telemetry.page.charts import Series, line_chart, samples, stacked_bars
 from orchestrator.telemetry.page.markup import Markup, join, svg, tag
 from orchestrator.telemetry.page.mesh_picture import mesh_picture, stage_class
 from orchestrator.telemetry.page.page_style import SCRIPT, STYLE
 from orchestrator.telemetry.page.step_timeline import LEGEND, step_timeline
-from orchestrator.telemetry.page.tiles import tiles
+from orchestrator.telemetry.page.tiles import microbatches, tiles
 from orchestrator.telemetry.page.time_bars import ACTIVITIES, time_bars
 from orchestrator.telemetry.page.timeline import GLYPHS, timeline, tone
 
 TONES = {"finished": "good", "failed": "bad", "stopped": "note"}
 PURPOSES = (("boundary", "boundary-bytes"), ("averaging", "averaging-bytes"), ("control", "control-bytes"))
 MAX_INCIDENTS = 500
+MAX_RANGES = 5
 
 
 def render_page(report: Mapping[str, Any], more_script: str = "") -> str:
@@ -39,6 +39,7 @@ def render_page(report: Mapping[str, Any], more_script: str = "") -> str:
 def _sections(report: Mapping[str, Any]) -> list[Markup]:
     failure = report["totals"]["failure"]
     parts = [_header(report), tag("div", failure, class_="failure") if failure else Markup(), tiles(report)]
+    parts += [tag("p", text, class_="hint") for text in _coverage(report)]
     if report["participants"]:
         parts.append(_mesh(report))
     parts.append(tag("div", _loss(report), _throughput(report), class_="pair"))
@@ -53,6 +54,28 @@ def _sections(report: Mapping[str, Any]) -> list[Markup]:
         hint += "✕ problem, ▲ problem that has passed, ◆ other event."
         parts.append(_section("Participants over time", hint, timeline(report)))
     return [*parts, _incidents(report), _details(report), _footer(report)]
+
+
+def _coverage(report: Mapping[str, Any]) -> list[str]:
+    """Say which steps the page does not show, and which the totals do not count."""
+    series, steps, sentences = report.get("series", {}), report["steps"], []
+    if steps and steps[0]["step"] > 0:
+        sentences.append(f"This report and its totals begin with step {steps[0]['step']:,}.")
+    if missing := series.get("steps_missing"):
+        ranges = [f"{a:,}" if a == b else f"{a:,} to {b:,}" for a, b in series["missing_ranges"]]
+        which = ", ".join(ranges[:MAX_RANGES]) + (" and others" if len(ranges) > MAX_RANGES else "")
+        sentences.append(f"Steps that never reached this report are not in its totals, {missing:,} in all: {which}.")
+    if series.get("thinned"):
+        sentences.append(
+            f"The charts show {len(steps):,} of {report['totals']['steps']:,} steps: the newest, and of every "
+            f"{series['steps_every']:,} the first one and the peaks. The totals count all, and "
+            f"{series['full_series']} has every step."
+        )
+    return sentences
+
+
+def _every(report: Mapping[str, Any]) -> int:
+    return int(report.get("series", {}).get("steps_every", 1))
 
 
 def _section(title: str, hint: str, *content: str) -> Markup:
@@ -78,11 +101,11 @@ def _legend(entries: Sequence[tuple[str, str]]) -> Markup:
 
 
 def _mesh(report: Mapping[str, Any]) -> Markup:
-    steps = report["steps"]
+    steps, trained = report["steps"], report["totals"]["steps"]
     speed = steps[-1]["throughput"] if steps else {}
     sums = report["totals"]["boundary_bytes_by_boundary"]
-    mean = {int(boundary): sent / len(steps) for boundary, sent in sums.items()} if steps else {}
-    average = report["totals"]["averaging_bytes"] / len(steps) if steps else 0
+    mean = {int(boundary): sent / trained for boundary, sent in sums.items()} if trained else {}
+    average = report["totals"]["averaging_bytes"] / trained if trained else 0
     entries = [("activations and their gradients", "boundary-bytes")]
     entries += [(f"gradient averaging, {size(average)} per step", "averaging-bytes")] if average else []
     picture = tag("div", mesh_picture(report["participants"], speed, mean), class_="scroll")
@@ -92,7 +115,10 @@ def _mesh(report: Mapping[str, Any]) -> Markup:
 def _loss(report: Mapping[str, Any]) -> Markup:
     training = [(step["step"], step["loss"]) for step in report["steps"] if step["loss"] is not None]
     held_out = [(point["step"], point["loss"]) for point in report["validation"] if point["loss"] is not None]
-    series = [Series("training", "loss", training), Series("validation", "held", held_out, dots=True)]
+    series = [
+        Series("training", "loss", training, every=_every(report)),
+        Series("validation", "held", held_out, dots=True),
+    ]
     write = "{:.3g}".format
     precise = [s for s in series if s.points]
     chart = line_chart(precise, "Loss over steps", lambda y: write(y) if y == round(y, 3) else loss(y))
@@ -106,23 +132,21 @@ def _throughput(report: Mapping[str, Any]) -> Markup:
         for step in report["steps"]
         if step["seconds"] is not None and step["seconds"] > 0
     ]
-    series = [Series("tokens/s", "speed", points)] if points else []
+    series = [Series("tokens/s", "speed", points, every=_every(report))] if points else []
     chart = line_chart(series, "Tokens per second over steps", count, zero=True)
     legend = _legend([("trained tokens / duration of the step", "speed")])
     return _section("Throughput, tokens/s", "", legend, tag("div", chart, class_="chart"))
 
 
 def _bytes(report: Mapping[str, Any]) -> Markup:
-    steps = report["steps"]
+    steps = [report["steps"][i] for i in samples([step["step"] for step in report["steps"]], _every(report))]
     stack = [(name, css, [step[f"{name}_bytes"] for step in steps]) for name, css in PURPOSES]
     chart = stacked_bars([step["step"] for step in steps], stack, "Bytes per step by purpose", size)
     return _section("Bytes per step", "", _legend(PURPOSES), tag("div", chart, class_="chart"))
 
 
 def _counted(report: Mapping[str, Any]) -> Markup:
-    sums: Counter[str] = Counter({member["name"]: 0 for member in report["participants"]})
-    for step in report["steps"]:
-        sums.update({name: len(indices) for name, indices in step["counted"].items()})
+    sums = {member["name"]: 0 for member in report["participants"]} | microbatches(report)
     stage = {member["name"]: member["stage"] for member in report["participants"]}
     most = max(sums.values(), default=0) or 1
     rows = [
@@ -173,7 +197,8 @@ def _incidents(report: Mapping[str, Any]) -> Markup:
         tag("thead", tag("tr", *(tag("th", name) for name in ("time (UTC)", "", "event")))),
         tag("tbody", *rows),
     )
-    shown = f"; the last {MAX_INCIDENTS} of {len(incidents)}" if len(incidents) > MAX_INCIDENTS else ""
+    total = len(incidents) + report.get("series", {}).get("incidents_dropped", 0)
+    shown = f"; the last {MAX_INCIDENTS} of {total}" if total > MAX_INCIDENTS else ""
     hint = f"Newest first{shown}. events.jsonl has every detail, as each participant reports it."
     return _section("What happened", hint, tag("div", table, class_="rows"))
 

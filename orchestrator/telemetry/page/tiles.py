@@ -19,6 +19,16 @@ def tiles(report: Mapping[str, Any]) -> Markup:
     return tag("div", *[tile for tile in found if tile][:MAX_TILES], class_="tiles")
 
 
+def microbatches(report: Mapping[str, Any]) -> dict[str, int]:
+    """Return how many microbatches each participant has counted."""
+    if report.get("series", {}).get("thinned"):
+        return dict(report["totals"]["microbatches_by_participant"])
+    sums: Counter[str] = Counter()
+    for step in report["steps"]:
+        sums.update({name: len(indices) for name, indices in step["counted"].items()})
+    return dict(sums)
+
+
 def _tile(label: str, value: str, unit: str = "", more: str = "") -> Markup:
     return tag(
         "div",
@@ -34,10 +44,8 @@ def _own_work(report: Mapping[str, Any]) -> Markup | None:
     names = report["config"].get("mesh", {}).get("participants")
     if not names:
         return None
-    own = everyone = 0
-    for step in report["steps"]:
-        own += sum(len(step["counted"].get(name, ())) for name in names)
-        everyone += sum(map(len, step["counted"].values()))
+    counted = microbatches(report)
+    own, everyone = sum(counted.get(name, 0) for name in names), sum(counted.values())
     more = f"{share(own / everyone)} of the work in these steps" if everyone else ""
     return _tile("Computed here", count(own), "microbatches", more)
 

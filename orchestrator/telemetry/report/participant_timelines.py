@@ -10,6 +10,9 @@ from actors.interface.status import ParticipantStatus
 from actors.steps.consensus.commit_record import StepProfile
 from orchestrator.telemetry.profile.run_profile import profile_dict
 
+MAX_SEGMENTS = 100
+"""Of one participant. Beyond this, the shortest becomes part of the one before it."""
+
 
 @dataclass
 class Segment:
@@ -28,6 +31,7 @@ class ParticipantTimeline:
     status: ParticipantStatus
     segments: list[Segment] = field(default_factory=list)
     max_share: float = 0.0
+    segments_merged: int = 0
 
     def update(self, status: ParticipantStatus, time: float) -> None:
         """Extend the last segment, or begin a new one if stage or state has changed."""
@@ -38,6 +42,11 @@ class ParticipantTimeline:
             last.end = max(last.end, time)
         if last is None or (last.stage, last.state) != (status.stage, status.state):
             self.segments.append(Segment(time, time, status.stage, status.state))
+        if len(self.segments) > MAX_SEGMENTS:
+            segments = self.segments
+            shortest = min(range(1, len(segments) - 1), key=lambda place: segments[place].end - segments[place].start)
+            segments[shortest - 1].end = segments.pop(shortest).end
+            self.segments_merged += 1
 
     def to_dict(self, profile: StepProfile | None) -> dict[str, Any]:
         """Return its entry of `participants` in report.json."""
@@ -56,6 +65,7 @@ class ParticipantTimeline:
             "first_seen": self.segments[0].start,
             "last_seen": self.segments[-1].end,
             "segments": [vars(segment).copy() for segment in self.segments],
+            "segments_merged": self.segments_merged,
             "profile": None if profile is None else profile_dict(profile),
         }
 

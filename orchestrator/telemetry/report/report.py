@@ -14,16 +14,20 @@ from actors.run_events.participant import PeerUnreachable
 from actors.run_events.planning import RolledBack, ViewChanged
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.installation.versions import versions
-from orchestrator.telemetry.format.files import dump, plain, write_atomic
+from orchestrator.telemetry.format.files import Journal, dump, plain, write_atomic
 from orchestrator.telemetry.incidents.log import IncidentLog
 from orchestrator.telemetry.page.html import render_page
 from orchestrator.telemetry.profile.run_profile import RunProfile, newest_timeline
 from orchestrator.telemetry.report.participant_timelines import ParticipantTimelines
+from orchestrator.telemetry.report.step_series import StepSeries
 from orchestrator.telemetry.report.totals import totals
+from orchestrator.telemetry.report.totals import validates_only as validates_only
 
 SCHEMA = "tessera.report/1"
 MAX_EVENTS = 10_000
 """Events in a report. The oldest are dropped first."""
+MAX_EVENTS_THINNED = 1000
+"""The same once the steps are thinned."""
 EVENT_KEYS = ("time", "kind", "participant", "detail", "data")
 MAX_HEARD = 2 * MAX_EVENTS
 SHARED_FACTS = frozenset(
@@ -41,6 +45,8 @@ class Report:
     Records are identified by (step, commit). A repeat is ignored; a different record with the same key replaces the old
     one. The first record of a later era means a rollback: it removes all earlier records from its step on, and those
     steps count as lost. Reports of `tessera reference` have no participants.
+
+    Memory and the size of the report are bounded: the series of a long run are thinned, and its totals stay exact.
     """
 
     def __init__(
@@ -56,15 +62,15 @@ class Report:
         self._command = command
         self._config: dict[str, Any] = plain(dict(config or {}))
         self._clock = clock
-        self._records: dict[tuple[int, int], tuple[CommitRecord, float]] = {}
+        self._series = StepSeries()
+        self._timeline: CommitRecord | None = None
+        """The newest record with timelines, which the series may not keep."""
         self._events: dict[tuple[float, str, str, str], Event] = {}
-        self._heard: dict[tuple[float, str, str, str], None] = {}
-        """Keys of the newest events, those that are not kept included."""
+        self._events_dropped = 0
+        self._heard: dict[int, None] = {}
+        """Hashes of the keys of the newest events, those that are not kept included."""
         self._facts: dict[tuple[str, str], Event] = {}
         """Name and data of the newest events -> the first event that has told it."""
-        self._eras: dict[int, int] = {}
-        """Era -> its first step."""
-        self._steps_lost = 0
         self._lanes = ParticipantTimelines()
         self._profile = RunProfile(self._config.get("codec"))
         self._started = clock()
@@ -75,41 +81,34 @@ class Report:
 
     def add_commit(self, record: CommitRecord, at: float | None = None) -> bool:
         """Add a record received at this Unix time, by default now. Return False if it is already known."""
-        key = (record.step, record.commit)
-        known = self._records.get(key)
-        if known is not None and _same(known[0], record):
+        time, is_new = self._clock() if at is None else at, self._series.lacks(record)
+        if not self._series.add(record, time):
             return False
-        if any(record.era < era and record.step >= step for era, step in self._eras.items()):
-            return False
-        self._begin_era(record)
-        time = self._clock() if at is None else at
-        self._records[key] = (record, time)
         self.incidents.add_commit(record, time)
-        if known is None:
+        if is_new:
             self._profile.add(record)
+        self._keep_timeline(record)
+        self._drop_old_events()
         return True
 
     def lacks(self, record: CommitRecord) -> bool:
         """Whether no record of this commit is known, or only one from before a rollback."""
-        known = self._records.get((record.step, record.commit))
-        return known is None or known[0].era < record.era
+        return self._series.lacks(record)
 
-    def _begin_era(self, record: CommitRecord) -> None:
-        """Remove the records that a rollback has made obsolete."""
-        if record.era == 0 or self._eras.get(record.era, record.step + 1) <= record.step:
-            return
-        self._eras[record.era] = record.step
-        obsolete = [key for key, (old, _) in self._records.items() if old.era < record.era and key[0] >= record.step]
-        self._steps_lost += sum(not validates_only(self._records[key][0]) for key in obsolete)
-        for key in obsolete:
-            del self._records[key]
+    def _keep_timeline(self, record: CommitRecord) -> None:
+        known = self._timeline
+        if known is not None and known.era < record.era and known.step >= record.step:
+            known = self._timeline = None
+        has_timelines = record.tokens and any(profile.timeline for profile in record.profiles.values())
+        if has_timelines and (known is None or known.step <= record.step):
+            self._timeline = record
 
     def add_event(self, event: Event) -> bool:
         """Add an event. Return False if it is already known, also from another participant."""
         key = (event.time, event.kind, event.participant, event.detail)
-        if key in self._heard:
+        if hash(key) in self._heard:
             return False
-        self._heard[key] = None
+        self._heard[hash(key)] = None
         # which participants say something may matter there; the clock of their machine may be ahead
         self.incidents.add(dataclasses.replace(event, time=min(event.time, self._clock())))
         if len(self._heard) > MAX_HEARD:
@@ -117,9 +116,17 @@ class Report:
         if self._is_known(event):
             return False
         self._events[key] = event
-        if len(self._events) > MAX_EVENTS:
-            del self._events[next(iter(self._events))]
+        self._drop_old_events()
         return True
+
+    @property
+    def _max_events(self) -> int:
+        return MAX_EVENTS_THINNED if self._series.is_thinned else MAX_EVENTS
+
+    def _drop_old_events(self) -> None:
+        while len(self._events) > self._max_events:
+            del self._events[next(iter(self._events))]
+            self._events_dropped += 1
 
     def _is_known(self, event: Event) -> bool:
         """Return whether another participant has told the same shortly before: 300 tell of each member that joins."""
@@ -129,7 +136,7 @@ class Report:
         known = self._facts.pop(fact, event)
         is_known = known.participant != event.participant and abs(event.time - known.time) < SAME_FACT_S
         self._facts[fact] = known if is_known else event
-        if len(self._facts) > MAX_EVENTS:
+        while len(self._facts) > self._max_events:
             del self._facts[next(iter(self._facts))]
         return is_known
 
@@ -146,8 +153,8 @@ class Report:
         self._lanes.close(self._ended)
 
     def records(self) -> list[CommitRecord]:
-        """Return all records by step and commit."""
-        return [self._records[key][0] for key in sorted(self._records)]
+        """Return the records by step and commit: all of a short run, and those that are kept of a long one."""
+        return self._series.records()
 
     def events(self) -> list[Event]:
         """Return all events by time."""
@@ -155,13 +162,9 @@ class Report:
 
     def to_dict(self) -> dict[str, Any]:
         """Return the content of report.json as JSON types."""
-        ordered = [self._records[key] for key in sorted(self._records)]
-        steps = [_step(record, at) for record, at in ordered if not validates_only(record)]
-        validation = [
-            {"step": record.step, "loss": record.validation_loss}
-            for record, _ in ordered
-            if record.validation_loss is not None
-        ]
+        series = self._series
+        steps, validation = series.steps(), series.validation()
+        timed = series.records() if self._timeline is None else [self._timeline]
         bottleneck = self._profile.bottleneck
         document = {
             "schema": SCHEMA,
@@ -174,13 +177,20 @@ class Report:
             "participants": self._lanes.to_list(self._profile.participants),
             "max_model_share": self._lanes.max_share,
             "bottleneck": bottleneck.to_dict() if bottleneck is not None else None,
-            "timeline": newest_timeline([record for record, _ in ordered]),
+            "timeline": newest_timeline(timed),
+            "series": {
+                "thinned": series.is_thinned,
+                "full_series": Journal.NAME,
+                **series.coverage(),
+                "events_dropped": self._events_dropped,
+                "incidents_dropped": self.incidents.dropped,
+            },
             "steps": steps,
             "validation": validation,
             "events": [{key: getattr(event, key) for key in EVENT_KEYS} for event in self.events()],
             "incidents": self.incidents.to_list(),
-            "totals": totals(steps, validation)
-            | {"steps_lost": self._steps_lost, "outcome": self._outcome, "failure": self._failure},
+            "totals": totals(steps, validation, series.sums if series.is_thinned else None)
+            | {"steps_lost": series.steps_lost, "outcome": self._outcome, "failure": self._failure},
         }
         clean: dict[str, Any] = plain(document)
         return clean
@@ -190,39 +200,3 @@ class Report:
         document = self.to_dict()
         write_atomic(Path(folder) / "report.json", dump(document))
         write_atomic(Path(folder) / "report.html", render_page(document))
-
-
-def _same(one: CommitRecord, other: CommitRecord) -> bool:
-    """Whether two records are equal, with NaN equal to NaN: a diverged run reports it repeatedly."""
-    return one == other or repr(one) == repr(other)
-
-
-def validates_only(record: CommitRecord) -> bool:
-    """Whether this is the closing record, which trained nothing and only validates the final parameters."""
-    return record.loss is None and record.tokens == 0
-
-
-def _step(record: CommitRecord, at: float) -> dict[str, Any]:
-    return {
-        "step": record.step,
-        "commit": record.commit,
-        "time": at,
-        "loss": record.loss,
-        "grad_norm": record.grad_norm,
-        "clip_factor": record.clip_factor,
-        "lr": record.lr,
-        "tokens": record.tokens,
-        "seconds": record.seconds,
-        "work_seconds": record.work_seconds,
-        "boundary_bytes": sum(record.boundary_bytes.values()),
-        "boundary_bytes_by_boundary": dict(sorted(record.boundary_bytes.items())),
-        "averaging_bytes": record.averaging_bytes,
-        "control_bytes": record.control_bytes,
-        "leader": record.leader,
-        "view": record.view,
-        "era": record.era,
-        "stages": record.stages,
-        "counted": record.counted,
-        "hashes": record.hashes,
-        "throughput": record.throughput,
-    }

@@ -2,29 +2,118 @@
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
 from collections.abc import Sequence
-from typing import Any
+from fractions import Fraction
+from typing import Any, NamedTuple
 
+from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.telemetry.format.text import finite
 
 
-def totals(steps: Sequence[dict[str, Any]], validation: Sequence[dict[str, Any]]) -> dict[str, Any]:
-    """Return the `totals` of a report from its steps and validation points."""
-    tokens = sum(step["tokens"] for step in steps)
-    seconds = wall_seconds(steps)
+def validates_only(record: CommitRecord) -> bool:
+    """Whether this is the closing record, which trained nothing and only validates the final parameters."""
+    return record.loss is None and record.tokens == 0
+
+
+class StepFigures(NamedTuple):
+    """What a step adds to the totals, and enough of the rest to tell it from another record of the same commit."""
+
+    era: int
+    trains: bool
+    loss: float | None
+    validation_loss: float | None
+    tokens: int
+    seconds: float
+    averaging_bytes: int
+    control_bytes: int
+    boundary_bytes: dict[str, int]
+    microbatches: dict[str, int]
+    """By participant."""
+
+    @classmethod
+    def of(cls, record: CommitRecord) -> StepFigures:
+        """Return the figures of a record."""
+        return cls(
+            record.era,
+            not validates_only(record),
+            finite(record.loss),
+            finite(record.validation_loss),
+            record.tokens,
+            finite(record.seconds) or 0.0,
+            record.averaging_bytes,
+            record.control_bytes,
+            {str(boundary): sent for boundary, sent in sorted(record.boundary_bytes.items())},
+            {name: len(indices) for name, indices in sorted(record.counted.items())},
+        )
+
+
+class StepSums:
+    """Sums over the trained steps. They are exact, so that taking a step away again leaves no trace."""
+
+    def __init__(self) -> None:
+        self.steps = self.tokens = self.averaging_bytes = self.control_bytes = 0
+        self.seconds = Fraction()
+        self.boundary_bytes: Counter[str] = Counter()
+        self.microbatches: Counter[str] = Counter()
+
+    def add(self, figures: StepFigures, sign: int = 1) -> None:
+        """Add a step, or take it away with the sign -1."""
+        if not figures.trains:
+            return
+        self.steps += sign
+        self.tokens += sign * figures.tokens
+        self.seconds += sign * Fraction(figures.seconds)
+        self.averaging_bytes += sign * figures.averaging_bytes
+        self.control_bytes += sign * figures.control_bytes
+        for sums, parts in ((self.boundary_bytes, figures.boundary_bytes), (self.microbatches, figures.microbatches)):
+            for name, part in parts.items():
+                sums[name] += sign * part
+
+    @classmethod
+    def of(cls, steps: Sequence[dict[str, Any]]) -> StepSums:
+        """Return the sums over `steps` of a report."""
+        sums = cls()
+        sums.steps, sums.seconds = len(steps), Fraction(_representable(_durations(steps)))
+        sums.tokens = sum(step["tokens"] for step in steps)
+        sums.averaging_bytes = sum(step["averaging_bytes"] for step in steps)
+        sums.control_bytes = sum(step["control_bytes"] for step in steps)
+        sums.boundary_bytes.update(boundary_totals(steps))
+        for step in steps:
+            sums.microbatches.update({name: len(indices) for name, indices in step["counted"].items()})
+        return sums
+
+
+def totals(
+    steps: Sequence[dict[str, Any]], validation: Sequence[dict[str, Any]], sums: StepSums | None = None
+) -> dict[str, Any]:
+    """Return the `totals` of a report from its steps and validation points. If they are thinned, `sums` are of all."""
+    sums = sums or StepSums.of(steps)
+    seconds = max(wall_seconds(steps), _representable(sums.seconds))
+    boundaries = {*(+sums.boundary_bytes), *boundary_totals(steps)}
     return {
-        "steps": len(steps),
-        "tokens": tokens,
+        "steps": sums.steps,
+        "tokens": sums.tokens,
         "seconds": seconds,
-        "tokens_per_s": tokens / seconds if seconds > 0 else None,
-        "boundary_bytes": sum(step["boundary_bytes"] for step in steps),
-        "boundary_bytes_by_boundary": boundary_totals(steps),
-        "averaging_bytes": sum(step["averaging_bytes"] for step in steps),
-        "control_bytes": sum(step["control_bytes"] for step in steps),
+        "tokens_per_s": sums.tokens / seconds if seconds > 0 else None,
+        "boundary_bytes": sums.boundary_bytes.total(),
+        "boundary_bytes_by_boundary": {one: sums.boundary_bytes[one] for one in sorted(boundaries, key=int)},
+        "averaging_bytes": sums.averaging_bytes,
+        "control_bytes": sums.control_bytes,
+        "microbatches_by_participant": dict(sorted((+sums.microbatches).items())),
         "final_loss": _last(steps),
         "final_validation_loss": _last(validation),
     }
+
+
+def _representable(seconds: float | Fraction) -> float:
+    """A leader that lies can name any duration."""
+    return float(max(0, min(seconds, sys.float_info.max)))
+
+
+def _durations(steps: Sequence[dict[str, Any]]) -> float:
+    return sum(finite(step["seconds"]) or 0.0 for step in steps)
 
 
 def wall_seconds(steps: Sequence[dict[str, Any]]) -> float:
@@ -36,9 +125,8 @@ def wall_seconds(steps: Sequence[dict[str, Any]]) -> float:
         return 0.0
     first = min(steps, key=lambda step: step["time"])
     last = max(step["time"] for step in steps)
-    durations = sum(finite(step["seconds"]) or 0.0 for step in steps)
     span = last - first["time"] + (finite(first["seconds"]) or 0.0)
-    return float(max(durations, span))
+    return float(max(_durations(steps), span))
 
 
 def boundary_totals(steps: Sequence[dict[str, Any]]) -> dict[str, int]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import heapq
 import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, fields
@@ -10,14 +11,16 @@ from pathlib import Path
 from typing import Any
 
 from actors.interface.status import Event, MeshStatus
+from actors.shards.profiler import TIMELINE_EVERY
 from actors.steps.consensus.commit_record import CommitRecord, StepProfile, StepTimeline
 from actors.steps.consensus.proof import ProvenDecision
 from checkpoint.storage.retry import RetryPolicy
 from orchestrator.ledger.genesis import Genesis
 from orchestrator.ledger.ledger_file import LedgerFile
-from orchestrator.telemetry.format.files import Journal, read_journal
+from orchestrator.telemetry.format.files import Journal
 from orchestrator.telemetry.incidents.incident import Incident
 from orchestrator.telemetry.report.report import Report
+from orchestrator.telemetry.report.thinned_series import MAX_POINTS
 from orchestrator.telemetry.sinks.base import OutputDelayedError
 
 MIN_REPORT_INTERVAL_S = 10.0
@@ -40,13 +43,18 @@ class Recorder:
         retry: RetryPolicy | None = None,
     ) -> None:
         self._report, self._folder, self._clock, self._retry = report, folder, clock, retry or RetryPolicy()
-        if resume:
-            self._read_journals()
         self._journal = Journal(folder, resume=resume)
         self._events = Journal(folder, resume=resume, name=Journal.EVENTS)
         self._ledger = LedgerFile(folder, resume=resume)
         self._lines = 0
+        self._commits = 0
         self._closed = False
+        if resume:
+            try:
+                self._read_journals()
+            except OSError:
+                self._close_files()
+                raise
         self._next = clock() + MIN_REPORT_INTERVAL_S
         for event in () if resume else report.events():  # from before the files were opened
             with contextlib.suppress(OutputDelayedError):
@@ -59,9 +67,16 @@ class Recorder:
         """Append the step to the journal, and write the report if it is due. Raises OutputDelayedError."""
         with _tried_again():
             try:
-                self._journal.append(record.to_dict() | {"time": time.time()})
+                self._journal.append(self._line(record))
             finally:
                 self._write_if_due()
+
+    def _line(self, record: CommitRecord) -> dict[str, Any]:
+        """Profiles are most of a line, so a long run writes those of the steps with timelines only."""
+        self._commits += 1
+        has_profiles = self._commits <= MAX_POINTS or record.step % TIMELINE_EVERY == 1
+        profiles = {name: asdict(profile) for name, profile in record.profiles.items()} if has_profiles else {}
+        return vars(record) | {"profiles": profiles, "time": time.time()}
 
     def begin(self, genesis: Genesis) -> None:
         """Begin the ledger of the run. Raises OutputDelayedError."""
@@ -101,14 +116,19 @@ class Recorder:
 
     def _read_journals(self) -> None:
         """Add what other writers have left: a driver before this one, or participants that took over for a while."""
-        for line in read_journal(self._folder / Journal.NAME):
+        commits = ((self._add_commit, line) for line in self._journal.news())
+        events = ((self._add_event, line) for line in self._events.news())
+        for add, line in heapq.merge(commits, events, key=lambda one: _time(one[1]) or 0.0):  # incidents need both
             with contextlib.suppress(LookupError, TypeError, ValueError, AttributeError):  # of another version
-                if self._report.lacks(record := record_from(line)):
-                    self._report.add_commit(record, line.get("time"))
-        for line in read_journal(self._folder / Journal.EVENTS):
-            with contextlib.suppress(TypeError):  # written by another version
-                if isinstance(line.get("time"), int | float):
-                    self._report.add_event(Event(**line))
+                add(line)
+
+    def _add_commit(self, line: Mapping[str, Any]) -> None:
+        if self._report.lacks(record := record_from(line)):
+            self._report.add_commit(record, _time(line))
+
+    def _add_event(self, line: Mapping[str, Any]) -> None:
+        if _time(line) is not None:
+            self._report.add_event(Event(**line))
 
     def close(self, outcome: str = "", failure: str = "") -> None:
         """Write the report, including what participants left in the journals. Raises OSError after some tries."""
@@ -125,9 +145,12 @@ class Recorder:
                     if not self._retry.wait(failures):
                         raise
         finally:
-            self._events.close()
-            self._journal.close()
-            self._ledger.close()
+            self._close_files()
+
+    def _close_files(self) -> None:
+        self._events.close()
+        self._journal.close()
+        self._ledger.close()
 
     def _write_all(self) -> None:
         """Write the report even if a journal cannot be read or written."""
@@ -147,6 +170,11 @@ def _tried_again() -> Iterator[None]:
         yield
     except OSError as error:
         raise OutputDelayedError(str(error)) from error
+
+
+def _time(line: Mapping[str, Any]) -> float | None:
+    at = line.get("time")
+    return at if isinstance(at, int | float) else None
 
 
 def record_from(line: Mapping[str, Any]) -> CommitRecord:

@@ -11,6 +11,8 @@ from orchestrator.telemetry.profile.run_profile import RunProfile
 
 RECENT_STEPS = 20
 """Steps over which speed and remaining time are measured."""
+MAX_LOSSES = 1000
+"""Beyond this, every second one is dropped."""
 
 
 class ProgressStats:
@@ -27,6 +29,8 @@ class ProgressStats:
         self.last: CommitRecord | None = None
         self.validation: float | None = None
         self.losses: list[float] = []
+        """Of every `_stride`-th step."""
+        self._stride = 1
         self._recent: list[tuple[int, float]] = []
         self._count = 0
         """Steps of this run that this process has seen."""
@@ -43,8 +47,10 @@ class ProgressStats:
             return
         self.last = record
         self._profile.add(record)
-        if record.loss is not None:
+        if record.loss is not None and self._count % self._stride == 0:
             self.losses = [*self.losses, record.loss]
+            if len(self.losses) > MAX_LOSSES:
+                self.losses, self._stride = self.losses[::2], 2 * self._stride
         recent = [] if self._count == 1 else self._recent  # the first step includes the time until all stages are built
         self._recent = [*recent[1 - RECENT_STEPS :], (record.tokens, record.seconds)]
         self._count += 1

@@ -1,0 +1,157 @@
+"""The committed steps of a report: exact totals of all, and the records of a bounded number."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+from typing import Any
+
+from actors.steps.consensus.commit_record import CommitRecord
+from orchestrator.telemetry.format.ranges import Ranges
+from orchestrator.telemetry.report.step_table import StepTable
+from orchestrator.telemetry.report.thinned_series import Key, Measure, ThinnedSeries
+from orchestrator.telemetry.report.totals import StepFigures, StepSums
+
+Timed = tuple[CommitRecord, float]
+"""A record and the Unix time at which it was received."""
+STEP_PEAKS: tuple[Measure[Timed], ...] = (
+    lambda one: one[0].loss,
+    lambda one: one[0].grad_norm,
+    lambda one: one[0].seconds,
+)
+VALIDATION_PEAKS: tuple[Measure[float], ...] = (lambda loss: loss, lambda loss: -loss)
+MAX_GAPS = 100
+"""Ranges of missing steps that a report names. It counts all."""
+
+
+class StepSeries:
+    """Takes records in any order; see `Report` for repeats and rollbacks.
+
+    The figures of every step are in a `StepTable`, so that a step which is thinned out is still recognised when it is
+    repeated, and subtracted from the totals when it is given up.
+    """
+
+    def __init__(self) -> None:
+        self._steps = ThinnedSeries(STEP_PEAKS, extremes=(lambda one: one[1], lambda one: -one[1]))
+        self._validation = ThinnedSeries(VALIDATION_PEAKS)
+        self._closing = ThinnedSeries[Timed](())
+        self._table = StepTable()
+        self._present = Ranges()
+        self._eras: dict[int, int] = {}
+        """Era -> its first step."""
+        self._newest_era = 0
+        self.sums = StepSums()
+        self.steps_lost = 0
+
+    def add(self, record: CommitRecord, at: float) -> bool:
+        """Add a record. Return False if it is already known, or a rollback has given it up."""
+        key, figures = (record.step, record.commit), StepFigures.of(record)
+        line, series = json.dumps(figures), self._steps if figures.trains else self._closing
+        kept = series.get(key)
+        if _same(kept[0], record) if kept is not None else self._table.get(*key) == line:
+            return False
+        if record.era < self._newest_era and any(
+            record.era < era and record.step >= step for era, step in self._eras.items()
+        ):
+            return False
+        self._begin_era(record)
+        if (known := self._figures(key)) is not None:
+            self._remove(key, known)
+        self._table.put(*key, line)
+        series.put(key, (record, at))
+        if record.validation_loss is not None:
+            self._validation.put(key, record.validation_loss)
+        self._present.add(record.step)
+        self.sums.add(figures)
+        return True
+
+    def lacks(self, record: CommitRecord) -> bool:
+        """Whether no record of this commit is known, or only one from before a rollback."""
+        known = self._figures((record.step, record.commit))
+        return known is None or known.era < record.era
+
+    def _figures(self, key: Key) -> StepFigures | None:
+        line = self._table.get(*key)
+        return None if line is None else StepFigures(*json.loads(line))
+
+    def _begin_era(self, record: CommitRecord) -> None:
+        """Remove the records that a rollback has made obsolete."""
+        if record.era == 0 or self._eras.get(record.era, record.step + 1) <= record.step:
+            return
+        self._eras[record.era], self._newest_era = record.step, max(self._newest_era, record.era)
+        for step, commit, line in self._table.lines_from(record.step):
+            if (figures := StepFigures(*json.loads(line))).era < record.era:
+                self._remove((step, commit), figures)
+                self.steps_lost += figures.trains
+
+    def _remove(self, key: Key, figures: StepFigures) -> None:
+        self._table.delete(*key)
+        for series in (self._steps, self._closing, self._validation):
+            series.discard(key)
+        self._present.discard(key[0])
+        self.sums.add(figures, -1)
+
+    def records(self) -> list[CommitRecord]:
+        """Return the records that are kept, by step and commit."""
+        kept = dict([*self._steps.items(), *self._closing.items()])
+        return [kept[key][0] for key in sorted(kept)]
+
+    def steps(self) -> list[dict[str, Any]]:
+        """Return `steps` of report.json."""
+        return [step_entry(record, at) for _, (record, at) in self._steps.items()]
+
+    def validation(self) -> list[dict[str, Any]]:
+        """Return `validation` of report.json."""
+        return [{"step": step, "loss": loss} for (step, _), loss in self._validation.items()]
+
+    @property
+    def is_thinned(self) -> bool:
+        """Whether some steps are in the totals only."""
+        return self._steps.every > 1
+
+    def coverage(self) -> dict[str, Any]:
+        """Return how `steps` and `validation` were thinned, and which steps never arrived."""
+        gaps = self._present.gaps()
+        return {
+            "steps_every": self._steps.every,
+            "validation_every": self._validation.every,
+            "steps_missing": sum(last - first + 1 for first, last in gaps),
+            "missing_ranges": gaps[:MAX_GAPS],
+        }
+
+
+def _same(one: CommitRecord, other: CommitRecord) -> bool:
+    """Whether two records are equal, with NaN equal to NaN: a diverged run reports it repeatedly.
+
+    A record from the journal may have no profiles.
+    """
+    if not (one.profiles and other.profiles):
+        one, other = dataclasses.replace(one, profiles={}), dataclasses.replace(other, profiles={})
+    return one == other or repr(one) == repr(other)
+
+
+def step_entry(record: CommitRecord, at: float) -> dict[str, Any]:
+    """Return a step as report.json has it."""
+    return {
+        "step": record.step,
+        "commit": record.commit,
+        "time": at,
+        "loss": record.loss,
+        "grad_norm": record.grad_norm,
+        "clip_factor": record.clip_factor,
+        "lr": record.lr,
+        "tokens": record.tokens,
+        "seconds": record.seconds,
+        "work_seconds": record.work_seconds,
+        "boundary_bytes": sum(record.boundary_bytes.values()),
+        "boundary_bytes_by_boundary": dict(sorted(record.boundary_bytes.items())),
+        "averaging_bytes": record.averaging_bytes,
+        "control_bytes": record.control_bytes,
+        "leader": record.leader,
+        "view": record.view,
+        "era": record.era,
+        "stages": record.stages,
+        "counted": record.counted,
+        "hashes": record.hashes,
+        "throughput": record.throughput,
+    }
