@@ -9,7 +9,7 @@ from pathlib import Path
 from checkpoint.storage.urls import local_path
 from checkpoint.storage.user_folders import absolute_path
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.data.config import NAMED_SOURCES
+from orchestrator.data.config import NAMED_SOURCES, is_hub_name
 from sharding.local_config import LocalConfig
 
 JOB_FILES = "runtime_resources"
@@ -29,7 +29,7 @@ def with_absolute_paths(config: RunConfig) -> RunConfig:
             data,
             source=_absolute_corpus(data.source),
             tokenizer=data.tokenizer
-            if data.tokenizer in ("bytes", "bpe")
+            if data.tokenizer in ("bytes", "bpe") or is_hub_name(data.tokenizer)
             else _absolute_url(data.tokenizer, "data.tokenizer"),
             cache=data.cache and _absolute_folder(data.cache, "data.cache"),
         ),

@@ -2,15 +2,23 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass
 from typing import Annotated
 
 from annotated_types import Interval
 
+from sharding.pretrained.hub import is_model_source
+
 STANDARD_LIBRARY = "stdlib"
 NO_CORPUS = "none"
 NAMED_SOURCES = (STANDARD_LIBRARY, NO_CORPUS)
 """Values of `data.source` that are neither paths nor URLs."""
+
+
+def is_hub_name(tokenizer: str) -> bool:
+    """Whether a `data.tokenizer` has the form OWNER/MODEL and is no path. Without an owner, `byte` would be a model."""
+    return "/" in tokenizer and not os.path.lexists(os.path.expanduser(tokenizer)) and is_model_source(tokenizer)
 
 
 @dataclass(frozen=True)
@@ -25,7 +33,8 @@ class DataConfig:
     field: str = "text"
     """Field or column that contains the text, in JSON, CSV, Parquet and datasets."""
     tokenizer: str = "bytes"
-    """`bytes`, `bpe` (trained on the corpus), or the URL of a tokenizer.json."""
+    """`bytes`, `bpe` (trained on the corpus), the path or URL of a tokenizer.json, or a model: its folder, or
+    `OWNER/MODEL` of the Hugging Face Hub. A model also gives its special tokens and its chat template."""
     vocab_size: Annotated[int, Interval(ge=257, le=1_000_000)] = 4096
     """Size of the trained BPE vocabulary. A small corpus gives a smaller one."""
     holdout: Annotated[float, Interval(gt=0, le=0.5)] = 0.05
@@ -36,3 +45,5 @@ class DataConfig:
     """Hash of the tokenizer, set by the launcher. A checkpoint can only be resumed with the same tokenizer."""
     fingerprint: str = ""
     """Hash of documents, tokens and samples, set by the launcher. With data of another hash, a run does not start."""
+    tokenizer_revision: str = ""
+    """Branch, tag or commit of a `data.tokenizer` of the Hub. Empty: its main branch."""

@@ -17,7 +17,7 @@ class TextFiles:
     def __init__(self, source: str, field: str) -> None:
         """Find the files. Raises DataError when there are none, or one is of a format that cannot be read."""
         self._field = field
-        with _readable(f"data.source '{source}'"):
+        with readable(f"data.source '{source}'"):
             self._file_system, self._found = find_files(source)
         if not self._found:
             raise DataError(f"data.source '{source}' matches no file; check the path.")
@@ -27,7 +27,7 @@ class TextFiles:
     def __iter__(self) -> Iterator[bytes]:
         """Yield the documents file by file. Raises DataError when a file cannot be read or parsed."""
         for file in self._found:
-            with _readable(file.path), self._file_system.open(file.path, "rb") as stream:
+            with readable(file.path), self._file_system.open(file.path, "rb") as stream:
                 yield from filter(None, read_file(stream, self._field, file.path))
 
     def stamp(self) -> str | None:
@@ -39,7 +39,7 @@ class TextFiles:
 
 def read_whole(source: str) -> bytes:
     """Return the content of one file, decompressed. Raises DataError when it cannot be read."""
-    with _readable(source):
+    with readable(source):
         file_system, found = find_files(source)
         if len(found) != 1:
             raise DataError(f"'{source}' is no file.")
@@ -49,7 +49,7 @@ def read_whole(source: str) -> bytes:
 
 
 @contextmanager
-def _readable(place: str) -> Iterator[None]:
+def readable(place: str) -> Iterator[None]:
     """Turn errors of file systems into a DataError that names the place."""
     try:
         yield

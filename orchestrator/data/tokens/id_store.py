@@ -8,7 +8,7 @@ import os
 import re
 import time
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -57,6 +57,8 @@ class CorpusRecord:
     """Result of the tokenizer's `dump`."""
     check: str
     """Result of `file_check` for the file of ids."""
+    tokenizer_settings: dict[str, Any] = field(default_factory=dict)
+    """The tokenizer's `settings`."""
 
 
 def dtype_for(vocab_size: int) -> np.dtype[Any]:

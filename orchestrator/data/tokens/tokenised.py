@@ -17,18 +17,18 @@ from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.user_folders import user_folder
 from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus.corpus import Corpus, identity, open_corpus
-from orchestrator.data.corpus.files import read_whole
 from orchestrator.data.digest import RunningDigest, digest
 from orchestrator.data.errors import DataError
 from orchestrator.data.fingerprint import corpus_fingerprint
 from orchestrator.data.tokens import id_store
 from orchestrator.data.tokens.bpe import check_vocab_size, train_bpe
 from orchestrator.data.tokens.building import one_builder
-from orchestrator.data.tokens.tokenizer import ByteTokenizer, SubwordTokenizer, Tokenizer, restore
+from orchestrator.data.tokens.model_tokenizer import TokenizerFiles, read_tokenizer
+from orchestrator.data.tokens.tokenizer import ByteTokenizer, Tokenizer, restore
 
 log = logging.getLogger(__name__)
 
-_FORMAT = "3"
+_FORMAT = "4"
 """Format version of the cache. Increase it when the same corpus gives other ids or another record."""
 
 
@@ -43,7 +43,7 @@ class Tokenised:
     @cached_property
     def tokenizer(self) -> Tokenizer:
         """The tokenizer that made the ids."""
-        return restore(self.record.tokenizer)
+        return restore(self.record.tokenizer, self.record.tokenizer_settings)
 
 
 def open_tokenised(config: DataConfig, on_build: Callable[[], None] = lambda: None) -> Tokenised:
@@ -90,7 +90,7 @@ class _TokenizerChoice:
         if name == "bpe":
             check_vocab_size(self.config.vocab_size)
             return f"bpe {self.config.vocab_size}"
-        return name if name == "bytes" else digest("file", self._read())
+        return name if name == "bytes" else self._files.identity()
 
     def make(self, documents: Iterable[bytes]) -> Tokenizer:
         """Train or read the tokenizer."""
@@ -98,15 +98,11 @@ class _TokenizerChoice:
             return ByteTokenizer()
         if self.config.tokenizer == "bpe":
             return train_bpe(documents, self.config.vocab_size)
-        return SubwordTokenizer(self._read().decode("utf-8", "replace"), self.config.tokenizer)
+        return self._files.parse()
 
-    def _read(self) -> bytes:
-        try:
-            return read_whole(self.config.tokenizer)
-        except DataError as error:
-            raise DataError(
-                f"data.tokenizer '{self.config.tokenizer}' is neither 'bytes' nor 'bpe' nor a tokenizer.json: {error}"
-            ) from error
+    @cached_property
+    def _files(self) -> TokenizerFiles:
+        return read_tokenizer(self.config.tokenizer, self.config.tokenizer_revision)
 
 
 def _build(corpus: Corpus, choice: _TokenizerChoice, folder: Path, key: str) -> None:
@@ -129,6 +125,7 @@ def _build(corpus: Corpus, choice: _TokenizerChoice, folder: Path, key: str) -> 
         fingerprint=corpus_fingerprint(stream.content, digest(stream.ids, str(tokenizer.vocab_size))),
         tokenizer=tokenizer.dump(),
         check=id_store.file_check(ids_path),
+        tokenizer_settings=dict(tokenizer.settings),
     )
     id_store.save_record(folder, key, record)
     log.info(
@@ -151,13 +148,16 @@ class _Stream:
 
 
 def _write_ids(corpus: Corpus, tokenizer: Tokenizer, file: BinaryIO) -> _Stream:
-    """Write the ids of all documents, each followed by the separator."""
+    """Write the ids of all documents, each followed by the separator, and preceded by a model's first token."""
     dtype = id_store.dtype_for(tokenizer.vocab_size)
-    separator = np.array([] if tokenizer.separator is None else [tokenizer.separator], dtype=dtype).tobytes()
+    beginning, separator = (
+        np.array([] if token is None else [token], dtype=dtype).tobytes()
+        for token in (tokenizer.beginning, tokenizer.separator)
+    )
     content, ids = RunningDigest(), RunningDigest()
     written = documents = size = 0
     for document in corpus:
-        encoded = tokenizer.encode(document).astype(dtype, copy=False).tobytes() + separator
+        encoded = beginning + tokenizer.encode(document).astype(dtype, copy=False).tobytes() + separator
         content.add(document)
         ids.add(encoded)
         file.write(encoded)

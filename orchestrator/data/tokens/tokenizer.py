@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from types import MappingProxyType
 from typing import Any, Protocol
 
 import numpy as np
@@ -15,7 +16,10 @@ from orchestrator.data.errors import DataError
 
 Ids = npt.NDArray[Any]
 SEPARATORS = ("<|endoftext|>", "</s>", "<|end_of_text|>", "<eos>")
-"""Names of the token that separates documents. The first one in the vocabulary is used."""
+"""Names of the token that separates documents. The first one in the vocabulary is used, unless a model names
+its own."""
+DEFINITION_FILE = "tokenizer.json"
+SETTINGS_FILE = "tokenizer_config.json"
 
 
 class Tokenizer(Protocol):
@@ -30,8 +34,16 @@ class Tokenizer(Protocol):
         """The id that separates documents; None when the vocabulary has none."""
 
     @property
+    def beginning(self) -> int | None:
+        """The id with which a model's documents begin; None if they begin with their text."""
+
+    @property
+    def settings(self) -> Mapping[str, Any]:
+        """A model's special tokens and chat template, with the keys of tokenizer_config.json; else empty."""
+
+    @property
     def fingerprint(self) -> str:
-        """Hash of everything that determines the ids."""
+        """Hash of everything that determines the ids of a text."""
 
     def encode(self, document: bytes) -> Ids:
         """Return the ids of a document, shape [n]."""
@@ -40,7 +52,10 @@ class Tokenizer(Protocol):
         """Return the text of token ids."""
 
     def dump(self) -> str:
-        """Return a string from which `restore` creates the same tokenizer."""
+        """Return a string from which `restore` creates the same tokenizer, given its settings."""
+
+    def as_subwords(self) -> SubwordTokenizer:
+        """Return a tokenizer with the same ids that has a tokenizer.json."""
 
 
 class ByteTokenizer:
@@ -48,6 +63,8 @@ class ByteTokenizer:
 
     vocab_size = 256
     separator: int | None = 0
+    beginning: int | None = None
+    settings: Mapping[str, Any] = MappingProxyType({})
     fingerprint = "bytes"
 
     def encode(self, document: bytes) -> Ids:
@@ -62,6 +79,20 @@ class ByteTokenizer:
         """Return an empty string, which `restore` recognises."""
         return ""
 
+    def as_subwords(self) -> SubwordTokenizer:
+        """Return a byte-level BPE without merges, in which the id of a byte is its value."""
+        # That format writes a visible byte as its character, and the others as U+0100 and the following ones.
+        alphabet = sorted(tokenizers.pre_tokenizers.ByteLevel.alphabet())
+        visible = {ord(character): character for character in alphabet if ord(character) < 256}
+        others = iter(alphabet[len(visible) :])
+        names = [visible.get(byte) or next(others) for byte in range(256)]
+        vocabulary = {name: byte for byte, name in enumerate([SEPARATORS[0], *names[1:]])}
+        library = tokenizers.Tokenizer(tokenizers.models.BPE(vocabulary, [], unk_token=SEPARATORS[0]))
+        library.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
+        library.decoder = tokenizers.decoders.ByteLevel()
+        library.add_special_tokens([SEPARATORS[0]])
+        return SubwordTokenizer(library.to_str(), "bytes")
+
 
 class SubwordTokenizer:
     """A vocabulary of the `tokenizers` library.
@@ -71,9 +102,10 @@ class SubwordTokenizer:
     Args:
         definition: content of a tokenizer.json.
         name: its source, for error messages.
+        settings: see `Tokenizer.settings`.
     """
 
-    def __init__(self, definition: str, name: str) -> None:
+    def __init__(self, definition: str, name: str, settings: Mapping[str, Any] | None = None) -> None:
         """Raise DataError when the definition is invalid."""
         try:
             self._library: Any = tokenizers.Tokenizer.from_str(definition)
@@ -83,11 +115,39 @@ class SubwordTokenizer:
         self._library.no_padding()
         self._library.encode_special_tokens = True
         self._definition = definition
-        known = (self._library.token_to_id(token) for token in SEPARATORS)
+        self.settings: Mapping[str, Any] = dict(settings or {})
+        known = (self._library.token_to_id(token) for token in (self.settings.get("eos_token"), *SEPARATORS) if token)
         self.separator: int | None = next((token for token in known if token is not None), None)
+        self.beginning = self._added_beginning()
         ids = self._library.get_vocab(with_added_tokens=True).values()
         self.vocab_size = max(ids, default=-1) + 1
         self.fingerprint = digest("subwords", json.dumps(json.loads(definition), sort_keys=True))
+
+    def _added_beginning(self) -> int | None:
+        """Return the model's `bos_token` if transformers puts it before a text. Many models name one and do not."""
+        if "bos_token" not in self.settings:
+            return None
+        token: int | None = self._library.token_to_id(self.settings["bos_token"])
+        encoded = self._library.encode("a", add_special_tokens=True)
+        return token if (encoded.ids[:1], encoded.special_tokens_mask[:1]) == ([token], [1]) else None
+
+    @property
+    def special_tokens(self) -> dict[str, str]:
+        """`eos_token`, `bos_token` and so on, as far as the vocabulary has them."""
+        named = {key: token for key, token in self.settings.items() if key.endswith("_token")}
+        if self.separator is not None:
+            named["eos_token"] = self._library.id_to_token(self.separator)
+        return {key: token for key, token in named.items() if self._library.token_to_id(token) is not None}
+
+    def with_special_tokens(self) -> Any:
+        """Return a tokenizer of the library that reads the names of special tokens as those, and adds none."""
+        library: Any = tokenizers.Tokenizer.from_str(self._definition)
+        library.no_truncation()
+        library.no_padding()
+        library.post_processor = None  # it would also take spaces out of the tokens' offsets
+        added = {token.content for token in library.get_added_tokens_decoder().values()}
+        library.add_special_tokens(sorted(set(self.special_tokens.values()) - added))
+        return library
 
     def encode(self, document: bytes) -> Ids:
         """Return the ids of the document's text, with replacement characters for invalid UTF-8."""
@@ -102,7 +162,11 @@ class SubwordTokenizer:
         """Return the content of the tokenizer.json."""
         return self._definition
 
+    def as_subwords(self) -> SubwordTokenizer:
+        """Return itself."""
+        return self
 
-def restore(dumped: str) -> Tokenizer:
-    """Return the tokenizer from the result of its `dump`."""
-    return SubwordTokenizer(dumped, "cache") if dumped else ByteTokenizer()
+
+def restore(dumped: str, settings: Mapping[str, Any] | None = None) -> Tokenizer:
+    """Return the tokenizer from the result of its `dump`, and its settings."""
+    return SubwordTokenizer(dumped, "cache", settings) if dumped else ByteTokenizer()

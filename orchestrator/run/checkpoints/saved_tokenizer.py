@@ -3,14 +3,20 @@
 from __future__ import annotations
 
 import itertools
+import json
+from collections.abc import Iterator
 
 from checkpoint.format.errors import StoreError
 from checkpoint.storage.store import Store
 from orchestrator.config.run_config import RunConfig
-from orchestrator.data.config import NO_CORPUS
+from orchestrator.data.chat.chat_tokenizer import ChatTokenizer
+from orchestrator.data.config import NO_CORPUS, DataConfig
+from orchestrator.data.errors import DataError
 from orchestrator.data.samples.source import OpenTokens
+from orchestrator.data.tokens.model_tokenizer import model_tokenizer, read_tokenizer
+from orchestrator.data.tokens.tokenizer import DEFINITION_FILE, SETTINGS_FILE, ByteTokenizer, Tokenizer
 
-FILE = "tokenizer.json"
+FILE = DEFINITION_FILE
 MAX_BYTES = 1 << 30
 """Those of large vocabularies have about 30 MB."""
 
@@ -18,19 +24,66 @@ MAX_BYTES = 1 << 30
 def save_tokenizer(store: Store, config: RunConfig) -> None:
     """Write the run's tokenizer to its store; that of bytes has no file. Raises StoreError, DataError.
 
-    A model's folder may have its own tokenizer: the file gets a number then.
+    A model's tokenizer has a second file, with its special tokens and chat template. A folder may have another
+    tokenizer already: its files get a number then.
     """
     if config.data.tokenizer == "bytes" or config.data.source == NO_CORPUS:
         return
-    content = OpenTokens(config.data, config.train)().tokenizer.dump().encode()
-    try:
-        found = store.read(FILE, 0, MAX_BYTES)
-    except FileNotFoundError:
-        found = content
-    if found != content:
-        numbered = (f"tokenizer.{number}.json" for number in itertools.count(1))
-        store.put(next(name for name in numbered if not store.exists(name)), found)
-    store.put(FILE, content)
+    tokenizer = OpenTokens(config.data, config.train)().tokenizer
+    wanted = {FILE: tokenizer.dump().encode()}
+    if tokenizer.settings:
+        wanted[SETTINGS_FILE] = json.dumps(dict(tokenizer.settings), indent=2, sort_keys=True).encode()
+    found = _files(store, 0)
+    if found and found != wanted:
+        number = next(number for number in itertools.count(1) if not _files(store, number))
+        for name, content in found.items():
+            store.put(_numbered(name, number), content)
+        store.delete(found.keys() - wanted.keys())
+    for name, content in wanted.items():
+        store.put(name, content)
+
+
+def load_tokenizer(store: Store, data: DataConfig) -> ChatTokenizer:
+    """Return the tokenizer of the checkpoints in a store, with special tokens and chat template.
+
+    `data` is the section of the checkpoint's config; `tokenizer`, `tokenizer_revision` and `tokenizer_hash` are used.
+    Only if the store lacks the tokenizer, it is read from where the run got it. Raises StoreError, DataError.
+    """
+    for tokenizer in _candidates(store, data):
+        if data.tokenizer_hash in ("", tokenizer.fingerprint):
+            return ChatTokenizer(tokenizer)
+    raise DataError(
+        f"the checkpoints' folder has no {FILE} of their run (data.tokenizer={data.tokenizer}); copy it there from the "
+        "checkpoints of a site that had the corpus."
+    )
+
+
+def _candidates(store: Store, data: DataConfig) -> Iterator[Tokenizer]:
+    """Yield the tokenizers that may be the run's: the store's present one, its earlier ones, that of the source."""
+    if data.tokenizer == "bytes":
+        yield ByteTokenizer()
+        return
+    earlier = list(itertools.takewhile(bool, (_files(store, number) for number in itertools.count(1))))
+    for files in (_files(store, 0), *reversed(earlier)):
+        try:
+            yield model_tokenizer(data.tokenizer, files.get).parse()
+        except DataError:
+            continue  # the folder may have had any file of that name
+    if data.tokenizer != "bpe":
+        try:
+            yield read_tokenizer(data.tokenizer, data.tokenizer_revision).parse()
+        except DataError as error:
+            raise DataError(f"the checkpoints' folder has no {FILE} of their run, and {error}") from error
+
+
+def _files(store: Store, number: int) -> dict[str, bytes]:
+    """Return name -> content of the tokenizer with this number; 0 is the present one."""
+    paths = {name: _numbered(name, number) for name in (FILE, SETTINGS_FILE)}
+    return {name: store.read(path, 0, MAX_BYTES) for name, path in paths.items() if store.exists(path)}
+
+
+def _numbered(name: str, number: int) -> str:
+    return name.replace(".json", f".{number}.json") if number else name
 
 
 def advice(store_url: str, tokenizer: str) -> str:
@@ -38,7 +91,10 @@ def advice(store_url: str, tokenizer: str) -> str:
     if tokenizer == "bytes":
         return "set data.tokenizer=bytes"
     try:
-        is_there = Store.open(store_url).exists(FILE)
+        store = Store.open(store_url)
+        if store.exists(FILE):
+            folder = store_url.rstrip("/")
+            return f"set data.tokenizer={folder if store.exists(SETTINGS_FILE) else f'{folder}/{FILE}'}"
     except StoreError:
-        is_there = False
-    return f"set data.tokenizer={store_url.rstrip('/')}/{FILE}" if is_there else "use the same tokenizer"
+        pass
+    return "use the same tokenizer"

@@ -10,7 +10,7 @@ import yaml
 from orchestrator.config.added_settings import without_added_defaults
 from orchestrator.config.loading import SHARED_CHECKPOINT_SETTINGS, SHARED_SECTIONS, as_dict
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.data.config import NO_CORPUS, STANDARD_LIBRARY
+from orchestrator.data.config import NO_CORPUS, STANDARD_LIBRARY, is_hub_name
 
 DECIDED_SECTIONS = (*(section for section in SHARED_SECTIONS if section != "data"), "consensus")
 """Sections that belong to the run as a whole."""
@@ -54,7 +54,7 @@ def shared_settings(config_text: str) -> dict[str, Any]:
 def may_share(key: str, value: Any) -> bool:
     """Whether a ticket may have this setting: what the run decides, and places that are not on a single machine."""
     if key in ("data.source", "data.tokenizer", "mesh.rendezvous"):
-        return value in NAMED or _is_remote(str(value))
+        return value in NAMED or _is_remote(str(value)) or (key == "data.tokenizer" and is_hub_name(str(value)))
     return is_decided(key) or (key.startswith("data.") and key not in LOCAL)
 
 

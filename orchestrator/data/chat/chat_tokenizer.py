@@ -1,0 +1,103 @@
+"""A tokenizer with its chat template: what training on conversations, generating and exporting have in common."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Sequence
+from functools import cached_property
+from typing import Any
+
+from orchestrator.data.chat.template import ChatTemplate, Message, TemplateError
+from orchestrator.data.tokens.tokenizer import DEFINITION_FILE, SETTINGS_FILE, SubwordTokenizer, Tokenizer
+
+PLAIN_TEMPLATE = (
+    "{% for message in messages %}"
+    "{{ message.role | capitalize }}{{ ':\\n' }}"
+    "{% if message.role == 'assistant' %}"
+    "{% generation %}{{ message.content }}{{ eos_token or '\\n' }}{% endgeneration %}"
+    "{% else %}{{ message.content }}{% endif %}{{ '\\n' }}"
+    "{% endfor %}"
+    "{% if add_generation_prompt %}{{ 'Assistant:\\n' }}{% endif %}"
+)
+"""For tokenizers without a template. It needs no token but the one that ends a text."""
+_PROBE = ({"role": "user", "content": "QUESTION"}, {"role": "assistant", "content": "ANSWER"})
+
+
+class ChatTokenizer:
+    """Encodes as transformers does: the name of a special token in a text is that token.
+
+    Attributes:
+        tokenizer: that of the run, for plain documents.
+        special_tokens: `eos_token`, `bos_token` and so on, as far as it has them.
+        has_own_template: False if it uses `PLAIN_TEMPLATE`.
+    """
+
+    def __init__(self, tokenizer: Tokenizer) -> None:
+        """Wrap a tokenizer of any kind."""
+        self.tokenizer = tokenizer
+        self._subwords: SubwordTokenizer = tokenizer.as_subwords()
+        self._library: Any = self._subwords.with_special_tokens()
+        self.special_tokens = self._subwords.special_tokens
+        self.has_own_template = bool(self._subwords.settings.get("chat_template"))
+
+    @cached_property
+    def template(self) -> ChatTemplate:
+        """The model's template, or the plain one. Raises DataError when it is invalid."""
+        return ChatTemplate(self._template_source, self.special_tokens)
+
+    @property
+    def _template_source(self) -> str:
+        beginning = "" if self._subwords.beginning is None else "{{ bos_token }}"
+        return str(self._subwords.settings.get("chat_template") or beginning + PLAIN_TEMPLATE)
+
+    def encode(self, text: str) -> list[int]:
+        """Return the ids of a text to continue, after the token with which the model's texts begin, if any."""
+        ids, beginning = self.encode_with_offsets(text)[0], self._subwords.beginning
+        return ids if beginning is None or ids[:1] == [beginning] else [beginning, *ids]
+
+    def encode_with_offsets(self, text: str) -> tuple[list[int], list[tuple[int, int]]]:
+        """Return the ids of exactly this text, and the range of characters of each."""
+        encoded = self._library.encode(text, add_special_tokens=False)
+        return encoded.ids, encoded.offsets
+
+    def prompt(self, messages: Sequence[Message]) -> list[int]:
+        """Return the ids of a conversation, up to where the next answer begins. Raises DataError."""
+        return self.encode_with_offsets(self.template.render(messages, add_generation_prompt=True))[0]
+
+    def decode(self, ids: Iterable[int], *, special: bool = False) -> str:
+        """Return the text of ids; with `special`, also the names of special tokens."""
+        return str(self._library.decode([int(token) for token in ids], skip_special_tokens=not special))
+
+    def first_special(self, text: str) -> tuple[int, int] | None:
+        """Return the id of the first special token in a text, and the place behind it; None if there is none."""
+        ids, offsets = self.encode_with_offsets(text)
+        added = self._library.get_added_tokens_decoder()
+        special = (
+            (token, end)
+            for token, (_, end) in zip(ids, offsets, strict=True)
+            if token in added and added[token].special and added[token].content in text  # not an unknown character
+        )
+        return next(special, None)
+
+    @cached_property
+    def stop_ids(self) -> tuple[int, ...]:
+        """The ids that end what a model writes: the end of a text, and the end of a turn."""
+        try:
+            end_of_turn = self.first_special(self.template.render(_PROBE).rpartition("ANSWER")[2])
+        except TemplateError:
+            end_of_turn = None
+        found = (self.tokenizer.separator, end_of_turn[0] if end_of_turn else None)
+        return tuple(dict.fromkeys(token for token in found if token is not None))
+
+    def files(self) -> dict[str, str]:
+        """Return name -> content of the files from which `AutoTokenizer` loads the same tokenizer and template."""
+        settings = {
+            "clean_up_tokenization_spaces": False,
+            **self._subwords.settings,
+            **self.special_tokens,
+            # A model's own class may replace parts of tokenizer.json. This one takes it as it is.
+            "tokenizer_class": "PreTrainedTokenizerFast",
+            "model_input_names": ["input_ids", "attention_mask"],
+            "chat_template": self._template_source,
+        }
+        return {DEFINITION_FILE: self._subwords.dump(), SETTINGS_FILE: json.dumps(settings, indent=2) + "\n"}

@@ -1,0 +1,155 @@
+"""Reads the tokenizer that `data.tokenizer` names: a tokenizer.json, a model's folder, or a model of the Hub."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from checkpoint.storage.urls import local_path, open_place
+from orchestrator.data.config import is_hub_name
+from orchestrator.data.corpus.files import read_whole, readable
+from orchestrator.data.digest import digest
+from orchestrator.data.errors import DataError
+from orchestrator.data.tokens.tokenizer import DEFINITION_FILE, SETTINGS_FILE, SubwordTokenizer
+from sharding.pretrained.hub import PretrainedError, model_file
+
+ReadFile = Callable[[str], bytes | None]
+"""Name of a model's file -> its content, or None if the model lacks it."""
+
+_KEPT_SETTINGS = ("model_max_length", "clean_up_tokenization_spaces", "padding_side")
+
+
+@dataclass(frozen=True)
+class TokenizerFiles:
+    """A tokenizer before it is parsed, which takes a second with a large vocabulary."""
+
+    name: str
+    """Its source, for error messages."""
+    definition: str
+    """Content of tokenizer.json."""
+    settings: dict[str, Any]
+    """Special tokens and chat template, with the keys of tokenizer_config.json; empty without a model."""
+
+    def identity(self) -> str:
+        """Return a hash of the content."""
+        return digest("file", self.definition, json.dumps(self.settings, sort_keys=True))
+
+    def parse(self) -> SubwordTokenizer:
+        """Return the tokenizer. Raises DataError when the definition is invalid."""
+        return SubwordTokenizer(self.definition, self.name, self.settings)
+
+
+def read_tokenizer(source: str, revision: str = "") -> TokenizerFiles:
+    """Read the files of a tokenizer, and no other file of its model. Raises DataError."""
+    if is_hub_name(source):
+        return model_tokenizer(source, lambda name: _hub_file(source, revision, name))
+    if not source.lower().endswith(".json") and _is_model_folder(source):
+        return model_tokenizer(source, lambda name: _folder_file(source, name))
+    try:
+        return TokenizerFiles(source, _text(read_whole(source)), {})
+    except DataError as error:
+        raise DataError(
+            f"data.tokenizer '{source}' is neither 'bytes' nor 'bpe' nor a tokenizer.json, a model's folder or "
+            f"OWNER/MODEL of the Hub: {error}"
+        ) from error
+
+
+def _hub_file(source: str, revision: str, name: str) -> bytes | None:
+    try:
+        path = model_file(source, revision, name)
+    except PretrainedError as error:
+        raise DataError(f"data.tokenizer: {error}") from error
+    with readable(f"{name} of data.tokenizer '{source}'"):
+        return None if path is None else path.read_bytes()
+
+
+def _is_model_folder(source: str) -> bool:
+    if (path := local_path(source)) is not None and not os.path.isdir(path):
+        return False
+    return any(_exists(source, name) for name in (DEFINITION_FILE, SETTINGS_FILE, "config.json"))
+
+
+def _exists(folder: str, name: str) -> bool:
+    with readable(f"data.tokenizer '{folder}'"):
+        files, path = open_place(f"{folder.rstrip('/')}/{name}")
+        return bool(files.isfile(path))
+
+
+def _folder_file(folder: str, name: str) -> bytes | None:
+    return read_whole(f"{folder.rstrip('/')}/{name}") if _exists(folder, name) else None
+
+
+def model_tokenizer(source: str, read: ReadFile) -> TokenizerFiles:
+    """Return the tokenizer of a model, from the several files that transformers reads. Raises DataError."""
+    definition = read(DEFINITION_FILE)
+    if definition is None:
+        raise DataError(
+            f"data.tokenizer '{source}' has no {DEFINITION_FILE}; name a model that has one, or write it with "
+            "transformers: AutoTokenizer.from_pretrained(MODEL).save_pretrained(FOLDER)."
+        )
+    config = _json_object(source, SETTINGS_FILE, read)
+    # Newer versions of transformers write `added_tokens_decoder`, and then ignore the older file.
+    older = {} if "added_tokens_decoder" in config else _json_object(source, "special_tokens_map.json", read)
+    settings = {key: config[key] for key in _KEPT_SETTINGS if key in config}
+    settings |= _special_tokens(config | older)
+    if template := _text(read("chat_template.jinja") or b"").replace("\r\n", "\n") or _default_template(source, config):
+        settings["chat_template"] = template
+    return TokenizerFiles(source, _with_llama_spaces(_text(definition), config), settings)
+
+
+def _json_object(source: str, name: str, read: ReadFile) -> dict[str, Any]:
+    try:
+        found = json.loads(read(name) or b"{}")
+    except (json.JSONDecodeError, UnicodeDecodeError) as error:
+        raise DataError(f"{name} of data.tokenizer '{source}' is not valid JSON ({error}); repair it.") from error
+    if not isinstance(found, dict):
+        raise DataError(f"{name} of data.tokenizer '{source}' is no JSON object; repair it.")
+    return found
+
+
+def _special_tokens(config: dict[str, Any]) -> dict[str, str]:
+    """Return `eos_token` and the like. Each is given as text, or as an object with `content`."""
+    named = {key: value for key, value in config.items() if key.endswith("_token")}
+    texts = {key: value.get("content") if isinstance(value, dict) else value for key, value in named.items()}
+    return {key: text for key, text in texts.items() if text and isinstance(text, str)}
+
+
+def _default_template(source: str, config: dict[str, Any]) -> str:
+    """Return the template of a tokenizer_config.json, which may have several with names; empty if it has none."""
+    found = config.get("chat_template") or ""
+    if isinstance(found, list):
+        found = {one.get("name"): one.get("template") for one in found if isinstance(one, dict)}
+    if isinstance(found, dict):
+        found = next(iter(found.values())) if len(found) == 1 else found.get("default")
+    if not isinstance(found, str):
+        raise DataError(
+            f"data.tokenizer '{source}' has no chat template named 'default'; in a copy of its folder, save the right "
+            "one as chat_template.jinja."
+        )
+    return found
+
+
+def _with_llama_spaces(definition: str, config: dict[str, Any]) -> str:
+    """Return a tokenizer.json that puts spaces where transformers' `LlamaTokenizer` does (Llama 2, Mistral).
+
+    Older files put one after every special token, and that class overrides them unless `legacy` is set.
+    """
+    if config.get("tokenizer_class") not in ("LlamaTokenizer", "LlamaTokenizerFast"):
+        return definition
+    try:
+        parsed = json.loads(definition)
+        is_older = [step["type"] for step in parsed["normalizer"]["normalizers"]] == ["Prepend", "Replace"]
+    except (ValueError, KeyError, TypeError):
+        return definition
+    if not is_older:
+        return definition
+    scheme = "never" if config.get("add_prefix_space") is False else "always" if config.get("legacy") else "first"
+    spaces = {"type": "Metaspace", "replacement": "\u2581", "prepend_scheme": scheme, "split": False}
+    return json.dumps(parsed | {"normalizer": None, "pre_tokenizer": spaces}, ensure_ascii=False)
+
+
+def _text(content: bytes) -> str:
+    return content.decode("utf-8-sig", "replace")
