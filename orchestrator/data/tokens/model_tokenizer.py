@@ -14,7 +14,7 @@ from orchestrator.data.corpus.files import read_whole, readable
 from orchestrator.data.digest import digest
 from orchestrator.data.errors import DataError
 from orchestrator.data.tokens.tokenizer import DEFINITION_FILE, SETTINGS_FILE, SubwordTokenizer
-from sharding.pretrained.hub import PretrainedError, model_file
+from sharding.pretrained.hub import CONFIG, PretrainedError, model_file
 
 ReadFile = Callable[[str], bytes | None]
 """Name of a model's file -> its content, or None if the model lacks it."""
@@ -69,7 +69,7 @@ def _hub_file(source: str, revision: str, name: str) -> bytes | None:
 def _is_model_folder(source: str) -> bool:
     if (path := local_path(source)) is not None and not os.path.isdir(path):
         return False
-    return any(_exists(source, name) for name in (DEFINITION_FILE, SETTINGS_FILE, "config.json"))
+    return any(_exists(source, name) for name in (DEFINITION_FILE, SETTINGS_FILE, CONFIG))
 
 
 def _exists(folder: str, name: str) -> bool:
@@ -97,7 +97,7 @@ def model_tokenizer(source: str, read: ReadFile) -> TokenizerFiles:
     settings |= _special_tokens(config | older)
     if template := _text(read("chat_template.jinja") or b"").replace("\r\n", "\n") or _default_template(source, config):
         settings["chat_template"] = template
-    return TokenizerFiles(source, _with_llama_spaces(_text(definition), config), settings)
+    return TokenizerFiles(source, _as_its_class_splits(source, _text(definition), config, read), settings)
 
 
 def _json_object(source: str, name: str, read: ReadFile) -> dict[str, Any]:
@@ -132,23 +132,28 @@ def _default_template(source: str, config: dict[str, Any]) -> str:
     return found
 
 
-def _with_llama_spaces(definition: str, config: dict[str, Any]) -> str:
-    """Return a tokenizer.json that puts spaces where transformers' `LlamaTokenizer` does (Llama 2, Mistral).
+def _as_its_class_splits(source: str, definition: str, config: dict[str, Any], read: ReadFile) -> str:
+    """Return a tokenizer.json that splits text as transformers 5 does, where that overrides the model's file.
 
-    Older files put one after every special token, and that class overrides them unless `legacy` is set.
+    Llama 2's file puts a space after every special token, and `LlamaTokenizer` does not unless `legacy` is set.
+    SmolLM2's splits at digits first, and `GPT2Tokenizer` does not, which changes the spaces before a number.
     """
-    if config.get("tokenizer_class") not in ("LlamaTokenizer", "LlamaTokenizerFast"):
-        return definition
+    kind = str(config.get("tokenizer_class")).removesuffix("Fast")
     try:
-        parsed = json.loads(definition)
-        is_older = [step["type"] for step in parsed["normalizer"]["normalizers"]] == ["Prepend", "Replace"]
+        parsed = json.loads(definition) if kind in ("LlamaTokenizer", "GPT2Tokenizer") else {}
+        part, steps = ("normalizer", "normalizers") if kind == "LlamaTokenizer" else ("pre_tokenizer", "pretokenizers")
+        types = [step["type"] for step in parsed[part][steps]]
     except (ValueError, KeyError, TypeError):
         return definition
-    if not is_older:
+    if types == ["Digits", "ByteLevel"]:
+        parsed[part] = parsed[part][steps][1]
+    elif types == ["Prepend", "Replace"] and _json_object(source, CONFIG, read).get("model_type") != "mistral":
+        scheme = "never" if config.get("add_prefix_space") is False else "always" if config.get("legacy") else "first"
+        spaces = {"type": "Metaspace", "replacement": "\u2581", "prepend_scheme": scheme, "split": False}
+        parsed |= {"normalizer": None, "pre_tokenizer": spaces}
+    else:
         return definition
-    scheme = "never" if config.get("add_prefix_space") is False else "always" if config.get("legacy") else "first"
-    spaces = {"type": "Metaspace", "replacement": "\u2581", "prepend_scheme": scheme, "split": False}
-    return json.dumps(parsed | {"normalizer": None, "pre_tokenizer": spaces}, ensure_ascii=False)
+    return json.dumps(parsed, ensure_ascii=False)
 
 
 def _text(content: bytes) -> str:
