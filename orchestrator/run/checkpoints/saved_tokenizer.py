@@ -9,10 +9,10 @@ from collections.abc import Iterator
 from checkpoint.format.errors import StoreError
 from checkpoint.storage.store import Store
 from orchestrator.config.run_config import RunConfig
-from orchestrator.data.chat.chat_tokenizer import ChatTokenizer
 from orchestrator.data.config import NO_CORPUS, DataConfig
 from orchestrator.data.errors import DataError
 from orchestrator.data.samples.source import OpenTokens
+from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.model_tokenizer import model_tokenizer, read_tokenizer
 from orchestrator.data.tokens.tokenizer import DEFINITION_FILE, SETTINGS_FILE, ByteTokenizer, Tokenizer
 

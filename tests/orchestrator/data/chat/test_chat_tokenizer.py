@@ -10,9 +10,9 @@ import pytest
 
 from checkpoint.storage.store import Store
 from orchestrator.config.run_config import RunConfig
-from orchestrator.data.chat.chat_tokenizer import ChatTokenizer
-from orchestrator.data.chat.template import ChatTemplate
 from orchestrator.data.errors import DataError
+from orchestrator.data.tokens.chat_template import ChatTemplate
+from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.model_tokenizer import read_tokenizer
 from orchestrator.data.tokens.tokenised import open_tokenised
 from orchestrator.run.checkpoints.saved_tokenizer import advice, load_tokenizer, save_tokenizer

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Sequence
 from functools import cached_property
 from typing import Any
 
-from orchestrator.data.chat.template import ChatTemplate, Message, TemplateError
+from orchestrator.data.tokens.chat_template import ChatTemplate, Message, TemplateError
 from orchestrator.data.tokens.tokenizer import DEFINITION_FILE, SETTINGS_FILE, SubwordTokenizer, Tokenizer
 
 PLAIN_TEMPLATE = (

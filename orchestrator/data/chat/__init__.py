@@ -1,1 +1,0 @@
-"""Conversations as tokens: chat templates, and which tokens are answers."""
