@@ -17,7 +17,7 @@ PresetName = Literal["tiny-1.5m", "small-6m", "10m", "50m", "125m", "350m", "1b"
 
 @dataclass(frozen=True)
 class ModelConfig:
-    """A Llama-family decoder. Values not given come from the preset."""
+    """A Llama-family decoder. Values not given come from the preset, or from the pretrained model."""
 
     preset: PresetName = "tiny-1.5m"
     """Named model size. The values of the settings below start from it."""
@@ -28,7 +28,7 @@ class ModelConfig:
     num_layers: Annotated[int, Interval(ge=1, le=1_000)] = 8
     """Number of decoder blocks."""
     num_heads: Annotated[int, Interval(ge=1, le=1_000)] = 4
-    """Query heads; must divide hidden_size."""
+    """Query heads; must divide hidden_size, unless head_dim is set."""
     num_kv_heads: Annotated[int, Interval(ge=1, le=1_000)] = 2
     """Key/value heads of grouped-query attention; must divide num_heads."""
     intermediate_size: Annotated[int, Interval(ge=1, le=10_000_000)] = 352
@@ -39,6 +39,47 @@ class ModelConfig:
     """Added to the mean square in RMSNorm."""
     dtype: Literal["fp32", "bf16"] = "fp32"
     """Type of parameters and activations. With bf16, the optimizer keeps fp32 master weights."""
+    pretrained: str = ""
+    """Start from this model: a name on the Hugging Face Hub or a folder, with safetensors of Llama 2 or 3, SmolLM2,
+    Mistral, Qwen2.5 or Qwen3. It decides the sizes, and is the default of `data.tokenizer`. Empty: random values."""
+    revision: str = ""
+    """Branch, tag or commit of `pretrained` on the Hub. Empty: `main`. The launcher replaces it by the commit."""
+    pretrained_hash: str = ""
+    """Hashes of the files with the weights of `pretrained`, set by the launcher. Other files are refused."""
+    lora_rank: Annotated[int, Interval(ge=0, le=4096)] = 0
+    """Freeze the pretrained weights, and train LoRA adapters of this rank. 0: train all weights."""
+    lora_alpha: Annotated[float, Interval(gt=0, le=100_000)] = 8.0
+    """An adapter's output is multiplied by lora_alpha / lora_rank, as in peft."""
+    lora_targets: list[str] = field(default_factory=lambda: ["q_proj", "v_proj"], hash=False)
+    """The matrices of each block that get an adapter, as in peft: of q_proj, k_proj, v_proj, o_proj, gate_proj, up_proj
+    and down_proj, or `all-linear` for all of them."""
+    family: Literal["llama", "mistral", "qwen2", "qwen3"] = "llama"
+    """`qwen2` has biases of queries, keys and values. `qwen3` has norms of each head's queries and keys."""
+    head_dim: Annotated[int, Interval(ge=0, le=100_000)] = 0
+    """Size of an attention head. 0: hidden_size / num_heads."""
+    rope_scaling: Literal["none", "linear", "llama3", "yarn"] = "none"
+    """How rotary positions are stretched to longer texts."""
+    rope_factor: Annotated[float, Interval(ge=1, le=1e6)] = 1.0
+    """How far they are stretched."""
+    rope_original_positions: Annotated[int, Interval(ge=1, le=1_000_000_000)] = 8192
+    """`llama3`, `yarn`: length of the texts before that."""
+    rope_low_freq_factor: Annotated[float, Interval(gt=0, le=1e6)] = 1.0
+    """`llama3`: frequencies with fewer turns within the original positions are stretched in full."""
+    rope_high_freq_factor: Annotated[float, Interval(gt=0, le=1e6)] = 4.0
+    """`llama3`: those with more turns are not stretched."""
+    max_positions: Annotated[int, Interval(ge=0, le=1_000_000_000)] = 0
+    """From `pretrained`: length of the longest text that it is made for."""
+    sliding_window: Annotated[int, Interval(ge=0, le=1_000_000_000)] = 0
+    """From `pretrained`: how many tokens its attention sees, 0 for all. `train.seq_len` cannot be larger."""
+    tie_embeddings: bool = False
+    """From `pretrained`: its head is its embedding. With LoRA they stay equal; else they are trained apart."""
+    pad_token_id: Annotated[int, Interval(ge=-1, le=10_000_000)] = -1
+    """From `pretrained`: the token whose embedding is not trained, as in transformers. -1: none."""
+
+    @property
+    def head_size(self) -> int:
+        """Size of an attention head, H."""
+        return self.head_dim or self.hidden_size // self.num_heads
 
 
 @dataclass(frozen=True)
@@ -48,7 +89,8 @@ class OptimizerConfig:
     name: Literal["adamw", "sgd", "muon"] = "adamw"
     """Optimizer. `muon`: Muon for the matrices of the decoder blocks, and AdamW for embedding, head and norms."""
     lr: Annotated[float, Interval(ge=0, le=100)] = 3e-3
-    """Peak learning rate. Muon's updates are as large as AdamW's, so both have the same rate."""
+    """Peak learning rate. Muon's updates are as large as AdamW's, so both have the same rate. With model.pretrained,
+    the default is 2e-5, and 2e-4 with LoRA."""
     beta1: Annotated[float, Interval(ge=0, lt=1)] = 0.9
     """Decay rate of AdamW's first moment."""
     beta2: Annotated[float, Interval(ge=0, lt=1)] = 0.95
@@ -66,7 +108,7 @@ class OptimizerConfig:
     schedule: Literal["cosine", "constant"] = "cosine"
     """Learning rate after the warm-up: `constant`, or `cosine` down to min_lr_ratio at the last step."""
     warmup_steps: Annotated[int, Interval(ge=0, le=1_000_000_000)] = 10
-    """Steps of linear warm-up."""
+    """Steps of linear warm-up. With model.pretrained, the default is a twentieth of train.steps, at most 100."""
     min_lr_ratio: Annotated[float, Interval(ge=0, le=1)] = 0.1
     """Final learning rate of the cosine schedule, relative to the peak."""
 

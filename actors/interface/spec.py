@@ -17,7 +17,7 @@ from checkpoint.config import CheckpointConfig
 from sharding.config import CodecConfig, LayoutConfig, ModelConfig, OptimizerConfig
 from sharding.local_config import LocalConfig
 from sharding.plan.lr_schedule import learning_rate
-from sharding.plan.partition import StageSpec, partition, share, stage_parameters
+from sharding.plan.partition import StageSpec, partition, share, stage_parameters, trained_parameters
 
 NAMESPACE = "tessera"
 """Ray namespace of all actors."""
@@ -27,6 +27,8 @@ with more, the run waits longer for lost ones that gossip has not noticed."""
 
 BYTES_PER_PARAMETER = 20
 """Memory of a stage: weights, gradient, two moments and the accumulator in fp32. Activations need more."""
+BYTES_PER_FROZEN = 4
+"""A frozen parameter has nothing but its value."""
 
 
 @dataclass(frozen=True)
@@ -98,6 +100,12 @@ class ParticipantSpec:
         return replace(self, stage=partition(self.model, self.layout.stages, self.layout.layers_per_stage)[stage])
 
 
+def stage_bytes(model: ModelConfig, stage: StageSpec) -> int:
+    """Return the memory of a stage, without activations."""
+    trained = trained_parameters(model, stage)
+    return BYTES_PER_PARAMETER * trained + BYTES_PER_FROZEN * (stage_parameters(model, stage) - trained)
+
+
 def step_setup(spec: ParticipantSpec) -> StepSetup:
     """Return the settings of the step protocol."""
     train, optimizer = spec.train, spec.optimizer
@@ -120,7 +128,7 @@ def step_setup(spec: ParticipantSpec) -> StepSetup:
         min_timeout_s=MIN_TIMEOUT_S[spec.profile],
         shares=tuple(share(spec.model, stage) for stage in stages),
         max_share=spec.layout.max_model_share,
-        stage_bytes=tuple(BYTES_PER_PARAMETER * stage_parameters(spec.model, stage) for stage in stages),
+        stage_bytes=tuple(stage_bytes(spec.model, stage) for stage in stages),
         rebalance=spec.layout.rebalance,
         snapshot_interval=train.local_snapshot_interval,
         on_stage_lost=LostStagePolicy(train.on_stage_lost),

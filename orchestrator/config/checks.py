@@ -15,6 +15,7 @@ from actors.transport.emulation.config import EmulateConfig
 from actors.transport.wire.frame import MAX_PAYLOAD
 from checkpoint.storage.user_folders import checked_name
 from orchestrator.config.local_checks import check_local
+from orchestrator.config.pretrained import check_pretrained
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.scenarios import churn
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
@@ -30,6 +31,7 @@ def check(config: RunConfig) -> None:
         check_model(dataclasses.replace(model, vocab_size=model.vocab_size or 256))
     except ValueError as error:
         raise ConfigError(str(error)) from None
+    check_pretrained(config)
     _check_addresses(config)
     if config.limits.hours:
         try:

@@ -12,6 +12,7 @@ import yaml
 from orchestrator.config.added_settings import without_added_defaults
 from orchestrator.config.checks import check
 from orchestrator.config.given import Given, from_argument, from_file
+from orchestrator.config.pretrained import with_pretrained
 from orchestrator.config.run_config import RunConfig
 from orchestrator.config.validation import validated
 from orchestrator.ledger.genesis import settings_hash
@@ -25,8 +26,8 @@ TRANSFORM_WIDTH = 256
 def load(path: str | None = None, overrides: Sequence[str] = ()) -> RunConfig:
     """Return the checked config of a run. Raises ConfigError.
 
-    Later sources override earlier ones: defaults, the model's preset, the YAML file, `overrides` (`train.steps=20`).
-    The default of `codec.name` depends on the network and the model.
+    Later sources override earlier ones: defaults, the preset or the pretrained model, the YAML file, `overrides`
+    (`train.steps=20`). The default of `codec.name` depends on the network and the model.
     """
     given: Given = {} if path is None else from_file(path)
     for override in overrides:
@@ -35,15 +36,16 @@ def load(path: str | None = None, overrides: Sequence[str] = ()) -> RunConfig:
     from_preset = next((values for name, values in PRESETS.items() if name == preset), {})
     sizes = {f"model.{name}": value for name, value in from_preset.items() if name != "vocab_size"}
     config = validated(sizes | given)  # the tokenizer decides the vocabulary
-    config = _with_default_codec(config, given)
+    config = _with_default_codec(with_pretrained(config, given), given)
     check(config)
     return config
 
 
 def _with_default_codec(config: RunConfig, given: Given) -> RunConfig:
-    """Return the config with `transform` if it is of a wide model over the internet, and chooses no codec."""
+    """Return the config with `transform` if it is of a new, wide model over the internet, and chooses no codec."""
     is_chosen = any(key.startswith("codec.") and key != "codec.ratio" for key in given)
-    if is_chosen or config.mesh.profile != "wan" or config.model.hidden_size < TRANSFORM_WIDTH:
+    is_new = not (config.model.pretrained or config.model.pretrained_hash)
+    if is_chosen or not is_new or config.mesh.profile != "wan" or config.model.hidden_size < TRANSFORM_WIDTH:
         return config
     return dataclasses.replace(config, codec=dataclasses.replace(config.codec, name="transform"))
 
@@ -69,6 +71,8 @@ def shared_values(config: RunConfig) -> dict[str, Any]:
     shared = {section: dataclasses.asdict(getattr(config, section)) for section in SHARED_SECTIONS}
     shared["checkpoint"] = {key: getattr(config.checkpoint, key) for key in SHARED_CHECKPOINT_SETTINGS}
     shared["consensus"] = dataclasses.asdict(config.consensus)
+    if config.model.pretrained_hash:  # sites may have the same files anywhere
+        del shared["model"]["pretrained"], shared["model"]["revision"]
     if config.data.fingerprint:  # it says all that matters, so sites may have their corpus and tokenizer anywhere
         shared["data"] = {"fingerprint": config.data.fingerprint}
     else:

@@ -17,6 +17,7 @@ from orchestrator.run.local.ray_job import job_run_id
 from orchestrator.run.participants.invitations import RunData, read_invitation, read_invited_data
 from orchestrator.run.participants.names import participant_names, run_name
 from orchestrator.run.participants.specs import check_overrides, churn_schedule, fault_schedule
+from orchestrator.run.pretrained_start import pinned, start_lines
 from orchestrator.scenarios.churn import ChurnAction
 from orchestrator.telemetry.format.text import count, shorten, size
 
@@ -49,6 +50,9 @@ def resolve_data(config: RunConfig, console: Console | None = None) -> RunConfig
         if console is not None:
             console.print(line, markup=False, highlight=False, soft_wrap=True)
 
+    config = pinned(config)
+    for line in start_lines(config):
+        say(line)
     invited = read_invited_data(config) if config.mesh.invitation_dir else None
     if config.data.source == NO_CORPUS:
         if invited is None:
@@ -65,6 +69,13 @@ def resolve_data(config: RunConfig, console: Console | None = None) -> RunConfig
                 f"the run {expected}; {difference(found.fingerprint, expected)}. Use the same data at every "
                 f"site{hint}, or data.source=none at one that only computes."
             )
+    if config.model.pretrained_hash:  # some models have more vectors than their tokenizer has ids
+        if found.vocab_size > config.model.vocab_size:
+            raise ConfigError(
+                f"data.tokenizer={config.data.tokenizer} has {found.vocab_size} ids, but the model knows only "
+                f"{config.model.vocab_size}. Use the model's own tokenizer: leave data.tokenizer out."
+            )
+        return _with_data(config, RunData(found.fingerprint, config.model.vocab_size, found.tokenizer))
     if config.model.vocab_size not in (0, found.vocab_size):
         raise ConfigError(
             f"model.vocab_size={config.model.vocab_size} does not match the tokenizer, which has {found.vocab_size} "

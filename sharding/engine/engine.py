@@ -38,13 +38,14 @@ from sharding.engine.stage_codecs import Messages, StageCodecs
 from sharding.local_config import LocalConfig
 from sharding.measurement.device import peak_flops, peak_memory, synchronize
 from sharding.measurement.stopwatch import Activity, Stopwatch
-from sharding.model.stage import build_stage, initial_value
+from sharding.model.initial_values import InitialValues
+from sharding.model.stage import build_stage
 from sharding.optimizers.builder import build_matrix_updates, build_optimizer, set_learning_rate
 from sharding.parallel.local_ranks import ModelParallelUnit, calm_gloo_threads, form_groups, shares_by_speed
 from sharding.parallel.slices import parameter_slices
 from sharding.parallel.weight_gradients import WeightGradients
 from sharding.plan.lr_schedule import learning_rate
-from sharding.plan.partition import StageSpec, stage_parameters
+from sharding.plan.partition import StageSpec, trained_parameters
 from sharding.zero.deepspeed_config import deepspeed_config
 from sharding.zero.disk_memory import keep_on_disk
 from sharding.zero.heap import trim_heap
@@ -113,18 +114,25 @@ class StageEngine:
         )
         compute_type = spec.model.dtype if local.dtype == "model" else local.dtype
         computed = replace(spec.model, dtype=compute_type)
-        stage = build_stage(computed, spec.stage, spec.seed, self.device, ranks.tensor)
+        values = InitialValues(spec.model, spec.seed)
+        stage = build_stage(computed, spec.stage, spec.seed, self.device, ranks.tensor, values)
+        self._frozen_hash = values.frozen_hash()
         stage.activation_checkpointing = local.activation_checkpointing
         if local.compile:
             stage.compile_blocks()
-        self._slices = parameter_slices(stage, splits_tokens=ranks.tensor.splits_tokens)
-        optimizer = build_optimizer(stage.named_parameters(), spec.optimizer)
+        slices = parameter_slices(stage, splits_tokens=ranks.tensor.splits_tokens)
+        self._shapes = {name: one.shape for name, one in slices.items()}
+        self._parameters: dict[str, Any] = {name: one for name, one in stage.named_parameters() if one.requires_grad}
+        """Those that are trained. Frozen ones have no gradient, no optimizer state and no place in the state."""
+        self._slices = {name: slices[name] for name in self._parameters}
+        self._trained_count = trained_parameters(spec.model, spec.stage)
+        optimizer = build_optimizer(self._parameters.items(), spec.optimizer)
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
             self._engine, self._optimizer, _, _ = deepspeed.initialize(
                 model=stage,
                 optimizer=optimizer,
-                config=deepspeed_config(local, compute_type, stage_parameters(spec.model, spec.stage)),
+                config=deepspeed_config(local, compute_type, self._trained_count),
                 dist_init_required=False,
                 mpu=ModelParallelUnit(ranks) if ranks.tensor.size > 1 else None,
             )
@@ -133,14 +141,14 @@ class StageEngine:
         if local.offload == "disk":
             keep_on_disk(self._optimizer, Path(local.offload_dir))
         self._utils: Any = deepspeed.utils
-        self._parameters: dict[str, Any] = dict(self._engine.module.named_parameters())
         self._codecs = StageCodecs(spec.codec, spec.model, spec.stage, compute_type, self.device)
-        self._matrices = build_matrix_updates(self.inventory(), spec.optimizer, ranks, self.device)
+        shapes = {name: one.shape for name, one in self._slices.items()}
+        self._matrices = build_matrix_updates(shapes, spec.optimizer, ranks, self.device)
         self._named = NamedState(
             self._parameters, self._optimizer, spec.optimizer, self._slices, local.world_size, self._matrices
         )
         if compute_type != spec.model.dtype:
-            self._named.load_parameters(lambda name, shape: initial_value(spec.model, spec.seed, name, shape))
+            self._named.load_parameters(values)
         self._accumulator = Accumulator(self._slices | self._codecs.slices, ranks, self.device)
         self._weights = WeightGradients(
             stage, self._accumulator.add, at_once=local.activation_checkpointing, compiled=local.compile
@@ -254,7 +262,7 @@ class StageEngine:
     def export_gradient(self) -> Array:
         """Return a copy of this rank's part of the flat gradient, fp32; see `Accumulator`. A collective call."""
         self._weights.finish()
-        trim_heap(self.parameters_count)
+        trim_heap(self._trained_count)
         flat: Array = self._accumulator.export().cpu().numpy()
         return flat
 
@@ -264,10 +272,10 @@ class StageEngine:
         with self.stopwatch.during(Activity.OPTIMIZER):
             self._open_boundary()
             self._set_gradients(share_memory(average).to(self.device), clip_factor)
-            trim_heap(self.parameters_count)
+            trim_heap(self._trained_count)
             self._engine.step()
         self.discard()
-        trim_heap(self.parameters_count)
+        trim_heap(self._trained_count)
 
     def _set_gradients(self, average: Tensor, clip_factor: float) -> None:
         for name, gradient in self._accumulator.all_gather(average):
@@ -342,20 +350,20 @@ class StageEngine:
 
     @property
     def parameters_count(self) -> int:
-        """Number of parameters of the whole stage."""
-        return sum(math.prod(one.shape) for one in self._slices.values())
+        """Number of parameters of the whole stage, frozen ones included."""
+        return sum(map(math.prod, self._shapes.values()))
 
     def inventory(self) -> dict[str, tuple[int, ...]]:
         """Return name and full shape of every parameter."""
-        return {name: one.shape for name, one in self._slices.items()}
+        return dict(self._shapes)
 
     def full_parameters(self) -> Iterable[tuple[str, Tensor]]:
-        """Yield every full parameter in fp32 (master weights), one at a time, by name. A collective call."""
+        """Yield every trained parameter in fp32 (master weights), one at a time, by name. A collective call."""
         return ((name, self._named.full_tensor(name)) for name in sorted(self._parameters))
 
     def parameter_hash(self) -> str:
         """Return a hash of all parameters in fp32. It does not depend on the layout."""
-        digest = hashlib.blake2b(digest_size=16)
+        digest = hashlib.blake2b(self._frozen_hash, digest_size=16)
         for name, value in self.full_parameters():
             digest.update(name.encode())
             digest.update(value.numpy().data)

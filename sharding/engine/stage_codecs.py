@@ -74,7 +74,8 @@ class StageCodecs:
         """Return what both sides know about a microbatch with these labels [B, T]. Only `transform` needs them."""
         if labels is None or not self._learners:
             return Known()
-        return Known(share_memory(labels[:, :-1]).to(self._device, torch.int64))
+        ids = share_memory(labels[:, :-1]).to(self._device, torch.int64)
+        return Known(ids.where(ids >= 0, ~ids))  # also the tokens that do not count in the loss
 
     def count(self, known: Known, before: Messages, after: Messages, add: Callable[[str, Tensor], None]) -> None:
         """Give the sums that follow from the messages of a microbatch to `add`, with their names."""

@@ -1,4 +1,4 @@
-"""The modules of a decoder block: RMSNorm, rotary positions, grouped-query attention, SwiGLU.
+"""The modules of a decoder block: RMSNorm, grouped-query attention, SwiGLU.
 
 Tensor parallelism splits attention by heads and the feed-forward by columns. N, K and F are what this rank computes.
 With sequence parallelism, T is smaller outside of attention and feed-forward.
@@ -8,16 +8,17 @@ Legend: B batch, T tokens, D hidden size, N query heads, K key/value heads, H he
 
 from __future__ import annotations
 
-from functools import lru_cache
-
 import torch
 import torch.nn.functional as functional
 from torch import Tensor, nn
 
 from sharding.config import ModelConfig
+from sharding.model.rotary import Scaling, rotary_tables, rotate
 from sharding.parallel.group import ALONE, TensorParallelGroup
 from sharding.parallel.layers import ColumnParallelLinear, RowParallelLinear
 from sharding.parallel.sequence import enter_layer
+from sharding.parallel.slices import SlicedWeight, whole_tensor
+from sharding.plan.presets import adapted_matrices
 from sharding.plan.tensor_split import kv_heads_of
 
 
@@ -36,25 +37,12 @@ class RMSNorm(nn.Module):
         return (fp32_BTD * scale_BT1 * self.weight.float()).to(x_BTD.dtype)
 
 
-@lru_cache(maxsize=16)
-def rotary_tables(tokens: int, head_size: int, theta: float, device: torch.device) -> tuple[Tensor, Tensor]:
-    """Return fp32 (cos_TH, sin_TH) of the rotary position embedding (Su et al., arXiv 2104.09864).
+class HeadNorm(SlicedWeight, RMSNorm):
+    """RMSNorm of each head. All ranks have its weight, and each computes the gradient that comes from its heads."""
 
-    The tables are not buffers of the module, because casting a module to bf16 would round them. They are computed in
-    float64 on the CPU, so that all devices use the same values.
-    """
-    frequencies = theta ** (-torch.arange(0, head_size, 2, dtype=torch.float64) / head_size)
-    angles = torch.outer(torch.arange(tokens, dtype=torch.float64), frequencies)
-    angles_TH = torch.cat((angles, angles), dim=-1)
-    return angles_TH.cos().float().to(device), angles_TH.sin().float().to(device)
-
-
-def rotate(x_BNTH: Tensor, cos_TH: Tensor, sin_TH: Tensor) -> Tensor:
-    """Rotate each pair (i, i + H/2) of the last dimension by its position's angle, in fp32; return the type of x."""
-    fp32_BNTH = x_BNTH.float()
-    first, second = fp32_BNTH.chunk(2, dim=-1)
-    rotated = torch.cat((-second, first), dim=-1)
-    return (fp32_BNTH * cos_TH + rotated * sin_TH).to(x_BNTH.dtype)
+    def __init__(self, head_size: int, eps: float) -> None:
+        super().__init__(head_size, eps)
+        self.weight_slice = whole_tensor((head_size,), partial_gradient=True)
 
 
 class Attention(nn.Module):
@@ -65,8 +53,8 @@ class Attention(nn.Module):
         heads = group.share(model.num_heads)
         kv_heads = kv_heads_of(heads, model)
         self.num_heads, self.num_kv_heads = len(heads), len(kv_heads)
-        self.head_size = model.hidden_size // model.num_heads
-        self.theta = model.rope_theta
+        self.head_size = model.head_size
+        self.theta, self._scaling = model.rope_theta, Scaling.of(model)
         self._group = group
         kv_head_of = [head * model.num_kv_heads // model.num_heads - kv_heads.start for head in heads]
         is_even = len({kv_head_of.count(kv_head) for kv_head in kv_head_of}) == 1
@@ -76,19 +64,24 @@ class Attention(nn.Module):
         self.k = self._projection(model, model.num_kv_heads, kv_heads)
         self.v = self._projection(model, model.num_kv_heads, kv_heads)
         inputs = range(heads.start * self.head_size, heads.stop * self.head_size)
-        self.out = RowParallelLinear(model.hidden_size, model.hidden_size, inputs, group)
+        self.out = RowParallelLinear(model.num_heads * self.head_size, model.hidden_size, inputs, group)
+        self.q_norm, self.k_norm = (
+            HeadNorm(self.head_size, model.norm_eps) if model.family == "qwen3" else None for _ in range(2)
+        )
 
     def _projection(self, model: ModelConfig, all_heads: int, heads: range) -> ColumnParallelLinear:
         outputs = range(heads.start * self.head_size, heads.stop * self.head_size)
-        return ColumnParallelLinear(model.hidden_size, all_heads * self.head_size, outputs)
+        return ColumnParallelLinear(
+            model.hidden_size, all_heads * self.head_size, outputs, bias=model.family == "qwen2"
+        )
 
     def forward(self, x_BTD: Tensor) -> Tensor:
         """Return the attention's output, which the block adds to the residual stream, x_BTD -> [B, T, D]."""
         x_BTD = enter_layer(x_BTD, self._group)
         batch, tokens, _ = x_BTD.shape
-        cos_TH, sin_TH = rotary_tables(tokens, self.head_size, self.theta, x_BTD.device)
-        q_BNTH = rotate(self._split(self.q(x_BTD), self.num_heads), cos_TH, sin_TH)
-        k_BKTH = rotate(self._split(self.k(x_BTD), self.num_kv_heads), cos_TH, sin_TH)
+        cos_TH, sin_TH = rotary_tables(tokens, self.head_size, self.theta, x_BTD.device, self._scaling)
+        q_BNTH = rotate(self._split(self.q(x_BTD), self.num_heads, self.q_norm), cos_TH, sin_TH)
+        k_BKTH = rotate(self._split(self.k(x_BTD), self.num_kv_heads, self.k_norm), cos_TH, sin_TH)
         v_BKTH = self._split(self.v(x_BTD), self.num_kv_heads)
         if self._kv_head_of is not None:
             k_BKTH, v_BKTH = (torch.stack([x[:, head] for head in self._kv_head_of], 1) for x in (k_BKTH, v_BKTH))
@@ -98,9 +91,12 @@ class Attention(nn.Module):
         y_BTD: Tensor = self.out(mixed_BNTH.transpose(1, 2).reshape(batch, tokens, -1))
         return y_BTD
 
-    def _split(self, x: Tensor, heads: int) -> Tensor:
+    def _split(self, x: Tensor, heads: int, norm: HeadNorm | None = None) -> Tensor:
         batch, tokens, _ = x.shape
-        return x.view(batch, tokens, heads, self.head_size).transpose(1, 2)
+        x_BTNH = x.view(batch, tokens, heads, self.head_size)
+        if norm is not None:
+            x_BTNH = norm(x_BTNH)
+        return x_BTNH.transpose(1, 2)
 
 
 class FeedForward(nn.Module):
@@ -131,6 +127,11 @@ class Block(nn.Module):
         self.attention = Attention(model, group)
         self.ffn_norm = RMSNorm(model.hidden_size, model.norm_eps)
         self.ffn = FeedForward(model, group)
+        attention, ffn = self.attention, self.ffn
+        layers = {"q_proj": attention.q, "k_proj": attention.k, "v_proj": attention.v, "o_proj": attention.out}
+        layers |= {"gate_proj": ffn.gate, "up_proj": ffn.up, "down_proj": ffn.down}
+        for name in adapted_matrices(model):
+            layers[name].add_adapter(model.lora_rank, model.lora_alpha)
 
     def forward(self, x_BTD: Tensor) -> Tensor:
         """Return the residual stream after attention and feed-forward."""

@@ -5,9 +5,7 @@ Legend: B batch, T tokens, D hidden size, V vocabulary.
 
 from __future__ import annotations
 
-import hashlib
-import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor, nn
@@ -16,6 +14,8 @@ from torch.utils.checkpoint import checkpoint
 from sharding.config import ModelConfig
 from sharding.dtypes import DTYPES
 from sharding.model.blocks import Block, RMSNorm
+from sharding.model.initial_values import InitialValues
+from sharding.model.initial_values import initial_value as initial_value
 from sharding.model.loss import mean_cross_entropy
 from sharding.parallel.cross_entropy import parallel_cross_entropy
 from sharding.parallel.group import ALONE, TensorParallelGroup
@@ -25,13 +25,14 @@ from sharding.parallel.slices import parameter_slices
 from sharding.plan.partition import StageSpec, whole_stage
 from sharding.plan.presets import check_model
 from sharding.plan.tensor_split import check_tensor_parallel
+from sharding.pretrained.names import is_adapter
 
 
 class Stage(nn.Module):
     """A contiguous range of layers under their global names (`layers.5.attention.q.weight`).
 
     A parameter has the same name in every partition, so checkpoints and hashes do not depend on the layout. With tensor
-    parallelism, it is this rank's slice of the parameter.
+    parallelism, it is this rank's slice of the parameter. With LoRA, only the adapters require gradients.
     """
 
     def __init__(self, model: ModelConfig, spec: StageSpec, group: TensorParallelGroup = ALONE) -> None:
@@ -39,10 +40,16 @@ class Stage(nn.Module):
         self._group, self._tokens = group, group.share(model.vocab_size)
         self.activation_checkpointing = False
         """Whether blocks keep only their input, and run again in the backward pass."""
-        self.embedding = VocabParallelEmbedding(model.vocab_size, model.hidden_size, group) if spec.embedding else None
+        self.embedding = (
+            VocabParallelEmbedding(model.vocab_size, model.hidden_size, group, model.pad_token_id)
+            if spec.embedding
+            else None
+        )
         self.layers = nn.ModuleDict({str(layer): Block(model, group) for layer in spec.layers})
         self.norm = RMSNorm(model.hidden_size, model.norm_eps) if spec.head else None
         self.head = ColumnParallelLinear(model.hidden_size, model.vocab_size, self._tokens) if spec.head else None
+        for name, parameter in self.named_parameters():
+            parameter.requires_grad_(is_adapter(name) or not model.lora_rank)
 
     def forward(self, x: Tensor) -> Tensor:
         """Map token ids [B, T] (integers, first stage) or x_BTD to x_BTD, or to logits_BTV on the last stage.
@@ -74,14 +81,18 @@ class Stage(nn.Module):
 
 
 def build_stage(
-    model: ModelConfig, spec: StageSpec, seed: int, device: str = "cpu", group: TensorParallelGroup = ALONE
+    model: ModelConfig,
+    spec: StageSpec,
+    seed: int,
+    device: str = "cpu",
+    group: TensorParallelGroup = ALONE,
+    values: Callable[[str, Sequence[int]], Tensor] | None = None,
 ) -> Stage:
     """Build one stage, without allocating any other, with the initial values of the whole model.
 
-    The values of a parameter depend only on `seed` and its name. They are drawn on the CPU in fp32, then rounded to the
-    model's type, so a stage is bit for bit identical to the same layers of the whole model, and so are the slices of
-    tensor parallel ranks. Device "meta" gives shapes without memory. Raises ValueError like `check_model` and
-    `check_tensor_parallel`.
+    `values` returns a whole parameter from its name and shape; by default `InitialValues`. So a stage is bit for bit
+    identical to the same layers of the whole model, and so are the slices of tensor parallel ranks. Device "meta" gives
+    shapes without memory. Raises ValueError like `check_model`, `check_tensor_parallel` and `InitialValues`.
     """
     check_model(model)
     check_tensor_parallel(model, group.size)
@@ -91,38 +102,13 @@ def build_stage(
         return stage
     # As `to_empty`, which imports torch's symbolic shapes: a quarter of the time in which a process starts.
     stage._apply(lambda tensor: torch.empty(tensor.shape, dtype=tensor.dtype, device=device))  # type: ignore[no-untyped-call]
-    slices = parameter_slices(stage)
+    slices, values = parameter_slices(stage), values or InitialValues(model, seed)
     with torch.no_grad():
         for name, parameter in stage.named_parameters():
-            parameter.copy_(slices[name].of(initial_value(model, seed, name, slices[name].shape)))
+            parameter.copy_(slices[name].of(values(name, slices[name].shape)))
     return stage
 
 
 def whole_model(model: ModelConfig, seed: int, device: str = "cpu") -> Stage:
     """Build the whole model in one process, for the single-process reference and tests."""
     return build_stage(model, whole_stage(model), seed, device)
-
-
-def initial_value(model: ModelConfig, seed: int, name: str, shape: Sequence[int]) -> Tensor:
-    """Return the initial value of a parameter: ones for norms, normally distributed values for matrices.
-
-    It is fp32, but rounded to the model's type.
-
-    Their standard deviation is 1 for the embedding and 1/sqrt(input size) for other matrices. Matrices that add to the
-    residual stream are divided by sqrt(2 L), so that its variance does not grow with depth (as in GPT-2).
-    """
-    if len(shape) == 1:
-        return torch.ones(shape)
-    digest = hashlib.blake2b(f"{seed}/{name}".encode(), digest_size=8).digest()
-    generator = torch.Generator().manual_seed(int.from_bytes(digest, "big") >> 1)
-    value = torch.empty(tuple(shape)).normal_(generator=generator)
-    return value.mul_(_deviation(model, name, shape)).to(getattr(torch, DTYPES[model.dtype].torch_name)).float()
-
-
-def _deviation(model: ModelConfig, name: str, shape: Sequence[int]) -> float:
-    if name.startswith("embedding."):
-        return 1.0
-    scale = 1 / math.sqrt(shape[1])
-    return (
-        scale / math.sqrt(2 * model.num_layers) if name.endswith(("attention.out.weight", "ffn.down.weight")) else scale
-    )

@@ -19,7 +19,7 @@ def parallel_cross_entropy(logits_BTV: Tensor, labels_BT: Tensor, tokens: range,
 
     Args:
         logits_BTV: this rank's logits.
-        labels_BT: int64 token ids.
+        labels_BT: int64 token ids. A negative one adds nothing.
         tokens: the token ids of this rank's logits.
         group: the ranks.
     """
@@ -33,4 +33,4 @@ def parallel_cross_entropy(logits_BTV: Tensor, labels_BT: Tensor, tokens: range,
     exp_sum_BT, label_logits_BT = sum_over_ranks(
         torch.stack((logits_BTV.exp().sum(dim=-1), label_logits_BT)), group
     ).unbind()
-    return (exp_sum_BT.log() - label_logits_BT).mean()
+    return (exp_sum_BT.log() - label_logits_BT).where(labels_BT >= 0, 0.0).mean()

@@ -13,21 +13,58 @@ from sharding.parallel.slices import ParameterSlice, SlicedWeight
 from sharding.parallel.weight_gradients import RecordingLinear
 
 
-class ColumnParallelLinear(SlicedWeight, RecordingLinear):
+class AdapterMatrix(SlicedWeight, nn.Linear):
+    """One of LoRA's two matrices. Its gradient is too small to be worth deferring."""
+
+    def __init__(self, held: ParameterSlice) -> None:
+        super().__init__(held.sizes[1], held.sizes[0], bias=False)
+        self.weight_slice = held
+
+
+class SlicedLinear(SlicedWeight, RecordingLinear):
+    """A linear layer with a box of the weight, to which LoRA can add a product of low rank."""
+
+    def __init__(self, held: ParameterSlice, *, bias: bool = False) -> None:
+        super().__init__(held.sizes[1], held.sizes[0], bias=bias)
+        self.weight_slice = held
+        self.lora_scale = 0.0
+
+    def add_adapter(self, rank: int, alpha: float) -> None:
+        """Compute W x + alpha / rank * B A x from now on (Hu et al., arXiv 2106.09685).
+
+        A has this rank's inputs and B its outputs. So one of them is whole on all ranks, which compute parts of its
+        gradient, and the ranks exchange nothing more.
+        """
+        held = self.weight_slice
+        (outputs, inputs), (row, column), (rows, columns) = held.shape, held.offsets, held.sizes
+        self.lora_A = AdapterMatrix(ParameterSlice((rank, inputs), (0, column), (rank, columns)))
+        self.lora_B = AdapterMatrix(ParameterSlice((outputs, rank), (row, 0), (rows, rank)))
+        self.lora_scale = alpha / rank
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Return this rank's outputs, from this rank's inputs."""
+        y = super().forward(x)
+        return y + self.lora_B(self.lora_A(x) * self.lora_scale) if self.lora_scale else y
+
+
+class ColumnParallelLinear(SlicedLinear):
     """Computes a range of the outputs. The input must come from `enter_layer`, once for all layers that read it.
 
     Args:
         in_features: size of the input.
         out_features: size of the output of all ranks.
         outputs: those that this rank computes. Ranks may compute the same ones.
+        bias: whether the outputs have one.
     """
 
-    def __init__(self, in_features: int, out_features: int, outputs: range) -> None:
-        super().__init__(in_features, len(outputs), bias=False)
-        self.weight_slice = ParameterSlice((out_features, in_features), (outputs.start, 0), (len(outputs), in_features))
+    def __init__(self, in_features: int, out_features: int, outputs: range, *, bias: bool = False) -> None:
+        held = ParameterSlice((out_features, in_features), (outputs.start, 0), (len(outputs), in_features))
+        super().__init__(held, bias=bias)
+        if bias:
+            self.bias_slice = ParameterSlice((out_features,), (outputs.start,), (len(outputs),))
 
 
-class RowParallelLinear(SlicedWeight, RecordingLinear):
+class RowParallelLinear(SlicedLinear):
     """Takes a range of the inputs, and returns the sum over the ranks for the tokens that this rank has then.
 
     Args:
@@ -38,8 +75,7 @@ class RowParallelLinear(SlicedWeight, RecordingLinear):
     """
 
     def __init__(self, in_features: int, out_features: int, inputs: range, group: TensorParallelGroup) -> None:
-        super().__init__(len(inputs), out_features, bias=False)
-        self.weight_slice = ParameterSlice((out_features, in_features), (0, inputs.start), (out_features, len(inputs)))
+        super().__init__(ParameterSlice((out_features, in_features), (0, inputs.start), (out_features, len(inputs))))
         self._group = group
 
     def forward(self, x: Tensor) -> Tensor:
@@ -54,11 +90,12 @@ class VocabParallelEmbedding(SlicedWeight, nn.Embedding):
         vocab_size: number of token ids.
         hidden_size: size of a vector.
         group: the ranks.
+        pad_token_id: the id whose vector gets no gradient; -1 for none.
     """
 
-    def __init__(self, vocab_size: int, hidden_size: int, group: TensorParallelGroup) -> None:
+    def __init__(self, vocab_size: int, hidden_size: int, group: TensorParallelGroup, pad_token_id: int = -1) -> None:
         tokens = group.share(vocab_size)
-        super().__init__(len(tokens), hidden_size)
+        super().__init__(len(tokens), hidden_size, pad_token_id - tokens.start if pad_token_id in tokens else None)
         self.weight_slice = ParameterSlice((vocab_size, hidden_size), (tokens.start, 0), (len(tokens), hidden_size))
         self._tokens, self._group = tokens, group
 

@@ -38,6 +38,7 @@ class SlicedWeight:
     """Mixed into modules whose `weight` is a slice."""
 
     weight_slice: ParameterSlice
+    bias_slice: ParameterSlice | None = None
 
     def reset_parameters(self) -> None:
         """Leave the weight as it is: `build_stage` gives it its values.
@@ -51,9 +52,9 @@ def parameter_slices(module: nn.Module, *, splits_tokens: bool = False) -> dict[
 
     splits_tokens: whether the ranks have unlike tokens between the layers.
     """
-    sliced = {
-        f"{name}.weight": part.weight_slice for name, part in module.named_modules() if isinstance(part, SlicedWeight)
-    }
+    parts = {name: part for name, part in module.named_modules() if isinstance(part, SlicedWeight)}
+    sliced = {f"{name}.bias": part.bias_slice for name, part in parts.items()}
+    sliced |= {f"{name}.weight": part.weight_slice for name, part in parts.items()}
     return {
         name: sliced.get(name) or whole_tensor(value.shape, partial_gradient=splits_tokens)
         for name, value in module.named_parameters()

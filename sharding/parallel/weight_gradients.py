@@ -29,28 +29,29 @@ class _InputGradient(torch.autograd.Function):
 
     @staticmethod
     def forward(ctx: Any, x: Tensor, weight: Tensor, record: Record) -> Tensor:
-        ctx.save_for_backward(x, weight)
+        ctx.save_for_backward(x if weight.requires_grad else None, weight)
         ctx.record = record
         return nn.functional.linear(x, weight)
 
     @staticmethod
     def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, None, None]:
         x, weight = ctx.saved_tensors
-        ctx.record(x.detach(), gradients[0])
+        if x is not None:  # a frozen weight has no gradient
+            ctx.record(x.detach(), gradients[0])
         return gradients[0] @ weight if ctx.needs_input_grad[0] else None, None, None
 
 
 class RecordingLinear(nn.Linear):
-    """A linear layer without bias that works as torch's until `WeightGradients` sets `record`."""
+    """A linear layer that works as torch's until `WeightGradients` sets `record`."""
 
     record: Record | None = None
 
     def forward(self, x: Tensor) -> Tensor:
-        """Return x times the transposed weight."""
+        """Return x times the transposed weight, plus the bias, whose gradient torch computes."""
         if self.record is None or not torch.is_grad_enabled():
             return super().forward(x)
         y: Tensor = _InputGradient.apply(x, self.weight, self.record)  # type: ignore[no-untyped-call]
-        return y
+        return y if self.bias is None else y + self.bias
 
 
 class WeightGradients:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from sharding.config import ModelConfig
 from sharding.plan.partition import StageSpec
-from sharding.plan.presets import block_parameters, head_parameters
+from sharding.plan.presets import adapter_parameters, matrix_parameters
 
 BACKWARD_COST = 2
 """A backward pass computes two products for each one of the forward pass: the gradients of input and weight."""
@@ -18,10 +18,17 @@ def forward_flops(model: ModelConfig, stage: StageSpec, tokens: int) -> int:
     so is what activation checkpointing computes again: the usual definition of model FLOPs (Chowdhery et al., PaLM,
     arXiv 2204.02311, appendix B), but with the causal half of the attention only.
     """
-    norms = 2 * model.hidden_size
-    weights = len(stage.layers) * (block_parameters(model) - norms)
-    if stage.head:
-        weights += head_parameters(model) - model.hidden_size
+    weights = _matrices(model, stage) + len(stage.layers) * adapter_parameters(model)
     pairs = tokens * (tokens + 1) // 2
-    attention = len(stage.layers) * 2 * model.hidden_size * pairs  # scores, and the weighted sum of the values
+    attention = len(stage.layers) * 2 * model.num_heads * model.head_size * pairs  # scores, and the sum of the values
     return 2 * (tokens * weights + attention)
+
+
+def backward_cost(model: ModelConfig, stage: StageSpec, tokens: int) -> float:
+    """Return the FLOPs of the backward pass over those of the forward pass. Frozen weights need no gradient."""
+    frozen = 2 * tokens * _matrices(model, stage) if model.lora_rank else 0
+    return BACKWARD_COST - frozen / max(1, forward_flops(model, stage, tokens))
+
+
+def _matrices(model: ModelConfig, stage: StageSpec) -> int:
+    return len(stage.layers) * matrix_parameters(model) + stage.head * model.vocab_size * model.hidden_size

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from sharding.config import ModelConfig, OptimizerConfig
 from sharding.local_config import LocalConfig
-from sharding.plan.partition import StageSpec, stage_parameters
+from sharding.plan.partition import StageSpec, stage_parameters, trained_parameters
 
 FP32 = 4
 """Bytes of a value."""
@@ -88,14 +88,15 @@ def estimate_memory(
     is_bf16, ranks = compute_type == "bf16", local.data_parallel
     zero = max(2, local.zero_stage) if is_bf16 else local.zero_stage
     share = max(local.tensor_weights) / sum(local.tensor_weights)
-    values = round(stage_parameters(model, stage) * share)
+    values = round(trained_parameters(model, stage) * share)
+    frozen = FP32 * (round(stage_parameters(model, stage) * share) - values)
     copy, part = FP32 * values, FP32 * values // ranks
     kinds = 2 if optimizer.name != "sgd" else int(optimizer.momentum > 0)
     activations = _activations(model, stage, local, work, share, is_bf16=is_bf16, on_gpu=on_gpu)
     update = UPDATE_COPIES[zero][0] * copy + UPDATE_COPIES[zero][1] * part
     buffer = part if zero == 3 else 0  # it keeps its partitions of parameters and gradients besides the gathered ones
     computing = MemoryParts(
-        parameters=(copy + buffer) // (2 if is_bf16 else 1),
+        parameters=(copy + buffer + frozen + (frozen // ranks if zero == 3 else 0)) // (2 if is_bf16 else 1),
         master_weights=part if zero else 0,
         optimizer_state=kinds * (part if zero else copy),
         gradients=part + buffer,
@@ -136,7 +137,7 @@ def _activations(
         kept = flying * layers * (FP32 * model.hidden_size if on_gpu else round(CHECKPOINT_SHARE * block)) + 2 * block
     else:
         # Inputs and output gradients of the linear layers keep 8 values of D for a token, and 5 of F.
-        recorded = FP32 * (8 * model.hidden_size + 5 * columns) if work.weights_apart else 0
+        recorded = FP32 * (8 * model.hidden_size + 5 * columns) if work.weights_apart and not model.lora_rank else 0
         kept = layers * (flying * block + (work.in_flight - flying) * recorded)
     logits = LOGIT_COPIES * FP32 * round(model.vocab_size * share) if stage.head else 0
     return tokens * (kept + logits)

@@ -15,7 +15,14 @@ from itertools import accumulate, pairwise, product
 from typing import Final
 
 from sharding.config import ModelConfig
-from sharding.plan.presets import block_parameters, check_model, embedding_parameters, head_parameters, parameter_count
+from sharding.plan.presets import (
+    adapter_parameters,
+    block_parameters,
+    check_model,
+    embedding_parameters,
+    head_parameters,
+    parameter_count,
+)
 
 UNASSIGNED: Final = -1
 
@@ -151,6 +158,11 @@ def stage_parameters(model: ModelConfig, spec: StageSpec) -> int:
     """Return the number of parameters of one stage. Raises ValueError when `check_model` refuses the model."""
     check_model(model)
     return _parameters(model, spec)
+
+
+def trained_parameters(model: ModelConfig, spec: StageSpec) -> int:
+    """Return how many of them have gradients and optimizer state, and are averaged and saved."""
+    return len(spec.layers) * adapter_parameters(model) if model.lora_rank else stage_parameters(model, spec)
 
 
 def share(model: ModelConfig, spec: StageSpec) -> float:

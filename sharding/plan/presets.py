@@ -9,6 +9,8 @@ from sharding.dtypes import DTYPES
 
 _LLAMA_VOCAB: Final = 128_256
 _SMALL_VOCAB: Final = 32_000
+ALL_LINEAR: Final = "all-linear"
+"""In model.lora_targets: all matrices of a block."""
 
 
 def _preset(
@@ -54,7 +56,7 @@ def check_model(model: ModelConfig) -> None:
             f"model.vocab_size is {model.vocab_size}; set it to the number of token ids, or resolve it from the "
             "tokenizer before the model is built."
         )
-    if model.hidden_size % model.num_heads:
+    if model.hidden_size % model.num_heads and not model.head_dim:
         raise ValueError(
             f"model.num_heads = {model.num_heads} does not divide model.hidden_size = {model.hidden_size}: "
             "choose a divisor of the hidden size."
@@ -64,7 +66,9 @@ def check_model(model: ModelConfig) -> None:
             f"model.num_kv_heads = {model.num_kv_heads} does not divide model.num_heads = {model.num_heads}: "
             "choose a divisor of the number of heads."
         )
-    if (model.hidden_size // model.num_heads) % 2:
+    if model.head_dim % 2:
+        raise ValueError(f"model.head_dim = {model.head_dim} is odd, and rotary positions need pairs: make it even.")
+    if model.head_size % 2:
         raise ValueError(
             f"model.hidden_size / model.num_heads = {model.hidden_size // model.num_heads} is odd, and rotary "
             "positions need pairs: choose fewer or more heads so that it is even."
@@ -73,6 +77,14 @@ def check_model(model: ModelConfig) -> None:
         raise ValueError(f"model.dtype = {model.dtype!r} is unknown; use one of {', '.join(DTYPES)}.")
     if model.norm_eps <= 0 or model.rope_theta <= 0:
         raise ValueError("model.norm_eps and model.rope_theta must be above 0; set them to their defaults.")
+    if model.rope_low_freq_factor >= model.rope_high_freq_factor:
+        raise ValueError(
+            f"model.rope_low_freq_factor = {model.rope_low_freq_factor} must be below model.rope_high_freq_factor = "
+            f"{model.rope_high_freq_factor}."
+        )
+    known = [*block_matrices(model), ALL_LINEAR]
+    if model.lora_rank and (not model.lora_targets or not set(model.lora_targets) <= set(known)):
+        raise ValueError(f"model.lora_targets = {model.lora_targets} must name some of {', '.join(known)}.")
 
 
 def embedding_parameters(model: ModelConfig) -> int:
@@ -80,11 +92,41 @@ def embedding_parameters(model: ModelConfig) -> int:
     return model.vocab_size * model.hidden_size
 
 
+def block_matrices(model: ModelConfig) -> dict[str, tuple[int, int]]:
+    """Return outputs and inputs of the linear layers of a block, by the names that peft has for them."""
+    width, columns = model.hidden_size, model.intermediate_size
+    queries, keys = model.num_heads * model.head_size, model.num_kv_heads * model.head_size
+    return {
+        "q_proj": (queries, width),
+        "k_proj": (keys, width),
+        "v_proj": (keys, width),
+        "o_proj": (width, queries),
+        "gate_proj": (columns, width),
+        "up_proj": (columns, width),
+        "down_proj": (width, columns),
+    }
+
+
+def adapted_matrices(model: ModelConfig) -> list[str]:
+    """Return the names of those that have an adapter."""
+    wanted = set(model.lora_targets) if model.lora_rank else set()
+    return [name for name in block_matrices(model) if wanted & {name, ALL_LINEAR}]
+
+
+def adapter_parameters(model: ModelConfig) -> int:
+    """Return the number of parameters of the adapters of one decoder block."""
+    return model.lora_rank * sum(sum(block_matrices(model)[name]) for name in adapted_matrices(model))
+
+
+def matrix_parameters(model: ModelConfig) -> int:
+    """Return the number of parameters of the matrices of one decoder block, without adapters."""
+    return sum(outputs * inputs for outputs, inputs in block_matrices(model).values())
+
+
 def block_parameters(model: ModelConfig) -> int:
-    """Return the number of parameters of one decoder block: q, k, v, out; gate, up, down; two norms."""
-    kv_size = model.hidden_size // model.num_heads * model.num_kv_heads
-    attention = 2 * model.hidden_size * model.hidden_size + 2 * model.hidden_size * kv_size
-    return attention + 3 * model.hidden_size * model.intermediate_size + 2 * model.hidden_size
+    """Return the number of parameters of one decoder block: matrices, adapters, norms and biases."""
+    vectors = {"qwen2": model.num_heads + 2 * model.num_kv_heads, "qwen3": 2}.get(model.family, 0) * model.head_size
+    return matrix_parameters(model) + adapter_parameters(model) + 2 * model.hidden_size + vectors
 
 
 def head_parameters(model: ModelConfig) -> int:

@@ -63,13 +63,6 @@ def model_file(source: str, revision: str, name: str, *, required: bool = False)
     return None
 
 
-def required_file(source: str, revision: str, name: str) -> Path:
-    """Return a file that the model must have. Raises PretrainedError."""
-    if (path := model_file(source, revision, name, required=True)) is None:
-        raise PretrainedError(f"The model {source} has no file {name}.")
-    return path
-
-
 def cached_file(source: str, revision: str, name: str) -> Path | None:
     """Return a file of a model on the Hub if this machine has it already."""
     from huggingface_hub import try_to_load_from_cache
@@ -114,7 +107,9 @@ def _sentence(error: Exception, source: str, revision: str) -> str:
     if isinstance(error, errors.RevisionNotFoundError):
         return f"The model {source} has no revision {revision or 'main'}."
     if isinstance(error, errors.RepositoryNotFoundError | errors.HFValidationError) or status in (401, 403, 404):
-        return f"{source} is no folder, and the Hub gives no model of this name: check it, or for a private one {login}."
+        return (
+            f"{source} is no folder, and the Hub gives no model of this name: check it, or for a private one {login}."
+        )
     if getattr(error, "errno", 0) in (errno.ENOSPC, errno.EDQUOT) or "No space left on device" in str(error):
         return (
             f"The disk of {constants.HF_HUB_CACHE} is too full for the model {source}: make room, or set HF_HOME to a "

@@ -6,14 +6,14 @@ import dataclasses
 from collections.abc import Iterator
 from statistics import fmean
 
-from actors.interface.spec import BYTES_PER_PARAMETER
+from actors.interface.spec import stage_bytes
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.layouts.placement import StageCost
 from sharding.codecs.coefficients.table_size import learned_sums, learning_flops
 from sharding.codecs.formats import Direction, TransformFormat, boundary_bytes_per_token, message_format
 from sharding.config import CodecConfig, ModelConfig
-from sharding.plan.flops import BACKWARD_COST, forward_flops
-from sharding.plan.partition import StageSpec, partition, share, stage_parameters
+from sharding.plan.flops import backward_cost, forward_flops
+from sharding.plan.partition import StageSpec, partition, share, trained_parameters
 from sharding.plan.presets import PRESETS
 
 BYTE_IDS = 256
@@ -75,13 +75,13 @@ class StageCosts:
     def gradient_bytes(self, stage: StageSpec) -> float:
         """Return the size of what the replicas of a stage average."""
         sums = sum(len(Direction) * sum(learned_sums(self.model.vocab_size, kept)) for kept in self._channels(stage))
-        return float(GRADIENT_BYTES * (stage_parameters(self.model, stage) + sums))
+        return float(GRADIENT_BYTES * (trained_parameters(self.model, stage) + sums))
 
     def update_s(self, stage: StageSpec, flops_per_s: float) -> float:
         """Return how long a participant of this speed updates its stage, with what its codecs learn."""
         learning = sum(len(Direction) * learning_flops(self.model.vocab_size, kept) for kept in self._channels(stage))
         learning_s = learning / min(LEARNING_SHARE * flops_per_s, LEARNING_FLOPS_PER_S)
-        return UPDATE_FLOPS * stage_parameters(self.model, stage) / flops_per_s + learning_s
+        return UPDATE_FLOPS * trained_parameters(self.model, stage) / flops_per_s + learning_s
 
     def _codecs(self, stage: StageSpec) -> Iterator[tuple[CodecConfig, Direction]]:
         """Yield the codec of each boundary of a stage, and the direction in which the stage sends there."""
@@ -102,7 +102,7 @@ class StageCosts:
         allowed = (stage.embedding and stage.head) or share(self.model, stage) <= self._largest_share
         return StageCost(
             flops=self._flops(stage),
-            memory=BYTES_PER_PARAMETER * stage_parameters(self.model, stage) if allowed else float("inf"),
+            memory=stage_bytes(self.model, stage) if allowed else float("inf"),
             sent=float(sent),
             received=float(both - sent),
             microbatch_s=BLOCK_S * len(stage.layers),
@@ -110,7 +110,7 @@ class StageCosts:
 
     def _flops(self, stage: StageSpec) -> float:
         length = self._train.seq_len
-        passes = 1 + BACKWARD_COST + self._recomputes
+        passes = 1 + backward_cost(self.model, stage, length) + self._recomputes
         coded = 2 * ((not stage.embedding) + (not stage.head)) * self.model.hidden_size  # values, there and back
         products = sum(TRANSFORM_PRODUCTS * 2 * kept**2 for kept in self._channels(stage))
         return passes * forward_flops(self.model, stage, length) / length + coded * CODEC_FLOPS + products

@@ -1,0 +1,60 @@
+"""The settings that follow from `model.pretrained`: its sizes, its tokenizer, and defaults that suit fine-tuning."""
+
+from __future__ import annotations
+
+from orchestrator.config.given import Given
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.validation import validated
+from sharding.config import ModelConfig
+from sharding.pretrained.families import model_settings
+from sharding.pretrained.files import commit_of
+from sharding.pretrained.hub import PretrainedError
+
+FULL_RATE, LORA_RATE = 2e-5, 2e-4
+"""Usual peak learning rates. The default of a training from scratch would erase what the model knows."""
+WARMUP_SHARE, MAX_WARMUP_STEPS = 0.05, 100
+CHANGEABLE = ("model.rope_", "model.norm_eps", "model.pad_token_id")
+"""Settings of the model with which its weights still fit, such as YaRN for longer texts."""
+
+
+def with_pretrained(config: RunConfig, given: Given) -> RunConfig:
+    """Return the config of the settings `given`, with those of the pretrained model. Raises ConfigError.
+
+    The settings of a run that has begun, as in a ticket, are complete: its machines need not reach the model for them.
+    """
+    model = config.model
+    if not model.pretrained or (model.pretrained_hash and model.max_positions):
+        return config
+    if model.preset != ModelConfig.preset:
+        raise ConfigError(f"model.pretrained decides the sizes of the model. Leave model.preset={model.preset} out.")
+    try:
+        revision = commit_of(model.pretrained, model.revision)
+        decided = {f"model.{name}": value for name, value in model_settings(model.pretrained, revision).items()}
+    except PretrainedError as error:
+        raise ConfigError(f"model.pretrained: {error}") from None
+    for key, value in decided.items():
+        found = getattr(model, key.removeprefix("model."))
+        if key in given and found != value and not key.startswith(CHANGEABLE):
+            if (key, found) != ("model.vocab_size", 0):
+                raise ConfigError(f"{key}={found}, but the model {model.pretrained} has {value}. Leave it out.")
+            given = given | {key: value}
+    defaults: Given = {
+        "optimizer.lr": LORA_RATE if model.lora_rank else FULL_RATE,
+        "optimizer.warmup_steps": min(MAX_WARMUP_STEPS, round(WARMUP_SHARE * config.train.steps)),
+    }
+    if given.get("data.tokenizer", model.pretrained) == model.pretrained:
+        defaults |= {"data.tokenizer": model.pretrained}
+    return validated(defaults | decided | given | {"model.revision": revision})
+
+
+def check_pretrained(config: RunConfig) -> None:
+    """Raise ConfigError for a setting that does not fit the pretrained model, or that needs one."""
+    model, length = config.model, config.train.seq_len
+    for name in ("lora_rank", "revision", "tie_embeddings"):
+        if getattr(model, name) and not (model.pretrained or model.pretrained_hash):
+            raise ConfigError(f"model.{name} needs model.pretrained: a name on the Hub, or a model's folder.")
+    if 0 < model.sliding_window < length:
+        raise ConfigError(
+            f"The model attends only to the last {model.sliding_window} tokens, and Tessera has no sliding window: set "
+            f"train.seq_len={length} to at most {model.sliding_window}."
+        )

@@ -1,0 +1,58 @@
+"""The start of a run from a pretrained model: pins its files, fetches them, and says what will be trained."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator
+
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.telemetry.format.text import count
+from sharding.plan.presets import adapted_matrices, adapter_parameters, embedding_parameters, parameter_count
+from sharding.pretrained.files import WeightFiles
+from sharding.pretrained.hub import PretrainedError
+
+
+def pinned(config: RunConfig) -> RunConfig:
+    """Return the config with the hashes of the model's files, unless it has them. Raises ConfigError."""
+    model = config.model
+    if not model.pretrained or model.pretrained_hash:
+        return config
+    try:
+        hashes = WeightFiles.of(model.pretrained, model.revision).pin()
+    except PretrainedError as error:
+        raise ConfigError(f"model.pretrained: {error}") from None
+    return dataclasses.replace(config, model=dataclasses.replace(model, pretrained_hash=hashes))
+
+
+def fetch_weights(config: RunConfig) -> None:
+    """Download all weights with a progress bar, for a run whose stages are all on this machine. Raises ConfigError."""
+    model = config.model
+    if model.pretrained:
+        try:
+            files = WeightFiles.of(model.pretrained, model.revision)
+            for name in files.names:
+                files.path(name)
+        except PretrainedError as error:
+            raise ConfigError(f"model.pretrained: {error}") from None
+
+
+def start_lines(config: RunConfig) -> Iterator[str]:
+    """Yield what a user should know about the pretrained model before the run; nothing without one."""
+    model = config.model
+    if not model.pretrained:
+        return
+    adapters = model.num_layers * adapter_parameters(model)
+    own = parameter_count(model) - adapters - model.tie_embeddings * embedding_parameters(model)
+    name = f"{model.pretrained} at {model.revision[:8]}" if model.revision else model.pretrained
+    trained = "All are trained"
+    if adapters:
+        targets = ", ".join(adapted_matrices(model))
+        trained = f"They are frozen; LoRA of rank {model.lora_rank} trains {count(adapters)} beside {targets}"
+    yield f"Model: {name}, {count(own)} parameters. {trained}, at a rate of {config.optimizer.lr:g}."
+    if model.tie_embeddings and not adapters:
+        yield (
+            "Its embedding and its head are tied. They are untied and trained apart, so the result has "
+            f"{count(parameter_count(model))} parameters. With model.lora_rank they stay tied."
+        )
+    if 0 < model.max_positions < config.train.seq_len:
+        yield f"train.seq_len={config.train.seq_len} is more than the {model.max_positions} tokens that it is made for."

@@ -1,0 +1,71 @@
+"""The values of parameters before the first step. They depend on the name of a parameter, and not on the layout."""
+
+from __future__ import annotations
+
+import hashlib
+import math
+from collections.abc import Sequence
+
+import torch
+from blake3 import blake3
+from torch import Tensor
+
+from sharding.config import ModelConfig
+from sharding.dtypes import DTYPES
+from sharding.pretrained.names import is_adapter
+from sharding.pretrained.weights import PretrainedWeights
+
+
+class InitialValues:
+    """Gives each parameter its value: that of the pretrained model, or else a random one. Raises PretrainedError."""
+
+    def __init__(self, model: ModelConfig, seed: int) -> None:
+        self._model, self._seed = model, seed
+        self._pretrained = PretrainedWeights(model) if model.pretrained else None
+        self._frozen: dict[str, bytes] = {}
+
+    def __call__(self, name: str, shape: Sequence[int]) -> Tensor:
+        """Return a whole parameter. It is fp32, but rounded to the model's type."""
+        if self._pretrained is None or is_adapter(name):
+            return initial_value(self._model, self._seed, name, shape)
+        value = self._pretrained.read(name, shape)
+        if self._model.lora_rank:
+            self._frozen[name] = blake3(value.reshape(-1).view(torch.uint8).numpy().data).digest()
+        return _rounded(value, self._model)
+
+    def frozen_hash(self) -> bytes:
+        """Return a hash of the frozen weights that were read so far; empty if there are none."""
+        return blake3(b"".join(one for _, one in sorted(self._frozen.items()))).digest() if self._frozen else b""
+
+
+def initial_value(model: ModelConfig, seed: int, name: str, shape: Sequence[int]) -> Tensor:
+    """Return the random value of a parameter: ones for norms, zeros for biases, normally distributed for matrices.
+
+    It is fp32, but rounded to the model's type.
+
+    Their standard deviation is 1 for the embedding and 1/sqrt(input size) for other matrices. Matrices that add to the
+    residual stream are divided by sqrt(2 L), so that its variance does not grow with depth (as in GPT-2). Adapters
+    begin as in peft: A is uniform within 1/sqrt(input size), and B is zero.
+    """
+    if name.endswith((".bias", ".lora_B.weight")):
+        return torch.zeros(shape)
+    if len(shape) == 1:
+        return torch.ones(shape)
+    digest = hashlib.blake2b(f"{seed}/{name}".encode(), digest_size=8).digest()
+    generator = torch.Generator().manual_seed(int.from_bytes(digest, "big") >> 1)
+    value = torch.empty(tuple(shape))
+    value = value.uniform_(-1, 1, generator=generator) if is_adapter(name) else value.normal_(generator=generator)
+    return _rounded(value.mul_(_scale(model, name, shape)), model)
+
+
+def _rounded(value: Tensor, model: ModelConfig) -> Tensor:
+    return value.to(getattr(torch, DTYPES[model.dtype].torch_name)).float()
+
+
+def _scale(model: ModelConfig, name: str, shape: Sequence[int]) -> float:
+    if name.startswith("embedding."):
+        return 1.0
+    scale = 1 / math.sqrt(shape[1])
+    return (
+        scale / math.sqrt(2 * model.num_layers) if name.endswith(("attention.out.weight", "ffn.down.weight")) else scale
+    )

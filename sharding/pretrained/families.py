@@ -1,0 +1,146 @@
+"""Reads a model's config.json into settings, and refuses what would compute otherwise here. Does not import torch."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from sharding.pretrained.hub import CONFIG, PretrainedError, model_file, read_json
+
+KNOWN = "Llama 2 and 3, SmolLM2, Mistral, Qwen2.5 and Qwen3"
+CLASSES = {
+    "llama": "LlamaForCausalLM",
+    "mistral": "MistralForCausalLM",
+    "qwen2": "Qwen2ForCausalLM",
+    "qwen3": "Qwen3ForCausalLM",
+}
+"""`model_type` -> class of transformers."""
+DEFAULTS: dict[str, dict[str, Any]] = {
+    "llama": {"max_position_embeddings": 2048},
+    "mistral": {"max_position_embeddings": 131_072, "num_key_value_heads": 8, "sliding_window": 4096},
+    "qwen2": {"max_position_embeddings": 32_768, "num_key_value_heads": 32, "sliding_window": 4096},
+    "qwen3": {"max_position_embeddings": 32_768, "num_key_value_heads": 32, "sliding_window": 4096, "head_dim": 128},
+}
+"""What transformers takes where a config says nothing."""
+SIZES = {
+    "vocab_size": "vocab_size",
+    "hidden_size": "hidden_size",
+    "num_layers": "num_hidden_layers",
+    "num_heads": "num_attention_heads",
+    "intermediate_size": "intermediate_size",
+    "max_positions": "max_position_embeddings",
+}
+"""Our setting -> that of config.json."""
+FIXED = {
+    "hidden_act": ("silu", "swish"),
+    "attention_bias": (False,),
+    "mlp_bias": (False,),
+    "rope_interleaved": (False,),
+    "partial_rotary_factor": (1,),
+    "attention_factor": (),
+    "mscale": (),
+    "beta_fast": (32,),
+    "beta_slow": (1,),
+    "truncate": (True,),
+    "is_causal": (True,),
+}
+"""Settings of a config and of its rotary positions that may only be missing or have these values."""
+
+
+def model_settings(source: str, revision: str) -> dict[str, Any]:
+    """Return the values of `ModelConfig` that a pretrained model decides. Raises PretrainedError."""
+    if (path := model_file(source, revision, CONFIG, required=True)) is None:
+        if model_file(source, revision, "adapter_config.json"):
+            raise PretrainedError(f"{source} is a LoRA adapter: merge it into its model, and name the result.")
+        raise PretrainedError(f"{source} has no {CONFIG}, so it is no model in the format of transformers.")
+    config = read_json(path, source)
+    try:
+        return settings_of(config)
+    except ValueError as error:
+        raise PretrainedError(f"The model {source} cannot be used: {error}.") from None
+
+
+def settings_of(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values of `ModelConfig` for the content of a config.json. Raises ValueError with the reason."""
+    family = config.get("model_type")
+    if not isinstance(family, str) or family not in CLASSES:
+        raise ValueError(f"its type is {family!r:.60}, and Tessera has {KNOWN}")
+    config = {**DEFAULTS[family], **config}
+    _check_is_plain(config, family)
+    found: dict[str, Any] = {ours: _whole(config, theirs) for ours, theirs in SIZES.items()}
+    head_size = _whole(config, "head_dim", 0)
+    pad = config.get("pad_token_id")
+    return (
+        found
+        | _rotary_settings(config)
+        | {
+            "family": family,
+            "num_kv_heads": _whole(config, "num_key_value_heads", found["num_heads"]),
+            "head_dim": 0 if head_size * found["num_heads"] == found["hidden_size"] else head_size,
+            "norm_eps": _number(config, "rms_norm_eps", 1e-6),
+            "tie_embeddings": bool(config.get("tie_word_embeddings")),
+            "sliding_window": _sliding_window(config, family),
+            "pad_token_id": pad % found["vocab_size"] if isinstance(pad, int) and pad < found["vocab_size"] else -1,
+        }
+    )
+
+
+def _check_is_plain(config: Mapping[str, Any], family: str) -> None:
+    if (classes := config.get("architectures") or [CLASSES[family]]) != [CLASSES[family]]:
+        raise ValueError(f"it is a {classes!s:.80}, and no {CLASSES[family]}")
+    if config.get("quantization_config"):
+        raise ValueError("its weights are quantised; use the model that it was made from")
+    for name, value in {**config, **_rotary(config)}.items():
+        if name in FIXED and value is not None and value not in FIXED[name]:
+            raise ValueError(f"its {name} is {value!r:.60}, which Tessera does not compute")
+
+
+def _rotary(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the settings of the rotary positions: transformers 5 writes them in one place, 4 in two."""
+    given = config.get("rope_scaling") or config.get("rope_parameters") or {}
+    if not isinstance(given, dict):
+        raise ValueError("its rope_scaling is no mapping")
+    return {"rope_theta": config.get("rope_theta"), **given}
+
+
+def _rotary_settings(config: Mapping[str, Any]) -> dict[str, Any]:
+    rotary = _rotary(config)
+    kind = rotary.get("rope_type") or rotary.get("type") or "default"
+    if kind not in ("default", "linear", "llama3", "yarn"):
+        raise ValueError(f"its rope scaling is {kind!r:.60}, and Tessera has linear, llama3 and yarn")
+    found: dict[str, Any] = {"rope_theta": _number(rotary, "rope_theta", 10_000.0)}
+    if kind != "default":
+        found |= {"rope_scaling": kind, "rope_factor": _number(rotary, "factor")}
+    if kind in ("llama3", "yarn"):
+        longest = _whole(config, "max_position_embeddings")
+        found["rope_original_positions"] = _whole(rotary, "original_max_position_embeddings", longest)
+    if kind == "llama3":
+        found |= {f"rope_{name}": _number(rotary, name) for name in ("low_freq_factor", "high_freq_factor")}
+    return found
+
+
+def _sliding_window(config: Mapping[str, Any], family: str) -> int:
+    """Return the window of those layers that have one; 0 if none has."""
+    if family == "llama":
+        return 0
+    if family != "mistral":
+        by_number = _whole(config, "num_hidden_layers") > (config.get("max_window_layers", 28) or 0)
+        slides = "sliding_attention" in config["layer_types"] if config.get("layer_types") else by_number
+        if not (config.get("use_sliding_window") and slides):
+            return 0
+    return _whole(config, "sliding_window", 0)
+
+
+def _number(config: Mapping[str, Any], name: str, default: float | None = None) -> float:
+    value = config.get(name)
+    if value is None and default is not None:
+        return default
+    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 < value < 1e15:
+        raise ValueError(f"its {CONFIG} has no number above 0 for {name}")
+    return float(value)
+
+
+def _whole(config: Mapping[str, Any], name: str, default: int | None = None) -> int:
+    if (value := _number(config, name, default)) != int(value):
+        raise ValueError(f"its {CONFIG} has no whole number for {name}")
+    return int(value)
