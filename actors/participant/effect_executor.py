@@ -50,7 +50,7 @@ class EffectExecutor:
         """Carry out an effect, or start it if it takes time; its docstring names the event that answers it."""
         match effect:
             case effects.Send(to, message, payload):
-                if not self._storage.stale:
+                if self._storage.may_send(message):
                     self._peers.send(to, message, payload)
             case effects.SaveAcceptorState(state):
                 self._storage.save(state)

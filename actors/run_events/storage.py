@@ -59,22 +59,7 @@ class RunStartNotSaved(RunEvent):
 
 @dataclass(frozen=True)
 class AcceptorStateNotSaved(RunEvent):
-    """The Paxos acceptor state is in memory only, and the vote is lost when the process ends."""
-
-    kind: ClassVar[str] = "disk"
-    severity: ClassVar[Severity] = Severity.WARNING
-    participant: str
-    reason: str
-
-    @property
-    def sentence(self) -> str:
-        """Name the consequence."""
-        return f"{self.participant} cannot save its vote and loses it if it restarts: {self.reason}"
-
-
-@dataclass(frozen=True)
-class AcceptorStateStale(RunEvent):
-    """An older acceptor state is on the disk and can be neither replaced nor deleted."""
+    """The Paxos acceptor state cannot be written. The disk keeps the earlier one, and no further vote is sent."""
 
     kind: ClassVar[str] = "disk"
     severity: ClassVar[Severity] = Severity.ERROR
@@ -84,7 +69,23 @@ class AcceptorStateStale(RunEvent):
     @property
     def sentence(self) -> str:
         """Name the consequence and the remedy."""
-        return f"{self.participant} sends no more messages: {self.reason}. Free disk space and restart it"
+        return f"{self.participant} does not vote until it can save its votes: {self.reason}. Free disk space there"
+
+
+AcceptorStateStale = AcceptorStateNotSaved
+
+
+@dataclass(frozen=True)
+class AcceptorStateSaved(RunEvent):
+    """The disk takes the acceptor state again."""
+
+    kind: ClassVar[str] = "disk"
+    participant: str
+
+    @property
+    def sentence(self) -> str:
+        """Say that it is over."""
+        return f"{self.participant} can save its votes, and votes again"
 
 
 @dataclass(frozen=True)

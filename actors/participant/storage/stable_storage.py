@@ -14,15 +14,19 @@ from actors.run_events.storage import (
     AcceptorStateLost,
     AcceptorStateNotDeleted,
     AcceptorStateNotSaved,
-    AcceptorStateStale,
+    AcceptorStateSaved,
     RunStartNotSaved,
 )
 from actors.steps.consensus.acceptor_state import AcceptorState
+from actors.steps.consensus.leader_messages import Heartbeat
+from actors.steps.consensus.messages import Accept, Accepted, Decided, Endorsed, Prepare, Promise
 
 ACCEPTOR = "vote"
 """File in the participant's folder: what it has promised and accepted."""
 BEGAN = "began"
 """File in the participant's folder: the run has begun, so a restarted process joins it and does not begin another."""
+BINDING = (Prepare, Promise, Accept, Endorsed, Accepted, Heartbeat)
+"""Messages that the next process has to know of. Without heartbeats, a leader that cannot propose is replaced."""
 
 
 class StableStorage:
@@ -40,9 +44,12 @@ class StableStorage:
         self._acceptor = AcceptorFile(folder / ACCEPTOR, run_id) if folder is not None else None
         self._began = folder / BEGAN if folder is not None else None
         self._begun = self._reported = False
-        self.stale = False
-        """An older acceptor state is on disk, and cannot be replaced. No message may be sent any more: the next process
-        would not know what this one has promised."""
+        self._unsaved: AcceptorState | None = None
+
+    @property
+    def stale(self) -> bool:
+        """Whether the disk lacks the newest acceptor state."""
+        return self._unsaved is not None
 
     @property
     def began(self) -> bool:
@@ -75,19 +82,33 @@ class StableStorage:
             return None
 
     def save(self, state: AcceptorState) -> None:
-        """Save the state before it is sent. If the disk is full, it is in memory only and lost with the process."""
+        """Save the state before it is sent. On a full disk the older one stays, and `may_send` holds votes back."""
+        if self._acceptor is None:
+            return
+        was_stale, self._unsaved = self.stale, state
         try:
-            if self._acceptor is not None:
-                self._acceptor.write(state)
-                self.begin()  # before the first decision is sent: otherwise the next process would not read the state
-        except OSError as error:
-            self._report(AcceptorStateNotSaved(self._name, str(error)))
+            self._acceptor.write(state)
         except AcceptorStaleError as error:
-            self.stale = True
-            self._report(AcceptorStateStale(self._name, str(error)))
+            if not was_stale:
+                self._report(AcceptorStateNotSaved(self._name, str(error)))
+            return
+        self._unsaved = None
+        self.begin()  # before the first decision is sent: otherwise the next process would not read the state
+        if was_stale:
+            self._report(AcceptorStateSaved(self._name))
+
+    def may_send(self, message: object) -> bool:
+        """Whether the disk has all that a message binds this participant to. If not, the disk is tried again first."""
+        if self._unsaved is None:
+            return True
+        if not (isinstance(message, BINDING) or (isinstance(message, Decided) and len(message.proof.votes) == 1)):
+            return True  # a decision of several voters rests only on votes that were sent
+        self.save(self._unsaved)
+        return not self.stale
 
     def forget(self) -> None:
         """Delete the state after leaving the run. It does no harm if it stays: the view has removed this voter."""
+        self._unsaved = None
         try:
             if self._acceptor is not None:
                 self._acceptor.delete()

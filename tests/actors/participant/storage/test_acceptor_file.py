@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ from actors.participant.storage.acceptor_file import FORMAT, AcceptorFile, Accep
 from actors.steps.consensus.acceptor_state import AcceptorState, Proposal
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.proof import Proof, ProvenDecision
 from actors.transport.wire.schema import pack
 from checkpoint.storage import atomic_file
 
@@ -61,38 +63,51 @@ def test_a_file_of_another_format_is_refused_with_one_sentence(tmp_path: Path) -
         AcceptorFile(path, "run").read()
 
 
-def test_on_a_full_disk_the_older_state_is_deleted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A process that remembers only the older state could vote twice."""
+def test_on_a_full_disk_the_older_state_stays(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = AcceptorFile(tmp_path / "vote", "run")
     file.write(VOTE)
 
-    right, calls = atomic_file.os.fsync, list[int]()
-
     def full(handle: int) -> None:
-        calls.append(handle)
-        if len(calls) == 1:
-            raise OSError(28, "No space left on device")
-        right(handle)
+        raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(atomic_file.os, "fsync", full)
-    with pytest.raises(OSError, match="No space"):
-        file.write(VOTE)
+    with pytest.raises(AcceptorStaleError, match="No space"):
+        file.write(replace(with_changes(1, 2), promised=9))
+    assert AcceptorFile(tmp_path / "vote", "run").read() == VOTE
+
+
+def with_changes(*slots: int, decision: Decision = DECISION) -> AcceptorState:
+    changes = tuple(ProvenDecision(replace(decision, slot=slot), Proof(1)) for slot in slots)
+    return replace(VOTE, decision=decision, view_changes=changes)
+
+
+def test_a_state_may_be_larger_than_any_message(tmp_path: Path) -> None:
+    state = with_changes(3, decision=replace(DECISION, assignments={f"{key:064}": (0,) for key in range(70_000)}))
+    AcceptorFile(tmp_path / "vote", "run").write(state)
+    assert AcceptorFile(tmp_path / "vote", "run").read() == state
+
+
+def test_a_change_of_view_is_written_once_and_its_loss_costs_no_vote(tmp_path: Path) -> None:
+    file, views = AcceptorFile(tmp_path / "vote", "run"), tmp_path / "vote.views"
+    file.write(with_changes(1, 2))
+    before = (views / "2").stat().st_ino
+    file.write(with_changes(2, 3))
+    assert sorted(path.name for path in views.iterdir()) == ["2", "3"] and (views / "2").stat().st_ino == before
+    (views / "2").write_bytes(b"damaged")
+    assert AcceptorFile(tmp_path / "vote", "run").read() == with_changes(3)
+    file.delete()
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_state_that_can_be_neither_replaced_nor_deleted_is_another_error(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The participant must not send a promise that its next process would not know."""
-    file = AcceptorFile(tmp_path / "vote", "run")
-    file.write(VOTE)
-
-    def broken(handle: int) -> None:
-        raise OSError(30, "Read-only file system")
-
-    monkeypatch.setattr(atomic_file.os, "fsync", broken)
-    with pytest.raises(AcceptorStaleError, match="neither replaced"):
-        file.write(VOTE)
+@pytest.mark.parametrize("name", ["vote-5", "vote-5-apart"])
+def test_files_of_released_versions_open_whole(name: str, tmp_path: Path) -> None:
+    """Commit 4e959748 has written the first. The second has the same state, with the changes of view apart."""
+    state = AcceptorFile(Path(__file__).parent / "fixtures" / name, "run").read()
+    assert state is not None and state.accepted is not None and (state.generation, state.slot) == (1, 7)
+    decisions = [*(one.decision for one in state.view_changes), state.decision, state.accepted.decision]
+    assert [one.reference[:12] for one in decisions] == ["1:feb479cdcf", "4:44a19eab56", "6:808308e533", "7:c3486b4706"]
+    AcceptorFile(tmp_path / "vote", "run").write(state)
+    assert AcceptorFile(tmp_path / "vote", "run").read() == state
 
 
 def test_a_participant_can_vote_where_the_disk_has_no_fsync(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

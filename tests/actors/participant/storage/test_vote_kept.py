@@ -11,10 +11,12 @@ import pytest
 from actors.participant.storage.acceptor_file import AcceptorFile
 from actors.participant.storage.stable_storage import ACCEPTOR, BEGAN, StableStorage
 from actors.run_events.base import RunEvent
-from actors.run_events.storage import AcceptorStateLost, AcceptorStateNotSaved, AcceptorStateStale
+from actors.run_events.storage import AcceptorStateLost, AcceptorStateNotSaved, AcceptorStateSaved
 from actors.steps.consensus.acceptor_state import AcceptorState
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.messages import Accept, Accepted, Decided, DecisionRequest, Prepare
+from actors.steps.consensus.proof import Proof
 from checkpoint.storage import atomic_file
 
 DECISION = Decision(4, 2, (Voter("aa", 3, "one", 0),), 7)
@@ -78,50 +80,23 @@ def test_a_deleted_state_does_not_return_after_a_power_failure(tmp_path: Path, m
     assert file.read() is None
 
 
-class Disk:
-    """A full disk: writes fail, and without `deletes` also deletions."""
-
-    def __init__(self, patch: pytest.MonkeyPatch, *, deletes: bool) -> None:
-        right, broken = os.fsync, [True]
-
-        def fsync(handle: int) -> None:
-            if broken[0]:
-                broken[0] = not deletes
-                raise OSError(28, "No space left on device")
-            right(handle)
-
-        patch.setattr(atomic_file.os, "fsync", fsync)
-
-
-def test_on_a_full_disk_the_state_is_in_memory_only_and_the_user_is_told(
+def test_on_a_full_disk_a_participant_keeps_its_votes_and_gives_no_more(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    def full(handle: int) -> None:
+        raise OSError(28, "No space left on device")
+
     kept, said = storage(tmp_path)
     kept.save(vote(2))
+    binding = (Accepted(5, 5, 3), Prepare(5, 5, 2), Accept(5, 5, DECISION), Decided(DECISION, Proof(2, 5, {0: b""})))
     with monkeypatch.context() as patch:
-        Disk(patch, deletes=True)
+        patch.setattr(atomic_file.os, "fsync", full)
         kept.save(vote(5))
-    assert not kept.stale, "no older vote can be given again, so it may speak"
-    assert kept.acceptor_state() is None
-    assert said == [AcceptorStateNotSaved("one", "[Errno 28] No space left on device")]
-    kept.save(vote(8))
-    assert kept.acceptor_state() == vote(8), "a disk that takes something again keeps the next one"
-
-
-def test_a_participant_with_an_older_state_that_cannot_be_deleted_sends_nothing(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    kept, said = storage(tmp_path)
-    kept.save(vote(2))
-    with monkeypatch.context() as patch:
-        Disk(patch, deletes=False)
-        kept.save(vote(5))
-    assert kept.stale
-    (event,) = said
-    assert isinstance(event, AcceptorStateStale) and event.kind == "disk" and "neither replaced" in event.reason
-    assert event.sentence.startswith("one sends no more messages: ")
-    kept.save(vote(8))
-    assert kept.stale, "the next process would not know what this one has sent"
+        assert not any(map(kept.may_send, binding)) and kept.may_send(DecisionRequest(4))
+    assert kept.acceptor_state() == vote(2)
+    assert [type(event) for event in said] == [AcceptorStateNotSaved] and "No space left" in said[0].sentence
+    assert all(map(kept.may_send, binding)) and kept.acceptor_state() == vote(5), "the disk has room again"
+    assert said[1:] == [AcceptorStateSaved("one")]
 
 
 def test_the_state_of_another_run_or_of_a_run_that_has_not_begun_is_ignored(tmp_path: Path) -> None:
