@@ -11,6 +11,7 @@ from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.consensus.planned_route import PlanNumber, RouteTable
 from actors.steps.consensus.timeline import plausible_rollbacks
 from actors.steps.schema.digest import digest
+from actors.steps.schema.size import size_of
 
 NO_CHECKPOINT = (-1, -1)
 """Before every (timeline, commit) of a checkpoint."""
@@ -97,6 +98,11 @@ class Decision:
     def digest(self) -> bytes:
         """Stands for the decision in signatures."""
         return digest(self)
+
+    @cached_property
+    def weight(self) -> int:
+        """Bytes that it takes of a message, at most."""
+        return size_of(self).weight
 
     @property
     def reference(self) -> str:

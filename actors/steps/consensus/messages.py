@@ -106,6 +106,10 @@ class Decided(Message):
     """Other voters may prove the same decision."""
     earlier: tuple[ProvenDecision, ...] | None = field(default=None, compare=False)
     """To a participant that asked: the changes of view and the last steps that it has missed, the newest last."""
+    abridged: bool = field(default=False, compare=False)
+    """The sender has more earlier decisions than fit. It sends them in pages, if asked: see `catch_up.py`."""
+    continues: bool = field(default=False, compare=False)
+    """This is a page, and the sender knows newer decisions."""
 
     @property
     def proven(self) -> ProvenDecision:
@@ -122,3 +126,5 @@ class DecisionRequest(Message):
     slot: int
     has_store: bool | None = None
     """Whether the sender can use the run's checkpoint store. It says so when a link forms."""
+    view_number: int | None = None
+    """Asks for a page of the decisions that this view leads to. -1: a newcomer, whose ticket names the next slot."""

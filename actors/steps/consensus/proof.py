@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum
+from functools import cached_property
 from typing import Protocol
 
 from actors.steps.consensus.committed_view import CommittedView
@@ -18,12 +19,15 @@ from actors.steps.consensus.decision import Decision, Equivocation, SignedPropos
 from actors.steps.consensus.membership_messages import RemoveVoters
 from actors.steps.schema.digest import digest
 from actors.steps.schema.signed_sum import SignedSum
+from actors.steps.schema.size import size_of
 
 MAX_VIEW_CHANGES = 16
 """Changes of view that are kept for participants that missed them. One that has missed more needs two others that agree
 on the newest view."""
 MAX_RECENT, MAX_RECENT_VOTERS = 64, 2000
 """Decisions that are kept for participants that missed them: 64, and less if their views have more voters together."""
+MAX_KEPT_BYTES = 2 << 20
+"""Of the changes of view, and of the last decisions, as they would be sent. Decisions grow with each key that joins."""
 
 
 Work = Mapping[str, tuple[int, ...]]
@@ -67,6 +71,17 @@ class ProvenDecision:
 
     decision: Decision
     proof: Proof
+
+    @property
+    def changes_view(self) -> bool:
+        """Whether another view decides the next slot."""
+        return self.decision.view_number != self.proof.view_number
+
+    @cached_property
+    def weight(self) -> int:
+        """Bytes that it takes of a message, at most."""
+        votes = sum(map(len, self.proof.votes.values())) + 16 * len(self.proof.votes)
+        return self.decision.weight + votes + size_of(self.proof.removals).weight + 128
 
 
 class DecisionProofs:
@@ -201,10 +216,10 @@ class DecisionProofs:
         """Keep the proof of a decision that was taken, and the changes of view that lead to it."""
         self.newest = proven.proof
         learned = [*earlier, proven]
-        changes = [one for one in learned if one.decision.view_number != one.proof.view_number]
-        self.view_changes = _continued(self.view_changes, changes)[-MAX_VIEW_CHANGES:]
+        changes = [one for one in learned if one.changes_view]
+        self.view_changes = _newest(_continued(self.view_changes, changes), MAX_VIEW_CHANGES)
         kept = min(MAX_RECENT, max(1, MAX_RECENT_VOTERS // len(proven.decision.members)))
-        self.recent = _continued(self.recent, learned)[-kept:]
+        self.recent = _newest(_continued(self.recent, learned), kept)
 
     def between(self, slot: int, newest: int) -> tuple[ProvenDecision, ...]:
         """Return the decisions after a slot and before the newest one, as far as they are kept.
@@ -220,6 +235,21 @@ class DecisionProofs:
             if self.proves(view, one):
                 view = one.decision.view
                 yield one
+
+
+def leading(decisions: Iterable[ProvenDecision], nbytes: int) -> tuple[ProvenDecision, ...]:
+    """Return the first decisions, as many as fit into these bytes, and at least one."""
+    taken: list[ProvenDecision] = []
+    for one in decisions:
+        nbytes -= one.weight
+        if taken and nbytes < 0:
+            break
+        taken.append(one)
+    return tuple(taken)
+
+
+def _newest(decisions: tuple[ProvenDecision, ...], count: int) -> tuple[ProvenDecision, ...]:
+    return leading(reversed(decisions[-count:]), MAX_KEPT_BYTES)[::-1]
 
 
 def _continued(known: tuple[ProvenDecision, ...], later: Iterable[ProvenDecision]) -> tuple[ProvenDecision, ...]:

@@ -8,13 +8,14 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
 from actors.run_events.base import RunEvent
+from actors.steps.consensus.catch_up import answer
 from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.consensus.decision import NO_CHECKPOINT, Decision, Equivocation, SignedProposal, UnusableCheckpoint
 from actors.steps.consensus.membership_messages import Abort
 from actors.steps.consensus.messages import Decided
 from actors.steps.consensus.paxos import PaxosInstance
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber, RouteTable
-from actors.steps.consensus.proof import DecisionProofs
+from actors.steps.consensus.proof import DecisionProofs, ProvenDecision
 from actors.steps.consensus.timeline import step_id, timeline_of
 from actors.steps.core.arrays import Float32
 from actors.steps.core.effects import Effect, Failed, Notify, Send
@@ -23,6 +24,9 @@ from actors.steps.core.measured_speeds import MeasuredSpeeds
 from actors.steps.core.setup import StepSetup
 from actors.steps.core.shard_jobs import Payload, Purpose
 from actors.steps.core.timers import AdaptiveTimeouts
+
+LARGE_ANSWER_BYTES = 16 << 10
+"""An answer of this size is not repeated at once. A newcomer asks everybody again whenever one of its links forms."""
 
 
 @dataclass(frozen=True)
@@ -80,6 +84,8 @@ class KnownPeers:
     """Newest generation of each peer that asked to be admitted."""
     stores: dict[str, bool] = field(default_factory=dict)
     """Whether a peer can use the checkpoint store, if it has said so; see `store_access.py`."""
+    answered: dict[str, tuple[int, int | None, float]] = field(default_factory=dict)
+    """Peer -> slot and view of its last request for decisions that had a large answer, and when that was sent."""
 
     def holder(self, peer: str) -> str:
         """Return who speaks through a peer: one ticket, or a group of them, can bring several keys."""
@@ -339,6 +345,7 @@ class StepContext:
             self.peers.gone.setdefault(peer, reason)
         self.peers.reachable.discard(peer)
         self.peers.presumed.discard(peer)
+        self.peers.answered.pop(peer, None)
         self.plan.interrupted.add(peer)
         if not self.finished:
             self.everyone.peer_lost(peer)
@@ -355,10 +362,21 @@ class StepContext:
         if peer not in self.peers.presumed:
             self.send(peer, message)
 
-    def send_newer_decision(self, peer: str, slot: int) -> None:
-        """Send the newest decision to a peer that knows that of `slot`, if there is a newer one."""
-        if slot < self.decision.slot:
-            self.send(peer, Decided(self.decision, self.proofs.newest, self.proofs.between(slot, self.decision.slot)))
+    def send_newer_decision(self, peer: str, slot: int, view_number: int | None = None) -> None:
+        """Send newer decisions to a peer that knows that of `slot`, if there are any; see `DecisionRequest`."""
+        if slot >= self.decision.slot:
+            return
+        before = self.peers.answered.get(peer)
+        if (
+            before is not None
+            and before[:2] == (slot, view_number)
+            and self.now < before[2] + self.setup.heartbeat_s / 2
+        ):
+            return
+        message = answer(self.proofs, ProvenDecision(self.decision, self.proofs.newest), slot, view_number)
+        if message.decision.weight + sum(one.weight for one in message.earlier or ()) >= LARGE_ANSWER_BYTES:
+            self.peers.answered[peer] = (slot, view_number, self.now)
+        self.send(peer, message)
 
     @property
     def decided(self) -> Decided:

@@ -37,11 +37,15 @@ class DecisionCheck:
         """Whether a decision that is newer than the known one was made by the run."""
         context, view, proofs = self._context, self._context.view, self._context.proofs
         if view.number < 0:
-            return (
-                self._follows_ticket(peer, message) if context.setup.trusted_decision else self._agreed(peer, message)
-            )
+            if context.setup.trusted_decision:
+                return self._follows_ticket(peer, message)
+            return not message.continues and self._agreed(peer, message)
+        if message.abridged:
+            self.ask_for_page(peer)
         reached = proofs.follow(view, message.earlier or ())
         if proofs.proves(reached, message.proven):
+            if message.abridged:  # the pages have the records of the steps between, too
+                return False
             if self._leaves_out(message):
                 context.send(peer, DecisionRequest(context.decision.slot))  # the answer has those between them, too
                 return False
@@ -51,6 +55,8 @@ class DecisionCheck:
             return True
         if message.proof.view_number <= reached.number:
             context.notify(DecisionRefused(context.named(peer), message.decision.slot))
+        elif message.continues:  # what others agree on counts only for their newest decisions
+            context.ignore("a page that does not follow on the known view")
         elif message.earlier is None:
             context.send(peer, DecisionRequest(context.decision.slot))
         elif view.number == 0:  # only a guess from gossip, from which no proof may lead
@@ -59,6 +65,10 @@ class DecisionCheck:
             self._unproven = message
             self._wait_for_others()
         return False
+
+    def ask_for_page(self, peer: str) -> None:
+        """Ask a peer for the decisions that follow on the known one."""
+        self._context.send(peer, DecisionRequest(self._context.decision.slot, view_number=self._context.view.number))
 
     def _leaves_out(self, message: Decided) -> bool:
         """Whether a message skips decisions that its sender may have: it answers no request, or an earlier one."""
@@ -78,7 +88,9 @@ class DecisionCheck:
             self._heard.clear()
             return True
         slot = int(wanted.partition(":")[0])
-        if message.decision.slot > slot and (trusted is not None or shown[0].slot > slot):
+        if message.abridged and shown[0].slot > slot:
+            context.send(peer, DecisionRequest(slot - 1, view_number=-1))
+        if not message.continues and message.decision.slot > slot and (trusted is not None or shown[0].slot > slot):
             self._heard[context.peers.holder(peer)] = message  # the peer may have missed or forgotten a change of view
             self._wait_for_others()
         else:

@@ -57,7 +57,7 @@ class DecisionLog(Part):
         if message.has_store is not None and stores.get(peer) != message.has_store and not self._context.finished:
             stores[peer] = message.has_store
             self._context.everyone.stores_changed()
-        self._context.send_newer_decision(peer, message.slot)
+        self._context.send_newer_decision(peer, message.slot, message.view_number)
         if message.slot > self._context.decision.slot:
             self._context.send(peer, DecisionRequest(self._context.decision.slot))
 
@@ -83,6 +83,8 @@ class DecisionLog(Part):
         self._departure.heard(peer, message.decision)
         if message.decision.slot > self._context.decision.slot and self._check.believes(peer, message):
             self.take(message)
+            if message.continues and self._context.decision is message.decision:
+                self._check.ask_for_page(peer)
 
     @on_timer("newcomer")
     def answers_are_in(self, timer: str, text: str) -> None:
