@@ -164,8 +164,8 @@ class Invariants:
         members = {member.peer_id for member in decision.members}
         under_way = [
             peer
-            for peer, stages in decision.assignments.items()
-            if len(stages) > 1 and peer not in members and self._nodes[peer].condition is Condition.UP
+            for peer, node in self._nodes.items()
+            if len(decision.assignments.get(peer, ())) > 1 and peer not in members and node.condition is Condition.UP
         ]
         self.moves += len(moved)
         if len(moved) > 1 or (moved and set(under_way) - set(moved)):

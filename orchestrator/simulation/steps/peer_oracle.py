@@ -24,6 +24,8 @@ class PeerOracle:
         self._world, self._generations = world, generations
         self._seen: dict[tuple[str, str], tuple[str, int]] = {}
         """(Observer, peer) -> what the observer heard last, and about which process."""
+        self.tickets: dict[str, str] = {}
+        """Peer -> the ticket with which it has come."""
 
     def is_up(self, observer: str, peer: str) -> bool:
         """Whether an observer heard last that a peer is up."""
@@ -88,4 +90,5 @@ class PeerOracle:
         elif truth == "gone":
             self._world.deliver(observer, generation, events.PeerLost(peer.peer, f"{peer.name} is held dead", True))
         if truth == "up":
-            self._world.deliver(observer, generation, events.PeerUp(peer.peer))
+            up = events.PeerUp(peer.peer, ticket=self.tickets.get(peer.peer, ""))
+            self._world.deliver(observer, generation, up)

@@ -105,7 +105,7 @@ class StepWorld(World[StepProtocol]):
         self._make, self._meddle = partial(make, arrange=random.Random(f"parts {seed}").shuffle), meddle
         self.members = tuple(
             sorted(
-                Voter(f"id-{self.kernel.rng.randbytes(4).hex()}", 0, f"s{stage}r{replica}", stage)
+                Voter(self._new_key(), 0, f"s{stage}r{replica}", stage)
                 for stage, count in enumerate(replicas)
                 for replica in range(count)
             )
@@ -155,6 +155,14 @@ class StepWorld(World[StepProtocol]):
             self.shards.build(node)
         self.peers.review(at_once=True)
 
+    def _new_key(self) -> str:
+        """A peer id, short enough to be read in a trace."""
+        return f"id-{self.kernel.rng.randbytes(4).hex()}"
+
+    def _setup_of(self, name: str) -> StepSetup:
+        """The settings of a participant that arrives or restarts."""
+        return self.setup
+
     def _signatures(self, peer: str) -> StubCrypto:
         self._secrets.setdefault(peer, peer.encode())
         return StubCrypto(self._secrets, peer)
@@ -176,11 +184,12 @@ class StepWorld(World[StepProtocol]):
 
     def arrive(self, name: str, memory: int = 0, *, spare: bool = False) -> Node[StepProtocol]:
         """Let a participant without a stage join; `memory` is what it has for one, in bytes, or 0 if unknown."""
-        peer = f"id-{self.kernel.rng.randbytes(4).hex()}"
+        peer = self._new_key()
         self._generations[peer], self._first_stages[peer] = 1, -1
         me = Voter(peer, 1, name, -1)
         signatures = self._signatures(peer)
-        core = self._make(self.setup, me, (), Traffic, signatures, self.now, _owner_signed, memory, None, spare)
+        setup = self._setup_of(name)
+        core = self._make(setup, me, (), Traffic, signatures, self.now, _owner_signed, memory, None, spare)
         node = self.add(peer, name, core)
         self.shards.build(node)
         self.say(node, ("arrives",))
@@ -206,7 +215,9 @@ class StepWorld(World[StepProtocol]):
             me = Voter(node.peer, saved.generation, node.name, saved.decision.assignments[node.peer][-1])
         members = () if self.decided or self._started else self.members
         signatures = self._signatures(node.peer)
-        return self._make(self.setup, me, members, Traffic, signatures, self.now, _owner_signed, 0, saved)
+        return self._make(
+            self._setup_of(node.name), me, members, Traffic, signatures, self.now, _owner_signed, 0, saved
+        )
 
     def restart(self, node: Node[StepProtocol], *, memory: bool) -> None:
         """Start a new process of the same identity, and build its shards."""
