@@ -1,0 +1,1 @@
+"""`scripts/bench finetune`: a real pretrained model, beside transformers and peft."""
