@@ -129,6 +129,19 @@ def test_participants_of_one_cluster_use_the_addresses_of_their_ray_nodes() -> N
     assert ListenAddress("0.0.0.0", 9000, "home", 443).advertised("0.0.0.0:9000", "10.0.0.7") == "home:443"
 
 
+@pytest.mark.parametrize(
+    ("settings", "leaves"),
+    [
+        ([], False),
+        (["mesh.listen=0.0.0.0"], True),
+        (["mesh.advertise=home.example"], True),
+        (["mesh.advertise=localhost"], False),
+    ],
+)
+def test_a_simulation_leaves_loopback_only_for_other_machines(settings: list[str], leaves: bool) -> None:
+    assert {spec.address.expects_other_machines for spec in initial_specs(config(*settings))} == {leaves}
+
+
 @pytest.mark.parametrize("setting", ["mesh.listen=127.0.0.1", "mesh.advertise=10.0.0.7"])
 def test_one_address_for_all_machines_of_a_cluster_is_refused(setting: str) -> None:
     mesh = config(setting).mesh
