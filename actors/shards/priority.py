@@ -13,14 +13,16 @@ import sys
 import psutil
 
 _WORKERS, _SHARDS = "RAY_worker_niceness", "TESSERA_SHARD_NICENESS"
+NORMAL_PRIORITY = {_WORKERS: "0"}
+"""For the environment of Ray's workers."""
 SHARD_NICENESS = 5
 """A shard gets a third of the processor time of a normal process. At 15 it gets 4 %, and one busy program lets it miss
 its deadlines."""
 
 
-def priority_environment() -> dict[str, str]:
-    """Return the variables for Ray's workers. A niceness that the user has set for them applies to the shards."""
-    return {_WORKERS: "0", _SHARDS: os.environ.get(_SHARDS) or os.environ.get(_WORKERS) or str(SHARD_NICENESS)}
+def shard_environment() -> dict[str, str]:
+    """Return a variable for a cluster that we start: a niceness that the user has set for workers is that of shards."""
+    return {_SHARDS: os.environ.get(_SHARDS) or os.environ.get(_WORKERS) or str(SHARD_NICENESS)}
 
 
 def lower_priority() -> None:

@@ -28,7 +28,7 @@ from typing import Any
 import psutil
 
 from actors.interface.errors import reason
-from actors.shards.priority import priority_environment
+from actors.shards.priority import NORMAL_PRIORITY, shard_environment
 from orchestrator.installation.import_path import ROOT
 from orchestrator.run.local.ray_privacy import private_api_server
 
@@ -181,7 +181,7 @@ def _sources_at(address: str) -> str | None:
 
 def worker_environment() -> dict[str, str]:
     """Return the variables that Ray's workers need, in any cluster."""
-    return {"PYTHONPATH": worker_python_path(), **priority_environment()}
+    return {"PYTHONPATH": worker_python_path(), **NORMAL_PRIORITY}
 
 
 def _environment() -> dict[str, str]:
@@ -189,6 +189,7 @@ def _environment() -> dict[str, str]:
     return {
         **os.environ,
         **worker_environment(),
+        **shard_environment(),
         _SOURCES: worker_python_path(),
         "RAY_DEDUP_LOGS": "0",
         "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO": "0",
