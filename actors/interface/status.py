@@ -173,3 +173,5 @@ class MeshStatus:
     """How tensors travel between stages."""
     view_decision: str = ""
     """`Decision.reference` of the newest change of view, for tickets; empty if none is known."""
+    processor_waits: dict[str, float] = field(default_factory=dict)
+    """Name of a participant of this site whose machine is short of processors -> share of the time that it waits."""

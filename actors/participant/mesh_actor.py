@@ -131,6 +131,10 @@ class MeshActor:
         status: MeshStatus = self._call(self._process.status)
         return status
 
+    def processor_wait(self) -> float:
+        """Return the share of the time that it waits for a processor; 0 unless its machine is short of them."""
+        return self._process.processors.share
+
     def config_text(self) -> str:
         """Return the run's config as YAML, for tickets."""
         return self._spec.config_text

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import hashlib
 import logging
 import os
+import socket
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -21,7 +23,7 @@ from actors.faults.log import FaultLog
 from actors.interface.errors import CannotStartError
 from actors.interface.listen_address import AUTO, NOWHERE
 from actors.interface.spec import ParticipantSpec
-from actors.interface.status import MeshStatus, PollAnswer
+from actors.interface.status import MeshStatus, PollAnswer, RunPhase
 from actors.limits.allowance import Allowance
 from actors.limits.watch import keep_limits
 from actors.messaging.peer_links import MeshTransport
@@ -33,6 +35,7 @@ from actors.participant.event_log import EventLog
 from actors.participant.fallback_reporter import FallbackReporter
 from actors.participant.preemption import PreemptionNotice
 from actors.participant.process_lifetime import CHECK_INTERVAL_S, ProcessLifetime
+from actors.participant.processor_watch import INTERVAL_S, ProcessorWatch, read_times
 from actors.participant.runtime import Endpoint, ParticipantRuntime
 from actors.participant.storage.participant_folder import ParticipantFolder
 from actors.run_events.participant import RoomAwaited, StateInDoubt
@@ -90,6 +93,8 @@ class ParticipantProcess:
         self._spec = dataclasses.replace(spec, folder=str(self._folder.path))
         self._end_process, self._restart_process = end_process, restart_process
         self._log = EventLog(spec.name)
+        machine = hashlib.sha256(f"{spec.run_id} {socket.gethostname()}".encode())  # reports are shared
+        self.processors = ProcessorWatch(spec.name, machine.hexdigest()[:8], self._log.add)
         self._identity: Identity | None = None
         self._endpoint: Endpoint | None = None
         self._tcp: TcpTransport | None = None
@@ -202,6 +207,7 @@ class ParticipantProcess:
         _opened(self._tcp).gossip.outside = follow_address(endpoint.address, runtime.gossip, self._log.add)
         runtime.start(tuple(bootstrap))
         self._tasks.append(asyncio.create_task(self._watch(runtime)))
+        self._tasks.append(asyncio.create_task(self._watch_processors(runtime)))
         self._tasks.append(asyncio.create_task(self._wait_for(room, runtime)))
         self._tasks.append(
             asyncio.create_task(keep_claim(self._spec, lambda: self._driver_is_gone and runtime.keeps_report))
@@ -235,6 +241,14 @@ class ParticipantProcess:
             reason = f"{self._spec.name} has waited {ROOM_TIMEOUT_S:g} s until its machine has {room.needs} free"
             give_up = runtime.fail if runtime.protocol is None else runtime.leave
             give_up(reason)
+
+    async def _watch_processors(self, runtime: ParticipantRuntime) -> None:
+        """Measure from the first step on: while shards import torch, any machine is busy."""
+        while runtime.log.ended_at is None:
+            if runtime.phase() is not RunPhase.STARTING:
+                times = await asyncio.to_thread(read_times, [os.getpid(), *runtime.shard_processes()])
+                self.processors.take(time.monotonic(), times)
+            await asyncio.sleep(INTERVAL_S)
 
     async def _leave_on_notice(self) -> None:
         await PreemptionNotice(self._spec.preemption_notice, self._spec.preemption_url).wait()

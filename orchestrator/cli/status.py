@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import json
 import sys
 import time
@@ -10,6 +11,7 @@ import time
 from rich.console import Console
 from rich.live import Live
 
+from actors.interface.status import MeshStatus
 from orchestrator.cli.joining.join_lock import waiting_joins
 from orchestrator.config.run_config import ConfigError
 from orchestrator.output.standard_streams import has_reader
@@ -45,15 +47,19 @@ def show_status(run_id: str, address: str, *, via: str, as_json: bool, watch: bo
             with contextlib.suppress(KeyboardInterrupt):
                 _watch(connection, as_json=as_json, console=console)
         elif as_json:
-            sys.stdout.write(json.dumps(status_json(connection.status()), indent=1) + "\n")
+            sys.stdout.write(json.dumps(status_json(_status(connection)), indent=1) + "\n")
         else:
-            console.print(render_status(connection.status()))
+            console.print(render_status(_status(connection)))
     return 0
+
+
+def _status(connection: RunConnection) -> MeshStatus:
+    return dataclasses.replace(connection.status(), processor_waits=connection.processor_waits())
 
 
 def _watch(connection: RunConnection, *, as_json: bool, console: Console) -> None:
     with contextlib.nullcontext() if as_json else Live(console=console, auto_refresh=False) as live:
-        status = connection.status()
+        status = _status(connection)
         while True:
             if live is None:
                 sys.stdout.write(json.dumps(status_json(status)) + "\n")
@@ -64,6 +70,6 @@ def _watch(connection: RunConnection, *, as_json: bool, console: Console) -> Non
                 return
             time.sleep(WATCH_INTERVAL_S)
             try:
-                status = connection.status()
+                status = _status(connection)
             except ConfigError:  # its participants end soon after the last step
                 return

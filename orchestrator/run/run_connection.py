@@ -17,6 +17,8 @@ from orchestrator.run.local.active_runs import find_run
 
 ANSWER_S = 10.0
 """Time that the participant which has answered last has for a status request, and then all others together."""
+SHORT_ANSWER_S = 1.0
+"""Time that all participants have for what a status can do without."""
 
 
 @contextlib.contextmanager
@@ -80,6 +82,18 @@ class RunConnection:
                 self._last_responder = names[ready[0]]
                 return status
         return None
+
+    def processor_waits(self) -> dict[str, float]:
+        """Return `MeshStatus.processor_waits`. Each participant knows only its own."""
+        import ray
+
+        actors = self.actors().items()  # those of release 0.1 do not measure it
+        names = {actor.processor_wait.remote(): name for name, actor in actors if hasattr(actor, "processor_wait")}
+        waits = {}
+        for call in ray.wait(list(names), num_returns=len(names), timeout=SHORT_ANSWER_S)[0] if names else ():
+            with contextlib.suppress(ray.exceptions.RayError):
+                waits[names[call]] = ray.get(call)
+        return {name: round(share, 2) for name, share in sorted(waits.items()) if share}
 
     def actors(self) -> dict[str, Any]:
         """Return the mesh actors of the run's participants by name, sorted, without those that have ended.

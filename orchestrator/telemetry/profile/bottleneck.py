@@ -1,4 +1,4 @@
-"""Names what limits the speed of a run: the shards of a stage, a line, or waiting."""
+"""Names what limits the speed of a run: the shards of a stage, a line, too few processors, or waiting."""
 
 from __future__ import annotations
 
@@ -25,6 +25,8 @@ class Limit(StrEnum):
     DOWNLINK = "downlink"
     LINK = "link"
     """The uplink of one participant or the downlink of another: measurements do not show which."""
+    PROCESSORS = "processors"
+    """Participants are ready to run, and their machine has no processor for them."""
     AGREEMENT = "agreement"
     """Averaging and voting, while no line is busy."""
     LATENCY = "latency"
@@ -37,7 +39,7 @@ class Bottleneck:
 
     limit: Limit
     participants: tuple[str, ...]
-    """Whose shards or line it is; for a link the sender and the receiver. Empty if it is nobody's."""
+    """Whose shards, line or machine it is; for a link the sender and the receiver. Empty if it is nobody's."""
     stage: int | None
     """Theirs; for a link the sender's."""
     share: float
@@ -63,6 +65,7 @@ def find_bottleneck(
     stages: Mapping[str, int],
     codec: Mapping[str, Any] | None = None,
     averaging: float = 0.0,
+    processor_waits: Mapping[str, float] | None = None,
 ) -> Bottleneck | None:
     """Return what limits a run; None if nothing was measured.
 
@@ -71,11 +74,15 @@ def find_bottleneck(
         stages: that each participant serves.
         codec: the section of the run config, for advice.
         averaging: share of the averaging in the bytes between participants.
+        processor_waits: participant whose machine is short of processors -> share of the time that it waits for one.
     """
     workers = {name: one for name, one in profiles.items() if one.flops > 0 and one.seconds > 0 and name in stages}
     if not workers:
         return None
     most = max((*_shards(workers, stages), *_lines(workers)), key=lambda use: use.share)
+    waits = {name: share for name, share in (processor_waits or {}).items() if name in workers}
+    if _is_for_lack_of_processors(most, waits):
+        return _processors(waits)
     if most.share < MIN_LOAD:
         return _waiting(workers, most.share)
     stage = stages[most.participants[0]]
@@ -152,6 +159,22 @@ def _fewer_bytes(codec: Mapping[str, Any], averaging: float, *, sends_gradients:
         return "; a higher codec.ratio would send fewer bytes"
     setting, tensors = ("backward", "gradients") if sends_gradients else ("forward", "activations")
     return f"; codec.{setting}=int4 would halve the bytes of {tensors}" if codec.get(setting) == "int8" else ""
+
+
+def _is_for_lack_of_processors(most: _Use, waits: Mapping[str, float]) -> bool:
+    """Whether waiting for a processor explains the highest load. Shards and lines count as busy while they wait."""
+    if most.share < MIN_LOAD:
+        return bool(waits)
+    theirs = max(waits.get(name, 0.0) for name in most.participants)
+    return theirs > 0 if most.limit is Limit.SHARDS else theirs >= MIN_LOAD
+
+
+def _processors(waits: Mapping[str, float]) -> Bottleneck:
+    names = tuple(sorted(waits, key=lambda name: (-waits[name], name)))
+    others = f" ({len(names) - 1} more {'wait' if len(names) > 2 else 'waits'}, too)" if len(names) > 1 else ""
+    sentence = f"Bottleneck: the machine of {names[0]} is short of processors. It waits for one "
+    sentence += f"{_percent(waits[names[0]])} of the time{others}; fewer programs or participants there would help"
+    return Bottleneck(Limit.PROCESSORS, names, None, waits[names[0]], sentence)
 
 
 def _waiting(workers: Mapping[str, StepProfile], highest: float) -> Bottleneck:

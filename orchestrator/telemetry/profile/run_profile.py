@@ -6,11 +6,15 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
 
+from actors.interface.status import Event
+from actors.run_events.processors import ProcessorWait
 from actors.steps.consensus.commit_record import WAITS, WORK, CommitRecord, StepProfile, add_profiles
 from orchestrator.telemetry.profile.bottleneck import Bottleneck, find_bottleneck
 
 ACTIVITIES = (*WORK, *WAITS, "idle")
 """What the whole time of a participant consists of."""
+MIN_SHORTAGE = 0.3
+"""A machine that was short of processors for less of the run does not limit it."""
 
 
 class RunProfile:
@@ -25,7 +29,17 @@ class RunProfile:
         self._stages: dict[str, int] = {}
         self._codec = codec
         self._boundary_bytes = self._averaging_bytes = 0
+        self._seconds = 0.0
+        """Of all steps, also of those whose records have no profiles."""
         self._first: tuple[int, int] | None = None
+        self._shortages: dict[str, tuple[float, float]] = {}
+        """Participant -> seconds in which its machine was short of processors, and those in which it waited."""
+
+    def add_event(self, event: Event) -> None:
+        """Take an event, in any order. Commit records do not say who has waited for a processor."""
+        if event.name == ProcessorWait.__name__:
+            sums = (event.data["short_s"], event.data["waited_s"])
+            self._shortages[event.participant] = max(sums, self._shortages.get(event.participant, sums))
 
     def add(self, record: CommitRecord) -> None:
         """Add a committed step."""
@@ -35,6 +49,7 @@ class RunProfile:
         if self._first is None:
             self._first = (record.era, record.step)
             return
+        self._seconds += record.seconds
         self._boundary_bytes += sum(record.boundary_bytes.values())
         self._averaging_bytes += record.averaging_bytes
         for name, profile in record.profiles.items():
@@ -44,7 +59,12 @@ class RunProfile:
     def bottleneck(self) -> Bottleneck | None:
         """What limits the run; None while it is unknown."""
         averaging = self._averaging_bytes / max(1, self._averaging_bytes + self._boundary_bytes)
-        return find_bottleneck(self.participants, self._stages, self._codec, averaging)
+        waits = {}
+        for name, (short_s, waited_s) in self._shortages.items():
+            seconds = max(short_s, self._seconds, self.participants.get(name, StepProfile()).seconds)
+            if short_s > MIN_SHORTAGE * seconds:
+                waits[name] = waited_s / seconds
+        return find_bottleneck(self.participants, self._stages, self._codec, averaging, waits)
 
 
 def time_shares(profile: StepProfile) -> dict[str, float]:

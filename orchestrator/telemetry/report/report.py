@@ -109,6 +109,7 @@ class Report:
         if hash(key) in self._heard:
             return False
         self._heard[hash(key)] = None
+        self._profile.add_event(event)
         # which participants say something may matter there; the clock of their machine may be ahead
         self.incidents.add(dataclasses.replace(event, time=min(event.time, self._clock())))
         if len(self._heard) > MAX_HEARD:

@@ -76,6 +76,7 @@ class LineProgress:
 
     def event(self, event: Event) -> None:
         """Print an event if the user wants details."""
+        self._stats.add_event(event)
         if self._verbose:
             self._print(f"  {event_line(event)}")
 

@@ -76,6 +76,7 @@ class LiveProgress:
     def event(self, event: Event) -> None:
         """Print an event above the display if the user wants details."""
         self._check()
+        self._stats.add_event(event)
         if self._verbose:
             self._live.console.print(Text(f"  {event_line(event)}", "dim"))
 

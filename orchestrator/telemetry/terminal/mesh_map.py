@@ -71,6 +71,9 @@ def render_status(status: MeshStatus) -> RenderableType:
     if status.failure:
         parts.append(Text(shorten(status.failure, 500), "bold red"))
     parts += vote_lines(status)
+    if status.processor_waits:
+        waits = _first([f"{name} waits {share(wait)}" for name, wait in status.processor_waits.items()])
+        parts.append(Text(f"SHORT OF PROCESSORS: {waits} of the time for one", "bold yellow"))
     parts += [Text(), _participants(status)]
     other = sorted(member.name for member in status.participants if not member.data_ok)
     if other:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from actors.interface.status import Event
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.telemetry.format.text import count, duration, loss
 from orchestrator.telemetry.profile.run_profile import RunProfile
@@ -56,6 +57,10 @@ class ProgressStats:
         self._count += 1
         self._tokens += record.tokens
         self._seconds += record.seconds
+
+    def add_event(self, event: Event) -> None:
+        """Take an event; some of them show the bottleneck."""
+        self._profile.add_event(event)
 
     @property
     def committed_steps(self) -> int:

@@ -32,5 +32,7 @@ def profile_lines(status: MeshStatus) -> list[RenderableType]:
     latest, codec = status.latest, asdict(status.codec) if status.codec is not None else None
     averaging = latest.averaging_bytes if latest is not None else 0
     boundaries = sum(latest.boundary_bytes.values()) if latest is not None else 0
-    bottleneck = find_bottleneck(status.profiles, stages, codec, averaging / max(1, averaging + boundaries))
+    bottleneck = find_bottleneck(
+        status.profiles, stages, codec, averaging / max(1, averaging + boundaries), status.processor_waits
+    )
     return [table, *([Text(bottleneck.sentence, "bold")] if bottleneck is not None else [])]

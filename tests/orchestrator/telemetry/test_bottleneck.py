@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import io
 from dataclasses import replace
 from typing import Any
 
 import pytest
+from rich.console import Console
 
+from actors.interface.status import Event
+from actors.run_events.processors import ProcessorsShort, ProcessorWait
 from actors.steps.consensus.commit_record import StepProfile, add_profiles
 from orchestrator.telemetry.profile.bottleneck import Bottleneck, Limit, find_bottleneck
 from orchestrator.telemetry.profile.run_profile import RunProfile, time_shares
-from tests.orchestrator.telemetry.runs import commits, participants
+from orchestrator.telemetry.report.report import Report
+from orchestrator.telemetry.terminal.lines import LineProgress
+from orchestrator.telemetry.terminal.mesh_map import render_status
+from tests.orchestrator.telemetry.runs import commits, participants, status
 
 STAGES = {"a0": 0, "b0": 0, "a1": 1, "b1": 1, "a2": 2, "b2": 2}
 INT8 = {"name": "quantized", "forward": "int8", "backward": "int8"}
@@ -121,3 +128,47 @@ def test_a_run_is_profiled_without_its_first_step() -> None:
     assert {one.seconds for one in run.participants.values()} == {20}
     assert run.bottleneck is not None
     assert run.bottleneck.limit is Limit.SHARDS
+
+
+@pytest.mark.parametrize(
+    ("changes", "limit"),
+    [
+        ({}, Limit.PROCESSORS),
+        ({"a1": profile(9.0), "b1": profile(9.0)}, Limit.PROCESSORS),
+        ({"a2": profile(9.0), "b2": profile(9.0)}, Limit.SHARDS),
+        ({"a1": profile(uplink=9.0)}, Limit.UPLINK),
+    ],
+    ids=["nothing is busy", "its shards seem busy", "others are busy", "its line is busy"],
+)
+def test_a_shortage_of_processors_limits_the_run_unless_something_else_does(
+    changes: dict[str, StepProfile], limit: Limit
+) -> None:
+    assert found(changes, processor_waits={"a1": 0.4}).limit is limit
+
+
+@pytest.mark.parametrize(("short_s", "limit"), [(20.0, "processors"), (4.0, "latency")])
+def test_a_shortage_is_told_once_and_is_the_bottleneck_if_it_lasts(short_s: float, limit: str) -> None:
+    members = participants(4, 2)
+    stages = {member.name: member.stage for member in members}
+    report, shown = Report("x", "tessera simulate"), io.StringIO()
+    display = LineProgress(Console(file=shown, width=300), 3)
+    for name in stages:
+        for one in (ProcessorsShort(name, "home"), ProcessorWait(name, short_s, short_s / 2)):
+            report.add_event(event := Event.of(one, 1.0, name))
+            display.event(event)
+    for record in commits(3, members):
+        report.add_commit(record := replace(record, stages=stages, profiles=dict.fromkeys(stages, profile())))
+        display.commit(record)
+    display.close()
+    bottleneck = report.to_dict()["bottleneck"]
+    assert bottleneck["limit"] == limit and bottleneck["sentence"] in shown.getvalue()
+    assert sum("short of processors" in one.sentence for one in report.incidents.finish(9.0)) == 1
+
+
+def test_the_status_names_a_machine_that_is_short_of_processors() -> None:
+    members = participants(2, 2)
+    name, profiles = members[1].name, {member.name: profile() for member in members}
+    console = Console(file=(shown := io.StringIO()), width=300)
+    console.print(render_status(replace(status(members, 1, 2), profiles=profiles, processor_waits={name: 0.7})))
+    assert f"SHORT OF PROCESSORS: {name} waits 70.0 % of the time for one" in shown.getvalue()
+    assert f"Bottleneck: the machine of {name} is short of processors. It waits for one 70 %" in shown.getvalue()
