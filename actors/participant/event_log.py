@@ -3,21 +3,25 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
+from itertools import takewhile
+from typing import TypeVar
 
 from actors.interface.clock import SYSTEM_CLOCK, Clock
-from actors.interface.status import Event, RunPhase
+from actors.interface.status import Event, PollAnswer, RunPhase
+from actors.participant.recent_records import MAX_RECORDS as MAX_RECORDS
+from actors.participant.recent_records import RecentRecords
 from actors.run_events.base import RunEvent
 from actors.run_events.run_end import ParticipantLeft, RunFailed, RunFinished, RunStopped
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.protocol import StepProtocol
 
-MAX_RECORDS = 8192
-"""Older commit records are dropped. A driver that is away for more steps than this lacks them in its report."""
 MAX_DECISIONS = 256
 """Older decisions are dropped with their signatures. They are larger than records, and read several times a second."""
 MAX_EVENTS = 2048
 """Older events are dropped."""
+T = TypeVar("T")
 
 
 class EventLog:
@@ -30,7 +34,7 @@ class EventLog:
 
     def __init__(self, name: str, clock: Clock = SYSTEM_CLOCK) -> None:
         self._name, self._clock = name, clock
-        self.records: deque[CommitRecord] = deque(maxlen=MAX_RECORDS)
+        self.records: deque[CommitRecord] = RecentRecords()
         """Newest last."""
         self.decisions: deque[ProvenDecision] = deque(maxlen=MAX_DECISIONS)
         """Newest last."""
@@ -50,6 +54,17 @@ class EventLog:
         """Keep an event, with its sentence."""
         self._count += 1
         self.events.append((self._count, Event.of(event, self._clock.wall(), self._name)))
+
+    def news(self, protocol: StepProtocol | None, era: int, step: int, event: int, slot: int) -> PollAnswer:
+        """Return commits from `step` of `era` on, events after number `event`, and decisions after `slot`."""
+        return PollAnswer(
+            self.phase(protocol),
+            self.failure(protocol),
+            _newest(self.records, lambda record: (record.era, record.step) >= (era, step)),
+            _newest(self.events, lambda entry: entry[0] > event),
+            self.damaged_checkpoint,
+            _newest(self.decisions, lambda proven: proven.decision.slot > slot),
+        )
 
     # The end
 
@@ -95,3 +110,8 @@ class EventLog:
         if protocol.finished:
             return RunPhase.FINISHED
         return RunPhase.PAUSED if protocol.paused else RunPhase.TRAINING
+
+
+def _newest(entries: deque[T], is_new: Callable[[T], bool]) -> tuple[T, ...]:
+    """Entries are in order, so only the new ones are looked at."""
+    return tuple(takewhile(is_new, reversed(entries)))[::-1]

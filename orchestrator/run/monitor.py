@@ -13,6 +13,8 @@ import ray
 from actors.interface.status import PollAnswer
 from actors.run_events.driver import ParticipantAnswers, ParticipantLost
 from actors.steps.consensus.commit_record import CommitRecord
+from orchestrator.run.commit_order import COMMIT_GAP_S as COMMIT_GAP_S
+from orchestrator.run.commit_order import CommitOrder
 from orchestrator.run.driver_faults import DriverFaults
 from orchestrator.run.errors import RunFailedError
 from orchestrator.run.participants.launcher import LaunchedParticipant
@@ -28,8 +30,6 @@ LOST_AFTER_S = 20.0
 """A participant that has not answered for this long counts as lost until it answers again."""
 ALL_LOST_AFTER_S = 60.0
 """If no participant has answered for this long, the run fails here."""
-COMMIT_GAP_S = 5.0
-"""How long to wait for a commit that only a lost participant may have seen, before it is skipped."""
 END_GRACE_S = 10.0
 """Once one participant reports the end of the run, the others have this long to report it."""
 
@@ -87,11 +87,7 @@ class RunMonitor:
         self._faults, self._churn, self._check_commit = faults, churn, check_commit
         self._polled: list[PolledParticipant] = []
         self._answered_at = time.monotonic()
-        self._records: dict[tuple[int, int], CommitRecord] = {}
-        """(era, step) -> record that was not forwarded yet."""
-        self._era, self._step = 0, first_commit
-        """Of the next record to forward."""
-        self._gap_since: float | None = None
+        self._order = CommitOrder(first_commit)
         self._status_at = 0.0
 
     def wait_for_end(self) -> str:
@@ -100,15 +96,15 @@ class RunMonitor:
         while True:
             self._poll()
             self._forward_commits()
-            self._faults.inject_due(self._step, self._telemetry.event)
-            self._churn.perform_due(self._step, self._telemetry.report)
+            self._faults.inject_due(self._order.step, self._telemetry.event)
+            self._churn.perform_due(self._order.step, self._telemetry.report)
             self._forward_status()
             phases = {participant.phase for participant in self._polled}
             if phases & set(ENDED):
                 ended_at = ended_at or time.monotonic()
                 if phases <= {*ENDED, *ABSENT} or time.monotonic() - ended_at > END_GRACE_S:
                     self._forward_commits(skip_gaps=True)
-                    self._faults.inject_due(self._step, self._telemetry.event)
+                    self._faults.inject_due(self._order.step, self._telemetry.event)
                     return "finished" if "finished" in phases else "stopped"
             if phases == {"left"} and time.monotonic() - self._answered_at > END_GRACE_S:
                 return "stopped"  # their processes have ended, and the run continues at other sites
@@ -132,7 +128,7 @@ class RunMonitor:
             if participant.is_due(now):
                 participant.polled_at = now
                 participant.pending = participant.launched.actor.poll.remote(
-                    self._era, self._step, participant.last_event, participant.last_slot
+                    self._order.era, self._order.step, participant.last_event, participant.last_slot
                 )
         pending = [participant.pending for participant in self._polled if participant.pending is not None]
         ready, _ = ray.wait(pending, num_returns=len(pending), timeout=POLL_TIMEOUT_S)
@@ -162,8 +158,7 @@ class RunMonitor:
             name = participant.launched.spec.name
             self._telemetry.report(ParticipantAnswers(name), name)
         participant.phase = answer.phase
-        for record in answer.records:
-            self._records.setdefault((record.era, record.step), record)
+        self._order.add(answer.records)
         for proven in answer.decisions:
             participant.last_slot = max(participant.last_slot, proven.decision.slot)
             self._telemetry.decided(proven)
@@ -180,25 +175,10 @@ class RunMonitor:
             self._telemetry.report(ParticipantLost(name, reason, died), name)
 
     def _forward_commits(self, *, skip_gaps: bool = False) -> None:
-        """Forward commits in order.
-
-        A commit that no participant here can report is skipped after COMMIT_GAP_S, or at once with `skip_gaps`. After a
-        rollback, commits that the run has given up are dropped.
-        """
-        while self._records:
-            if (self._era, self._step) not in self._records:
-                now = time.monotonic()
-                self._gap_since = self._gap_since or now
-                if now - self._gap_since < COMMIT_GAP_S and not skip_gaps:
-                    return
-                self._era, self._step = min(self._records)
-            self._gap_since = None
-            record = self._records.pop((self._era, self._step))
+        """Forward commits in order; see `CommitOrder.due`."""
+        for record in self._order.due(time.monotonic(), skip_gaps=skip_gaps):
             self._telemetry.commit(record)
             self._check_commit(record)
-            self._step += 1
-            following = (self._era, self._step)
-            self._records = {key: record for key, record in self._records.items() if key >= following}
 
     def _forward_status(self) -> None:
         """Once a second, forward the status that one participant reports."""
