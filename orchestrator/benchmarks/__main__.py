@@ -11,6 +11,7 @@ scripts/bench homes [--run | --large] [--mbytes N] [--json PATH] [--repeats N]
 scripts/bench codecs [--short | --search] [--codec NAME] [--json PATH]
 scripts/bench drift [--codec NAME] [--json PATH]
 scripts/bench tickets [--json PATH] [section.key=value ...]
+scripts/bench soak [--steps N] [--output FOLDER] [--json PATH]
 scripts/bench local [--only FIGURE ...] [--json PATH]
 scripts/bench gpu [--preset PRESET ...] [--device cpu] [--json PATH]
 """
@@ -39,6 +40,7 @@ from orchestrator.benchmarks.homes import links as homes
 from orchestrator.benchmarks.hostile import measure as hostile
 from orchestrator.benchmarks.membership import processes
 from orchestrator.benchmarks.plan import command as plan
+from orchestrator.benchmarks.soak import command as soak
 from orchestrator.benchmarks.wan import command as wan
 
 PIPELINE = [
@@ -72,6 +74,7 @@ BENCHMARKS = {
     "local": local,
     "gpu": gpu,
     "tickets": tickets,
+    "soak": soak,
 }
 """The other benchmarks: modules with the functions `options` and `run`."""
 WARM_UP = 2

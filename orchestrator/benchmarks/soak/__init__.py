@@ -1,0 +1,1 @@
+"""Whether memory and time of a step grow with the age of a run."""
