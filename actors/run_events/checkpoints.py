@@ -33,6 +33,19 @@ class CheckpointCompleted(RunEvent):
 
 
 @dataclass(frozen=True)
+class CheckpointElsewhere(RunEvent):
+    """A participant without a store hears that others have written a checkpoint."""
+
+    kind: ClassVar[str] = "checkpoint elsewhere"
+    commit: int
+
+    @property
+    def sentence(self) -> str:
+        """Name the commit."""
+        return f"other participants have written the checkpoint of commit {self.commit}"
+
+
+@dataclass(frozen=True)
 class CheckpointsNotListed(RunEvent):
     """The run's store could not be read."""
 

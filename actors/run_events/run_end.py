@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import ClassVar
 
-from actors.run_events.base import RunEvent
+from actors.run_events.base import RunEvent, Severity
 
 
 @dataclass(frozen=True)
@@ -34,6 +34,20 @@ class RunFailed(RunEvent):
     def sentence(self) -> str:
         """Give the reason."""
         return self.reason
+
+
+@dataclass(frozen=True)
+class RunStopping(RunEvent):
+    """A user has asked the run to end, and it writes a checkpoint first."""
+
+    kind: ClassVar[str] = "stopping"
+    severity: ClassVar[Severity] = Severity.INFO
+    reason: str
+
+    @property
+    def sentence(self) -> str:
+        """Give the reason."""
+        return f"the run writes a last checkpoint, and ends: {self.reason}"
 
 
 @dataclass(frozen=True)

@@ -159,8 +159,8 @@ class Dispatcher:
                 self._peer_lost(event)
             case events.Tick(stalled_s) if not self._context.finished:
                 self._tick(stalled_s)
-            case events.StopRequested(reason):
-                self._context.fail(reason, stopped=True)
+            case events.StopRequested(reason, failed):
+                self._context.fail(reason, stopped=not failed)
             case events.LocalFailure(reason) if not self._context.finished:
                 self._context.fail(reason, alone=True)
             case _ if not self._context.finished:

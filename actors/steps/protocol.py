@@ -36,6 +36,7 @@ from actors.steps.member.departure import Departure
 from actors.steps.member.joiner_check import JoinerCheck
 from actors.steps.member.plan_follower import PlanFollower
 from actors.steps.member.proposal_check import ProposalCheck
+from actors.steps.member.run_stop import RunStop
 from actors.steps.member.self_report import SelfReport
 from actors.steps.member.stage_state import StageState
 from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin
@@ -101,7 +102,7 @@ class StepProtocol:
         joiner_check = JoinerCheck(context, leader, election)
         parts = (quorum, saver, decisions, leader, election, report, worker, origin, follower, stage_state, averaging)
         others = (LocalSnapshots(context), fetcher, provider, departure, acceptor, joiner_check, AbsentVoters(context))
-        self._dispatcher = Dispatcher(context, (*parts, *others), arrange)
+        self._dispatcher = Dispatcher(context, (*parts, *others, RunStop(context, saver, leader)), arrange)
         decisions.begin()
 
     # What other packages read

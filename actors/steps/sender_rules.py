@@ -162,5 +162,7 @@ RULES: dict[type[Message], Rule | None] = {
     durability.PartWritten: _served,
     durability.StageComplete: _served,
     durability.CheckpointAnnounced: None,
+    durability.Stopping: None,
+    durability.Halted: None,
 }
 """Message class -> its rule; None if it asks for something, or if what it says is checked elsewhere."""

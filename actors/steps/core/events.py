@@ -229,7 +229,16 @@ class LocalFailure:
 
 @dataclass(frozen=True)
 class StopRequested:
-    """A user ends the run."""
+    """The run ends at once, for all participants."""
+
+    reason: str
+    failed: bool = False
+    """No user wants that: the driver cannot go on."""
+
+
+@dataclass(frozen=True)
+class SaveAndStop:
+    """A user ends the run, after a checkpoint of its last commit."""
 
     reason: str
 
@@ -278,6 +287,7 @@ Event = (
     | PeerLost
     | LocalFailure
     | StopRequested
+    | SaveAndStop
     | LeaveRequested
     | Tick
     | ShardAnswer

@@ -66,7 +66,7 @@ class HeldParameters:
 @dataclass
 class KnownPeers:
     """What is known of other participants. Written by the dispatcher; `generations` by `JoinerCheck`, `stores` by
-    `DecisionLog`."""
+    `DecisionLog`, `stopping` by `RunStop`."""
 
     reachable: set[str] = field(default_factory=set)
     """Peers that can be reached, and this participant itself."""
@@ -84,6 +84,8 @@ class KnownPeers:
     """Newest generation of each peer that asked to be admitted."""
     stores: dict[str, bool] = field(default_factory=dict)
     """Whether a peer can use the checkpoint store, if it has said so; see `store_access.py`."""
+    stopping: frozenset[str] = frozenset()
+    """Members that stop the run, once they are enough. A leader then decides nothing more."""
     answered: dict[str, tuple[int, int | None, float]] = field(default_factory=dict)
     """Peer -> slot and view of its last request for decisions that had a large answer, and when that was sent."""
 

@@ -19,6 +19,7 @@ from collections.abc import Iterable, Mapping
 from actors.run_events.checkpoints import (
     CheckpointAbandoned,
     CheckpointDelayed,
+    CheckpointElsewhere,
     CheckpointNotWritten,
     PartTakenOver,
     StageWithoutStore,
@@ -33,6 +34,8 @@ from actors.steps.core.store_access import has_store, without_store, writers
 from actors.steps.durability.checkpoint_progress import CheckpointProgress
 from actors.steps.durability.messages import CheckpointAnnounced, PartWritten, StageComplete
 
+LAST_SAVE_TIMEOUTS = 30.0
+"""The run waits for its last checkpoint for this many minimum timeouts."""
 MAX_EARLY = 256
 MAX_REASON = 400
 """Characters of a reason that is sent to others."""
@@ -54,6 +57,8 @@ class CheckpointSaver(Part):
         """Peer -> the newest checkpoint that was looked for in the store because of it."""
         self._failed_at: dict[str, int] = {}
         """Peer -> the newest commit that its store has not taken."""
+        self._assigned = NO_CHECKPOINT
+        """The newest checkpoint whose writers are chosen."""
         self._warned: set[int] = set()
         """Stages of which the user knows that no replica has a store."""
 
@@ -106,11 +111,24 @@ class CheckpointSaver(Part):
     def _assign(self, holders: dict[str, int]) -> None:
         """These participants write the checkpoint of the step under way, unless that is impossible."""
         context, place = self._context, self._place(self._context.step)
+        self._assigned = place
         if why := self._why_impossible(holders):
             context.saved.failed_checkpoint = max(context.saved.failed_checkpoint, place)
             context.notify(CheckpointNotWritten(context.step, why))
         else:
             self._due = CheckpointProgress(place, holders, holders.get(context.me.peer_id, -1))
+
+    def save_now(self) -> None:
+        """Write a checkpoint of the newest commit, unless one was due anyway. All members must know the same view."""
+        context, place = self._context, self._place(self._context.step)
+        if not context.setup.checkpoint_interval or place == self._assigned or place <= context.saved.newest_checkpoint:
+            return
+        self._assign(writers(context, (member.peer_id for member in context.view.members)))
+        if context.ready:
+            self.parameters_ready()
+        else:
+            self.slot_begun()
+        context.everyone.checkpoints_changed()
 
     def slot_begun(self) -> None:
         """If a due commit will not be in the shards, others write this participant's part."""
@@ -332,6 +350,8 @@ class CheckpointSaver(Part):
         if not context.may_exist(place) or place <= context.saved.newest_checkpoint:
             context.ignore("an impossible or known checkpoint")
             return
+        if not message.failure and not context.setup.checkpoint_interval:
+            context.notify(CheckpointElsewhere(message.commit))
         if message.failure:
             context.saved.failed_checkpoint = max(context.saved.failed_checkpoint, place)
         elif context.view.tolerated and peer != context.me.peer_id:
@@ -358,8 +378,12 @@ class CheckpointSaver(Part):
 
     @property
     def settled(self) -> bool:
-        """Whether the checkpoint that is due exists, or has failed. Without a store, others' word is taken for it."""
-        context, place = self._context, self._place(self._context.step)
+        """Whether the checkpoint that is due exists, or has failed."""
+        return self.is_settled(self._context.step)
+
+    def is_settled(self, commit: int) -> bool:
+        """Whether a commit's checkpoint exists, or has failed. Without a store, others' word is taken for it."""
+        context, place = self._context, self._place(commit)
         if place <= max(context.saved.newest_checkpoint, context.saved.failed_checkpoint):
             return True
         if context.setup.checkpoint_interval:

@@ -46,3 +46,28 @@ class CheckpointAnnounced(Message):
     """Why it has failed; empty if it exists."""
     alone: bool = False
     """It has failed at the sender only. Others write it in its place."""
+
+
+@dataclass(frozen=True)
+class Stopping(Message):
+    """To all, repeatedly: a user has asked the sender to stop the run with a last checkpoint."""
+
+    members_only = True
+
+    slot: int
+    """The newest decision that the sender knows."""
+    reason: str
+    save: bool = False
+    """No decision follows on that one: write the checkpoint of its commit."""
+
+
+@dataclass(frozen=True)
+class Halted(Message):
+    """From the leader to those that stop the run: it has proposed nothing, and will not."""
+
+    members_only = True
+
+    slot: int
+    """The newest decision."""
+    lost_stages: tuple[int, ...] = ()
+    """Stages of which no member holds the commit."""

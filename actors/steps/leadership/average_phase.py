@@ -30,6 +30,8 @@ class AveragePhase(Phase):
     def consider(self) -> LeaderPhase:
         """Propose a view change if one is due: dead members leave the view at once."""
         context, slot = self._context, self._slot
+        if context.peers.stopping:
+            return self._break_off("the run is being stopped")
         if not context.has_quorum:
             slot.pause(PauseReason.NO_QUORUM, context.why_no_quorum())
             return self.name

@@ -25,7 +25,7 @@ from actors.steps.durability.checkpoint_saver import CheckpointSaver
 from actors.steps.leadership.average_phase import AveragePhase
 from actors.steps.leadership.gather_phase import GatherPhase
 from actors.steps.leadership.leader_phase import Idle, LeaderPhase, Phase
-from actors.steps.leadership.led_slot import LedSlot, PauseReason
+from actors.steps.leadership.led_slot import LedSlot
 from actors.steps.leadership.signed_proposals import see
 from actors.steps.leadership.vote_phase import VotePhase
 from actors.steps.leadership.work_phase import WorkPhase
@@ -63,7 +63,7 @@ class Leader(Part):
     def why_paused(self) -> str:
         """Why the slot is paused; empty while it is not, and before the first step."""
         pause = self._slot.paused
-        return pause.detail if pause is not None and pause.reason is not PauseReason.STARTING else ""
+        return pause.detail if pause is not None and pause.reason.is_fault else ""
 
     # Beginning and ending
 

@@ -27,6 +27,8 @@ class PauseReason(enum.Enum):
 
     STARTING = "starting"
     """Members build their stages before the first step. This is no fault, and is not reported."""
+    STOPPING = "stopping"
+    """A user stops the run, and its last checkpoint is written. This is no fault either."""
     TOO_FEW_PROMISES = "too few promises"
     NO_QUORUM = "no quorum"
     STAGE_MISSING = "stage missing"
@@ -34,6 +36,11 @@ class PauseReason(enum.Enum):
     NO_CORPUS = "no corpus"
     NO_ROUTE = "no route"
     """Activations cannot pass through all stages, as members cannot reach each other."""
+
+    @property
+    def is_fault(self) -> bool:
+        """Whether users hear of it as a pause."""
+        return self not in (PauseReason.STARTING, PauseReason.STOPPING)
 
 
 @dataclass(frozen=True)
@@ -78,7 +85,7 @@ class LedSlot:
         """Continue, with a new plan."""
         if self.paused is None:
             return
-        if self.paused.reason is not PauseReason.STARTING:
+        if self.paused.reason.is_fault:
             self.context.notify(StepResumed(self.context.step))
         self.paused, self.planner.planned = None, False
 
@@ -151,7 +158,7 @@ class LedSlot:
             self._unendorsed_heartbeats += 1
             if self.is_refused:
                 return True
-        paused = self.paused is not None and self.paused.reason is not PauseReason.STARTING
+        paused = self.paused is not None and self.paused.reason.is_fault
         stuck = paused or not context.has_quorum
         self._stuck_heartbeats = self._stuck_heartbeats + 1 if stuck else 0
         if self._stuck_heartbeats < STEP_DOWN_HEARTBEATS:

@@ -5,13 +5,13 @@ from __future__ import annotations
 from actors.run_events.planning import MembersReadmitted, NoMicrobatchDone
 from actors.steps.consensus.decision import Decision, MemberReport
 from actors.steps.consensus.messages import Promise
-from actors.steps.durability.checkpoint_saver import CheckpointSaver
+from actors.steps.durability.checkpoint_saver import LAST_SAVE_TIMEOUTS, CheckpointSaver
+from actors.steps.durability.messages import Halted
 from actors.steps.leadership.leader_phase import LeaderPhase, Phase
 from actors.steps.leadership.led_slot import LedSlot, PauseReason
 from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
+from actors.steps.view_change.rollback import lost_stages
 
-LAST_SAVE_TIMEOUTS = 30.0
-"""The run waits for its last checkpoint for this many minimum timeouts."""
 START_TIMEOUTS = 6.0
 """The first step waits for members that build their stage for this many minimum timeouts."""
 
@@ -35,6 +35,8 @@ class WorkPhase(Phase):
         if not context.has_quorum:
             slot.pause(PauseReason.NO_QUORUM, context.why_no_quorum())
             return self.name
+        if context.peers.stopping:
+            return self._halt()
         if slot.propose_view_change(averaging=False):
             return LeaderPhase.VOTE
         reports = slot.member_reports
@@ -65,6 +67,15 @@ class WorkPhase(Phase):
             return self.name
         slot.resume()
         return self._advance()
+
+    def _halt(self) -> LeaderPhase:
+        """Decide nothing more, so that the checkpoint of the newest commit is the last one."""
+        context, reports = self._context, self._slot.member_reports
+        self._slot.pause(PauseReason.STOPPING, silent=True)
+        word = Halted(context.decision.slot, tuple(lost_stages(context, reports, reports.missing_stages())))
+        for peer in sorted(context.peers.stopping & context.peers.reachable):
+            context.send(peer, word)
+        return self.name
 
     def _still_building(self) -> bool:
         context, reports = self._context, self._slot.member_reports

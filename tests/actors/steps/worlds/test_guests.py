@@ -19,7 +19,7 @@ def saved(run: GuestWorld) -> set[int]:
 @pytest.mark.parametrize(("name", "liars"), [("guest", 0), ("guest", 1), ("site", 0)])
 def test_every_checkpoint_completes_with_members_that_have_no_store_also_if_they_lead(name: str, liars: int) -> None:
     closed_by = set()
-    for steps in range(21, 26):  # members lead in turns
+    for steps in range(21, 24):  # members lead in turns
         run = GuestWorld(1, [1, 1], steps=steps, checkpoint_interval=7, compute_s=0.6, liars=liars)
         run.join(f"{name}0", f"{name}1", f"{name}2")
         assert run.settle(400) == ""

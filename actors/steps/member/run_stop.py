@@ -1,0 +1,161 @@
+"""Stopping a run with a checkpoint of its last commit.
+
+    a user asks ─> Stopping (to all) ─> the leader commits nothing more: Halted
+        ─> Stopping(save) (to all) ─> the checkpoint exists, fails or is late ─> Abort (to all)
+
+The step under way is given up. Without a quorum nothing can be committed, so no leader is awaited. As with `Abort`,
+members follow when more voters say so than may lie, and guests have no say.
+"""
+
+from __future__ import annotations
+
+import math
+
+from actors.run_events.checkpoints import CheckpointNotWritten
+from actors.run_events.run_end import RunStopping
+from actors.steps.consensus.messages import DecisionRequest
+from actors.steps.core.events import SaveAndStop
+from actors.steps.core.part import Part, on_event, on_message, on_timer
+from actors.steps.core.step_state import StepContext
+from actors.steps.core.store_access import has_store, is_guest, others_have_store
+from actors.steps.durability.checkpoint_saver import LAST_SAVE_TIMEOUTS, CheckpointSaver
+from actors.steps.durability.messages import Halted, Stopping
+from actors.steps.leadership.leader import Leader
+
+MISSING_HEARTBEATS = 3
+"""Heartbeats for which a stop waits for a stage that cannot be reached."""
+
+
+class RunStop(Part):
+    """Leads the stop that a user has asked this participant for, and follows that of others.
+
+    Args:
+        context: shared state; `context.peers.stopping` is written here.
+        saver: writes the checkpoint.
+        leader: halts, if this participant leads.
+    """
+
+    def __init__(self, context: StepContext, saver: CheckpointSaver, leader: Leader) -> None:
+        super().__init__(context)
+        self._saver, self._leader = saver, leader
+        self._reason = ""
+        self._is_asked = False
+        """Whether a user has asked this participant."""
+        self._since = math.inf
+        """When the stop began here."""
+        self._askers: set[str] = set()
+        """Members that a user has asked."""
+        self._commit: int | None = None
+        """The commit whose checkpoint this participant has ordered."""
+        self._saved_in = -1
+        """The slot in which it has."""
+        self._whole_at = 0.0
+        """When each stage last had a reachable replica with a store."""
+
+    @on_event(SaveAndStop)
+    def requested(self, event: SaveAndStop) -> None:
+        """Begin to stop; end at once if there is nothing to save, or nowhere."""
+        context = self._context
+        has_nowhere = not (has_store(context, context.me.peer_id) or others_have_store(context))
+        if has_nowhere or 0 <= context.step <= context.setup.first_commit:
+            context.fail(event.reason, stopped=True)
+        elif not self._is_asked:
+            self._is_asked, self._whole_at = True, context.now
+            self._begin(event.reason)
+            self._announce()
+
+    def _begin(self, reason: str) -> None:
+        context = self._context
+        if self._since == math.inf:
+            self._reason, self._since = reason, context.now
+            context.notify(RunStopping(reason))
+        context.timeouts.after(context.now, ("stop",), context.setup.heartbeat_s, "")
+
+    def _announce(self) -> None:
+        """Tell all members. One that has not said whether it has a store may be too old for this message."""
+        context, slot = self._context, self._context.decision.slot
+        word = Stopping(slot, self._reason, save=self._saved_in == slot >= 0)
+        for peer in (member.peer_id for member in context.view.members if member.peer_id in context.peers.reachable):
+            understands = peer == context.me.peer_id or peer in context.peers.stores
+            context.send(peer, word if understands else DecisionRequest(slot))
+
+    @on_message(Stopping)
+    def stopping(self, peer: str, message: Stopping) -> None:
+        """A user has asked a member to stop the run."""
+        context = self._context
+        if is_guest(context, peer):
+            context.ignore("a guest that wants to stop the run")
+            return
+        self._askers.add(peer)
+        if len(self._askers) <= context.view.tolerated:
+            return
+        context.peers.stopping = frozenset(self._askers)
+        if not context.timeouts.is_running(("stop",)):
+            self._begin(message.reason)
+        self._leader.consider()
+        if message.slot > context.decision.slot:
+            context.send(peer, DecisionRequest(context.decision.slot))
+        elif message.slot == context.decision.slot and message.save:
+            self._saver.save_now()
+
+    @on_message(Halted)
+    def halted(self, peer: str, message: Halted) -> None:
+        """The newest commit is the last one."""
+        context = self._context
+        if not self._is_asked or message.slot != context.decision.slot or peer != context.leader.peer_id:
+            return
+        self._commit = context.step
+        if message.lost_stages:
+            self._end(f"no participant holds this commit of stage {', '.join(map(str, message.lost_stages[:64]))}")
+        else:
+            self._order()
+
+    def _order(self) -> None:
+        context = self._context
+        if self._commit is None:
+            self._commit = context.step
+        if self._saved_in != context.decision.slot:
+            self._saved_in = context.decision.slot
+            self._announce()
+        self.checkpoints_changed()
+
+    def checkpoints_changed(self) -> None:
+        """End the run if its last checkpoint exists, or has failed."""
+        if self._commit is not None and self._saver.is_settled(self._commit):
+            self._end()
+
+    @on_timer("stop")
+    def again(self, timer: str, text: str) -> None:
+        """Repeat the request, and give up what takes too long."""
+        context, setup = self._context, self._context.setup
+        context.timeouts.after(context.now, ("stop",), setup.heartbeat_s, "")
+        timeouts = (context.now - self._since) / setup.min_timeout_s
+        if not self._is_asked:  # the others' Abort may be lost
+            if self._askers <= context.peers.gone.keys() or timeouts > LAST_SAVE_TIMEOUTS + 1:
+                context.fail(self._reason, stopped=True, tell=False)
+            return
+        unreachable = self._unreachable_stages()
+        if not unreachable:
+            self._whole_at = context.now
+        if context.now - self._whole_at >= MISSING_HEARTBEATS * setup.heartbeat_s:
+            self._end(f"no replica of stage {', '.join(map(str, unreachable))} with a store can be reached")
+        elif timeouts > LAST_SAVE_TIMEOUTS:
+            self._end(f"it was not complete within {LAST_SAVE_TIMEOUTS * setup.min_timeout_s:.0f} s")
+        elif timeouts > 1 and not context.peers.stopping:
+            self._end("too few voters were asked to stop the run")
+        else:
+            self._announce()
+            if timeouts > 1 or not context.has_quorum:
+                self._order()
+
+    def _unreachable_stages(self) -> list[int]:
+        context = self._context
+        here = [member for member in context.view.members if member.peer_id in context.peers.reachable]
+        served = {member.stage for member in here if has_store(context, member.peer_id)}
+        return [stage for stage in range(context.setup.stages) if context.step >= 0 and stage not in served]
+
+    def _end(self, why_not_saved: str = "") -> None:
+        context = self._context
+        if why_not_saved and context.saved.newest_checkpoint[1] < context.step:
+            context.notify(CheckpointNotWritten(context.step, why_not_saved))
+        context.fail(self._reason, stopped=True)

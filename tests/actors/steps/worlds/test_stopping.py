@@ -1,0 +1,116 @@
+"""A run that a user stops ends for all members, with a checkpoint of its last commit if one can be written."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from actors.steps.core import effects, events
+from actors.steps.durability.messages import Stopping
+from orchestrator.simulation.faults import WorldFault
+from tests.actors.steps.worlds.guests import GuestWorld
+from tests.effort import by_effort
+
+REASON = "enough"
+
+
+def training(seed: int, layout: list[int], guests: int = 0, **changes: Any) -> GuestWorld:
+    """A run at a random moment of a step."""
+    run = GuestWorld(seed, layout, **{"steps": 1000, "checkpoint_interval": 100, **changes})
+    run.until(lambda: len(run.decided) > 1)
+    run.join(*(f"guest{number}" for number in range(guests)))
+    run.run(run.kernel.rng.uniform(0.0, 8.0))
+    return run
+
+
+def ask(run: GuestWorld, *names: str) -> None:
+    for name in names or [node.name for node in run.up() if not node.name.startswith("guest")]:
+        run.give(run.named(name), events.SaveAndStop(REASON))
+
+
+def end(run: GuestWorld, seconds: float) -> None:
+    run.until(lambda: all(node.name in run.failures for node in run.up()), seconds)
+    assert set(run.failures.values()) == {REASON}
+
+
+def vanish(run: GuestWorld, name: str) -> None:
+    run.crash(run.named(name), machine=True)
+    run.peers.review()
+
+
+def last_commit(run: GuestWorld) -> tuple[int, int]:
+    return 0, max(run.decided) + 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("guests", "asked", "changes"),
+    [(0, (), {}), (2, ("s0r0",), {}), (2, (), {"liars": 1}), (1, (), {"checkpoint_interval": 2})],
+    ids=["all are asked", "one is asked", "voters may lie", "one is due anyway"],
+)
+def test_the_newest_checkpoint_is_the_last_commit(guests: int, asked: tuple[str, ...], changes: dict[str, int]) -> None:
+    for seed in range(by_effort(quick=3, usual=8, long=300)):
+        run = training(seed, [2, 1], guests, **changes)
+        ask(run, *asked)
+        end(run, 15.0)
+        assert max(run.store.complete) == last_commit(run), f"seed {seed}"
+
+
+@pytest.mark.slow
+def test_the_checkpoint_is_written_although_a_member_dies_meanwhile() -> None:
+    for seed in range(by_effort(quick=3, usual=8, long=300)):
+        run = training(seed, [2, 2], 1)
+        ask(run)
+        run.run(run.kernel.rng.uniform(0.0, 0.2))
+        vanish(run, run.kernel.rng.choice(["s0r0", "s1r1", "guest0"]))
+        end(run, 100.0)
+        assert run.store.complete == [last_commit(run)], f"seed {seed}"
+
+
+def test_a_run_without_a_quorum_is_saved_if_every_stage_is_there() -> None:
+    run = training(1, [2, 2])
+    run.begin(WorldFault(run.now, "partition", ("s0r1", "s1r1"), 1000.0))
+    run.until(lambda: run.named("s0r0").core.paused and run.named("s1r0").core.paused)
+    ask(run, "s0r0", "s1r0")
+    run.until(lambda: {"s0r0", "s1r0"} <= run.failures.keys(), 10.0)
+    assert run.store.complete == [(0, run.named("s0r0").core.step)]
+
+
+def test_a_run_without_a_stage_ends_promptly_and_says_why_it_is_not_saved() -> None:
+    run = training(1, [1, 1])
+    vanish(run, "s1r0")
+    run.until(lambda: run.named("s0r0").core.paused)
+    ask(run)
+    end(run, 5.0)
+    assert run.sentences()[-1].endswith("cannot be written: no replica of stage 1 with a store can be reached")
+
+
+def test_a_store_that_hangs_does_not_keep_the_run_for_ever() -> None:
+    run = training(1, [1, 1], 1, meddle=lambda name, effect: [] if isinstance(effect, effects.SavePart) else [effect])
+    ask(run)
+    end(run, 310.0)
+    assert any(text.endswith("it was not complete within 300 s") for text in run.sentences())
+
+
+def test_a_run_without_a_store_ends_at_once() -> None:
+    run = training(1, [1, 1], 1, checkpoint_interval=0)
+    ask(run)
+    end(run, 0.5)
+
+
+def test_a_guest_ends_if_those_that_stop_the_run_vanish() -> None:
+    run = training(1, [1, 1], 1)
+    ask(run)
+    run.until(lambda: run.named("guest0").core.context.peers.stopping)
+    for name in ("s0r0", "s1r0"):
+        vanish(run, name)
+    end(run, 15.0)
+
+
+def test_a_guest_cannot_halt_the_run() -> None:
+    run = training(1, [1, 1], 1)
+    for name in ("s0r0", "s1r0"):
+        run.give(run.named(name), events.Received(run.named("guest0").peer, Stopping(99, "I say so", save=True), ()))
+    steps = len(run.decided)
+    run.until(lambda: len(run.decided) > steps + 3, 60.0)
