@@ -1,1 +1,5 @@
 """Checkpoints of a model that no process holds as a whole: write, commit, read, verify. See docs/checkpoints.md."""
+
+from checkpoint.compat.moved import install
+
+install()

@@ -57,7 +57,7 @@ def catalog(store: Store, *, deep: bool = False) -> list[CatalogEntry]:
 def checkpoint_ids(store: Store) -> list[CheckpointId]:
     """Return the ids of all checkpoints that have a folder, newest first. Raises StoreError."""
     found = [CheckpointId.parse(name) for name in store.folders()]
-    return sorted((id for id in found if id is not None), reverse=True)
+    return sorted((id for id in found if id is not None), key=lambda id: (id, id.letter), reverse=True)
 
 
 def inspect(store: Store, id: CheckpointId, *, deep: bool = False) -> CatalogEntry:
@@ -71,12 +71,12 @@ def inspect(store: Store, id: CheckpointId, *, deep: bool = False) -> CatalogEnt
     except UnsupportedVersionError as error:
         return CatalogEntry(id, CheckpointState.UNSUPPORTED, None, (str(error),))
     if missing := tuple(missing_files(store, manifest)):
-        return CatalogEntry(id, CheckpointState.DAMAGED, manifest, missing)
+        return CatalogEntry(manifest.id, CheckpointState.DAMAGED, manifest, missing)
     errors = list(verify(store, manifest)) if deep else []
     state = CheckpointState.DIVERGED if errors else CheckpointState.GOOD
     if any(isinstance(error, DamagedError) for error in errors):
         state = CheckpointState.DAMAGED
-    return CatalogEntry(id, state, manifest, tuple(map(str, errors)))
+    return CatalogEntry(manifest.id, state, manifest, tuple(map(str, errors)))
 
 
 def is_far_above(loss: float, lowest: float) -> bool:

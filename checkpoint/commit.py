@@ -6,7 +6,10 @@ Several participants may do this, also at the same time: each of them writes a m
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from functools import partial
 
+from checkpoint.compat.moved import moved_name
 from checkpoint.completeness import missing_files
 from checkpoint.format.dcp_metadata import dcp_metadata
 from checkpoint.format.errors import CheckpointError, IncompleteError, StoreError, UnsupportedVersionError
@@ -97,8 +100,11 @@ def commit(store: Store, manifest: Manifest) -> Manifest:
 def _existing(store: Store, id: CheckpointId) -> Manifest | None:
     """Return the manifest if there is a valid one."""
     try:
-        return load_manifest(store, id)
+        return load_manifest(store, replace(id, letter=id.folder[0]))  # not that of another folder
     except (StoreError, UnsupportedVersionError):
         raise
     except CheckpointError:
         return None
+
+
+__getattr__ = partial(moved_name, __name__)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from checkpoint.format.errors import DamagedError, NoCheckpointError, UnsupportedVersionError
 from checkpoint.format.hashing import digest
 from checkpoint.format.manifest import MAX_MANIFEST_BYTES, Manifest, parse_manifest
@@ -13,7 +15,7 @@ from checkpoint.storage.store import Store
 
 
 def load_manifest(store: Store, id: CheckpointId) -> Manifest:
-    """Return a checkpoint's manifest.
+    """Return a checkpoint's manifest. Its `id` names the folder in which it was found.
 
     Raises:
         NoCheckpointError: there is no manifest, so the checkpoint is not complete.
@@ -24,6 +26,8 @@ def load_manifest(store: Store, id: CheckpointId) -> Manifest:
     try:
         data = store.read(id.manifest, 0, MAX_MANIFEST_BYTES + 1)
     except FileNotFoundError:
+        if not id.letter and store.exists((old := replace(id, letter="h")).manifest):
+            return load_manifest(store, old)
         raise NoCheckpointError(f"checkpoint {id.folder} has no manifest: it was never completed.") from None
     try:
         manifest = parse_manifest(data)
@@ -33,7 +37,7 @@ def load_manifest(store: Store, id: CheckpointId) -> Manifest:
         raise DamagedError(id.manifest, f"is malformed: {error}") from None
     if manifest.id != id:
         raise DamagedError(id.manifest, f"is the manifest of {manifest.id.folder}")
-    return manifest
+    return replace(manifest, id=id)
 
 
 def load_file(store: Store, path: str, record: FileRecord) -> bytes:

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+from checkpoint.compat.moved import warn
 from checkpoint.format.errors import IncompatibleError
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.part_index import Entry, PartIndex
@@ -44,6 +45,10 @@ def open_checkpoint(store: Store, manifest: Manifest, stages: Iterable[int] | No
 
     Raises DamagedError when an index was changed, and StoreError.
     """
+    return Reader(store, f"checkpoint {manifest.id.folder}", _parts(store, manifest, stages))
+
+
+def _parts(store: Store, manifest: Manifest, stages: Iterable[int] | None) -> list[StoredPart]:
     parts, wanted = [], None if stages is None else set(stages)
     for stage in manifest.stages:
         folder = manifest.id.stage(stage.stage)
@@ -51,7 +56,7 @@ def open_checkpoint(store: Store, manifest: Manifest, stages: Iterable[int] | No
             index = load_index(store, manifest.id, stage.stage, receipt)
             paths = tuple(f"{folder}/{index.file_name(number)}" for number in range(len(index.files)))
             parts.append(StoredPart(index, paths))
-    return Reader(store, f"checkpoint {manifest.id.folder}", parts)
+    return parts
 
 
 class Reader:
@@ -61,15 +66,26 @@ class Reader:
         store: the store that has the data files.
         name: of the state, for messages.
         parts: where its tensors are.
+
+    `Reader(store, manifest, stages)` is the old form of `open_checkpoint`.
     """
 
-    def __init__(self, store: Store, name: str, parts: Iterable[StoredPart]) -> None:
+    def __init__(
+        self,
+        store: Store,
+        name: str | Manifest,
+        parts: Iterable[Any] | None = None,
+        stages: Iterable[int] | None = None,
+    ) -> None:
+        if isinstance(name, Manifest):
+            warn("Reader(store, manifest)", "open_checkpoint(store, manifest)")
+            name, parts = f"checkpoint {name.id.folder}", _parts(store, name, stages if parts is None else parts)
         self._store, self._name = store, name
         self._read: list[int] = []
         self._paths: dict[int, tuple[str, ...]] = {}
         """By the id of the index."""
         self._entries: dict[str, list[tuple[PartIndex, Entry]]] = {}
-        for part in parts:
+        for part in parts or ():
             self._paths[id(part.index)] = part.paths
             for entry in part.index.entries:
                 self._entries.setdefault(entry.slice.name, []).append((part.index, entry))

@@ -14,6 +14,8 @@ from checkpoint.format.receipts import StageReceipt
 from checkpoint.format.strict_json import Fields, JsonObject, MalformedError, VersionMismatchError, decode, encode
 
 FORMAT, VERSION = "tessera-checkpoint", 2
+TIMELINE_FIELDS = {1: "history", 2: "timeline"}
+"""Format versions that can be read -> their name of the timeline."""
 MAX_MANIFEST_BYTES = 32 << 20
 MAX_CONFIG_CHARACTERS = 1 << 20
 
@@ -39,6 +41,8 @@ class Manifest:
     """State of the step protocol, with the `loss` of the training at this commit."""
     layout: JsonObject = field(default_factory=dict)
     """The layout that wrote the checkpoint, for information: every layout can read it."""
+    version: int = VERSION
+    """Of its format. In version 1, `config` has old names, and `data_position` another kind of fingerprint."""
 
     @property
     def tensor_bytes(self) -> int:
@@ -55,8 +59,8 @@ class Manifest:
         """Return the file's content. Raises MalformedError (a ValueError) when `parse_manifest` would refuse it."""
         body: JsonObject = {
             "format": FORMAT,
-            "version": VERSION,
-            "timeline": self.id.timeline,
+            "version": self.version,
+            TIMELINE_FIELDS[self.version]: self.id.timeline,
             "commit": self.id.commit,
             "run": self.run,
             "created": self.created,
@@ -73,7 +77,7 @@ class Manifest:
 
 
 def parse_manifest(data: bytes) -> Manifest:
-    """Parse a manifest. Raises MalformedError, or VersionMismatchError when the format version is not VERSION."""
+    """Parse a manifest. Raises MalformedError, or VersionMismatchError for an unknown format version."""
     body = decode(data, MAX_MANIFEST_BYTES)
     fields = Fields(body, "the manifest")
     if fields.take("format") != FORMAT:
@@ -81,10 +85,11 @@ def parse_manifest(data: bytes) -> Manifest:
     version = fields.integer("version", 0, 1 << 31)
     if fields.digest("digest", 2 * DIGEST_BYTES) != digest(encode({k: v for k, v in body.items() if k != "digest"})):
         raise MalformedError("its content does not match its hash")
-    if version != VERSION:
+    if version not in TIMELINE_FIELDS:
         raise VersionMismatchError(version, VERSION)
+    timeline = fields.integer(TIMELINE_FIELDS[version], 0, MAX_TIMELINE)
     manifest = Manifest(
-        id=CheckpointId(fields.integer("timeline", 0, MAX_TIMELINE), fields.integer("commit", 0, MAX_COMMIT)),
+        id=CheckpointId(timeline, fields.integer("commit", 0, MAX_COMMIT), "h" if version == 1 else ""),
         run=fields.text("run", 256),
         created=fields.integer("created", 0, 1 << 40),
         stages=fields.items("stages", MAX_STAGES, StageReceipt.from_json),
@@ -93,6 +98,7 @@ def parse_manifest(data: bytes) -> Manifest:
         random=fields.object("random"),
         protocol=fields.object("protocol"),
         layout=fields.object("layout"),
+        version=version,
     )
     fields.done()
     if not manifest.stages or [one.stage for one in manifest.stages] != list(range(len(manifest.stages))):

@@ -12,6 +12,8 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, field
 
+from checkpoint.compat.moved import warn
+
 MANIFEST = "manifest.json"
 DCP_METADATA = ".metadata"
 MAX_TIMELINE, MAX_COMMIT, MAX_STAGES, MAX_PARTS, MAX_FILES = 9999, 10**10 - 1, 10_000, 10_000, 100_000
@@ -31,17 +33,23 @@ class CheckpointId:
     """Number of resumes and rollbacks before."""
     commit: int
     """Number of committed steps in the parameters."""
-    letter: str = field(default="t", compare=False, repr=False)
-    """First letter of the folder's name: `h` in format version 1, which is found to say that it cannot be read."""
+    letter: str = field(default="", compare=False, repr=False)
+    """First letter of the folder's name: `t`, or `h` in format version 1. Empty: `t` is written, and both are read."""
 
     def __post_init__(self) -> None:
         if not (0 <= self.timeline <= MAX_TIMELINE and 0 <= self.commit <= MAX_COMMIT):
             raise ValueError(f"timeline {self.timeline}, commit {self.commit} is out of range.")
 
     @property
+    def history(self) -> int:
+        """The old name of `timeline`."""
+        warn("CheckpointId.history", "CheckpointId.timeline")
+        return self.timeline
+
+    @property
     def folder(self) -> str:
         """Name of the checkpoint's folder below the root."""
-        return f"{self.letter}{self.timeline:04d}-c{self.commit:010d}"
+        return f"{self.letter or 't'}{self.timeline:04d}-c{self.commit:010d}"
 
     @property
     def manifest(self) -> str:

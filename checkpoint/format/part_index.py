@@ -86,12 +86,12 @@ class PartIndex:
 
 
 def parse_index(data: bytes) -> PartIndex:
-    """Parse an index. Raises MalformedError, or VersionMismatchError when the format version is not VERSION."""
+    """Parse an index. Raises MalformedError, or VersionMismatchError for an unknown format version."""
     fields = Fields(decode(data, MAX_INDEX_BYTES), "the index")
     if fields.text("format", 64) != FORMAT:
         raise MalformedError("it is not the index of a part")
     version = fields.integer("version", 0, 1 << 31)
-    if version != VERSION:
+    if not 1 <= version <= VERSION:  # they differ only in the manifest
         raise VersionMismatchError(version, VERSION)
     stage, part = fields.integer("stage", 0, MAX_STAGES), fields.integer("part", 0, MAX_PARTS)
     parts, writer = fields.integer("parts", 1, MAX_PARTS), fields.name("writer", WRITER_NAME)

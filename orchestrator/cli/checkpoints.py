@@ -88,6 +88,7 @@ def _as_json(one: CatalogEntry) -> dict[str, object]:
     described: dict[str, object] = {
         "checkpoint": one.id.folder,
         "timeline": one.id.timeline,
+        "history": one.id.timeline,
         "commit": one.id.commit,
         "state": one.state.value,
         "problems": list(one.problems),
@@ -100,5 +101,11 @@ def _as_json(one: CatalogEntry) -> dict[str, object]:
         "stages": len(manifest.stages),
         "loss": manifest.loss,
         "tensor_bytes": manifest.tensor_bytes,
-        "layout": manifest.layout,
+        "layout": _with_both_names(manifest.layout),
     }
+
+
+def _with_both_names(layout: dict[str, object]) -> dict[str, object]:
+    """Programs may know the names of either checkpoint format."""
+    pairs = (("zero", "zero_stage"), ("devices", "local_data_parallel"))
+    return layout | {name: layout[has] for pair in pairs for has in pair if has in layout for name in pair}

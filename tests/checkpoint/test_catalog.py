@@ -99,11 +99,11 @@ def test_without_a_good_checkpoint_the_error_names_a_problem_of_the_newest(store
         newest_good(store, skip=lambda id: True)
 
 
-def test_a_checkpoint_of_an_older_format_is_refused_with_advice_and_never_deleted(store: Store, tmp_path: Path) -> None:
+def test_a_checkpoint_of_a_later_format_is_refused_with_advice_and_never_deleted(store: Store, tmp_path: Path) -> None:
     for id in IDS[:-1]:
-        set_version(tmp_path / id.manifest, 1)
+        set_version(tmp_path / id.manifest, 3)
     says = (
-        f"checkpoint {THIRD.folder} has format version 1, but this version of Tessera reads version 2: resume it "
+        f"checkpoint {THIRD.folder} has format version 3, but this version of Tessera reads version 2: resume it "
         "with the version of Tessera that wrote it, or start a new run."
     )
     found = inspect(store, THIRD)

@@ -1,0 +1,86 @@
+"""Keeps the modules and names importable that the manual of release 0275dc1 gave to users, with a warning.
+
+The table is here because `checkpoint` imports no other package of the project.
+"""
+
+from __future__ import annotations
+
+import importlib
+import sys
+import warnings
+from collections.abc import Sequence
+from importlib.machinery import ModuleSpec
+from types import CodeType, ModuleType
+from typing import Any
+
+MODULES = {
+    "checkpoint.catalogue": "checkpoint.catalog",
+    "checkpoint.errors": "checkpoint.format.errors",
+    "checkpoint.manifest": "checkpoint.format.manifest",
+    "checkpoint.names": "checkpoint.format.names",
+    "checkpoint.parts": "checkpoint.write_part",
+    "checkpoint.receipts": "checkpoint.format.receipts",
+    "checkpoint.slices": "checkpoint.format.slices",
+    "checkpoint.store": "checkpoint.storage.store",
+    "checkpoint.writer": "checkpoint.part_writer",
+    "orchestrator.simulation.elastic_seeds": "orchestrator.simulation.elastic.seeds",
+    "orchestrator.simulation.membership_seeds": "orchestrator.simulation.membership.seeds",
+    "orchestrator.simulation.step_seeds": "orchestrator.simulation.steps.seeds",
+}
+"""Old module -> the module that has its names. Those of `orchestrator` also run with `python -m`."""
+NAMES = {
+    "checkpoint.catalogue.Found": "checkpoint.catalog.CatalogEntry",
+    "checkpoint.catalogue.State": "checkpoint.catalog.CheckpointState",
+    "checkpoint.catalogue.catalogue": "checkpoint.catalog.catalog",
+    "checkpoint.catalogue.next_history": "checkpoint.catalog.next_timeline",
+    "checkpoint.commit.seal_stage": "checkpoint.commit.finalize_stage",
+    "checkpoint.slices.Slice": "checkpoint.format.slices.TensorSlice",
+    "checkpoint.slices.gap": "checkpoint.format.slices.coverage_error",
+    "orchestrator.config.ConfigError": "orchestrator.config.run_config.ConfigError",
+    "orchestrator.config.RunConfig": "orchestrator.config.run_config.RunConfig",
+    "orchestrator.config.as_dict": "orchestrator.config.loading.as_dict",
+    "orchestrator.config.as_yaml": "orchestrator.config.loading.as_yaml",
+    "orchestrator.config.load": "orchestrator.config.loading.load",
+}
+"""Old name -> new name, where `MODULES` does not say it."""
+
+
+def warn(old: str, new: str, stacklevel: int = 3) -> None:
+    """Tell the caller of the calling function that a name has changed."""
+    warnings.warn(f"{old} is now {new}.", FutureWarning, stacklevel=stacklevel)
+
+
+def moved_name(module: str, name: str) -> Any:
+    """Return what a module had under this name; for its `__getattr__`. Raises AttributeError."""
+    old = f"{module}.{name}"
+    new = NAMES.get(old, f"{MODULES[module]}.{name}" if module in MODULES and not name.startswith("__") else "")
+    if not new:
+        raise AttributeError(f"module {module!r} has no attribute {name!r}")
+    new_module, _, new_name = new.rpartition(".")
+    found = getattr(importlib.import_module(new_module), new_name)
+    warn(old, new, stacklevel=4)
+    return found
+
+
+class _Importer:
+    """Finds and loads the old modules, after all real ones."""
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        return ModuleSpec(name, self) if name in MODULES else None  # type: ignore[arg-type]
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        return None
+
+    def exec_module(self, module: ModuleType) -> None:
+        vars(module)["__getattr__"] = lambda name: moved_name(module.__name__, name)
+
+    def get_code(self, name: str) -> CodeType:
+        """Return what `python -m` runs."""
+        warn(name, MODULES[name], stacklevel=2)
+        return compile(f"import sys, {MODULES[name]} as moved; sys.exit(moved.main())", name, "exec")
+
+
+def install() -> None:
+    """Let Python find the old modules."""
+    if not any(isinstance(finder, _Importer) for finder in sys.meta_path):
+        sys.meta_path.append(_Importer())
