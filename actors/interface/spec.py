@@ -79,7 +79,7 @@ class ParticipantSpec:
     consensus: ConsensusConfig = field(default_factory=ConsensusConfig)
     checkpoint: CheckpointConfig = field(default_factory=CheckpointConfig)
     config_text: str = ""
-    """The run's config as YAML, for checkpoints."""
+    """The run's config as YAML, for tickets."""
     needs: ShardNeeds = field(default_factory=ShardNeeds)
     """What Ray reserves for its shards."""
     faults: tuple[Fault, ...] = ()
@@ -88,6 +88,8 @@ class ParticipantSpec:
     """Folder in which faults that have happened are recorded."""
     places: tuple[tuple[str, int, int], ...] = ()
     """(name, stage, replica) of all participants, for faults that name several."""
+    shareable_config_text: str = ""
+    """`config_text` without the user's folders and credentials, for checkpoints."""
 
     @property
     def actor_name(self) -> str:

@@ -7,10 +7,12 @@ import dataclasses
 import math
 import os
 import sys
+from functools import partial
 from pathlib import Path
 
 from rich.console import Console
 
+from checkpoint.storage.urls import local_path
 from checkpoint.storage.user_folders import absolute_path
 from orchestrator.cli.joining.examine import examine_ticket
 from orchestrator.config.checks import check_not_emulated
@@ -25,7 +27,7 @@ def run_config_command(options: argparse.Namespace, command_line: str, console: 
     """Read the config, run the subcommand with it, and return the exit code. Raises ValueError."""
     if options.command == "doctor" and options.set and is_ticket(options.set[0]):
         return examine_ticket(options.set[0], options.set[1:], options.reach, as_json=options.json, console=console)
-    config = load(options.config, options.set)
+    config = load(options.config, options.set, partial(_resumes_format_1, dry_run=options.dry_run))
     if getattr(options, "verbose", False):
         config = dataclasses.replace(config, telemetry=dataclasses.replace(config.telemetry, verbose=True))
     if options.dry_run:
@@ -61,6 +63,13 @@ def run_config_command(options: argparse.Namespace, command_line: str, console: 
     from orchestrator.run import driver
 
     return driver.run(config, command_line, local=starts_cluster, console=console)
+
+
+def _resumes_format_1(config: RunConfig, *, dry_run: bool) -> bool:
+    from orchestrator.run.checkpoints.format_1 import resumes_format_1
+
+    is_remote = local_path(config.checkpoint.resume) is None
+    return not (dry_run and is_remote) and resumes_format_1(config)  # a dry run needs no network
 
 
 def _with_trace(config: RunConfig, path: str, speed: float) -> RunConfig:

@@ -14,11 +14,10 @@ from rich.console import Console
 from actors.interface.errors import reason
 from orchestrator.cli.arguments import argument_parser, parse_arguments
 from orchestrator.cli.completion import complete, shell_script
-from orchestrator.config.run_config import ConfigError
 from orchestrator.output.standard_streams import standard_console
 
 RENAMED = {"drop": "remove-voters"}
-"""Subcommands of earlier versions -> their names. An old name is an error that says the current one."""
+"""Subcommands of earlier versions -> their names. An old name works, with a warning."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -32,7 +31,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     with standard_console() as console:
         try:
             if given and given[0] in RENAMED:
-                raise ConfigError(f"`tessera {given[0]}` is now called `tessera {RENAMED[given[0]]}`.")
+                sys.stderr.write(f"tessera: warning: `{given[0]}` is now called `tessera {RENAMED[given[0]]}`.\n")
+                given[0] = RENAMED[given[0]]
             options = parse_arguments(given)
             return _run(options, shlex.join(["tessera", *given]), console)
         except Exception as error:

@@ -7,13 +7,14 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, TypeAlias
 
+from orchestrator.config.old_settings import NEW_NAMES
 from orchestrator.config.run_config import ConfigError
 from orchestrator.config.settings import Setting, sections, settings
 from orchestrator.config.suggestions import quoted, unknown_setting
 from orchestrator.config.yaml_text import parse_yaml, read_config_file
 
 Given: TypeAlias = dict[str, Any]
-"""Key such as `train.steps` -> its value, mostly still text."""
+"""Key such as `train.steps` -> its value, mostly still text. Old names are as they were given."""
 
 
 def from_file(path: str) -> Given:
@@ -45,8 +46,8 @@ def _flat(nested: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, An
     """Yield (key, value) of each setting in nested sections. Raises ConfigError for an unknown one."""
     for name, value in nested.items():
         key = f"{prefix}{name}"
-        if key in settings():
-            yield key, _value(settings()[key], value)
+        if (known := NEW_NAMES.get(key, key)) in settings():
+            yield key, _value(settings()[known], value)
         elif key not in sections():
             raise ConfigError(unknown_setting(key))
         elif isinstance(value, dict):

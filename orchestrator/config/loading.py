@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from collections.abc import Sequence
+import sys
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import yaml
@@ -12,8 +13,10 @@ import yaml
 from orchestrator.config.added_settings import without_added_defaults
 from orchestrator.config.checks import check
 from orchestrator.config.given import Given, from_argument, from_file
+from orchestrator.config.old_settings import OldSettings
 from orchestrator.config.pretrained import with_pretrained
 from orchestrator.config.run_config import RunConfig
+from orchestrator.config.shareable import shareable
 from orchestrator.config.validation import validated
 from orchestrator.ledger.genesis import settings_hash
 from sharding.config import ModelConfig
@@ -23,22 +26,41 @@ TRANSFORM_WIDTH = 256
 """The smallest hidden size at which `transform` is a default; see docs/codecs.md."""
 
 
-def load(path: str | None = None, overrides: Sequence[str] = ()) -> RunConfig:
+def load(
+    path: str | None = None,
+    overrides: Sequence[str] = (),
+    resumes_format_1: Callable[[RunConfig], bool] = lambda config: False,
+) -> RunConfig:
     """Return the checked config of a run. Raises ConfigError.
 
     Later sources override earlier ones: defaults, the preset or the pretrained model, the YAML file, `overrides`
-    (`train.steps=20`). The default of `codec.name` depends on the network and the model.
+    (`train.steps=20`). The default of `codec.name` depends on the network and the model. It is `dense` with old
+    names of settings, which cause one warning on standard error, and if `resumes_format_1` says so of the checkpoint.
     """
-    given: Given = {} if path is None else from_file(path)
-    for override in overrides:
-        given |= from_argument(override)
+    old = OldSettings()
+    given = old.renamed({} if path is None else from_file(path), f"The config file {path}")
+    arguments = {key: value for override in overrides for key, value in from_argument(override).items()}
+    given = old.with_new_values(given | old.renamed(arguments, "The command line"))
+    try:
+        config = _composed(given)
+        if not any(key.startswith("codec.") for key in given) and (
+            old.is_old or (config.checkpoint.resume and resumes_format_1(config))
+        ):
+            config = dataclasses.replace(config, codec=dataclasses.replace(config.codec, name="dense"))
+            origin = "such a config" if old.is_old else "a checkpoint of format 1"
+            old.imply(f"codec.name=dense, because {origin} is from before codecs")
+    finally:  # an error has the new names, which the warning explains
+        sys.stderr.write(old.warning())
+    check(config)
+    return config
+
+
+def _composed(given: Given) -> RunConfig:
     preset = given.get("model.preset", ModelConfig.preset)
     from_preset = next((values for name, values in PRESETS.items() if name == preset), {})
     sizes = {f"model.{name}": value for name, value in from_preset.items() if name != "vocab_size"}
     config = validated(sizes | given)  # the tokenizer decides the vocabulary
-    config = _with_default_codec(with_pretrained(config, given), given)
-    check(config)
-    return config
+    return _with_default_codec(with_pretrained(config, given), given)
 
 
 def _with_default_codec(config: RunConfig, given: Given) -> RunConfig:
@@ -55,9 +77,12 @@ def as_dict(config: RunConfig) -> dict[str, Any]:
     return dataclasses.asdict(config)
 
 
-def as_yaml(config: RunConfig) -> str:
-    """Return the config as YAML."""
-    text: str = yaml.safe_dump(json.loads(json.dumps(as_dict(config))), sort_keys=False, allow_unicode=True, width=120)
+def as_yaml(config: RunConfig, *, for_sharing: bool = False) -> str:
+    """Return the config as YAML; `for_sharing` without the user's folders and credentials."""
+    values = json.loads(json.dumps(as_dict(config)))
+    text: str = yaml.safe_dump(
+        shareable(values) if for_sharing else values, sort_keys=False, allow_unicode=True, width=120
+    )
     return text
 
 

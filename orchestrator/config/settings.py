@@ -138,4 +138,4 @@ def _range(interval: Interval) -> str:
 
 def _number(value: Any) -> str:
     """Return a limit such as 1,000,000 or 1e-12."""
-    return f"{value:,.15g}"
+    return f"{value:,}" if isinstance(value, int) else f"{value:,.15g}"

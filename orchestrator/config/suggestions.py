@@ -4,42 +4,18 @@ from __future__ import annotations
 
 from difflib import SequenceMatcher
 
+from orchestrator.config.old_settings import NEW_NAMES
 from orchestrator.config.settings import sections, settings
 
-RENAMED = {
-    "model.width": "model.hidden_size",
-    "model.layers": "model.num_layers",
-    "model.heads": "model.num_heads",
-    "model.kv_heads": "model.num_kv_heads",
-    "model.ffn": "model.intermediate_size",
-    "model.recompute": "local.activation_checkpointing",
+RENAMED = NEW_NAMES | {
     "model.activation_checkpointing": "local.activation_checkpointing",
-    "optimizer.clip": "optimizer.max_grad_norm",
-    "train.microbatches": "train.num_microbatches",
-    "train.sequence": "train.seq_len",
-    "train.in_flight": "train.max_in_flight",
-    "train.keep_every": "train.local_snapshot_interval",
-    "train.lost_stage": "train.on_stage_lost",
-    "layout.devices": "local.data_parallel",
-    "layout.zero": "local.zero_stage",
     "layout.local_data_parallel": "local.data_parallel",
     "layout.local_tensor_parallel": "local.tensor_parallel",
     "layout.local_tensor_shares": "local.tensor_shares",
     "layout.zero_stage": "local.zero_stage",
-    "layout.device": "local.device",
-    "layout.threads": "local.threads",
     "layout.overrides": "local.overrides",
-    "checkpoint.every": "checkpoint.interval",
-    "checkpoint.last": "checkpoint.keep_last",
-    "checkpoint.keep_multiples": "checkpoint.keep_every_n",
-    "checkpoint.history": "checkpoint.first_timeline",
-    "checkpoint.resume_history": "checkpoint.resume_timeline",
-    "mesh.host": "mesh.listen (what participants bind) and mesh.advertise (what others connect to)",
-    "mesh.bundle": "mesh.invitation_dir",
-    "mesh.spot": "mesh.preemption_notice",
-    "mesh.spot_url": "mesh.preemption_url",
 }
-"""Settings of earlier versions -> their current names. An old name is an error that says the current one."""
+"""Names that a user may know -> the current ones. Configs can have those of `NEW_NAMES`, which were released."""
 
 
 MAX_QUOTED = 80

@@ -13,6 +13,7 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS, STANDARD_LIBRARY
 from orchestrator.data.fingerprint import difference
 from orchestrator.data.samples.source import DataDescription, describe
+from orchestrator.run.checkpoints.format_1 import has_fingerprint
 from orchestrator.run.local.ray_job import job_run_id
 from orchestrator.run.participants.invitations import RunData, read_invitation, read_invited_data
 from orchestrator.run.participants.names import participant_names, run_name
@@ -62,7 +63,7 @@ def resolve_data(config: RunConfig, console: Console | None = None) -> RunConfig
     found = describe(config.data, config.train, lambda: say(f"Tokenising {source}, once on this machine ..."))
     say(_summary(found))
     for expected in (config.data.fingerprint, invited.fingerprint if invited else ""):
-        if expected and expected != found.fingerprint:
+        if expected and expected != found.fingerprint and not _is_old_fingerprint(config, expected):
             hint = " (stdlib needs the same Python release)" if source == STANDARD_LIBRARY else ""
             raise ConfigError(
                 f"data.source={source} is not the run's data: it has the fingerprint {found.fingerprint}, "
@@ -82,6 +83,12 @@ def resolve_data(config: RunConfig, console: Console | None = None) -> RunConfig
             "ids. Leave it at 0."
         )
     return _with_data(config, RunData(found.fingerprint, found.vocab_size, found.tokenizer))
+
+
+def _is_old_fingerprint(config: RunConfig, expected: str) -> bool:
+    """Whether `data.fingerprint` is that of these data in a config that release 0275dc1 has stored."""
+    is_given = expected == config.data.fingerprint and not config.data.tokenizer_hash
+    return is_given and has_fingerprint(config.data, config.train.seq_len, expected)
 
 
 def _with_data(config: RunConfig, data: RunData) -> RunConfig:

@@ -119,7 +119,7 @@ class TrainConfig:
     """Sequences of one microbatch, B."""
     seq_len: Annotated[int, Interval(ge=2, le=10_000_000), Unit("tokens")] = 128
     """Tokens of one sequence, T."""
-    seed: Annotated[int, Interval(ge=0, le=2**32 - 1)] = 0
+    seed: Annotated[int, Interval(ge=-(10**18), le=10**18)] = 0
     """Seeds the initial values and the order of the data."""
     max_in_flight: Annotated[int, Interval(ge=0, le=100_000)] = 0
     """Microbatches that one origin keeps in flight; bounds what each stage stashes. 0: twice the number of stages."""

@@ -43,6 +43,7 @@ from orchestrator.cli.joining.background import (
 from orchestrator.cli.joining.join_lock import joined_folder, only_join
 from orchestrator.config.given import from_argument
 from orchestrator.config.loading import load
+from orchestrator.config.old_settings import NEW_NAMES
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS
@@ -169,8 +170,8 @@ def prepare(ticket: Ticket) -> Path:
 def joining_config(ticket: Ticket, folder: Path, settings: Sequence[str]) -> RunConfig:
     """Return the config of the participant: the run's settings, and those of this machine. Raises ConfigError."""
     for setting in settings:
-        check_free(from_argument(setting))
-    if foreign := [key for key, value in ticket.settings.items() if not may_share(key, value)]:
+        check_free(NEW_NAMES.get(key, key) for key in from_argument(setting))
+    if foreign := [key for key, value in ticket.settings.items() if not may_share(NEW_NAMES.get(key, key), value)]:
         raise ConfigError(f"This ticket would change {foreign[0]} on this machine. No honest one does: do not use it.")
     path = folder / "run.yaml"
     path.write_text(_as_yaml(ticket))

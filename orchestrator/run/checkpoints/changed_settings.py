@@ -11,7 +11,10 @@ from actors.run_events.driver import SettingChanged
 from checkpoint.format.manifest import Manifest
 from orchestrator.config.added_settings import with_defaults
 from orchestrator.config.loading import as_dict
+from orchestrator.config.old_settings import with_new_names
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.shareable import shareable
+from orchestrator.run.checkpoints import format_1
 from orchestrator.run.checkpoints.saved_tokenizer import advice
 
 Settings = dict[str, dict[str, Any]]
@@ -52,13 +55,17 @@ OPTIMIZER_MEANING = "the optimizer uses it from now on"
 
 
 def saved_settings(manifest: Manifest) -> Settings:
-    """Return the settings of the run that wrote a checkpoint; those that cannot be read are missing."""
+    """Return the settings of the run that wrote a checkpoint, by today's names, if they can be read."""
     try:
         found = OmegaConf.to_container(OmegaConf.create(manifest.config))
     except Exception:  # neither yaml nor omegaconf has a common exception
         return {}
     sections = found if isinstance(found, dict) else {}
     stored = {str(name): values for name, values in sections.items() if isinstance(values, dict)}
+    if manifest.version == 1 and stored:
+        stored = with_new_names(stored) | {"codec": {"name": "dense"}}
+        if stored.get("data", {}).get("tokenizer") == "bytes":
+            stored["data"]["tokenizer_hash"] = "bytes"
     return with_defaults(stored) if stored else {}
 
 
@@ -70,18 +77,23 @@ def samples_per_step(train: dict[str, Any]) -> int:
 def is_same_corpus(manifest: Manifest, config: RunConfig) -> bool:
     """Whether the run has the samples of the checkpoint's run: corpus, tokenizer and held-out part are the same."""
     before, now = manifest.data_position.get("fingerprint"), config.data.fingerprint
-    return not before or not now or before == now
+    if not before or not now or before == now:
+        return True
+    return manifest.version == 1 and format_1.has_fingerprint(config.data, config.train.seq_len, str(before))
 
 
 def next_sample(manifest: Manifest, config: RunConfig) -> int:
-    """Return the number of the first sample that was not trained on before the checkpoint; 0 in another corpus."""
-    if not is_same_corpus(manifest, config):
+    """Return the number of the first sample that was not trained on before the checkpoint; 0 in another corpus.
+
+    With format 1 it is the same number in any corpus, as in its release, so sites without the corpus agree on it.
+    """
+    if manifest.version > 1 and not is_same_corpus(manifest, config):
         return 0
     samples = manifest.data_position.get("samples")
     if isinstance(samples, int):
         return samples
     batch = samples_per_step(saved_settings(manifest).get("train", {})) or samples_per_step(vars(config.train))
-    return manifest.id.commit * batch  # earlier checkpoints do not have the number of samples
+    return manifest.id.commit * batch  # format 1 does not have the number of samples
 
 
 def changed_settings(manifest: Manifest, config: RunConfig) -> Iterator[SettingChanged]:
@@ -89,7 +101,7 @@ def changed_settings(manifest: Manifest, config: RunConfig) -> Iterator[SettingC
 
     Raises ConfigError for a setting that must be the same.
     """
-    before, now = saved_settings(manifest), as_dict(config)
+    before, now = shareable(saved_settings(manifest)), shareable(as_dict(config))  # folders may have moved
     _check_tokenizer(manifest, before, config)
     for section, key in EQUAL:
         old, new = before.get(section, {}).get(key), now[section][key]
@@ -98,13 +110,15 @@ def changed_settings(manifest: Manifest, config: RunConfig) -> Iterator[SettingC
                 f"checkpoint.resume: {section}.{key}={new}, but checkpoint {manifest.id.folder} was written with "
                 f"{section}.{key}={old}. Set it to {old}, or start a new run without checkpoint.resume."
             )
+    if manifest.version == 1 and config.data.fingerprint:
+        format_1.check_trained_tokenizer(config, before.get("data", {}))
     for section in ("model", "optimizer", "train", "layout", "codec"):
         for key, old in before.get(section, {}).items():
             new = now[section].get(key, old)
             if new != old and (meaning := _meaning(section, key, before, now)):
                 yield SettingChanged(f"{section}.{key}", str(old), str(new), meaning)
     if not is_same_corpus(manifest, config):
-        yield _changed_corpus(before.get("data", {}), now["data"])
+        yield _changed_corpus(before.get("data", {}), now["data"], next_sample(manifest, config))
 
 
 def _meaning(section: str, key: str, before: Settings, now: Settings) -> str:
@@ -123,12 +137,13 @@ def _transforms(settings: Settings) -> bool:
     return any(one.get("name") == "transform" for one in (codec, *codec.get("overrides", ())))
 
 
-def _changed_corpus(before: dict[str, Any], now: dict[str, Any]) -> SettingChanged:
+def _changed_corpus(before: dict[str, Any], now: dict[str, Any], first: int) -> SettingChanged:
+    sample = f"sample {first}" if first else "first sample"
     for key in ("source", "field", "holdout"):
         if key in before and before[key] != now[key]:
-            meaning = "the training goes on with the first sample of this corpus"
+            meaning = f"the training goes on with {'' if first else 'the '}{sample} of this corpus"
             return SettingChanged(f"data.{key}", str(before[key]), str(now[key]), meaning)
-    meaning = "its content has changed, so the training goes on with its first sample"
+    meaning = f"its content has changed, so the training goes on with its {sample}"
     return SettingChanged("data.source", str(now["source"]), str(now["source"]), meaning)
 
 

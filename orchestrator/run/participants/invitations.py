@@ -20,6 +20,7 @@ from checkpoint.format.names import WRITER_NAME
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.user_folders import checked_name
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.data.config import NO_CORPUS
 from orchestrator.run.participants.addresses import invited_address
 from orchestrator.run.participants.founding import founding_signature
 from orchestrator.run.participants.specs import initial_participants, initial_specs, participant_spec
@@ -99,11 +100,17 @@ def read_invitation(config: RunConfig) -> tuple[str, list[Member]]:
     return run_id, members
 
 
-def read_invited_data(config: RunConfig) -> RunData:
-    """Return what the config's invitation says about the run's data. Raises ConfigError."""
+def read_invited_data(config: RunConfig) -> RunData | None:
+    """Return what the config's invitation says about the run's data. Raises ConfigError.
+
+    The first rosters, which had no signature either, say nothing about it.
+    """
     path = Path(config.mesh.invitation_dir) / ROSTER
     try:
-        data = RunData(**json.loads(path.read_text())["data"])
+        roster = json.loads(path.read_text())
+        if set(roster) == {"run_id", "members"} and config.data.source != NO_CORPUS:
+            return None
+        data = RunData(**roster["data"])
         if [type(value) for value in vars(data).values()] != [str, int, str]:
             raise ValueError(f"{data} does not describe a corpus")
     except (OSError, ValueError, KeyError, TypeError, RecursionError) as error:

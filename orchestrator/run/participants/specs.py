@@ -127,6 +127,7 @@ def participant_spec(
         consensus=config.consensus,
         checkpoint=config.checkpoint,
         config_text=as_yaml(config),
+        shareable_config_text=as_yaml(config, for_sharing=True),
         relay_mbps=config.mesh.relay_mbps,
         relay_gb_per_day=config.mesh.relay_gb_per_day,
         preemption_notice=config.mesh.preemption_notice,

@@ -94,9 +94,15 @@ def test_python_m_orchestrator_calls_itself_tessera() -> None:
     assert done.stderr.startswith("usage: tessera ") and "orchestrator" not in done.stderr
 
 
-def test_the_old_name_of_a_command_is_an_error_that_says_the_current_one(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["drop", "some-run", "ann"]) == 2
-    assert capsys.readouterr().err == "tessera: `tessera drop` is now called `tessera remove-voters`.\n"
+def test_the_old_name_of_a_command_works_with_its_flags_and_a_warning(capsys, monkeypatch) -> None:
+    calls = []
+    monkeypatch.setattr(
+        "orchestrator.cli.remove_voters.remove_voters",
+        lambda *given, assume_yes, console: calls.append((*given, assume_yes)) or 0,
+    )
+    assert main(["drop", "some-run", "ann", "--owner", "keys", "--yes", "--address", "auto"]) == 0
+    assert calls == [("some-run", "auto", ["ann"], "keys", True)]
+    assert capsys.readouterr().err == "tessera: warning: `drop` is now called `tessera remove-voters`.\n"
 
 
 @pytest.mark.parametrize(

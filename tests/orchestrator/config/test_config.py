@@ -59,7 +59,6 @@ def test_the_quickstart_config_is_shipped() -> None:
     ("override", "says"),
     [
         ("train.step=3", "Unknown setting train.step. Did you mean train.steps?"),
-        ("train.microbatches=3", "train.microbatches is now called train.num_microbatches."),
         ("layout.zero_stage=3", "layout.zero_stage is now called local.zero_stage."),
         ("trian.steps=3", "Did you mean train.steps?"),
         ("model.preset=tiny-15m", "Did you mean tiny-1.5m?"),

@@ -77,7 +77,7 @@ def test_a_number_is_inside_its_range_or_refused_with_key_value_and_range(settin
             found = section.overrides[0] if "[]." in setting.key else config
             for part in name.split("."):
                 found = getattr(found, part)
-            assert (found is None and value == "") or is_inside(setting, found)  # type: ignore[arg-type]
+            assert (found is None and value in ("", "-1")) or is_inside(setting, found)  # type: ignore[arg-type]
 
 
 def test_every_preset_is_inside_the_ranges() -> None:

@@ -108,7 +108,6 @@ def test_a_loopback_address_is_not_advertised_to_other_sites(bundle: Path) -> No
 @pytest.mark.parametrize(
     ("setting", "says"),
     [
-        ("mesh.host=0.0.0.0", "mesh.host is now called mesh.listen (what participants bind) and mesh.advertise"),
         ("mesh.advertise=0.0.0.0", "mesh.advertise: 0.0.0.0 means all interfaces"),
         ('mesh.advertise="::"', "mesh.advertise: :: means all interfaces"),
         ("mesh.listen=a/b", "mesh.listen: 'a/b' is neither a host name nor an IP address."),

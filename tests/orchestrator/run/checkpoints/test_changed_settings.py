@@ -132,7 +132,8 @@ def test_another_corpus_starts_at_its_beginning(corpus: Path) -> None:
     other.write_text("".join(f"{number:07x}\n" for number in range(300)))
     resolved, told = resume(corpus, f"data.source={other}")
     assert [event.sentence for event in told] == [
-        f"resuming with data.source={other} (was {corpus}): the training goes on with the first sample of this corpus"
+        "resuming with data.source=.../other.txt (was .../numbers.txt): the training goes on with the "
+        "first sample of this corpus"
     ]
     assert samples(resolved, 5, 6) == samples(config(other), 0, 1)
     corpus.write_text(other.read_text())

@@ -1,0 +1,152 @@
+"""Reads the settings of release 0275dc1: their names, their values, and what its configs meant without saying it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from orchestrator.config.run_config import ConfigError
+
+NEW_NAMES = {
+    "model.width": "model.hidden_size",
+    "model.layers": "model.num_layers",
+    "model.heads": "model.num_heads",
+    "model.kv_heads": "model.num_kv_heads",
+    "model.ffn": "model.intermediate_size",
+    "model.recompute": "local.activation_checkpointing",
+    "optimizer.clip": "optimizer.max_grad_norm",
+    "train.microbatches": "train.num_microbatches",
+    "train.sequence": "train.seq_len",
+    "train.in_flight": "train.max_in_flight",
+    "train.keep_every": "train.local_snapshot_interval",
+    "train.lost_stage": "train.on_stage_lost",
+    "layout.devices": "local.data_parallel",
+    "layout.zero": "local.zero_stage",
+    "layout.device": "local.device",
+    "layout.threads": "local.threads",
+    "mesh.host": "mesh.listen",
+    "mesh.bundle": "mesh.invitation_dir",
+    "mesh.spot": "mesh.preemption_notice",
+    "mesh.spot_url": "mesh.preemption_url",
+    "checkpoint.every": "checkpoint.interval",
+    "checkpoint.last": "checkpoint.keep_last",
+    "checkpoint.keep_multiples": "checkpoint.keep_every_n",
+    "checkpoint.history": "checkpoint.first_timeline",
+    "checkpoint.resume_history": "checkpoint.resume_timeline",
+}
+"""Old key -> the key that has its meaning."""
+_REFERENCE = re.compile(r"(?<=\$\{)[\w.]+(?=\})")
+
+
+class OldSettings:
+    """Translates the sources of one config, and collects what the user is told about them."""
+
+    def __init__(self) -> None:
+        self._changes: dict[str, str] = {}
+        """What the user has written -> what to write instead."""
+        self._implied: list[str] = []
+
+    @property
+    def is_old(self) -> bool:
+        """Whether a setting has an old name or value, so that the config was written for that release."""
+        return bool(self._changes)
+
+    def renamed(self, given: Mapping[str, Any], source: str) -> dict[str, Any]:
+        """Return the settings of one source with their new names. Raises ConfigError if two names of one differ."""
+        found: dict[str, Any] = {}
+        for key, value in given.items():
+            new = self._new_name(key)
+            if new != key and str(given.get(new, value)) != str(value):
+                raise ConfigError(
+                    f"{source} has {key}={value} and {new}={given[new]}, two names of one setting. Remove {key}."
+                )
+            found[new] = _REFERENCE.sub(lambda one: self._new_name(one[0]), value) if isinstance(value, str) else value
+        return found
+
+    def _new_name(self, key: str) -> str:
+        if key in NEW_NAMES:
+            self._changes[key] = NEW_NAMES[key]
+        return NEW_NAMES.get(key, key)
+
+    def with_new_values(self, given: Mapping[str, Any]) -> dict[str, Any]:
+        """Return all settings of a config, where values that are out of range today say the same in today's way."""
+        found = dict(given)
+
+        def change(key: str, value: Any, instead: str = "") -> None:
+            self._changes[f"{key}={found.pop(key)}"] = f"{instead or key}={'' if value is None else value}"
+            found[instead or key] = value
+
+        for key in ("checkpoint.resume_commit", "checkpoint.resume_timeline"):
+            if _number(found.get(key)) == -1:
+                change(key, None)
+        if not self.is_old:  # in any other config, the values below are mistakes
+            return found
+        if found.get("checkpoint.resume_commit") is None and found.get("checkpoint.resume_timeline") is not None:
+            change("checkpoint.resume_timeline", None)
+        if _number(found.get("optimizer.max_grad_norm")) < 0:
+            change("optimizer.max_grad_norm", 0)
+        if _number(found.get("layout.max_model_share")) > 1:
+            change("layout.max_model_share", 1)
+        if _number(found.get("train.validation_microbatches")) == 0:
+            change("train.validation_microbatches", 0, "train.validate_every")
+        if _number(found.get("data.vocab_size")) < 257 and found.get("data.tokenizer") != "bpe":  # it has no effect
+            change("data.vocab_size", 257)
+        if "emulate.allow" not in found and any(_is_emulated(key, value) for key, value in found.items()):
+            found["emulate.allow"] = True
+            self.imply("emulate.allow=true, because `tessera train` emulated links too")
+        return found
+
+    def imply(self, sentence: str) -> None:
+        """Note a setting that the config did not need then, with the reason."""
+        self._implied.append(sentence)
+
+    def warning(self) -> str:
+        """Return one line with all that was translated; empty if nothing was."""
+        changes = ", ".join(f"{old} -> {new}" for old, new in self._changes.items())
+        parts = [f"These settings of Tessera 0.1 still work, but are now written otherwise: {changes}."] * self.is_old
+        if self._implied:
+            parts.append(f"To train as then, this run has {'; and '.join(self._implied)}. Add that to the config.")
+        return f"tessera: warning: {' '.join(parts)}\n" if parts else ""
+
+
+def _number(value: Any) -> float:
+    """Return the number in a setting's text; NaN, which no comparison is true for, without one."""
+    try:
+        return float(value)
+    except (TypeError, ValueError, OverflowError):
+        return float("nan")
+
+
+def _is_emulated(key: str, value: Any) -> bool:
+    return key.startswith("emulate.") and bool(value) and _number(value) != 0
+
+
+def renamed_arguments(arguments: Iterable[str]) -> tuple[list[str], str]:
+    """Return `key=value` arguments with their new names, and the warning; for programs that add settings to them."""
+    old, found = OldSettings(), []
+    for argument in arguments:
+        key, equals, value = argument.partition("=")
+        found += [f"{new}{equals}{text}" for new, text in old.renamed({key: value}, "").items()]
+    return found, old.warning()
+
+
+def with_new_names(stored: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, Any]]:
+    """Return the sections of a stored config with today's names."""
+    found: dict[str, dict[str, Any]] = {}
+    for section, values in stored.items():
+        for name, value in values.items():
+            key = f"{section}.{name}"
+            new_section, _, new_name = NEW_NAMES.get(key, key).partition(".")
+            found.setdefault(new_section, {})[new_name] = value
+    return found
+
+
+def with_old_names(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a config that also has each renamed setting under its old name, for programs that read reports."""
+    found = {name: dict(value) if isinstance(value, Mapping) else value for name, value in config.items()}
+    for old, new in NEW_NAMES.items():
+        (section, name), (new_section, new_name) = old.split("."), new.split(".")
+        if section in found and new_name in found.get(new_section, {}):
+            found[section][name] = found[new_section][new_name]
+    return found

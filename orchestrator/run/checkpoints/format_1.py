@@ -1,0 +1,98 @@
+"""The data of a checkpoint in format 1, which has another kind of fingerprint and does not name its tokenizer."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+from checkpoint.catalog import checkpoint_ids
+from checkpoint.format.errors import CheckpointError
+from checkpoint.load import load_manifest
+from checkpoint.storage.atomic_file import atomic_write
+from checkpoint.storage.store import Store
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.data.config import NO_CORPUS, STANDARD_LIBRARY, DataConfig
+from orchestrator.data.corpus.corpus import open_corpus
+from orchestrator.data.corpus.file_search import find_files
+from orchestrator.data.corpus.text import text_documents
+from orchestrator.data.digest import RunningDigest, digest
+from orchestrator.data.tokens.bpe import train_bpe
+from orchestrator.data.tokens.id_store import dtype_for
+from orchestrator.data.tokens.tokenised import cache_folder, open_tokenised
+from orchestrator.data.tokens.tokenizer import Tokenizer
+
+_computed: dict[tuple[str, str], str] = {}
+"""Today's hashes of corpus and tokenizer -> the old one, which costs a pass over the corpus."""
+
+
+def resumes_format_1(config: RunConfig) -> bool:
+    """Whether the checkpoint that a run would resume from has format 1. Why one cannot be read is said later."""
+    settings = config.checkpoint
+    try:
+        store = Store.open(settings.resume)
+        for id in checkpoint_ids(store):
+            is_wanted = settings.resume_commit in (None, id.commit) and settings.resume_timeline in (None, id.timeline)
+            if is_wanted and store.exists(id.manifest):
+                return load_manifest(store, id).version == 1
+    except CheckpointError:
+        return False
+    return False
+
+
+def has_fingerprint(data: DataConfig, seq_len: int, fingerprint: str) -> bool:
+    """Whether release 0275dc1 gave these data this fingerprint. A site without a corpus trusts the others."""
+    return data.source == NO_CORPUS or _of_samples(_of_corpus(data), seq_len, data.holdout) == fingerprint
+
+
+def check_trained_tokenizer(config: RunConfig, saved: Mapping[str, Any]) -> None:
+    """Raise ConfigError unless `bpe` gives the vocabulary that it gave the run whose `data` section is `saved`."""
+    data, seq_len = config.data, config.train.seq_len
+    if not saved.get("tokenizer") == data.tokenizer == "bpe" or not (fingerprint := saved.get("fingerprint")):
+        return
+    data = dataclasses.replace(data, holdout=saved.get("holdout", data.holdout))
+    if has_fingerprint(data, seq_len, fingerprint):
+        return
+    advice = "resume once with the checkpoint's corpus and data.vocab_size, which saves its tokenizer in checkpoint.url"
+    if data.source != STANDARD_LIBRARY and not data.source.startswith("hf:"):
+        tokenizer = train_bpe(_unchanged_text(data.source), data.vocab_size)
+        if _of_samples(_of_tokens(_unchanged_text(data.source), tokenizer), seq_len, data.holdout) == fingerprint:
+            path = cache_folder(data) / f"tokenizer-{tokenizer.fingerprint}.json"
+            with atomic_write(path, 0o644) as file:
+                file.write(tokenizer.dump().encode())
+            advice = f"the checkpoint's run read line ends and encodings unchanged. Set data.tokenizer={path}"
+    raise ConfigError(
+        f"checkpoint.resume: data.tokenizer=bpe with data.source={data.source} is another tokenizer than that of the "
+        f"checkpoint. Token ids would change their meaning: {advice}."
+    )
+
+
+def _unchanged_text(source: str) -> Iterator[bytes]:
+    """Yield the documents of text files with their line ends and byte order marks, as that release read them."""
+    file_system, found = find_files(source)
+    for file in found:
+        with file_system.open(file.path, "rb", compression="infer") as stream:
+            yield from text_documents(stream)
+
+
+def _of_corpus(data: DataConfig) -> str:
+    corpus = open_tokenised(data)
+    key = (corpus.record.fingerprint, corpus.tokenizer.fingerprint)
+    if key not in _computed:
+        _computed[key] = _of_tokens(open_corpus(data), corpus.tokenizer)
+    return _computed[key]
+
+
+def _of_tokens(documents: Iterable[bytes], tokenizer: Tokenizer) -> str:
+    dtype = dtype_for(tokenizer.vocab_size)
+    separator = b"" if tokenizer.separator is None else tokenizer.separator.to_bytes(dtype.itemsize, "little")
+    content, ids = RunningDigest(), RunningDigest()
+    for document in documents:
+        content.add(document)
+        ids.add(tokenizer.encode(document).astype(dtype).tobytes() + separator)
+    definition = tokenizer.dump()
+    return digest(content.hex(), digest("subwords", definition) if definition else "bytes", ids.hex())
+
+
+def _of_samples(corpus: str, seq_len: int, holdout: float) -> str:
+    return digest(corpus, f"{seq_len} {float(holdout)!r}")

@@ -1,0 +1,19 @@
+# The default simulation: four stages with two replicas each, every participant behind an 80 Mbit/s home connection.
+model:
+  preset: tiny-1.5m
+layout:
+  stages: 4
+  replicas: 2
+emulate:
+  up_mbps: 80
+  down_mbps: 80
+  delay_ms: 20
+train:
+  steps: 60
+  microbatches: 16
+  microbatch_size: 8
+  sequence: 128
+  validate_every: 20
+optimizer:
+  lr: 0.004
+  warmup_steps: 8
