@@ -298,14 +298,7 @@ class ParticipantProcess:
         """
         self._polled_at = time.monotonic()
         protocol = self._runtime.protocol if self._runtime is not None else None
-        return PollAnswer(
-            self._log.phase(protocol),
-            self._log.failure(protocol),
-            tuple(record for record in self._log.records if (record.era, record.step) >= (era, step)),
-            tuple(entry for entry in self._log.events if entry[0] > event),
-            self._log.damaged_checkpoint,
-            tuple(proven for proven in self._log.decisions if proven.decision.slot > slot),
-        )
+        return self._log.news(protocol, era, step, event, slot)
 
     def address(self) -> str:
         """Return host:port; empty before it listens."""

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
+from heapq import nlargest
 from typing import Any
 
 from actors.interface.status import Event
@@ -13,6 +14,8 @@ from orchestrator.telemetry.profile.bottleneck import Bottleneck, find_bottlenec
 
 ACTIVITIES = (*WORK, *WAITS, "idle")
 """What the whole time of a participant consists of."""
+MAX_SENDERS = 64
+"""Of a participant's sums by sender, the largest stay: in a long run, senders come and go."""
 MIN_SHORTAGE = 0.3
 """A machine that was short of processors for less of the run does not limit it."""
 
@@ -53,7 +56,11 @@ class RunProfile:
         self._boundary_bytes += sum(record.boundary_bytes.values())
         self._averaging_bytes += record.averaging_bytes
         for name, profile in record.profiles.items():
-            self.participants[name] = add_profiles([self.participants.get(name, StepProfile()), profile])
+            total = add_profiles([self.participants.get(name) or StepProfile(), profile])
+            if len(total.arriving) > 2 * MAX_SENDERS:
+                largest = nlargest(MAX_SENDERS, total.arriving.items(), key=lambda one: one[1])
+                total = replace(total, arriving=dict(largest))
+            self.participants[name] = total
 
     @property
     def bottleneck(self) -> Bottleneck | None:

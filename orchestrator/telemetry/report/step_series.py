@@ -83,6 +83,14 @@ class StepSeries:
             if (figures := StepFigures(*json.loads(line))).era < record.era:
                 self._remove((step, commit), figures)
                 self.steps_lost += figures.trains
+        self._restore_validation(record.step)
+
+    def _restore_validation(self, end: int) -> None:
+        """The validation before a rollback's step is the newest one now, and may have been thinned out."""
+        kept = [step for (step, _), _ in self._validation.items() if step < end]
+        for step, commit, line in self._table.lines_from(kept[-1]) if kept and self._validation.every > 1 else ():
+            if (loss := StepFigures(*json.loads(line)).validation_loss) is not None:
+                self._validation.put((step, commit), loss)
 
     def _remove(self, key: Key, figures: StepFigures) -> None:
         self._table.delete(*key)

@@ -39,7 +39,7 @@ class StepFigures(NamedTuple):
             record.era,
             not validates_only(record),
             finite(record.loss),
-            finite(record.validation_loss),
+            record.validation_loss,
             record.tokens,
             finite(record.seconds) or 0.0,
             record.averaging_bytes,

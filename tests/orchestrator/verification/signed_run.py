@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -37,11 +37,13 @@ class SignedRun:
         folder: to write to; keys are below it.
         lie: changes a decision before the participants sign it.
         silent: names of participants that sign no receipts.
+        plan: makes other decisions than those of three steps, given the members.
     """
 
     folder: Path
     lie: Change = _same
     silent: tuple[str, ...] = ()
+    plan: Callable[[tuple[Voter, ...]], Iterable[Decision]] | None = None
     keys: dict[str, Identity] = field(default_factory=dict)
 
     def write(self) -> Path:
@@ -79,6 +81,8 @@ class SignedRun:
     def _decisions(self, proofs: dict[str, DecisionProofs]) -> list[Decision]:
         members = tuple(replace(member, generation=1) for member in self.genesis.view.members)
         made = [Decision(1, 1, members, 0)]
+        if self.plan is not None:
+            return [*made, *self.plan(members)]
         for step in range(STEPS):
             names = {member.name: member.stage for member in members}
             record = commit_record(step, counted=COUNTED, stages=names, slot=step + 2, tokens=400, view=1)
