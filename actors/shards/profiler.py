@@ -18,7 +18,7 @@ from actors.steps.pipeline.schedules import schedule_of
 from actors.transport.emulation.shaping import Bucket
 from actors.transport.links.busy_time import TransferTime
 from actors.transport.wire.values import LinkInfo
-from sharding.plan.flops import BACKWARD_COST, forward_flops
+from sharding.plan.flops import BACKWARD_COST, backward_cost, forward_flops
 
 PASSES = {
     JobKind.FORWARD: 1,
@@ -83,6 +83,7 @@ class StepProfiler:
         self._links, self._clock = links or NoLinks(), clock
         self._up, self._down = spec.emulate.up_mbps, spec.emulate.down_mbps
         self._peak_flops = self._job_flops = self._flops = 0.0
+        self._passes: dict[JobKind, float] = dict(PASSES)
         self._began: float | None = None
         """When the present profile began; None before the first job."""
         self._settled_at = self._transfers = 0.0
@@ -111,6 +112,8 @@ class StepProfiler:
         """New shards are built, which count from zero."""
         self._peak_flops = peak_flops
         self._job_flops = float(spec.train.microbatch_size * forward_flops(spec.model, spec.stage, spec.train.seq_len))
+        backward = backward_cost(spec.model, spec.stage, spec.train.seq_len)
+        self._passes |= {JobKind.BACKWARD: backward, JobKind.LOSS: 1 + backward}
         self._times = self._reported = ShardTimes()
 
     @contextmanager
@@ -147,7 +150,7 @@ class StepProfiler:
 
     def computed(self, job: Job, result: JobResult) -> None:
         """A job has ended."""
-        self._flops += self._job_flops * PASSES[job.kind]
+        self._flops += self._job_flops * self._passes[job.kind]
         self._times = result.times
         if self._timeline is not None:
             now = self._clock()

@@ -11,6 +11,7 @@ from checkpoint.storage.user_folders import absolute_path
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NAMED_SOURCES, is_hub_name
 from sharding.local_config import LocalConfig
+from sharding.pretrained.hub import is_folder
 
 JOB_FILES = "runtime_resources"
 """Ray unpacks the working folder of a job below a folder of this name, which all users of the machine can read. It
@@ -25,6 +26,7 @@ def with_absolute_paths(config: RunConfig) -> RunConfig:
     data, mesh, telemetry, checkpoint = config.data, config.mesh, config.telemetry, config.checkpoint
     absolute = dataclasses.replace(
         config,
+        model=dataclasses.replace(config.model, pretrained=_absolute_model(config.model.pretrained)),
         data=dataclasses.replace(
             data,
             source=_absolute_corpus(data.source),
@@ -57,6 +59,11 @@ def _absolute_corpus(source: str) -> str:
     if source in ("", *NAMED_SOURCES) or source.startswith(("hf:", "file:///")) or (path := local_path(source)) is None:
         return source
     return path if os.path.isabs(path) else os.path.normpath(os.path.join(absolute_path(".", "working folder"), path))
+
+
+def _absolute_model(source: str) -> str:
+    """Return `model.pretrained` with an absolute path if it is a folder."""
+    return str(absolute_path(source, "model.pretrained")) if is_folder(source) else source
 
 
 def _absolute_offload(local: LocalConfig) -> LocalConfig:

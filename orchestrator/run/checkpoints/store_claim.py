@@ -29,7 +29,7 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.checkpoints.saved_tokenizer import save_tokenizer
 from orchestrator.run.local.run_claim import is_under_way
 from orchestrator.telemetry.format.text import size
-from sharding.plan.presets import parameter_count
+from sharding.plan.partition import trained_parameters, whole_stage
 
 
 @contextlib.contextmanager
@@ -80,7 +80,7 @@ def _claim(config: RunConfig) -> RunClaim:
 def _check_room(store: Store, config: RunConfig) -> None:
     """Raise StoreError if not even one checkpoint fits on the disk."""
     averages = {"adamw": 2, "muon": 1}.get(config.optimizer.name, int(config.optimizer.momentum > 0))
-    needed, free = 4 * (1 + averages) * parameter_count(config.model), store.free_bytes()
+    needed, free = 4 * (1 + averages) * trained_parameters(config.model, whole_stage(config.model)), store.free_bytes()
     if free is not None and free < needed:
         raise StoreError(f"a checkpoint takes {size(needed)}, but its disk has only {size(free)} left.")
 

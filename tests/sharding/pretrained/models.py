@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-import dataclasses
 from functools import cache
 
 import pytest
 import torch
 import transformers
-from peft import LoraConfig, get_peft_model
 
+from orchestrator.benchmarks.finetune.peer import their_model as their_model
+from orchestrator.benchmarks.finetune.peer import train
+from orchestrator.benchmarks.finetune.peer import trainable as trainable
 from sharding.config import ModelConfig
-from sharding.model.initial_values import initial_value
-from sharding.model.stage import whole_model
-from sharding.plan.lr_schedule import learning_rate
 from sharding.pretrained.families import model_settings
 from sharding.pretrained.files import WeightFiles
 from sharding.pretrained.hub import PretrainedError, model_file
-from sharding.pretrained.names import hub_name, is_adapter
 
 SIZES = {
     "vocab_size": 320,
@@ -60,47 +57,9 @@ def model_config(source, **settings):
     return ModelConfig(pretrained=source, pretrained_hash=pin, **model_settings(source, "") | settings)
 
 
-def their_model(source):
-    """Return a saved model as transformers loads it, in fp32."""
-    transformers.logging.disable_progress_bar()
-    return transformers.AutoModelForCausalLM.from_pretrained(source, dtype=torch.float32)
-
-
-def trainable(model: ModelConfig, seed: int):
-    """Return transformers' model as Tessera trains it: untied, or with peft's adapters, which begin as ours."""
-    theirs = their_model(model.pretrained)
-    if not model.lora_rank:
-        theirs.lm_head.weight = torch.nn.Parameter(theirs.lm_head.weight.detach().clone())
-        return theirs
-    targets = "all-linear" if model.lora_targets == ["all-linear"] else model.lora_targets
-    theirs = get_peft_model(theirs, LoraConfig(r=model.lora_rank, lora_alpha=model.lora_alpha, target_modules=targets))
-    adapters = {name.replace(".default", ""): one for name, one in theirs.named_parameters() if one.requires_grad}
-    for name, one in whole_model(dataclasses.replace(model, pretrained=""), seed, "meta").named_parameters():
-        if is_adapter(name):
-            adapters.pop(hub_name(name)).data.copy_(initial_value(model, seed, name, one.shape))
-    assert not adapters
-    return theirs
-
-
 def their_losses(theirs, optimizer, batches):
     """Train with torch's AdamW; return the loss of each batch of (ids, labels). A label of -100 does not count."""
-    trained = [one for one in theirs.parameters() if one.requires_grad]
-    groups = [
-        {"params": [one for one in trained if one.ndim > 1], "weight_decay": optimizer.weight_decay},
-        {"params": [one for one in trained if one.ndim == 1], "weight_decay": 0.0},
-    ]
-    updates = torch.optim.AdamW(groups, betas=(optimizer.beta1, optimizer.beta2), eps=optimizer.eps)
-    losses = []
-    for step, (ids, labels) in enumerate(batches):
-        loss = theirs(input_ids=ids, labels=labels).loss
-        loss.backward()
-        torch.nn.utils.clip_grad_norm_(trained, optimizer.max_grad_norm or torch.inf)
-        for group in updates.param_groups:
-            group["lr"] = learning_rate(optimizer, step, len(batches))
-        updates.step()
-        updates.zero_grad()
-        losses.append(loss.item())
-    return losses
+    return list(train(theirs, optimizer, [[(ids[:, :-1], labels[:, 1:])] for ids, labels in batches]))
 
 
 @cache

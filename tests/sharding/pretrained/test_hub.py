@@ -1,0 +1,196 @@
+"""Models from a Hub, which is a server of the test, and from folders: what is fetched, and what is refused."""
+
+from __future__ import annotations
+
+import dataclasses
+import errno
+import hashlib
+import json
+import shutil
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+from huggingface_hub import constants, file_download
+
+from orchestrator.config.loading import config_hash, load
+from orchestrator.config.run_config import ConfigError
+from orchestrator.run.pretrained_start import fetch_weights, pinned, start_lines
+from sharding.model.stage import build_stage, whole_model
+from sharding.plan.partition import partition
+from sharding.pretrained.hub import PretrainedError
+from tests.sharding.pretrained.models import save_model
+
+pytestmark = pytest.mark.slow
+COMMIT = "c0" * 20
+LAYOUT = ["layout.stages=2", "layout.max_model_share=1"]
+
+
+@pytest.fixture(scope="module")
+def saved(tmp_path_factory):
+    return Path(save_model(tmp_path_factory.mktemp("model"), "smollm2", shard_size="20KB"))
+
+
+@pytest.fixture
+def folder(saved, tmp_path):
+    return Path(shutil.copytree(saved, tmp_path / "model"))
+
+
+@pytest.fixture
+def hub(saved, tmp_path, monkeypatch):
+    """Serves the model as owner/tiny and refuses owner/gated. It is the list of the files that were downloaded."""
+    downloads = []
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_HEAD(self):
+            _, _, model, _, revision, name = [*self.path.split("/", 5), *[""] * 5][:6]
+            error = {"tiny": "", "gated": "GatedRepo"}.get(model, "RepoNotFound")
+            error = error or ("" if revision in ("main", COMMIT) else "RevisionNotFound")
+            error = error or ("" if (saved / name).is_file() else "EntryNotFound")
+            data = b"" if error else (saved / name).read_bytes()
+            self.send_response({"": 200, "GatedRepo": 401}.get(error, 404))
+            headers = {"X-Error-Code": error} if error else {"ETag": f'"{hashlib.sha256(data).hexdigest()}"'}
+            for key, value in (headers | {"X-Repo-Commit": COMMIT, "Content-Length": str(len(data))}).items():
+                self.send_header(key, value)
+            self.end_headers()
+            return name, data
+
+        def do_GET(self):
+            name, data = self.do_HEAD()
+            downloads.append(name)
+            self.wfile.write(data)
+
+        def log_message(self, *_):
+            pass
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        url = f"http://127.0.0.1:{server.server_port}"
+        monkeypatch.setattr(constants, "ENDPOINT", url)
+        monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", url + "/{repo_id}/resolve/{revision}/{filename}")
+        monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
+        monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
+        monkeypatch.setattr(constants, "HF_HUB_DISABLE_IMPLICIT_TOKEN", True)
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        yield downloads
+        server.shutdown()
+
+
+def start(source, *settings):
+    return pinned(load(None, [f"model.pretrained={source}", *LAYOUT, *settings]))
+
+
+def change_config(folder, **changes):
+    path = folder / "config.json"
+    path.write_text(json.dumps(json.loads(path.read_text()) | changes))
+
+
+def test_the_launcher_downloads_no_weights_and_a_stage_only_the_files_with_its_tensors(hub, saved):
+    model = start("owner/tiny").model
+    assert model.revision == COMMIT and not [name for name in hub if name.endswith(".safetensors")]
+    build_stage(model, partition(model, 2)[0], 0)
+    index = json.loads((saved / "model.safetensors.index.json").read_text())["weight_map"]
+    needed = {file for name, file in index.items() if name.startswith(("model.embed", "model.layers.0."))}
+    assert {name for name in hub if name.endswith(".safetensors")} == needed != set(index.values())
+
+
+def test_a_folder_and_the_hub_are_the_same_model_and_a_cached_one_needs_no_network(hub, folder, monkeypatch):
+    from_hub = start("owner/tiny", "data.tokenizer=bytes")
+    assert config_hash(from_hub) == config_hash(start(folder, "data.tokenizer=bytes"))
+    fetch_weights(from_hub)
+    monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
+    assert start("owner/tiny", "data.tokenizer=bytes") == from_hub
+    whole_model(from_hub.model, 0)
+
+
+def test_a_file_that_differs_from_that_of_the_run_is_refused(folder):
+    model = start(folder).model
+    path = sorted(folder.glob("*.safetensors"))[-1]
+    path.write_bytes(path.read_bytes()[:-1] + b"\x3e")
+    with pytest.raises(PretrainedError, match=f"{path.name} of the model .* is not the file that the run has started"):
+        whole_model(model, 0)
+    assert start(folder).model.pretrained_hash != model.pretrained_hash
+
+
+@pytest.mark.parametrize(
+    ("settings", "sentence"),
+    [
+        (["owner/gated"], "is gated: accept its terms .* HF_TOKEN"),
+        (["owner/other"], "the Hub gives no model of this name"),
+        (["owner/tiny", "model.revision=v2"], "has no revision v2"),
+        (["./no/such/folder"], "neither a folder of this machine nor a name"),
+        (["owner/tiny", "model.hidden_size=64"], "model.hidden_size=64, but the model owner/tiny has 32"),
+        (["owner/tiny", "model.preset=1b"], "Leave model.preset=1b out"),
+        (["owner/tiny", "model.lora_rank=2", "model.lora_targets=lm_head"], "must name some of q_proj"),
+        (["", "model.lora_rank=2"], "model.lora_rank needs model.pretrained"),
+    ],
+)
+def test_a_model_that_cannot_be_had_is_one_sentence(hub, settings, sentence):
+    with pytest.raises(ConfigError, match=sentence) as refused:
+        start(*settings)
+    assert "\n" not in str(refused.value)
+
+
+def test_a_missing_network_and_a_full_disk_are_named(hub, monkeypatch):
+    config = start("owner/tiny")
+
+    def full(*_, **__):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(file_download, "http_get", full)
+    with pytest.raises(ConfigError, match="is too full for the model owner/tiny: make room, or set HF_HOME"):
+        fetch_weights(config)
+
+    def unreachable(*_, **__):
+        raise OSError(errno.ENETUNREACH, "Network is unreachable")
+
+    monkeypatch.setattr(file_download, "get_hf_file_metadata", unreachable)
+    with pytest.raises(ConfigError, match=r"cannot be downloaded \(.*Network is unreachable\): check the network"):
+        start("owner/another")
+
+
+@pytest.mark.parametrize(
+    ("changes", "sentence"),
+    [
+        ({"model_type": "gpt2"}, "its type is 'gpt2', and Tessera has Llama"),
+        ({"architectures": ["LlamaForSequenceClassification"]}, "no LlamaForCausalLM"),
+        ({"quantization_config": {"bits": 4}}, "its weights are quantised"),
+        ({"attention_bias": True}, "its attention_bias is True"),
+        ({"hidden_act": "gelu"}, "its hidden_act is 'gelu'"),
+        ({"rope_scaling": {"type": "dynamic", "factor": 2}}, "its rope scaling is 'dynamic'"),
+        ({"hidden_size": "wide"}, "no number above 0 for hidden_size"),
+        ({"model_type": "mistral", "architectures": None, "sliding_window": 64}, "train.seq_len=128 to at most 64"),
+    ],
+)
+def test_a_model_that_would_compute_otherwise_here_is_refused(folder, changes, sentence):
+    change_config(folder, **changes)
+    with pytest.raises(ConfigError, match=sentence):
+        start(folder, "train.seq_len=128")
+
+
+def test_a_config_of_transformers_4_and_a_window_that_is_off_are_read(folder):
+    scaling = {"rope_type": "llama3", "factor": 32, "low_freq_factor": 1, "high_freq_factor": 4}
+    change_config(folder, rope_parameters=None, rope_theta=500000, rope_scaling=scaling)
+    change_config(folder, model_type="qwen2", architectures=None, sliding_window=8, use_sliding_window=False)
+    model = start(folder).model
+    assert (model.rope_theta, model.rope_scaling, model.rope_factor, model.sliding_window) == (5e5, "llama3", 32, 0)
+
+
+def test_weights_that_do_not_fit_their_config_are_named(folder):
+    model = dataclasses.replace(start(folder).model, pretrained_hash="")
+    with pytest.raises(PretrainedError, match=r"has no tensor model.layers.0.self_attn.q_proj.bias"):
+        whole_model(dataclasses.replace(model, family="qwen2"), 0)
+    with pytest.raises(PretrainedError, match=r"of shape \(48, 32\), but its config.json says \(50, 32\)"):
+        whole_model(dataclasses.replace(model, intermediate_size=50), 0)
+    sorted(folder.glob("*.safetensors"))[0].write_text("version https://git-lfs.github.com/spec/v1\n")
+    with pytest.raises(PretrainedError, match="git lfs pull"):
+        whole_model(model, 0)
+
+
+def test_defaults_suit_fine_tuning_and_the_start_says_what_is_trained(folder):
+    full, lora = start(folder, "train.steps=200", "mesh.profile=wan"), start(folder, "model.lora_rank=4")
+    assert (full.optimizer.lr, full.optimizer.warmup_steps, lora.optimizer.lr) == (2e-5, 10, 2e-4)
+    assert (full.codec.name, full.codec.forward, full.data.tokenizer) == ("quantized", "int8", str(folder))
+    assert start(folder, "optimizer.lr=0.003").optimizer.lr == 0.003
+    assert "They are untied" in " ".join(start_lines(full))
+    assert "LoRA of rank 4 trains 896 beside q_proj, v_proj" in " ".join(start_lines(lora))
