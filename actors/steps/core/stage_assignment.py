@@ -44,6 +44,8 @@ def held_by(decision: Decision, peer: str) -> set[int]:
 
 def groups_error(setup: StepSetup, before: Decision, after: Decision) -> str:
     """Why a decision must not be accepted, if it gives a group of tickets more than one share; else empty."""
+    if after.assignments == before.assignments:  # as in every commit, and there may be thousands
+        return ""
     for peer in after.tickets.values():
         if after.assignments.get(peer) != before.assignments.get(peer) and not allowed(setup, held_by(after, peer)):
             return f"the group of peer {peer[:12]} would have held more of the model than one participant may"
@@ -61,6 +63,8 @@ def assignments_error(
     setup: StepSetup, before: Mapping[str, tuple[int, ...]], after: Mapping[str, tuple[int, ...]]
 ) -> str:
     """Why a decision with this log must not be accepted; empty if it may be."""
+    if after == before:
+        return ""
     for peer, held in before.items():
         if after.get(peer, ())[: len(held)] != held:
             return f"the assignments of peer {peer[:12]} would be forgotten"
@@ -72,6 +76,8 @@ def assignments_error(
 
 def tickets_error(before: Mapping[str, str], after: Mapping[str, str]) -> str:
     """Why a decision with these tickets must not be accepted; empty if it may be. A ticket is for one participant."""
+    if after == before:
+        return ""
     reused = next((ticket for ticket, peer in before.items() if after.get(ticket) != peer), None)
     return "" if reused is None else f"ticket {reused[:12]} would be used again"
 

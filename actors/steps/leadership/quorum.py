@@ -59,8 +59,8 @@ class Quorum(Part):
     def decided(self, change: DecisionChange) -> None:
         """Voters stay removed until a decision takes them out of the view, or a quorum can be reached with them."""
         context, view = self._context, self._context.view
-        stay = {member.peer_id for member in view.members if member in change.view_before.members}
-        stay &= change.view_before.removed
+        before = change.view_before
+        stay = {peer for peer in before.removed if view.member(peer) and view.member(peer) == before.member(peer)}
         if not context.has_quorum:
             context.paxos.remove_voters(frozenset(stay))
         if not context.view.removed:

@@ -148,8 +148,8 @@ class DecisionLog(Part):
         if decision.members != known.members or decision.assignments != known.assignments:
             context.times.changed_step, context.times.changed_at = decision.step, context.now
         if decision.view_number != known.view_number and known.view_number > 0:
-            left = tuple(member.name for member in known.members if member not in decision.members)
-            joined = tuple(member.name for member in decision.members if member not in known.members)
+            left = tuple(one.name for one in known.members if decision.view.member(one.peer_id) != one)
+            joined = tuple(one.name for one in decision.members if known.view.member(one.peer_id) != one)
             context.notify(ViewChanged(decision.view_number, len(decision.members), left, joined))
 
     def _note_rollback(self, decision: Decision) -> None:

@@ -14,6 +14,8 @@ from actors.steps.pipeline.stage_worker import StageWorker
 
 MOST_TOLD = 16
 """Unusable checkpoints that a report lists."""
+FEW_PEERS = 8
+"""Among more, a joiner does not ask all again whenever a link forms, which would ask each once for every other."""
 
 
 class SelfReport(Part):
@@ -60,9 +62,14 @@ class SelfReport(Part):
 
     def peer_up(self, peer: str) -> None:
         """The leader may have missed the last report; a member may let this participant in."""
-        if self._context.peers.presumed and self._context.timeouts.is_running(("join",)):
-            return  # the timer asks all members of a large mesh; this would ask each of them once for every other
-        if not self._context.paxos.is_voter or self._context.view.member(peer) is not None:
+        context = self._context
+        asking = context.timeouts.is_running(("join",))
+        if asking and context.peers.presumed:
+            return  # the timer asks all members of a mesh whose links form on demand
+        if asking and len(context.peers.reachable) > FEW_PEERS and (request := self._request()) is not None:
+            for to in sorted({peer, context.leader.peer_id} & context.peers.reachable - {context.me.peer_id}):
+                context.send(to, request)
+        elif not context.paxos.is_voter or context.view.member(peer) is not None:
             self.send()
 
     def peer_lost(self, peer: str) -> None:
@@ -108,17 +115,20 @@ class SelfReport(Part):
     def request_admission(self) -> None:
         """Ask all participants for a vote, or for a stage first, and again after a heartbeat."""
         context = self._context
-        if context.paxos.is_voter or context.finished or (context.process.leaving and not self.needed):
-            return
-        context.timeouts.after(context.now, ("join",), context.setup.heartbeat_s, "")
-        if context.step >= 0 and context.me.peer_id not in context.decision.assignments:
-            self._request_stage()
-            return
-        if context.me.stage < 0:
-            context.send_reachable(DecisionRequest(context.decision.slot))
-            return
-        message = AdmissionRequest(context.decision.slot, context.me.name, context.me.stage, self.report())
-        context.send_reachable(message)
+        if (request := self._request()) is not None:
+            context.timeouts.after(context.now, ("join",), context.setup.heartbeat_s, "")
+            context.send_reachable(request)
+
+    def _request(self) -> StageRequest | DecisionRequest | AdmissionRequest | None:
+        """Return what this participant has to ask for next; None if it wants no vote."""
+        context, me, process = self._context, self._context.me, self._context.process
+        slot = context.decision.slot
+        if context.paxos.is_voter or context.finished or (process.leaving and not self.needed):
+            return None
+        if context.step >= 0 and me.peer_id not in context.decision.assignments:
+            config = context.setup.config_hash
+            return StageRequest(slot, me.generation, me.name, me.stage, process.memory, config, process.spare)
+        return DecisionRequest(slot) if me.stage < 0 else AdmissionRequest(slot, me.name, me.stage, self.report())
 
     @property
     def needed(self) -> bool:
@@ -126,22 +136,6 @@ class SelfReport(Part):
         not."""
         context = self._context
         return context.held.commit >= 0 and not [m for m in context.view.replicas(context.me.stage) if m != context.me]
-
-    def _request_stage(self) -> None:
-        """Ask all participants for a stage."""
-        context, me = self._context, self._context.me
-        slot, config = context.decision.slot, context.setup.config_hash
-        context.send_reachable(
-            StageRequest(
-                slot,
-                me.generation,
-                me.name,
-                me.stage,
-                context.process.memory,
-                config,
-                context.process.spare,
-            )
-        )
 
     @on_message(RequestDenied)
     def denied(self, peer: str, message: RequestDenied) -> None:

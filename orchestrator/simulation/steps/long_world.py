@@ -34,7 +34,8 @@ from actors.transport.wire.errors import WireError
 from orchestrator.simulation.steps.world import StepWorld
 from orchestrator.simulation.world import DOWN, Node
 
-STAGES = 4
+REPLICAS = 6
+"""Of a stage, guests included."""
 MAX_OUT_S = 120.0
 """A participant that has no vote this long after it came has stayed out."""
 FORGOTTEN_S = 20.0
@@ -69,9 +70,10 @@ class LongWorld(StepWorld):
     def __init__(self, seed: int, size: Size, folder: Path) -> None:
         self._size, self._folder, self._registry = size, folder, build_registry()
         self._max_guests = size.members // 3
-        founders = size.members - self._max_guests
+        founders, stages = size.members - self._max_guests, size.members // REPLICAS
         self._encoded: dict[object, object] = {}
         """Large messages that the encoder has taken lately. Each is kept, so that no other object gets its id."""
+        self._last_encoded: object = None
         self._guests: deque[Node[StepProtocol]] = deque()
         self._coming: dict[Node[StepProtocol], float] = {}
         """Participants without a vote -> when they came."""
@@ -82,11 +84,11 @@ class LongWorld(StepWorld):
         self._longest_out_s = 0.0
         super().__init__(
             seed,
-            [len(range(stage, founders, STAGES)) for stage in range(STAGES)],
+            [len(range(stage, founders, stages)) for stage in range(stages)],
             make=partial(StepProtocol, profile=lambda: StepProfile(1.0)),  # type: ignore[arg-type]
-            compute_s=1.0,
+            compute_s=0.1,
             steps=size.steps,
-            num_microbatches=size.members // 2,
+            num_microbatches=REPLICAS,
             max_in_flight=8,
             validate_every=0,
             max_share=0.5,
@@ -190,7 +192,8 @@ class LongWorld(StepWorld):
             self.restart(node, memory=True)
         away = self._size.away
         if step > self._absences * away // 2 + 2 and step + away <= self._last_change and len(self._away) < 2:
-            replicas = [self.nodes[one.peer_id] for one in self.members if one.stage == self._absences % STAGES]
+            stage = self._absences % self.setup.stages
+            replicas = [self.nodes[one.peer_id] for one in self.members if one.stage == stage]
             node = self.kernel.rng.choice([one for one in replicas if one is not self._witness])
             self._absences += 1
             self._away[node] = step + away
@@ -246,8 +249,9 @@ class LongWorld(StepWorld):
         key: object = id(message)
         if isinstance(message, Decided):  # many participants give a newcomer the same answer
             key = (message.decision.slot, *(one.decision.slot for one in message.earlier or ()))
-        if key in self._encoded:
+        if key in self._encoded or message is self._last_encoded:
             return
+        self._last_encoded = message
         try:
             nbytes = len(self._registry.encode(message))
         except WireError as error:
@@ -273,8 +277,8 @@ def main() -> int:
         parser.add_argument(f"--{field.name.replace('_', '-')}", type=int, default=field.default)
     given = vars(parser.parse_args())
     seed, size = given.pop("seed"), Size(**given)
-    if size.members < 3 * STAGES or size.steps < 40 or min(size.keys, size.away, size.checkpoint_interval) < 1:
-        parser.error(f"a long world needs {3 * STAGES} members, 40 steps, and 1 or more of all else")
+    if size.members < 2 * REPLICAS or size.steps < 40 or min(size.keys, size.away, size.checkpoint_interval) < 1:
+        parser.error(f"a long world needs {2 * REPLICAS} members, 40 steps, and 1 or more of all else")
     with tempfile.TemporaryDirectory() as folder:
         seen = LongWorld(seed, size, Path(folder)).play(progress=True)
     sys.stdout.write(json.dumps({**seen, "processor_s": round(time.process_time())}, indent=2) + "\n")
