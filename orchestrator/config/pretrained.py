@@ -5,6 +5,7 @@ from __future__ import annotations
 from orchestrator.config.given import Given
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.validation import validated
+from sharding.codecs.formats import FULL_WIDTH_RATIO
 from sharding.config import ModelConfig
 from sharding.pretrained.families import model_settings
 from sharding.pretrained.files import commit_of
@@ -13,6 +14,8 @@ from sharding.pretrained.hub import PretrainedError
 FULL_RATE, LORA_RATE = 2e-5, 2e-4
 """Usual peak learning rates. The default of a training from scratch would erase what the model knows."""
 WARMUP_SHARE, MAX_WARMUP_STEPS = 0.05, 100
+TRANSFORM_RATIO = 4.0
+"""The default of a training from scratch would replace most channels of the model."""
 CHANGEABLE = ("model.rope_", "model.norm_eps", "model.pad_token_id")
 """Settings of the model with which its weights still fit, such as YaRN for longer texts."""
 
@@ -41,6 +44,7 @@ def with_pretrained(config: RunConfig, given: Given) -> RunConfig:
     defaults: Given = {
         "optimizer.lr": LORA_RATE if model.lora_rank else FULL_RATE,
         "optimizer.warmup_steps": min(MAX_WARMUP_STEPS, round(WARMUP_SHARE * config.train.steps)),
+        "codec.ratio": TRANSFORM_RATIO,
     }
     if given.get("data.tokenizer", model.pretrained) == model.pretrained:
         defaults |= {"data.tokenizer": model.pretrained}
@@ -58,3 +62,19 @@ def check_pretrained(config: RunConfig) -> None:
             f"The model attends only to the last {model.sliding_window} tokens, and Tessera has no sliding window: set "
             f"train.seq_len={length} to at most {model.sliding_window}."
         )
+    if model.pretrained or model.pretrained_hash:
+        _check_ratios(config)
+
+
+def _check_ratios(config: RunConfig) -> None:
+    for number in range(config.layout.stages - 1):
+        codec = config.codec.at(number)
+        if codec.name == "transform" and codec.ratio > FULL_WIDTH_RATIO:
+            key = (
+                "codec.ratio" if codec.ratio == config.codec.ratio else f"codec.overrides: boundary-{number} has ratio"
+            )
+            raise ConfigError(
+                f"{key}={codec.ratio:g}, which is too much for pretrained weights: they need all their channels, and "
+                f"with so few bits the model loses what it knows. Set it to at most {FULL_WIDTH_RATIO}, or use "
+                "codec.name=quantized."
+            )

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, RunLayout
 from orchestrator.planning.machines.participant import PlannedParticipant
+from sharding.codecs.formats import Direction, message_format
 from sharding.config import CodecConfig
 
 LARGER_STEPS = 4
@@ -31,12 +32,15 @@ def setting_changes(
     """Return what other settings would do to the speed of a layout."""
     before = _seconds(config, participants, layout)
     found = []
+    transforms = [("codec.name=transform", CodecConfig("transform"), "the model learns less from a token")]
+    if config.model.pretrained or config.model.pretrained_hash:
+        transforms = [("codec.name=transform", CodecConfig("transform", ratio=4), "a little more loss")]
     for settings, codec, effect in (
         ("codec.name=dense", CodecConfig("dense"), "activations and gradients are exact"),
         ("codec.name=quantized", CodecConfig("quantized"), "nearly the same loss as with dense"),
-        ("codec.name=transform", CodecConfig("transform"), "the model learns less from a token, see docs/codecs.md"),
+        *((settings, codec, f"{effect}, see docs/codecs.md") for settings, codec, effect in transforms),
     ):
-        if layout.stages > 1 and codec != dataclasses.replace(config.codec, overrides=[]):
+        if layout.stages > 1 and not _is_used(codec, config):
             after = _seconds(dataclasses.replace(config, codec=codec), participants, layout)
             found.append(SettingChange(settings, effect, before / after))
     number = LARGER_STEPS * layout.num_microbatches
@@ -47,6 +51,11 @@ def setting_changes(
     settings = f"train.num_microbatches={number}"
     found.append(SettingChange(settings, "fewer updates for the same tokens", LARGER_STEPS * before / after))
     return found
+
+
+def _is_used(codec: CodecConfig, config: RunConfig) -> bool:
+    used = config.codec
+    return all(message_format(codec, config.model, way) == message_format(used, config.model, way) for way in Direction)
 
 
 def _seconds(config: RunConfig, participants: Sequence[PlannedParticipant], layout: RunLayout) -> float:
