@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum
@@ -47,11 +48,18 @@ class CatalogEntry:
     """A sentence for each problem; it names the file, and with it stage and part."""
 
 
-def catalog(store: Store, *, deep: bool = False) -> list[CatalogEntry]:
-    """Return all checkpoints, newest first. `deep` verifies every byte. Raises StoreError."""
-    found = [inspect(store, id, deep=deep) for id in checkpoint_ids(store)]
-    manifests = [one.manifest for one in found]
-    return [_with_loss_judged(one, manifests[place:]) for place, one in enumerate(found, 1)]
+def catalog(store: Store, *, deep: bool = False, ids: Sequence[CheckpointId] | None = None) -> list[CatalogEntry]:
+    """Return all checkpoints, or those of `ids`, newest first. `deep` verifies every byte. Raises StoreError."""
+    found = []
+    lowest: dict[str, tuple[float, Manifest]] = {}  # by their data, of the checkpoints so far
+    for id in reversed(checkpoint_ids(store) if ids is None else ids):
+        entry = inspect(store, id, deep=deep)
+        found.append(_with_loss_judged(entry, [manifest for _, manifest in lowest.values()]))
+        if (manifest := entry.manifest) is not None and manifest.loss is not None:
+            data = repr(manifest.data_position.get("fingerprint"))
+            if manifest.loss < lowest.get(data, (math.inf,))[0]:
+                lowest[data] = (manifest.loss, manifest)
+    return found[::-1]
 
 
 def checkpoint_ids(store: Store) -> list[CheckpointId]:

@@ -9,9 +9,12 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
-from checkpoint.catalog import CatalogEntry, CheckpointState, catalog
+from checkpoint.catalog import CatalogEntry, CheckpointState, catalog, checkpoint_ids
 from checkpoint.format.names import CheckpointId
 from checkpoint.storage.store import Store
+
+MAX_COMPARED = 16
+"""Checkpoints that are kept for ever, beyond `keep_last`, which a run still reads to compare losses or to roll back."""
 
 
 @dataclass(frozen=True)
@@ -37,6 +40,17 @@ class CleanupResult:
     """Unfinished checkpoints that were deleted."""
     undeletable: tuple[CheckpointId, ...]
     """Checkpoints whose manifest the store still has after its deletion, so their files were not deleted."""
+
+
+def recent_catalog(store: Store, policy: RetentionPolicy) -> list[CatalogEntry]:
+    """Return the catalog without the old ones of those that stay for ever, so that its cost does not grow with a run.
+
+    Raises StoreError.
+    """
+    ids, every = checkpoint_ids(store), 0 if policy.max_age_s else policy.keep_every_n
+    for_ever = [id for id in ids if every and id.commit % every == 0]
+    old = set(for_ever[max(1, policy.keep_last) + MAX_COMPARED :])
+    return catalog(store, ids=[id for id in ids if id not in old])
 
 
 def outdated(found: Sequence[CatalogEntry], policy: RetentionPolicy, now: float) -> list[CheckpointId]:
@@ -79,7 +93,7 @@ def clean_up(
 
     Raises StoreError; some checkpoints may be deleted already.
     """
-    found = catalog(store, deep=deep)
+    found = catalog(store, deep=True) if deep else recent_catalog(store, policy)
     removed, kept_back = [], []
     for id in outdated(found, policy, now):
         if id in busy:

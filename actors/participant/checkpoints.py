@@ -17,13 +17,13 @@ from actors.run_events.checkpoints import CheckpointCompleted, CheckpointsNotLis
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.core import effects, events
 from actors.steps.protocol import StepProtocol
-from checkpoint.catalog import CheckpointState, catalog
+from checkpoint.catalog import CheckpointState
 from checkpoint.commit import commit
 from checkpoint.format.errors import StoreError
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.receipts import StageReceipt
-from checkpoint.retention import RetentionPolicy, clean_up
+from checkpoint.retention import RetentionPolicy, clean_up, recent_catalog
 from checkpoint.storage.claim_lease import RENEWAL_S, is_owner, renew
 from checkpoint.storage.retry import PATIENT
 from checkpoint.storage.run_claims import check_writable, read_claims
@@ -55,7 +55,7 @@ class RunCheckpoints:
     async def list_whole(self) -> None:
         """List the checkpoints that have all their files; `CheckpointsListed` answers, unless the store fails."""
         try:
-            found = await asyncio.to_thread(whole_checkpoints, self._spec.checkpoint.url)
+            found = await asyncio.to_thread(whole_checkpoints, self._spec.checkpoint.url, _policy(self._spec))
         except Exception as error:
             self._report(CheckpointsNotListed(str(error) or type(error).__name__))
             return
@@ -159,11 +159,16 @@ async def keep_claim(spec: ParticipantSpec, is_responsible: Callable[[], bool]) 
                 await asyncio.to_thread(renew, store, spec.run_id, spec.checkpoint.first_timeline)
 
 
+def _policy(spec: ParticipantSpec) -> RetentionPolicy:
+    rules = spec.checkpoint
+    return RetentionPolicy(rules.keep_last, rules.keep_every_n, rules.keep_hours * 3600.0)
+
+
 def _clean_up(spec: ParticipantSpec, store: Store, newest: CheckpointId) -> int:
     """Delete this run's checkpoints that are not kept; return their number. Those of other runs stay."""
-    rules = spec.checkpoint
-    policy = RetentionPolicy(rules.keep_last, rules.keep_every_n, rules.keep_hours * 3600.0)
-    others = {one.id for one in catalog(store) if one.manifest is not None and one.manifest.run != spec.run_id}
+    policy = _policy(spec)
+    found = recent_catalog(store, policy)
+    others = {one.id for one in found if one.manifest is not None and one.manifest.run != spec.run_id}
     return len(clean_up(store, policy, time.time(), busy={newest, *others}).removed)
 
 
@@ -175,7 +180,10 @@ def loss_at(records: Sequence[CommitRecord], commit_number: int) -> float | None
     return None
 
 
-def whole_checkpoints(url: str) -> tuple[tuple[int, int], ...]:
-    """Return (timeline, commit) of the checkpoints at `url` that have all their files. Raises StoreError."""
-    found = catalog(Store.open(url)) if url else []
+def whole_checkpoints(url: str, policy: RetentionPolicy | None = None) -> tuple[tuple[int, int], ...]:
+    """Return (timeline, commit) of the checkpoints at `url` that have all their files.
+
+    With the run's `policy`, old ones that stay for ever are left out. Raises StoreError.
+    """
+    found = recent_catalog(Store.open(url), policy or RetentionPolicy()) if url else []
     return tuple((one.id.timeline, one.id.commit) for one in found if one.state is CheckpointState.GOOD)

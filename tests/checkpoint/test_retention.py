@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from checkpoint import catalog as catalogs
+from checkpoint import retention
 from checkpoint.catalog import CheckpointState, catalog
 from checkpoint.format.names import CheckpointId
 from checkpoint.retention import RetentionPolicy, clean_up, outdated
@@ -82,3 +84,16 @@ def test_damage_inside_files_counts_only_in_a_deep_clean_up(tmp_path: Path) -> N
     path.write_bytes(data)
     assert clean_up(store, RetentionPolicy(keep_last=1), 0.0, deep=True).removed == ()
     assert {one.id for one in catalog(store)} == {first, second}
+
+
+def test_a_clean_up_reads_no_more_checkpoints_when_many_are_kept_for_ever(tmp_path: Path, monkeypatch) -> None:
+    store, read, inspect = Store.open(str(tmp_path)), [], catalogs.inspect
+    for commit in (2, 3, 4, 6, 8, 10, 11):
+        save(store, CheckpointId(0, commit))
+    monkeypatch.setattr(retention, "MAX_COMPARED", 1)
+    monkeypatch.setattr(
+        catalogs, "inspect", lambda *given, **more: read.append(given[1].commit) or inspect(*given, **more)
+    )
+    assert clean_up(store, RetentionPolicy(keep_last=1, keep_every_n=2), 0.0).removed == (CheckpointId(0, 3),)
+    assert sorted(read) == [3, 8, 10, 11]
+    assert [one.id.commit for one in catalog(store)] == [11, 10, 8, 6, 4, 2]
