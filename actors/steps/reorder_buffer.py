@@ -8,8 +8,10 @@ from itertools import count
 
 from actors.steps.core.shard_jobs import Payload
 
-MAX_MESSAGES, MAX_BYTES = 4096, 256 << 20
-"""Messages kept for one peer, and bytes of their tensors. Beyond that, the peer's oldest messages are dropped."""
+MAX_MESSAGES, MAX_BYTES = 4096, 512 << 20
+"""Messages kept for one peer, and bytes of their tensors. Beyond that, the peer's oldest messages are dropped.
+
+The transport stops reading a peer earlier: at 256 MiB, plus the message that it has begun."""
 
 
 @dataclass

@@ -5,6 +5,9 @@ the chunk's owner. The owner adds them in the order of peer ids, so that all rep
 sum to the others. Each replica sends and receives 2 (R-1)/R times the vector; no all-reduce moves less (Patarasuk &
 Yuan 2009). The two halves of different chunks overlap on the link.
 
+Chunks are begun in order, and only a window of them is under way. So what waits for a slow link does not grow with the
+stage. The sums that return move the window on: there are no acknowledgements.
+
 Gradients come weighted by their share of the step's tokens, so the sum over replicas is the average of the step.
 """
 
@@ -19,6 +22,9 @@ import numpy as np
 from actors.steps.averaging.messages import AllReducePhase
 from actors.steps.core.arrays import Float32, average_digest, chunk_size, digest
 from actors.steps.schema.signed_sum import SignedSum
+
+WINDOW, MAX_WINDOW = 32, 4096
+"""Chunks under way for each owner, and in all. 32 MiB keep a link of 1 Gbit/s busy at a round trip of 200 ms."""
 
 
 @dataclass(frozen=True)
@@ -51,15 +57,31 @@ class AllReduce:
         """The result; complete when `complete` is true."""
         self.spoilt_by = ""
         """A replica whose values are not finite, although those of this one are: the average is of no use."""
+        self.begun = 0
+        """Chunks whose own values were handed out."""
+        self._window = min(MAX_WINDOW, WINDOW * len(self._group))
+        self._begun_by_others = 0
         self._parts: dict[int, dict[str, Float32]] = {}
         self._digests: dict[int, bytes] = {}
         self._squares: dict[int, float] = {}
+
+    @property
+    def may_begin(self) -> int:
+        """How many more chunks the window has room for.
+
+        What another replica has begun is begun here, too. Otherwise its slices could fill the memory that is kept for
+        it, while the sums that would move the window wait behind them.
+        """
+        end = max(len(self._digests) + self._window, self._begun_by_others)
+        return max(0, min(self.chunks, end) - self.begun)
 
     def start(self, first: int = 0, stop: int | None = None) -> list[SliceOut]:
         """Return own slices for the owners of chunks first .. stop - 1, and add those of own chunks. By default of all
         chunks; a caller that begins with some of them calls again for the others."""
         out: list[SliceOut] = []
-        for chunk in range(first, self.chunks if stop is None else min(stop, self.chunks)):
+        stop = self.chunks if stop is None else min(stop, self.chunks)
+        self.begun = max(self.begun, stop)
+        for chunk in range(first, stop):
             owner = self._owner(chunk)
             if owner == self._me:
                 out += self._add(chunk, self._me, self._values[self._span(chunk)])
@@ -76,6 +98,7 @@ class AllReduce:
         if values.shape != self._values[span].shape:
             return []
         if phase is AllReducePhase.SCATTER and self._owner(chunk) == self._me:
+            self._begun_by_others = max(self._begun_by_others, chunk + 1)
             return self._add(chunk, sender, values)
         if phase is AllReducePhase.GATHER and self._owner(chunk) == sender:
             self._finish(chunk, values)
@@ -112,7 +135,7 @@ class AllReduce:
         if self.spoilt_by:
             return [self.spoilt_by]
         awaited: set[str] = set()
-        for chunk in range(self.chunks):
+        for chunk in range(self.begun):
             if chunk in self._digests:
                 continue
             if self._owner(chunk) == self._me:

@@ -6,7 +6,7 @@ from collections import deque
 from dataclasses import dataclass, replace
 from typing import Any
 
-from actors.steps.averaging.allreduce import AllReduce, SliceOut
+from actors.steps.averaging.allreduce import MAX_WINDOW, AllReduce, SliceOut
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.consensus.leader_messages import AveragingStalled, StartAveraging
 from actors.steps.core.arrays import Float32, same_squares
@@ -17,12 +17,15 @@ from actors.steps.core.part import Part, on_timer
 from actors.steps.core.step_state import StepContext
 from actors.steps.schema.signed_sum import MAX_SIGNED_CHUNKS, SignedSum
 
-MAX_EARLY = 4096
+MAX_EARLY = MAX_WINDOW
 """Slices that are kept of rounds that have not begun here."""
 
 MAX_AT_ONCE = 8
 """Chunks of a round that are begun, and slices that came early and are added, in one event. Each takes up to 2 ms. More
 of them delay this process's answers to others; fewer prolong the round."""
+
+MAX_SLICE_S = 16.0
+"""A round whose slices take longer than this on average (0.5 Mbit/s) gets no more time than the leader's timeout."""
 
 MAX_AVERAGES = 4
 """Complete averages that are kept of one step."""
@@ -55,8 +58,8 @@ class ReplicaRound(Part):
         self.order: StartAveraging | None = None
         self._reduce: AllReduce | None = None
         self._reorder_buffer: list[tuple[str, GradientSlice, Any]] = []
-        self._begun = 0
-        """Chunks of the round that were begun."""
+        self._slices, self._exported_at, self._reported_at = 0, 0.0, 0.0
+        """Slices of the round that have arrived, when it began here, and when the leader last heard of its progress."""
         self._early: deque[tuple[str, GradientSlice, Any]] = deque()
         """Slices of the round that arrived before the gradient and are not added yet."""
         self._sums: dict[int, SignedSum] = {}
@@ -120,39 +123,56 @@ class ReplicaRound(Part):
         self._reduce = AllReduce(order.groups[context.me.stage], context.me.peer_id, values)
         text = f"step {context.step}: averaging of stage {context.me.stage} got stuck at {context.me.name}"
         context.timeouts.start(context.now, ("reduce",), "reduce", text)
-        waiting, self._reorder_buffer, self._begun = self._reorder_buffer, [], 0
+        self._slices, self._exported_at, self._reported_at = 0, context.now, context.now
+        waiting, self._reorder_buffer = self._reorder_buffer, []
         for one in waiting:
             if _order(one[1]) == (order.slot, order.ballot, order.number):
                 self._early.append(one)
             else:
-                self.slice(*one)
+                self._take(*one)
         self._sum_more()
 
     def resumed(self, event: Resumed) -> None:
         """Other events were handled: continue."""
-        if self._reduce is not None and (self._begun < self._reduce.chunks or self._early):
+        if self._reduce is not None and (self._reduce.may_begin or self._early):
             self._sum_more()
 
     def _sum_more(self) -> None:
         """Begin with some chunks, and add some slices that came early. The rest follows in a later event."""
         reduce, context = self._reduce, self._context
         assert reduce is not None
-        self._send(reduce.start(self._begun, self._begun + MAX_AT_ONCE))
-        self._begun += MAX_AT_ONCE
+        self._send(reduce.start(reduce.begun, reduce.begun + min(MAX_AT_ONCE, reduce.may_begin)))
         for _ in range(min(MAX_AT_ONCE, len(self._early))):
             if self._early:  # a round that is of no use ends early
-                self.slice(*self._early.popleft())
-        if self._reduce is not None and (self._begun < reduce.chunks or self._early):
+                self._take(*self._early.popleft())
+        if self._reduce is not None and (reduce.may_begin or self._early):
             context.out.append(GiveWay())
         self._complete()
 
     def slice(self, peer: str, message: GradientSlice, array: Any) -> None:
-        """Take a slice from another replica; keep it if its round has not begun here."""
+        """Take a slice from another replica, and begin the chunks for which it makes room."""
+        waits = self._reduce is not None and not (self._reduce.may_begin or self._early)  # else `resumed` follows
+        self._take(peer, message, array)
+        if waits and self._reduce is not None and self._reduce.may_begin:
+            self._sum_more()
+
+    def reports_progress(self) -> bool:
+        """Whether it is time to tell the leader that a long round advances; then the next time begins."""
+        context, reduce = self._context, self._reduce
+        if reduce is None or reduce.complete or context.now < self._reported_at + context.setup.min_timeout_s:
+            return False
+        self._reported_at = context.now
+        full_chunks = reduce.chunks > len(context.view.replicas(context.me.stage))
+        return full_chunks and context.now - self._exported_at <= MAX_SLICE_S * min(self._slices, 2 * reduce.chunks)
+
+    def _take(self, peer: str, message: GradientSlice, array: Any) -> None:
+        """Add a slice; keep it if its round has not begun here."""
         order, theirs = self.order, _order(message)
         ours = (order.slot, order.ballot, order.number) if order is not None else (0, 0, 0)
         if theirs < ours or message.step_id < self._context.step_id:
             self._context.ignore("a slice of an earlier round")
         elif theirs == ours and self._reduce is not None:
+            self._slices += 1
             self._send(self._reduce.receive(peer, message.phase, message.chunk, array))
             if self._signs and message.chunk not in self._sums:
                 self._check_sum(self._reduce, peer, message)

@@ -121,3 +121,5 @@ class ReportUpdate(SlotMessage):
     slot: int
     ballot: int
     report: MemberReport
+    averaging: int = 0
+    """Number of an order to average whose round takes long, but advances; 0 for none."""

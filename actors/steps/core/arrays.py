@@ -14,11 +14,18 @@ Float32 = npt.NDArray[np.float32]
 
 CHUNK = 1 << 18
 """Elements of a chunk: 1 MiB of float32. Larger chunks overlap less, smaller ones cost more headers."""
+MAX_HASHES = 57_000
+"""The hashes of a vector's chunks have to fit into one message. A vector that would have more has larger chunks."""
 
 
 def chunk_size(length: int, replicas: int) -> int:
     """Return the elements of one chunk, so that every replica owns some of a short vector too."""
-    return max(1, min(CHUNK, math.ceil(length / max(1, replicas))))
+    return max(1, min(largest_chunk(length), math.ceil(length / max(1, replicas))))
+
+
+def largest_chunk(length: int) -> int:
+    """Return the elements that a chunk of a vector has at most: `CHUNK`, up to 15 billion elements."""
+    return max(CHUNK, -(-length // MAX_HASHES))
 
 
 SMALLEST = 1 << 16

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from actors.run_events.planning import AveragingRestarted, ParametersDisputed
 from actors.steps.consensus.decision import MemberReport
-from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit
+from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit, ReportUpdate
 from actors.steps.core.setup import LostStagePolicy
 from actors.steps.leadership.leader_phase import LeaderPhase, Phase
 from actors.steps.leadership.led_slot import PauseReason
@@ -58,6 +58,11 @@ class AveragePhase(Phase):
             return self.consider()
         self._slot.exclude_unreachable()
         return self._break_off(f"{self._context.names(lost)} cannot be reached")
+
+    def averaging_advances(self, sender: str, message: ReportUpdate) -> None:
+        """A large stage on a slow link gets the time that it needs."""
+        if self._slot.averaging.advances(sender, (message.slot, message.ballot, message.averaging)):
+            self._context.timeouts.restart(self._context.now, ("prepared",))
 
     def averaging_stalled(self, sender: str, message: AveragingStalled) -> LeaderPhase:
         """Average again, the second time without the member whose part is missing."""

@@ -171,6 +171,8 @@ class Leader(Part):
     def report_update(self, sender: str, message: ReportUpdate) -> None:
         """A member reports what it holds."""
         if self._context.view.is_voter(sender, message.report.generation):
+            if message.averaging:
+                self._phase.averaging_advances(sender, message)
             self._continue(self._phase.report(sender, message.report))
 
     @on_message(StageRequest, LeaveRequest, StateAttestation)

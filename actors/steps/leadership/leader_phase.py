@@ -6,7 +6,7 @@ import enum
 from typing import ClassVar
 
 from actors.steps.consensus.decision import MemberReport
-from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit
+from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit, ReportUpdate
 from actors.steps.consensus.messages import Promise
 from actors.steps.leadership.led_slot import LedSlot
 from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
@@ -74,6 +74,9 @@ class Phase:
     def not_ready(self, sender: str, message: ReadyToCommit, wrong: str) -> LeaderPhase:
         """A participant reports something about its average that cannot be true."""
         return self.name
+
+    def averaging_advances(self, sender: str, message: ReportUpdate) -> None:
+        """A participant still receives parts of the average."""
 
     def averaging_stalled(self, sender: str, message: AveragingStalled) -> LeaderPhase:
         """A participant misses parts of the average."""

@@ -7,7 +7,14 @@ from collections.abc import Callable
 from actors.steps.averaging.messages import GradientSlice
 from actors.steps.averaging.replica_round import ReplicaRound
 from actors.steps.consensus.commit_record import StepProfile, Traffic
-from actors.steps.consensus.leader_messages import Heartbeat, Plan, ReadyToCommit, ResendOrder, StartAveraging
+from actors.steps.consensus.leader_messages import (
+    Heartbeat,
+    Plan,
+    ReadyToCommit,
+    ReportUpdate,
+    ResendOrder,
+    StartAveraging,
+)
 from actors.steps.consensus.messages import BallotRejected
 from actors.steps.core.events import GradientExported, Resumed
 from actors.steps.core.hooks import DecisionChange
@@ -170,6 +177,9 @@ class PlanFollower(Part):
     def slice(self, peer: str, message: GradientSlice, tensors: Tensors) -> None:
         """Take a part of the average from another replica."""
         self._averaging.slice(peer, message, tensors[0])
+        if self._averaging.reports_progress() and (order := self._averaging.order) is not None:
+            update = ReportUpdate(order.slot, order.ballot, self._self_report.report(), order.number)
+            self._context.send(self._context.leader.peer_id, update)
         self.report_average()
 
     @on_event(Resumed)

@@ -64,6 +64,8 @@ class AveragingRounds:
         """Member -> how often it has stalled averaging in this slot."""
         self._accused: dict[str, set[str]] = {}
         """Member -> those whose parts it has reported missing in this slot."""
+        self._advancing: set[str] = set()
+        """Members that have reported progress since the round last got more time."""
         self._wrong = 0
         """How often the reports did not match in this slot."""
         self._counted_at = 0.0
@@ -78,7 +80,7 @@ class AveragingRounds:
             for stage in range(context.setup.stages)
         }
         counted = {peer: tuple(sorted(member_reports.counted.counted.get(peer, {}))) for peer in workers}
-        self.reports, self._counted_at = {}, context.now
+        self.reports, self._counted_at, self._advancing = {}, context.now, set()
         paxos = context.paxos
         self._order = StartAveraging(paxos.slot, paxos.promised, number, context.step, groups, counted, self._wrong > 0)
         return self._order
@@ -92,6 +94,16 @@ class AveragingRounds:
         order = self._order
         wanted = (order.slot, order.ballot, order.number) if order is not None else None
         return sender in self.members and (message.slot, message.ballot, message.number) == wanted
+
+    def advances(self, sender: str, number: tuple[int, int, int]) -> bool:
+        """Note that a member reports progress in the round of an order. Return whether more say so than may lie."""
+        order = self._order
+        if order is not None and number == (order.slot, order.ballot, order.number) and sender in self.members:
+            self._advancing.add(sender)
+        enough = len(self._advancing) > self._context.view.tolerated
+        if enough:
+            self._advancing.clear()
+        return enough
 
     @property
     def members(self) -> set[str]:

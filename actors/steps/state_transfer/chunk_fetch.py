@@ -35,6 +35,7 @@ class ChunkFetch:
         self.providers: list[str] = []
         """Replicas that offered it."""
         self._here: set[int] = set()
+        self._first_missing = 0
         self._asked: dict[int, str] = {}
         """Chunk -> provider that was asked for it."""
 
@@ -62,7 +63,7 @@ class ChunkFetch:
         is updated."""
         able = [peer for peer in self.providers if peer in usable]
         out = []
-        for chunk in range(self._chunking.count) if able else ():
+        for chunk in range(self._first_missing, self._chunking.count) if able else ():
             if chunk in self._here or chunk in self._asked:
                 continue
             provider = min(able, key=lambda peer: load.get(peer, 0))
@@ -89,6 +90,8 @@ class ChunkFetch:
     def add(self, chunk: int) -> None:
         """A chunk is here, and its hash is right."""
         self._here.add(chunk)
+        while self._first_missing in self._here:
+            self._first_missing += 1
         self._asked.pop(chunk, None)
 
     def without(self, peer: str) -> None:

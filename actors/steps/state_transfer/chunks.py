@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from actors.steps.core.arrays import CHUNK, HASH_BYTES, SMALLEST, Float32, digest
+from actors.steps.core.arrays import HASH_BYTES, SMALLEST, Float32, digest, largest_chunk
 
 MAX_CHUNKS = 2048
-"""Chunks of one state while they are smaller than `CHUNK` elements: their hashes have to fit into a message."""
+"""Chunks of one state while they are smaller than `CHUNK` elements."""
 
 
 def state_chunk_size(length: int, smallest: int = SMALLEST) -> int:
@@ -18,7 +18,7 @@ def state_chunk_size(length: int, smallest: int = SMALLEST) -> int:
         length: elements of the state.
         smallest: elements of a chunk at least.
     """
-    return min(CHUNK, max(smallest, -(-length // MAX_CHUNKS)))
+    return min(largest_chunk(length), max(smallest, -(-length // MAX_CHUNKS)))
 
 
 @dataclass(frozen=True)

@@ -31,21 +31,21 @@ def test_of_one_peer_4096_messages_are_kept() -> None:
     assert kept(*[()] * 4097) == list(range(1, 4097))
 
 
-def test_of_one_peer_256_mib_of_tensors_are_kept() -> None:
-    assert kept((tensor(128),), (tensor(128),)) == [0, 1]
-    assert kept((tensor(128),), (tensor(128, 1),)) == [1]
-    assert kept((tensor(64), tensor(64)), (tensor(128),), (tensor(1),)) == [1, 2], "all tensors of a message count"
+def test_of_one_peer_512_mib_of_tensors_are_kept() -> None:
+    assert kept((tensor(256),), (tensor(256),)) == [0, 1]
+    assert kept((tensor(256),), (tensor(256, 1),)) == [1]
+    assert kept((tensor(128), tensor(128)), (tensor(256),), (tensor(1),)) == [1, 2], "all tensors of a message count"
 
 
 def test_dropped_messages_do_not_count() -> None:
-    """The third one drops the first: 200 MiB are left then, and 56 more have room."""
-    assert kept((tensor(100),), (tensor(100),), (tensor(100),), (tensor(56),)) == [1, 2, 3]
-    assert kept((tensor(100),), (tensor(100),), (tensor(100),), (tensor(56, 1),)) == [2, 3]
+    """The third one drops the first: 400 MiB are left then, and 112 more have room."""
+    assert kept((tensor(200),), (tensor(200),), (tensor(200),), (tensor(112),)) == [1, 2, 3]
+    assert kept((tensor(200),), (tensor(200),), (tensor(200),), (tensor(112, 1),)) == [2, 3]
 
 
 def test_a_message_above_the_limit_drops_all_earlier_ones() -> None:
-    assert kept((tensor(1),), (tensor(2),), (tensor(300),)) == [2]
-    assert kept((tensor(300),), (tensor(1),)) == [1]
+    assert kept((tensor(1),), (tensor(2),), (tensor(600),)) == [2]
+    assert kept((tensor(600),), (tensor(1),)) == [1]
 
 
 def test_references_to_tokens_have_no_size() -> None:
@@ -59,7 +59,7 @@ def test_a_peer_at_its_limit_takes_no_room_from_others(payload: Payload) -> None
     early.keep("one", "first", (tensor(200),))
     for number in range(5000):
         early.keep("flood", number, payload)
-    early.keep("one", "last", (tensor(56),))
+    early.keep("one", "last", (tensor(112),))
     assert [message for peer, message, _ in early.take() if peer == "one"] == ["first", "last"]
 
 
@@ -67,7 +67,7 @@ def test_returned_messages_leave_room() -> None:
     early = ReorderBuffer()
     for _ in range(2):
         early.keep("peer", "a", (tensor(200),))
-        early.keep("peer", "b", (tensor(56),))
+        early.keep("peer", "b", (tensor(112),))
         assert [message for _, message, _ in early.take()] == ["a", "b"]
     assert early.take() == []
 
