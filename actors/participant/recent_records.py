@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Sized
 
 from actors.steps.consensus.commit_record import CommitRecord
 
@@ -29,7 +30,14 @@ class RecentRecords(deque[CommitRecord]):
 
 def memory_of(record: CommitRecord) -> int:
     """Estimate the bytes that a decoded record takes in CPython."""
-    named = (record.counted, record.hashes, record.throughput, record.stages, record.sources, record.boundary_bytes)
+    named: tuple[Sized, ...] = (
+        record.counted,
+        record.hashes,
+        record.throughput,
+        record.stages,
+        record.sources,
+        record.boundary_bytes,
+    )
     size = 1000 + 120 * sum(map(len, named)) + 16 * sum(map(len, record.counted.values()))
     for profile in record.profiles.values():
         size += 600 + 110 * len(profile.arriving)

@@ -16,6 +16,8 @@ LEFT, RIGHT, TOP, BOTTOM = 62.0, 12.0, 12.0, 34.0
 MAX_BANDS = 200
 MAX_BARS = 120
 MANY_DOTS = 40
+MAX_DOTS = 100
+"""More would hide the other lines, so only some points get a dot."""
 NOISY = 60
 """From this many points on a line is drawn faintly, under its moving average."""
 
@@ -87,8 +89,9 @@ def _line(series: Series, across: Scale, up: Scale) -> Markup:
                 )
             )
     if series.dots or len(places) == 1:
-        radius = 3.2 if len(places) <= MANY_DOTS else 2.0
-        parts += [tag("circle", cx=x, cy=y, r=radius, class_=f"dot {series.css}") for x, y in places]
+        dots = places[:: -math.ceil(len(places) / MANY_DOTS)][::-1] if len(places) > MAX_DOTS else places
+        radius = 3.2 if len(dots) <= MANY_DOTS else 2.0
+        parts += [tag("circle", cx=x, cy=y, r=radius, class_=f"dot {series.css}") for x, y in dots]
     return join(parts)
 
 
@@ -137,9 +140,16 @@ def _bands(series: Sequence[Series], across: Scale, write: Callable[[float], str
 
 
 def stacked_bars(
-    steps: Sequence[int], layers: Sequence[tuple[str, str, Sequence[float]]], label: str, write: Callable[[float], str]
+    steps: Sequence[int],
+    layers: Sequence[tuple[str, str, Sequence[float]]],
+    label: str,
+    write: Callable[[float], str],
+    every: int = 1,
 ) -> Markup:
-    """One bar a step, made of (name, css class, one value a step); many steps share a bar, which shows their mean."""
+    """One bar a step, made of (name, css class, one value a step); many steps share a bar, which shows their mean.
+
+    Of a thinned series, each step stands for its interval of `every` steps.
+    """
     if not steps:
         return tag("p", "No data.", class_="empty")
     bins = split(range(len(steps)), MAX_BARS)
@@ -149,9 +159,9 @@ def stacked_bars(
     across = Scale(min(steps) - 0.5, max(steps) + 0.5, LEFT, WIDTH - RIGHT)
     bars = []
     for n, part in enumerate(bins):
-        left, right = across(steps[part[0]] - 0.5), across(steps[part[-1]] + 0.5)
-        first, last = steps[part[0]], steps[part[-1]]
-        head = f"step {first}" if first == last else f"steps {first}–{last}, mean"
+        first, last = steps[part[0]], min(steps[part[-1]] // every * every + every - 1, max(steps))
+        left, right = across(first - 0.5), across(last + 0.5)
+        head = f"step {first}" if first == last else f"steps {first}–{last}, {'mean' if every == 1 else 'sample'}"
         rows = [(name, css, means[k][n]) for k, (name, css, _) in enumerate(layers)]
         bars.append(_bar(rows, left, right, up, head, write))
     return svg(WIDTH, HEIGHT, label, _axes(across, up, write), *bars)

@@ -141,7 +141,7 @@ def _throughput(report: Mapping[str, Any]) -> Markup:
 def _bytes(report: Mapping[str, Any]) -> Markup:
     steps = [report["steps"][i] for i in samples([step["step"] for step in report["steps"]], _every(report))]
     stack = [(name, css, [step[f"{name}_bytes"] for step in steps]) for name, css in PURPOSES]
-    chart = stacked_bars([step["step"] for step in steps], stack, "Bytes per step by purpose", size)
+    chart = stacked_bars([step["step"] for step in steps], stack, "Bytes per step by purpose", size, _every(report))
     return _section("Bytes per step", "", _legend(PURPOSES), tag("div", chart, class_="chart"))
 
 

@@ -10,6 +10,8 @@ from orchestrator.telemetry.page.markup import Markup, tag
 from orchestrator.telemetry.page.mesh_picture import stage_class
 
 MAX_MARKS = 400
+MAX_LANE_MARKS = 25
+"""More marks of one kind would hide their lane, so those that are close together become one."""
 DENSE = 20
 """With more lanes than this, they are drawn closer together."""
 
@@ -47,7 +49,7 @@ def timeline(report: Mapping[str, Any]) -> Markup:
         marks.setdefault(incident["participant"] if incident["participant"] in names else "", []).append(incident)
     rows = [_lane(lane, span, marks.get(lane["name"], [])) for lane in report["participants"]]
     if "" in marks:
-        rows.insert(0, lane_row("run", "", [_mark(incident, span) for incident in marks[""]]))
+        rows.insert(0, lane_row("run", "", _marks(marks[""], span)))
     return tag("div", *rows, time_axis(span[1] - span[0]), class_="lanes dense" if len(rows) > DENSE else "lanes")
 
 
@@ -65,13 +67,20 @@ def _lane(lane: Mapping[str, Any], span: tuple[float, float], incidents: Sequenc
                 f"from {moment(segment['start'])}, for {lasted}",
             )
         )
-    return lane_row(lane["name"], f"stage {lane['stage']}", [*bars, *(_mark(incident, span) for incident in incidents)])
+    return lane_row(lane["name"], f"stage {lane['stage']}", [*bars, *_marks(incidents, span)])
 
 
 def lane_row(name: str, note: str, content: Sequence[str]) -> Markup:
     """Return a lane with its label."""
     label = tag("div", tag("b", shorten(name, 24)), tag("span", note), class_="who", title=name)
     return tag("div", label, tag("div", *content, class_="track"), class_="lane")
+
+
+def _marks(incidents: Sequence[Mapping[str, Any]], span: tuple[float, float]) -> list[Markup]:
+    if len(incidents) > MAX_LANE_MARKS:
+        places = {(tone(one), _percent(one["began"], span) * MAX_LANE_MARKS // 100): one for one in incidents}
+        incidents = list(places.values())
+    return [_mark(incident, span) for incident in incidents]
 
 
 def _mark(incident: Mapping[str, Any], span: tuple[float, float]) -> Markup:

@@ -6,6 +6,7 @@ import json
 import math
 import os
 import random
+import re
 import tracemalloc
 from dataclasses import replace
 from pathlib import Path
@@ -19,6 +20,7 @@ from actors.steps.consensus.commit_record import StepProfile
 from orchestrator.benchmarks.soak.command import reachable_bytes
 from orchestrator.telemetry.format.files import Journal, read_journal
 from orchestrator.telemetry.format.ranges import Ranges
+from orchestrator.telemetry.page.charts import WIDTH
 from orchestrator.telemetry.page.html import render_page
 from orchestrator.telemetry.report.participant_timelines import MAX_SEGMENTS
 from orchestrator.telemetry.report.report import MAX_EVENTS_THINNED, Report
@@ -72,7 +74,10 @@ def test_a_long_run_keeps_ends_spikes_and_validation_in_any_order(records):
     assert len(kept) <= MAX_POINTS and kept >= {0, STEPS - 1, *spikes}
     assert [point["step"] for point in document["validation"]] == list(range(0, STEPS, 10))
     assert_totals(document, records)
-    assert f"of {STEPS:,} steps" in (page := render_page(document)) and "metrics.jsonl has every step" in page
+    page = render_page(document)
+    assert f"of {STEPS:,} steps" in page and "metrics.jsonl has every step" in page
+    widths = re.findall(r'width="([\d.]+)"[^>]*class="fill boundary-bytes"', page)
+    assert sum(map(float, widths)) > WIDTH / 2, "a bar is as wide as the steps that it stands for"
     assert not any(report.add_commit(record) or report.lacks(record) for record in records), "repeats are recognised"
     blocks = [records[start : start + 100] for start in range(0, STEPS, 100)]
     random.Random(1).shuffle(blocks)
