@@ -11,10 +11,12 @@ from actors.membership.state.context import MembershipContext
 from actors.membership.state.events import MemberChange, Send
 from actors.membership.state.messages import Gossip
 from actors.membership.state.statements import MemberRecord, Revocation
-from actors.run_events.membership import InvitationRevoked
+from actors.run_events.membership import InvitationRevoked, RevocationRefused
 
 MAX_REVOCATIONS = 1000
 """Above this, further ones are refused. Each takes about 100 bytes in every member."""
+TOO_MANY = "too-many-revocations"
+"""Under which those are counted."""
 MAX_CANDIDATES = 4
 """Members in the view that have come with one ticket. The run gives a stage to one of them, and tells the others why
 they get none. A lower limit would hide the reason from them; a higher one would let one ticket fill the views."""
@@ -37,7 +39,9 @@ class Revocations:
         if name in context.table.revoked:
             context.broadcasts.heard(_subject(name))
         elif len(context.table.revoked) >= MAX_REVOCATIONS:
-            context.refused["too-many-revocations"] += 1
+            context.refused[TOO_MANY] += 1
+            if context.refused[TOO_MANY].bit_count() == 1:  # gossip repeats them
+                context.report(RevocationRefused(name, MAX_REVOCATIONS))
         else:
             context.table.revoke(name, statement.wire)
             context.broadcasts.add(_subject(name), statement.wire)

@@ -7,11 +7,14 @@ peers it can work with.
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Callable, Coroutine
 from typing import Any, Protocol
 
 from actors.messaging.gossip_driver import GossipDriver, GossipTransport
-from actors.messaging.send_queues import SendQueues
+from actors.messaging.send_queues import SendLimits, SendQueues
+from actors.run_events.base import RunEvent
+from actors.run_events.participant import MessageDropped
 from actors.steps.consensus.commit_record import Traffic
 from actors.steps.core import events
 from actors.steps.core.shard_jobs import Payload
@@ -44,6 +47,8 @@ class PeerLinks:
         resolve: returns the tensors of a payload.
         spawn: runs a task until the participant closes.
         tell: takes events for the protocol.
+        report: called with events for the user.
+        limits: of the send queues.
     """
 
     def __init__(
@@ -53,9 +58,14 @@ class PeerLinks:
         resolve: Callable[[Payload], tuple[Array, ...]],
         spawn: Callable[[Coroutine[Any, Any, None]], None],
         tell: Callable[[events.Event], None],
+        report: Callable[[RunEvent], None] = lambda event: None,
+        limits: SendLimits | None = None,
     ) -> None:
         self._gossip, self._transport, self._tell = gossip, transport, tell
-        self._queues = SendQueues(transport, resolve, spawn, self._not_sent)
+        self._queues = SendQueues(transport, resolve, spawn, self._not_sent, self._dropped, limits)
+        self._report = report
+        self._drops: Counter[str] = Counter()
+        """Peer -> messages that were dropped since its link formed."""
         self._peers: dict[str, Peer] = {}
         """Participants to which the transport keeps links."""
         self._up: set[str] = set()
@@ -135,6 +145,7 @@ class PeerLinks:
         """The link to a peer is lost."""
         self._up.discard(peer_id)
         self._presumed.discard(peer_id)
+        self._drops.pop(peer_id, None)
         self._queues.drop(peer_id)
         self._gossip.hint(peer_id, f"its link is lost: {reason}")
         self._tell(events.PeerLost(peer_id, reason))
@@ -158,6 +169,12 @@ class PeerLinks:
     def _not_sent(self, peer: str, reason: str) -> None:
         """Only log it: a lost link is reported by `down`."""
         log.debug("%s: %s", peer[:8], reason)
+
+    def _dropped(self, peer: str, reason: str) -> None:
+        """Report the first message that is dropped on a link, then the 2nd, 4th, 8th and so on."""
+        self._drops[peer] += 1
+        if self._drops[peer].bit_count() == 1:
+            self._report(MessageDropped(self._gossip.name_of(peer), self._drops[peer], reason))
 
     def traffic(self) -> Traffic:
         """Return the bytes sent since the last call."""

@@ -6,6 +6,7 @@ import asyncio
 import enum
 import logging
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Any, Protocol
 
 from actors.messaging.registry import BACKGROUND
@@ -23,6 +24,21 @@ MAX_QUEUED = 8192
 memory."""
 MAX_QUEUED_BYTES = 1 << 30
 """The same for the bytes of their tensors. A single message always fits."""
+SLOWEST_BYTES_PER_S = 1 << 16
+
+
+@dataclass(frozen=True)
+class SendLimits:
+    """Beyond these, a message is dropped and reported. They leave room for all that the protocol has under way."""
+
+    queued_bytes: int = MAX_QUEUED_BYTES
+    send_s: float = MAX_SEND_S
+
+    @classmethod
+    def of(cls, activation_bytes: int, microbatches: int) -> SendLimits:
+        """Return the limits for a step whose activations may all wait for one peer, each with a repeat."""
+        queued = max(MAX_QUEUED_BYTES, 2 * microbatches * activation_bytes)
+        return cls(queued, max(MAX_SEND_S, activation_bytes / SLOWEST_BYTES_PER_S))
 
 
 class Priority(enum.Enum):
@@ -43,7 +59,8 @@ class Priority(enum.Enum):
 class SendQueue:
     """Messages with their tensors, for one peer and one priority."""
 
-    def __init__(self) -> None:
+    def __init__(self, max_bytes: int | None = None) -> None:
+        self._max_bytes = max_bytes or MAX_QUEUED_BYTES
         self._waiting: asyncio.Queue[tuple[object, Payload, int] | None] = asyncio.Queue()
         self.nbytes = 0
         """Bytes of the tensors that wait."""
@@ -56,7 +73,7 @@ class SendQueue:
         nbytes = sum(array.nbytes for array in payload) if isinstance(payload, tuple) else 0
         if self._waiting.qsize() >= MAX_QUEUED:
             return f"{MAX_QUEUED} messages wait for it: the link is too slow"
-        if self.nbytes and self.nbytes + nbytes > MAX_QUEUED_BYTES:
+        if self.nbytes and self.nbytes + nbytes > self._max_bytes:
             return f"{self.nbytes >> 20} MiB of tensors wait for it: the link is too slow"
         self.nbytes += nbytes
         self._waiting.put_nowait((message, payload, nbytes))
@@ -93,6 +110,8 @@ class SendQueues:
         resolve: returns the tensors of a payload.
         spawn: runs a task until the participant closes.
         failed: called with (peer, reason) when a message was not sent.
+        dropped: called with (peer, reason), too, unless the cause is a lost link.
+        limits: of each queue; None for those of small activations.
     """
 
     def __init__(
@@ -101,7 +120,10 @@ class SendQueues:
         resolve: Callable[[Payload], tuple[Array, ...]],
         spawn: Callable[[Any], None],
         failed: Callable[[str, str], None],
+        dropped: Callable[[str, str], None] = lambda peer, reason: None,
+        limits: SendLimits | None = None,
     ) -> None:
+        self._dropped, self._limits = dropped, limits or SendLimits(MAX_QUEUED_BYTES, MAX_SEND_S)
         self._transport, self._resolve, self._spawn, self._failed = transport, resolve, spawn, failed
         self._queues: dict[tuple[str, Priority], SendQueue] = {}
 
@@ -110,10 +132,11 @@ class SendQueues:
         priority = Priority.of(message, payload)
         queue = self._queues.get((to, priority))
         if queue is None:
-            queue = self._queues[to, priority] = SendQueue()
+            queue = self._queues[to, priority] = SendQueue(self._limits.queued_bytes)
             self._spawn(self._drain(to, priority, queue))
         if (reason := queue.put(message, payload)) is not None:
             self._failed(to, reason)
+            self._dropped(to, reason)
 
     def drop(self, peer: str) -> None:
         """Drop the messages for a lost peer: they are out of date when it comes back."""
@@ -126,13 +149,16 @@ class SendQueues:
         while (waiting := await queue.get()) is not None:
             message, payload = waiting
             # a busy link delays background messages for long, and a gap in a state transfer costs a new one
-            deadline = Deadline.never() if priority is Priority.BACKGROUND else Deadline.after(MAX_SEND_S)
+            deadline = Deadline.never() if priority is Priority.BACKGROUND else Deadline.after(self._limits.send_s)
             try:
                 await self._transport.send(to, message, await self._tensors(payload), deadline=deadline)
             except (LinkError, OSError) as error:
                 self._failed(to, str(error))
+                if deadline.expired:
+                    self._dropped(to, f"the link took none for {self._limits.send_s:.0f} s: it is too slow")
             except WireError as error:  # it does not fit its schema, but must not end the run
                 log.error("%s cannot be sent: %s", type(message).__name__, error)
+                self._dropped(to, f"{type(message).__name__} cannot be sent: {error}")
 
     async def _tensors(self, payload: Payload) -> tuple[Array, ...]:
         """Return the tensors of a payload. Chunks are read from the disk in a thread."""

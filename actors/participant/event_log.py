@@ -19,9 +19,24 @@ from actors.steps.protocol import StepProtocol
 
 MAX_DECISIONS = 256
 """Older decisions are dropped with their signatures. They are larger than records, and read several times a second."""
+MAX_DECISION_BYTES = 8 << 20
+"""Of all of them, as they would be sent. Decisions grow with each key that joins."""
 MAX_EVENTS = 2048
 """Older events are dropped."""
 T = TypeVar("T")
+
+
+class RecentDecisions(deque[ProvenDecision]):
+    """Newest last. `append` keeps the bounds."""
+
+    weight = 0
+
+    def append(self, proven: ProvenDecision, /) -> None:
+        """Keep a decision, and drop the oldest ones beyond the bounds."""
+        super().append(proven)
+        self.weight += proven.weight
+        while len(self) > MAX_DECISIONS or self.weight > MAX_DECISION_BYTES:
+            self.weight -= self.popleft().weight
 
 
 class EventLog:
@@ -36,7 +51,7 @@ class EventLog:
         self._name, self._clock = name, clock
         self.records: deque[CommitRecord] = RecentRecords()
         """Newest last."""
-        self.decisions: deque[ProvenDecision] = deque(maxlen=MAX_DECISIONS)
+        self.decisions: deque[ProvenDecision] = RecentDecisions()
         """Newest last."""
         self.events: deque[tuple[int, Event]] = deque(maxlen=MAX_EVENTS)
         """Each with its number; newest last."""

@@ -208,3 +208,18 @@ class GpusShared(RunEvent):
         if not self.gpus_per_shard:
             return "The Ray cluster has not enough free GPUs: shards compute on CPUs"
         return f"The Ray cluster has not a free GPU for each shard: {1 / self.gpus_per_shard:.0f} shards share one"
+
+
+@dataclass(frozen=True)
+class EventsSkipped(RunEvent):
+    """The journal of events has had its lines for the day."""
+
+    kind: ClassVar[str] = "telemetry"
+    severity: ClassVar[Severity] = Severity.WARNING
+    lines: int
+    hours: float
+
+    @property
+    def sentence(self) -> str:
+        """Say what the journal lacks."""
+        return f"events.jsonl takes {self.lines:,} events a day, and lacks those of the next {self.hours:.1f} hours"

@@ -56,6 +56,24 @@ class InvitationRevoked(RunEvent):
 
 
 @dataclass(frozen=True)
+class RevocationRefused(RunEvent):
+    """The run keeps no more revocations."""
+
+    kind: ClassVar[str] = "refused"
+    severity: ClassVar[Severity] = Severity.ERROR
+    name: str
+    limit: int
+
+    @property
+    def sentence(self) -> str:
+        """Who may still take part, and the remedy."""
+        return (
+            f"{self.name} is not revoked: a run keeps at most {self.limit:,} revocations. "
+            "Resume it from a checkpoint, with new tickets"
+        )
+
+
+@dataclass(frozen=True)
 class MemberDied(RunEvent):
     """A member was declared dead."""
 

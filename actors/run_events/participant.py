@@ -128,6 +128,23 @@ class MessageRefused(RunEvent):
 
 
 @dataclass(frozen=True)
+class MessageDropped(RunEvent):
+    """A message was not sent, although its link is up. The protocol repeats what matters."""
+
+    kind: ClassVar[str] = "unsent"
+    severity: ClassVar[Severity] = Severity.WARNING
+    receiver: str
+    count: int
+    """Messages for it that were dropped since its link formed."""
+    reason: str
+
+    @property
+    def sentence(self) -> str:
+        """Name the peer and the limit."""
+        return f"a message for {self.receiver} was dropped ({self.count:,} so far): {self.reason}"
+
+
+@dataclass(frozen=True)
 class PeerSlowed(RunEvent):
     """A peer sends so many messages that it floods this participant, or has a fault."""
 

@@ -63,6 +63,10 @@ class AllParts(Hooks):
         for part in self._overriding["peer_lost"]:
             part.peer_lost(peer)
 
+    def peer_forgotten(self, peer: str) -> None:
+        for part in self._overriding["peer_forgotten"]:
+            part.peer_forgotten(peer)
+
     def claim_refused(self, peer: str, message: object, wrong: str) -> None:
         for part in self._overriding["claim_refused"]:
             part.claim_refused(peer, message, wrong)

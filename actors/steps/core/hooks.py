@@ -43,6 +43,9 @@ class Hooks:
     def peer_lost(self, peer: str) -> None:
         """A peer cannot be reached any more."""
 
+    def peer_forgotten(self, peer: str) -> None:
+        """A peer has been gone for long: drop what is kept about it."""
+
     def claim_refused(self, peer: str, message: object, wrong: str) -> None:
         """A peer has said something that cannot be true: `wrong` says why."""
 

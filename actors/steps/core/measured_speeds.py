@@ -24,9 +24,13 @@ class MeasuredSpeeds:
         """Take newer measurements: peer id -> tokens/s, 0 if there is none."""
         self._speeds.update({peer: speed for peer, speed in speeds.items() if speed > 0})
 
+    def forget(self, peer: str) -> None:
+        """Drop the measurement of a peer that has gone."""
+        self._speeds.pop(peer, None)
+
     def of(self, peer: str) -> float:
         """Return the measured tokens/s of a peer, or the mean of the known ones if it was not measured yet."""
-        known = list(self._speeds.values())
+        known = self._speeds.values()
         return self._speeds.get(peer) or (sum(known) / len(known) if known else 1.0)
 
     def measured(self, peer: str) -> bool:

@@ -16,6 +16,7 @@ from actors.steps.consensus.messages import Decided
 from actors.steps.consensus.paxos import PaxosInstance
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber, RouteTable
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision
+from actors.steps.consensus.room import RunShape
 from actors.steps.consensus.timeline import step_id, timeline_of
 from actors.steps.core.arrays import Float32
 from actors.steps.core.effects import Effect, Failed, Notify, Send
@@ -27,6 +28,10 @@ from actors.steps.core.timers import AdaptiveTimeouts
 
 LARGE_ANSWER_BYTES = 16 << 10
 """An answer of this size is not repeated at once. A newcomer asks everybody again whenever one of its links forms."""
+MAX_GONE = 256
+"""Participants that are remembered after they have gone. What decisions say about them stays: see `room.py`."""
+MAX_REASON = 2000
+"""Characters of the reason for the end of a run that others are told."""
 
 
 @dataclass(frozen=True)
@@ -88,6 +93,11 @@ class KnownPeers:
     """Members that stop the run, once they are enough. A leader then decides nothing more."""
     answered: dict[str, tuple[int, int | None, float]] = field(default_factory=dict)
     """Peer -> slot and view of its last request for decisions that had a large answer, and when that was sent."""
+
+    def forget(self, peer: str) -> None:
+        """Drop all about a peer that has gone. If it returns, it is announced again."""
+        for known in (self.capacities, self.gone, self.names, self.tickets, self.generations, self.stores):
+            known.pop(peer, None)
 
     def holder(self, peer: str) -> str:
         """Return who speaks through a peer: one ticket, or a group of them, can bring several keys."""
@@ -245,6 +255,13 @@ class StepContext:
             self.everyone.parameters_missing()
 
     @property
+    def shape(self) -> RunShape:
+        """Says what fits into the messages of this run."""
+        setup = self.setup
+        validations = setup.validation_microbatches if setup.validate_every else 0
+        return RunShape(setup.stages, setup.num_microbatches, validations, setup.liars)
+
+    @property
     def last_stage(self) -> int:
         """Number of the stage with the loss."""
         return self.setup.stages - 1
@@ -351,6 +368,16 @@ class StepContext:
         self.plan.interrupted.add(peer)
         if not self.finished:
             self.everyone.peer_lost(peer)
+        if len(self.peers.gone) > MAX_GONE:
+            self._forget_oldest()
+
+    def _forget_oldest(self) -> None:
+        """Forget those that have been gone for longest, unless they still have a vote."""
+        for peer in [peer for peer in self.peers.gone if self.view.member(peer) is None][:-MAX_GONE]:
+            self.peers.forget(peer)
+            self.speeds.forget(peer)
+            self.plan.interrupted.discard(peer)
+            self.everyone.peer_forgotten(peer)
 
     def send(self, to: str, message: object, payload: Payload = ()) -> None:
         """Send a message. Those to this participant itself are handled within the same event."""
@@ -414,5 +441,5 @@ class StepContext:
         if tell:
             for peer in sorted(self.peers.reachable | {member.peer_id for member in self.view.members}):
                 if peer != self.me.peer_id:
-                    self.out.append(Send(peer, Abort(reason, stopped, damaged_checkpoint, alone)))
+                    self.out.append(Send(peer, Abort(reason[:MAX_REASON], stopped, damaged_checkpoint, alone)))
         self.out.append(Failed(reason, stopped, damaged_checkpoint))

@@ -78,6 +78,11 @@ class CheckpointSaver(Part):
         if change.decision.members != change.before.members:
             self.stores_changed()
 
+    def peer_forgotten(self, peer: str) -> None:
+        """It writes no checkpoints any more."""
+        self._announced.pop(peer, None)
+        self._failed_at.pop(peer, None)
+
     def stores_changed(self) -> None:
         """Warn as soon as a stage has no replica with a store, and take over the parts of those without one."""
         context = self._context

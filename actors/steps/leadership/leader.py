@@ -217,6 +217,10 @@ class Leader(Part):
         """Its work has to be done by others."""
         self.peers_changed()
 
+    def peer_forgotten(self, peer: str) -> None:
+        """It asks again if it returns."""
+        self.admission_queue.forget(peer)
+
     def peers_changed(self) -> None:
         """Peers came or went."""
         self._continue(self._phase.peers_changed(self._slot.member_reports.forget_unreachable()))

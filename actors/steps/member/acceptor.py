@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from actors.run_events.leadership import ProposalRefused
 from actors.steps.consensus.messages import Accept, Accepted, BallotRejected, Endorsed, Prepare, Promise
+from actors.steps.consensus.planned_route import RouteTable
 from actors.steps.consensus.proof import ProvenDecision, Vote
 from actors.steps.consensus.timeline import rollback_error
 from actors.steps.core.hooks import DecisionChange
@@ -49,6 +50,9 @@ class PaxosAcceptor(Part):
     def prepare(self, peer: str, message: Prepare) -> None:
         """A member wants to lead the slot."""
         answer = self._context.paxos.on_prepare(peer, message, self._self_report.report())
+        if isinstance(answer, Promise) and answer.accepted is not None:
+            # The proposal is repeated, so no routes are needed, and both together may not fit into a message.
+            answer = replace(answer, report=replace(answer.report, last_plan=(0, 0, 0), routes=RouteTable()))
         if isinstance(answer, Promise):
             answer = replace(answer, seen=newest(self._context))
         self._answer(peer, answer)

@@ -32,6 +32,10 @@ class JoinerCheck(Part):
         if change.stage_changed:
             self._joiners.clear()
 
+    def peer_forgotten(self, peer: str) -> None:
+        """It asks again if it returns."""
+        self._joiners.pop(peer, None)
+
     @on_message(AdmissionRequest)
     def requested(self, peer: str, message: AdmissionRequest) -> None:
         """A participant without a vote asks for one."""

@@ -10,12 +10,9 @@ from heapq import nlargest
 from actors.steps.consensus.commit_record import CommitRecord, StepProfile
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
+from actors.steps.consensus.room import MAX_PROFILES as MAX_PROFILES
 from actors.steps.core.arrays import same_squares
 from actors.steps.core.step_state import StepContext
-
-MAX_PROFILES = 64
-"""Participants whose profile is in a commit record. Each adds 250 bytes to a message of at most a mebibyte, and up to
-1 kB more with a timeline."""
 
 
 def clip_factor(norm: float, clip: float) -> float:

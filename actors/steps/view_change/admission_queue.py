@@ -23,6 +23,10 @@ class StageDenial(Enum):
 
     NO_FIT = "no stage fits into your memory and the share of the model that you may hold. Use a larger machine"
     TICKET_USED = "another participant has used this ticket. Ask the run's owner for another one"
+    NO_ROOM = (
+        "the run has as many members, and remembers as many earlier ones, as its decisions can hold. Wait until others "
+        "leave, or ask its owner to resume it from a checkpoint"
+    )
 
 
 class AdmissionQueue:
@@ -68,8 +72,15 @@ class AdmissionQueue:
 
     def deny(self, peer: str, denial: StageDenial) -> None:
         """Deny a participant a stage. Unless that is final, it may ask again."""
-        del self.stage_requests[peer]
+        self.stage_requests.pop(peer, None)
+        if denial is StageDenial.NO_ROOM:
+            self.joiners.pop(peer, None)
         self._context.send(peer, RequestDenied(denial.value, denial is StageDenial.TICKET_USED))
+
+    def forget(self, peer: str) -> None:
+        """Drop the requests of a participant that has gone."""
+        self.joiners.pop(peer, None)
+        self.stage_requests.pop(peer, None)
 
     def _same_config(self, sender: str, config_hash: str) -> bool:
         context = self._context

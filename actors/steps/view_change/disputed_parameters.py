@@ -13,7 +13,7 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.leader_messages import ReadyToCommit
 from actors.steps.core.setup import LostStagePolicy
 from actors.steps.core.step_state import StepContext
-from actors.steps.view_change.rollback import rollback_to
+from actors.steps.view_change.rollback import is_allowed, rollback_to
 
 LIAR_INTERVALS = 10
 """If voters may lie, rollbacks within this many snapshot intervals count as attempts in the same dispute. Otherwise a
@@ -22,6 +22,11 @@ replica could make the run repeat steps after every commit."""
 
 def agreed_rollback(context: StepContext, reports: Mapping[str, ReadyToCommit]) -> Decision | None:
     """Return to the newest snapshot that was not tried, or else to a checkpoint if the policy says so; None without."""
+    rollback = _untried(context, reports)
+    return rollback if rollback is not None and is_allowed(context, rollback) else None
+
+
+def _untried(context: StepContext, reports: Mapping[str, ReadyToCommit]) -> Decision | None:
     setup = context.setup
     since = context.step - (LIAR_INTERVALS * setup.snapshot_interval if context.view.tolerated else 0)
     before = min([context.step, *(commit for step, commit in context.decision.rollbacks if step >= since)])

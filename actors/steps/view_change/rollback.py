@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import NO_CHECKPOINT, Decision
 from actors.steps.consensus.membership_messages import AdmissionRequest
+from actors.steps.consensus.timeline import MAX_ROLLBACKS
 from actors.steps.core.stage_assignment import may_hold
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import without_store
@@ -124,7 +125,7 @@ def _rollback(
     entering: dict[int, set[str]],
     commit: int,
     checkpoint: tuple[int, int] | None,
-) -> Decision:
+) -> Decision | NoRollback:
     """Return the decision. Its view includes the participants that will serve the lost stages.
 
     Args:
@@ -143,7 +144,16 @@ def _rollback(
             if join.name not in names:
                 members[peer] = Voter(peer, join.report.generation, join.name, stage)
                 names.add(join.name)
-    return rollback_to(context, tuple(sorted(members.values())), commit, checkpoint)
+    decision = rollback_to(context, tuple(sorted(members.values())), commit, checkpoint)
+    if not is_allowed(context, decision):
+        count = len(context.decision.rollbacks)
+        return NoRollback(f"its decisions have no room for more than {count:,} rollbacks. Resume it from a checkpoint")
+    return decision
+
+
+def is_allowed(context: StepContext, rollback: Decision) -> bool:
+    """Whether the run can remember another rollback."""
+    return len(rollback.rollbacks) <= MAX_ROLLBACKS and context.shape.has_room(rollback)
 
 
 def rollback_to(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 from actors.run_events.base import RunEvent
 from actors.run_events.leadership import LiarRemoved
@@ -57,6 +58,12 @@ class _Draft:
         """The members, ordered by peer id."""
         return tuple(sorted(self.members.values()))
 
+    def _has_room(self, *, newcomer: str | None = None, **changes: Any) -> bool:
+        """Whether the messages of the run would fit with this draft, and with these changes to its decision."""
+        drafted = {"members": self.view, "assignments": self.assignments, "tickets": self.tickets, **changes}
+        decision = replace(self._context.decision, spares=tuple(self.spares), liars_removed=self.liars, **drafted)
+        return self._context.shape.has_room(decision, newcomer=newcomer)
+
     def remove_dead(self) -> None:
         """Remove members that are declared dead, have come back as a new generation, or have provably lied."""
         for peer, proof in self._context.proven_liars.items():
@@ -78,7 +85,11 @@ class _Draft:
             taken = any(member.name == join.name for other, member in self.members.items() if other != peer)
             may = attested and not taken and may_hold(context, peer, join.stage)
             if may and _admissible(context, peer, join, peer in long_waiting):
-                self.members.setdefault(peer, Voter(peer, join.report.generation, join.name, join.stage))
+                voter = Voter(peer, join.report.generation, join.name, join.stage)
+                if peer not in self.members and not self._has_room(members=(*self.view, voter)):
+                    self.denied[peer] = StageDenial.NO_ROOM
+                    continue
+                self.members.setdefault(peer, voter)
                 self.spares = self.spares | {peer} if join.report.spare else self.spares - {peer}
 
     def assign(self) -> None:
@@ -102,6 +113,9 @@ class _Draft:
             stage = stage_for(context, peer, wanted, poor, drafted)
             if stage is None:
                 self.denied[peer] = StageDenial.NO_FIT
+                continue
+            if not self._has_room(newcomer=wanted.name, tickets=tickets):
+                self.denied[peer] = StageDenial.NO_ROOM
                 continue
             self.tickets = tickets
             self.assignments[peer] = (stage,)
@@ -139,7 +153,7 @@ class _Draft:
     def move(self) -> None:
         """Move a replica to the slowest stage, if that is worth it."""
         move = due_move(self._context, self._member_reports.active_workers())
-        if move is None:
+        if move is None or not self._has_room(newcomer=""):  # each move is remembered, and none is needed
             return
         del self.members[move.peer]
         self.assignments[move.peer] = (*self.assignments[move.peer], move.target)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
+from actors.steps.consensus.room import RunShape
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, PlannedLayout, RunLayout
 from orchestrator.planning.layouts.placement import Placement, PlacementSearch
@@ -77,10 +78,13 @@ def _spread(first: int, last: int, growth: float) -> list[int]:
 def _sized(config: RunConfig, forecasts: LayoutForecasts, placement: Placement) -> Iterator[_Candidate]:
     """Yield a placement with the best number of microbatches that divides the step's sequences."""
     sequences = config.train.num_microbatches * config.train.microbatch_size
+    members, validations = sum(map(len, placement.groups)), config.train.validation_microbatches
     numbers = [
         number
         for number in range(1, min(sequences, MAX_MICROBATCHES) + 1)
-        if sequences % number == 0 and forecasts.fits_message(sequences // number)
+        if sequences % number == 0
+        and forecasts.fits_message(sequences // number)
+        and RunShape(len(placement.layers), number, validations, config.consensus.liars).can_begin(members)
     ]
     if numbers:
         seconds = forecasts.estimate(placement.layers, placement.groups, numbers)

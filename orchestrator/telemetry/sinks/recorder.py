@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from actors.interface.status import Event, MeshStatus
+from actors.run_events.driver import EventsSkipped
 from actors.shards.profiler import TIMELINE_EVERY
 from actors.steps.consensus.commit_record import CommitRecord, StepProfile, StepTimeline
 from actors.steps.consensus.proof import ProvenDecision
@@ -26,8 +27,8 @@ from orchestrator.telemetry.sinks.base import OutputDelayedError
 MIN_REPORT_INTERVAL_S = 10.0
 MAX_REPORT_SHARE = 0.05
 """Share of the time that is spent on writing the report. If writing is slow, the interval grows."""
-MAX_EVENT_LINES = 100_000
-"""Events that one process writes. A bound is needed because a stranger's connection attempts cause events."""
+MAX_EVENT_LINES, EVENT_WINDOW_S = 100_000, 86_400.0
+"""Events that are written in a day. A bound is needed because a stranger's connection attempts cause events."""
 
 
 class Recorder:
@@ -46,7 +47,7 @@ class Recorder:
         self._journal = Journal(folder, resume=resume)
         self._events = Journal(folder, resume=resume, name=Journal.EVENTS)
         self._ledger = LedgerFile(folder, resume=resume)
-        self._lines = 0
+        self._lines, self._lines_since = 0, clock()
         self._commits = 0
         self._closed = False
         if resume:
@@ -106,8 +107,13 @@ class Recorder:
 
         Raises OutputDelayedError.
         """
+        if (now := self._clock()) >= self._lines_since + EVENT_WINDOW_S:
+            self._lines, self._lines_since = 0, now
         self._lines += 1
-        if self._lines <= MAX_EVENT_LINES:
+        if self._lines == MAX_EVENT_LINES + 1:
+            hours = (self._lines_since + EVENT_WINDOW_S - now) / 3600
+            event = Event.of(EventsSkipped(MAX_EVENT_LINES, hours), event.time, "driver")
+        if self._lines <= MAX_EVENT_LINES + 1:
             with _tried_again():
                 self._events.append(asdict(event))
 

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from actors.messaging.registry import BACKGROUND, build_registry
-from actors.messaging.send_queues import SendQueues
+from actors.messaging.send_queues import SendLimits, SendQueues
 from actors.steps.consensus.membership_messages import Abort
 from actors.steps.consensus.planned_route import PlannedRoute
 from actors.steps.core.shard_jobs import Payload, Purpose
@@ -180,3 +180,17 @@ def test_state_chunks_are_background_messages_of_the_bulk_lane() -> None:
     kind = registry.kind_of(state(0))
     assert kind.background and kind.lane is Lane.BULK
     assert {kind.cls for kind in registry._by_kind.values() if kind.background} == set(BACKGROUND)
+
+
+def test_large_activations_all_wait_and_what_is_dropped_beyond_them_is_reported() -> None:
+    async def run() -> None:
+        activation, dropped = np.broadcast_to(np.uint8(0), (200 << 20,)), []
+        limits = SendLimits.of(activation.nbytes, microbatches=8)
+        queues = SendQueues(
+            None, None, lambda work: work.close(), lambda *_: None, lambda *x: dropped.append(x), limits
+        )
+        for _ in range(17):
+            queues.put("bob", PLAN, (activation,))
+        assert dropped == [("bob", "3200 MiB of tensors wait for it: the link is too slow")]
+
+    asyncio.run(run())

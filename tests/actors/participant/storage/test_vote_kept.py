@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from actors.participant.storage.acceptor_file import AcceptorFile
-from actors.participant.storage.stable_storage import ACCEPTOR, BEGAN, StableStorage
+from actors.participant.storage.stable_storage import ACCEPTOR, BEGAN, BINDING, StableStorage
 from actors.run_events.base import RunEvent
 from actors.run_events.storage import AcceptorStateLost, AcceptorStateNotSaved, AcceptorStateSaved
 from actors.steps.consensus.acceptor_state import AcceptorState
@@ -17,7 +17,9 @@ from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.messages import Accept, Accepted, Decided, DecisionRequest, Prepare
 from actors.steps.consensus.proof import Proof
+from actors.steps.core.effects import Send
 from checkpoint.storage import atomic_file
+from orchestrator.simulation.steps.world import StepWorld
 
 DECISION = Decision(4, 2, (Voter("aa", 3, "one", 0),), 7)
 
@@ -119,3 +121,12 @@ def test_a_state_that_cannot_be_read_is_lost_and_reported(tmp_path: Path) -> Non
     assert kept.acceptor_state() is None
     (event,) = said
     assert isinstance(event, AcceptorStateLost) and "cannot be read" in event.reason
+
+
+def test_the_others_continue_while_a_participant_holds_its_votes_back() -> None:
+    def meddle(name: str, effect: object) -> list[object]:
+        binds = isinstance(effect, Send) and isinstance(effect.message, BINDING)
+        return [] if name == "s0r0" and binds and world.decided else [effect]
+
+    world = StepWorld(1, [2, 1], meddle=meddle, steps=8)
+    assert world.settle(200.0) == "" and world.notes["leader"]

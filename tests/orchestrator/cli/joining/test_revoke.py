@@ -23,7 +23,7 @@ def test_participants_get_signed_revocations(
 ) -> None:
     owner, told = Owner.create(tmp_path / "owner"), list[list[bytes]]()
     actor = SimpleNamespace(revoke=SimpleNamespace(remote=told.append))
-    status = SimpleNamespace(participants=[SimpleNamespace(name="amber-otter")])
+    status = SimpleNamespace(participants=[SimpleNamespace(name="amber-otter")], refused={})
     connection = SimpleNamespace(run_id=RUN, status=lambda: status, actors=lambda: {"a": actor, "b": actor})
 
     @contextlib.contextmanager

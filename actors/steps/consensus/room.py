@@ -1,0 +1,60 @@
+"""Whether the messages of a run fit on the wire. Pure functions.
+
+Decisions grow with members, microbatches and all that a run has to remember; plans and reports with microbatches. What
+would make one of them too large is refused before it happens: a config at the start, a participant when it asks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from actors.steps.consensus.decision import Decision
+from actors.steps.schema.size import MAX_BYTES, Size, size_of
+
+FIXED = Size(16 << 10, 256)
+"""Fields of which a message has one, with the reasons for unusable checkpoints."""
+MEMBER, SIGNED_AVERAGE = Size(480, 10), Size(160, 0)
+"""Of one member in a proposal with its proof, without its name; and more if voters may lie."""
+NAMES = 6
+"""How often a decision has the name of a member."""
+PROFILE, MAX_PROFILES = Size(2000, 10), 64
+"""A profile with a timeline, and how many a commit record has at most."""
+FOUNDER = Size(72, 2)
+"""The assignment of a participant that begins the run."""
+RESERVE = Size(32 << 10, 2048)
+"""Left by newcomers for the rollbacks, moves and returns of those that take part."""
+USUAL_NAME = 16
+
+
+@dataclass(frozen=True)
+class RunShape:
+    """The settings on which the size of messages depends."""
+
+    stages: int
+    microbatches: int
+    validation_microbatches: int
+    liars: int = 0
+
+    def largest_message(self, name_lengths: Iterable[int], remembered: Size) -> Size:
+        """Return the bounds for members with such names, and decisions that remember this much."""
+        lengths = list(name_lengths)
+        members = (MEMBER + SIGNED_AVERAGE if self.liars else MEMBER) * len(lengths) + Size(NAMES * sum(lengths))
+        counted = Size(3, 1) * (self.microbatches * self.stages) + Size(96, 2) * self.stages
+        decision = members + counted + PROFILE * min(len(lengths), MAX_PROFILES) + remembered
+        row = Size(32 + 3 * self.stages, 5 + self.stages)
+        routes = row * (self.microbatches + self.validation_microbatches) + Size(210, 3) * len(lengths)
+        either = Size(max(decision.nbytes, routes.nbytes), max(decision.entries, routes.entries))
+        return FIXED + either + Size(12, 1) * self.microbatches
+
+    def can_begin(self, members: int) -> bool:
+        """Whether a run of this many participants fits."""
+        return self.largest_message([USUAL_NAME] * members, FOUNDER * members + RESERVE).weight <= MAX_BYTES
+
+    def has_room(self, decision: Decision, *, newcomer: str | None = None) -> bool:
+        """Whether the run can continue with a decision. `newcomer`: name of a participant that it gives a stage."""
+        kept = (decision.assignments, decision.tickets, decision.spares, decision.rollbacks, decision.liars_removed)
+        names, remembered = [member.name for member in decision.members], size_of(kept)
+        if newcomer is not None:
+            names, remembered = [*names, newcomer], remembered + RESERVE
+        return self.largest_message((len(name.encode()) for name in names), remembered).weight <= MAX_BYTES
