@@ -16,7 +16,7 @@ class CheckpointConfig:
 
     url: str = ""
     """Folder for checkpoints: a path or any fsspec URL (file://, memory://, s3://) that all participants can access.
-    Empty: the run writes no checkpoints."""
+    Empty: the run writes no checkpoints, unless `keep_model` is set."""
     interval: Annotated[int, Interval(ge=1, le=1_000_000_000), Unit("commits")] = 50
     """Number of commits between two checkpoints."""
     keep_last: Annotated[int, Interval(ge=1, le=1_000_000)] = 3
@@ -37,6 +37,9 @@ class CheckpointConfig:
     """Number of the first training sample that this run takes from its corpus. The launcher sets it."""
     first_timeline: Annotated[int, Interval(ge=0, le=MAX_TIMELINE)] = 0
     """Timeline that this run begins with, above all others in its checkpoint folder. The launcher sets it."""
+    keep_model: bool = False
+    """Without `url`, write checkpoints to a folder of this training in `models/` of telemetry.output. The same command
+    continues a training that was stopped; any other run gets a new folder."""
 
     @property
     def resumed(self) -> CheckpointId | None:

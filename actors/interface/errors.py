@@ -9,6 +9,10 @@ class CannotStartError(RuntimeError):
     """A participant cannot start on its machine. The message says why, and what the user can do."""
 
 
+class StoreUnusableError(CannotStartError):
+    """A participant's machine cannot write to the run's checkpoint store, or has another folder of that name."""
+
+
 def innermost_cause(error: BaseException) -> BaseException:
     """Return the error that Ray or a task group has wrapped."""
     while True:

@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from actors.interface.errors import CannotStartError
+from actors.interface.errors import StoreUnusableError
 from actors.interface.spec import ParticipantSpec
 from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import CheckpointCompleted, CheckpointsNotListed
@@ -80,7 +80,7 @@ class RunCheckpoints:
 def check_store(spec: ParticipantSpec) -> None:
     """Check that this machine can write to the store that the driver has claimed for the run.
 
-    Raises CannotStartError.
+    Raises StoreUnusableError.
     """
     url = spec.checkpoint.url
     if not url:
@@ -90,9 +90,9 @@ def check_store(spec: ParticipantSpec) -> None:
         check_writable(store, spec.name)
         is_claimed = spec.run_id in read_claims(store)
     except StoreError as error:
-        raise CannotStartError(f"{spec.name} cannot save checkpoints to checkpoint.url={url}: {error}") from error
+        raise StoreUnusableError(f"{spec.name} cannot save checkpoints to checkpoint.url={url}: {error}") from error
     if not is_claimed:
-        raise CannotStartError(
+        raise StoreUnusableError(
             f"checkpoint.url={url} is another folder on {socket.gethostname()} than on the machine of the driver. Use "
             "one that all machines share, such as a network file system or s3://"
         )

@@ -98,9 +98,9 @@ class MeshActor:
         answer: PollAnswer = self._call(lambda: self._process.poll(era, step, event, slot))
         return answer
 
-    def stop(self, reason: str) -> bool:
-        """End the whole run, because a user wants it; return whether this participant may."""
-        return bool(self._call(lambda: self._process.stop(reason)))
+    def stop(self, reason: str, *, save: bool = True, failed: bool = False) -> bool:
+        """Begin to end the whole run; return whether this participant may. See `ParticipantRuntime.stop`."""
+        return bool(self._call(lambda: self._process.stop(reason, save=save, failed=failed)))
 
     def address(self) -> str:
         """Return host:port; empty before it listens."""

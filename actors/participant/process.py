@@ -308,14 +308,14 @@ class ParticipantProcess:
         """Return what `tessera status` prints."""
         return _opened(self._runtime).status()
 
-    def stop(self, reason: str) -> bool:
-        """End the whole run, because a user wants it. Returns False if it has come with a ticket, and so may not."""
+    def stop(self, reason: str, *, save: bool = False, failed: bool = False) -> bool:
+        """End the whole run; see `ParticipantRuntime.stop`. Returns False for a guest, which may not."""
         if self._spec.trusted_decision:
             return False
         if self._runtime is not None:
-            self._runtime.stop(reason)
+            self._runtime.stop(reason, save=save, failed=failed)
         else:
-            self._log.never_began(reason, stopped=True)
+            self._log.never_began(reason, stopped=not failed)
         return True
 
     def leave(self, reason: str) -> None:

@@ -257,11 +257,12 @@ class ParticipantRuntime:
             self.log.never_began(reason)
         self.handle(events.LocalFailure(reason))
 
-    def stop(self, reason: str) -> None:
-        """End the run because a user wants it."""
+    def stop(self, reason: str, *, save: bool = False, failed: bool = False) -> None:
+        """End the run for all, because a user wants it or its driver has `failed`. `save`: after a last checkpoint."""
         if self._steps is None:
-            self.log.never_began(reason, stopped=True)
-        self.handle(events.StopRequested(reason))
+            self.log.never_began(reason, stopped=not failed)
+        saves = save and self._steps is not None
+        self.handle(events.SaveAndStop(reason) if saves else events.StopRequested(reason, failed))
 
     def leave(self, reason: str) -> None:
         """Leave the run as soon as it can go on without this participant."""

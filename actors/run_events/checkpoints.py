@@ -110,6 +110,23 @@ class CheckpointAbandoned(RunEvent):
 
 
 @dataclass(frozen=True)
+class StoreNotShared(RunEvent):
+    """The folder that `checkpoint.keep_model` has chosen is not on all machines, so the run has no store."""
+
+    kind: ClassVar[str] = "checkpoint"
+    severity: ClassVar[Severity] = Severity.WARNING
+    url: str
+
+    @property
+    def sentence(self) -> str:
+        """Give the remedy."""
+        return (
+            f"this run does not keep its model: not all of its machines can write to {self.url}. Set checkpoint.url "
+            "to a bucket or a folder that they share"
+        )
+
+
+@dataclass(frozen=True)
 class StoreFailed(RunEvent):
     """One participant cannot write to the store, and others do its work."""
 

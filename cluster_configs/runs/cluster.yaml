@@ -22,6 +22,7 @@ optimizer:
 telemetry:
   # A folder on the machine where the command or the job runs. The working folder of a job is temporary.
   output: ~/tessera
-# To keep the trained model, set a place that all nodes can write to:
-# checkpoint:
-#   url: s3://bucket/folder
+checkpoint:
+  # In ~/tessera/models/, if all nodes share that folder. Otherwise the run warns, and keeps its model only with a url:
+  keep_model: true
+  # url: s3://bucket/folder

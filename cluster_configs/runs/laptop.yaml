@@ -18,3 +18,5 @@ train:
 optimizer:
   lr: 0.002
   warmup_steps: 50
+checkpoint:
+  keep_model: true  # in outputs/models/; the last lines of the run say where

@@ -24,3 +24,8 @@ train:
 optimizer:
   lr: 0.0004
   warmup_steps: 1000
+checkpoint:
+  # Homes share no folder. To keep the model, give every site the same bucket; each of them can then read all of it:
+  # url: s3://bucket/folder
+  keep_model: true  # without invitations, in outputs/models/
+  interval: 20

@@ -1,5 +1,5 @@
 # Training on one machine with eight GPUs of 80 GB:
-#   tessera simulate --config node.yaml data.source=my-texts/ data.tokenizer=tokenizer.json checkpoint.url=checkpoints/
+#   tessera simulate --config node.yaml data.source=my-texts/ data.tokenizer=tokenizer.json
 #
 # Two participants hold half of a model of 8 billion parameters each, on four GPUs. Pairs of GPUs split each layer, and
 # both pairs split the microbatch, the parameters and the optimizer's state.
@@ -25,3 +25,6 @@ train:
 optimizer:
   lr: 0.0003
   warmup_steps: 2000
+checkpoint:
+  keep_model: true  # in outputs/models/; the last lines of the run say where
+  interval: 500

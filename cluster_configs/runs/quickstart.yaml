@@ -17,3 +17,5 @@ train:
 optimizer:
   lr: 0.004
   warmup_steps: 8
+checkpoint:
+  keep_model: true  # in outputs/models/; the last lines of the run say where

@@ -11,6 +11,7 @@ from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.output.standard_streams import others_write_to, write_in_background
+from orchestrator.run.checkpoints.final_checkpoint import say_model
 from orchestrator.run.participants.report import (
     LIBRARY_LOG,
     check_report_folder,
@@ -39,6 +40,7 @@ def run_reference_command(config: RunConfig, command_line: str, console: Console
     with others_write_to(folder / LIBRARY_LOG):
         outcome, telemetry = _train(config, folder, command_line, console)
     complete = show_report(telemetry, folder, console)
+    say_model(console, "The model was not kept. To keep one, train with `tessera simulate checkpoint.keep_model=true`.")
     return int(not complete) if outcome == "finished" else 130
 
 

@@ -1,43 +1,96 @@
-"""`tessera stop`: ends a run through any of its participants."""
+"""`tessera stop`: ends a run through any of its participants, after a checkpoint of its last commit."""
 
 from __future__ import annotations
 
 import contextlib
 import time
+from collections.abc import Callable
+from typing import Any
 
 from rich.console import Console
 
+from actors.interface.status import MeshStatus, RunPhase
+from orchestrator.config.loading import from_yaml
 from orchestrator.config.run_config import ConfigError
-from orchestrator.run.run_connection import ANSWER_S, connect
+from orchestrator.run.checkpoints.final_checkpoint import show_checkpoint
+from orchestrator.run.local.run_claim import is_under_way
+from orchestrator.run.run_connection import ANSWER_S, RunConnection, connect
+from orchestrator.run.stopping import last_checkpoint_limit_s, wait_for_stop
 
 GRACE_S = 40.0
-"""Time that participants have to stop by themselves. Those that remain are killed."""
+"""Time that the processes of a run have to end by themselves once it has stopped. Those that remain are killed."""
+POLL_S = 0.25
+REASON = "stopped by `tessera stop`"
+ENDED = (RunPhase.STOPPED, RunPhase.FINISHED, RunPhase.FAILED)
 
 
 def stop_run(run_id: str, address: str, console: Console) -> int:
     """Ask the run's participants to stop, wait until those on this cluster have ended, and return the exit code.
 
-    One participant that receives the request forwards it to all others, including those on other clusters.
+    They tell all others, including those on other clusters. Ctrl+C skips the last checkpoint.
 
     Raises ConfigError if the run has no participant on this cluster, or only some with tickets.
     """
     with connect(run_id, address) as connection:
         import ray
 
-        actors = connection.actors()
+        run_id, actors = connection.run_id, connection.actors()
         if not actors:
-            raise ConfigError(f"Run {connection.run_id} has no participant at {connection.address}. It may have ended.")
-        with contextlib.suppress(ray.exceptions.RayError):  # those that do not answer are killed
-            calls = [actor.stop.remote("stopped by `tessera stop`") for actor in actors.values()]
-            if not any(ray.get(calls, timeout=ANSWER_S)):
-                leave = f"tessera leave {connection.run_id} {' '.join(actors)}"
-                raise ConfigError(f"A participant with a ticket cannot stop the run for all. Use `{leave}`.")
-        console.print(f"Stopping run {connection.run_id} ({len(actors)} participants here)", highlight=False)
-        deadline = time.monotonic() + GRACE_S
-        while connection.actors() and time.monotonic() < deadline:
-            time.sleep(0.5)
+            raise ConfigError(f"Run {run_id} has no participant at {connection.address}. It may have ended.")
+        texts, watch = _answers([actor.config_text.remote() for actor in actors.values()]), _Watch(connection)
+        watch.has_ended()
+        accepted = _answers([actor.stop.remote(REASON) for actor in actors.values()])
+        if accepted and not any(accepted):
+            leave = f"tessera leave {run_id} {' '.join(actors)}"
+            raise ConfigError(f"A participant with a ticket cannot stop the run for all. Use `{leave}`.")
+        console.print(f"Stopping run {run_id} ({len(actors)} participants here)", highlight=False)
+        config = next((one for one in map(from_yaml, texts) if not one.mesh.trusted_decision), None)  # not a guest's
+        if config and not wait_for_stop(config, watch.has_ended, last_checkpoint_limit_s(config), console):
+            _answers([actor.stop.remote(REASON, save=False) for actor in actors.values()])
+        _wait_while(lambda: bool(connection.actors()))
         for actor in connection.actors().values():
             with contextlib.suppress(ray.exceptions.RayError):
                 ray.kill(actor, no_restart=True)
-        console.print(f"Run {connection.run_id} has stopped", highlight=False)
+    if config and not config.mesh.invitation_dir:  # so that the next command can continue in its store
+        _wait_while(lambda: is_under_way(run_id))
+    console.print(f"Run {run_id} has stopped", highlight=False)
+    if config:
+        events, step = (watch.newest.events, watch.newest.step) if watch.newest else ((), 0)
+        show_checkpoint(config, events, finished=False, console=console, last_commit=step, is_remote=True)
+    else:
+        console.print("No participant has answered, so no last checkpoint was written.", highlight=False)
     return 0
+
+
+class _Watch:
+    """Follows a run until it has ended."""
+
+    def __init__(self, connection: RunConnection) -> None:
+        self._connection = connection
+        self.newest: MeshStatus | None = None
+
+    def has_ended(self) -> bool:
+        """Ask once. The run's driver may have ended the participants already."""
+        time.sleep(POLL_S)
+        try:
+            self.newest = self._connection.status()
+        except ConfigError:
+            return not self._connection.actors()
+        return self.newest.phase in ENDED
+
+
+def _answers(calls: list[Any]) -> list[Any]:
+    """Return the answers that come in time."""
+    import ray
+
+    found = []
+    for call in ray.wait(calls, num_returns=len(calls), timeout=ANSWER_S)[0]:
+        with contextlib.suppress(ray.exceptions.RayError):
+            found.append(ray.get(call))
+    return found
+
+
+def _wait_while(condition: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + GRACE_S
+    while condition() and time.monotonic() < deadline:
+        time.sleep(POLL_S)

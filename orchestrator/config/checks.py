@@ -55,7 +55,8 @@ def check(config: RunConfig) -> None:
         )
     if train.on_stage_lost == LostStagePolicy.SPARE and layout.spares < 1 and not config.mesh.invitation_dir:
         raise ConfigError("train.on_stage_lost=spare needs layout.spares=1 or more.")
-    if train.on_stage_lost == LostStagePolicy.ROLLBACK and not (config.checkpoint.url or config.checkpoint.resume):
+    has_store = config.checkpoint.url or (config.checkpoint.keep_model and not config.mesh.invitation_dir)
+    if train.on_stage_lost == LostStagePolicy.ROLLBACK and not (has_store or config.checkpoint.resume):
         raise ConfigError("train.on_stage_lost=rollback needs checkpoints. Set checkpoint.url.")
     if not REFERENCE.fullmatch(config.mesh.trusted_decision):
         raise ConfigError("mesh.trusted_decision is not `slot:digest`. Leave it out: `tessera join` sets it.")

@@ -15,7 +15,7 @@ from orchestrator.config.checks import check
 from orchestrator.config.given import Given, from_argument, from_file
 from orchestrator.config.old_settings import OldSettings
 from orchestrator.config.pretrained import with_pretrained
-from orchestrator.config.run_config import RunConfig
+from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.shareable import shareable
 from orchestrator.config.validation import validated
 from orchestrator.ledger.genesis import settings_hash
@@ -84,6 +84,20 @@ def as_yaml(config: RunConfig, *, for_sharing: bool = False) -> str:
         shareable(values) if for_sharing else values, sort_keys=False, allow_unicode=True, width=120
     )
     return text
+
+
+def from_yaml(text: str) -> RunConfig:
+    """Return the config of which `as_yaml` has made this text. Raises ConfigError."""
+    try:
+        nested = yaml.safe_load(text)
+    except yaml.YAMLError:
+        nested = None
+    if not isinstance(nested, dict):
+        raise ConfigError("This is not the config of a run.")
+    given: Given = {}
+    for name, value in nested.items():
+        given |= {f"{name}.{key}": one for key, one in value.items()} if isinstance(value, dict) else {str(name): value}
+    return validated(given)
 
 
 SHARED_SECTIONS = ("model", "optimizer", "train", "layout", "codec", "data")

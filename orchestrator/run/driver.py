@@ -16,8 +16,10 @@ import ray
 from rich.console import Console
 
 from actors.faults.log import FaultLog
-from actors.interface.errors import CannotStartError, is_explained, reason
+from actors.interface.errors import CannotStartError, StoreUnusableError, innermost_cause, is_explained, reason
+from actors.limits.allowance import LEAVE
 from actors.participant.storage.state_dir import delete_owner
+from actors.run_events.checkpoints import StoreNotShared
 from actors.run_events.driver import CheckpointSkipped, StartedByJob
 from actors.steps.consensus.commit_record import CommitRecord
 from checkpoint.catalog import is_far_above
@@ -27,15 +29,22 @@ from orchestrator.installation.import_path import ROOT
 from orchestrator.output.standard_streams import can_ask, finish_output, others_write_to, write_in_background
 from orchestrator.run.checkpoints.final_checkpoint import show_checkpoint
 from orchestrator.run.checkpoints.resume import resolve_checkpoint, resumed_loss
+from orchestrator.run.checkpoints.store_choice import with_store
 from orchestrator.run.checkpoints.store_claim import claimed_store
 from orchestrator.run.cluster.connection import ClusterUnreachableError, connect_to_ray
 from orchestrator.run.cluster.shard_resources import share_cluster
 from orchestrator.run.driver_faults import DriverFaults
 from orchestrator.run.errors import RunFailedError, TerminatedError
-from orchestrator.run.interrupts import INTERRUPTED, ignored_interrupts, install_sigterm_handler, sigterm_raises
+from orchestrator.run.interrupts import (
+    INTERRUPTED,
+    ignore_sigterm,
+    ignored_interrupts,
+    install_sigterm_handler,
+    sigterm_raises,
+)
 from orchestrator.run.local.active_runs import ActiveRun
 from orchestrator.run.local.local_cluster import LocalCluster, has_this_project, worker_environment
-from orchestrator.run.local.ray_job import submission_id
+from orchestrator.run.local.ray_job import stop_grace_s, submission_id
 from orchestrator.run.local.run_claim import claim_name, claimed_run
 from orchestrator.run.monitor import RunMonitor
 from orchestrator.run.participants.invitations import first_participants
@@ -59,9 +68,13 @@ from orchestrator.run.participants.report import (
 from orchestrator.run.participants.specs import churn_schedule, fault_schedule, initial_participants, participants_here
 from orchestrator.run.resolve import resolve_config
 from orchestrator.run.scheduled_churn import ScheduledChurn
+from orchestrator.run.stopping import last_checkpoint_limit_s, wait_for_stop
 from orchestrator.telemetry.telemetry import Telemetry
 
 EXIT_CODES = {"finished": 0, "failed": 1, "stopped": 130}
+STOP_REASON = "stopped by the run's owner"
+CLEAN_UP_S = 2.0
+"""Of the time that `ray job stop` grants, what the driver needs to end the participants and write the report."""
 
 
 def run(config: RunConfig, command_line: str, *, local: bool, console: Console) -> int:
@@ -75,10 +88,10 @@ def run(config: RunConfig, command_line: str, *, local: bool, console: Console) 
 
     Raises ValueError for a config that cannot be used, or if the run is already under way.
     """
-    config = resolve_config(config, console)
+    say = functools.partial(console.print, highlight=False, markup=False, soft_wrap=True)
+    config = with_store(resolve_config(config, console), say)
     resolved = resolve_checkpoint(config)  # reports a checkpoint that cannot be resumed before anything is started
     folder = report_folder(config)
-    say = functools.partial(console.print, highlight=False, markup=False, soft_wrap=True)
     with claimed_run(config, folder), claimed_store(resolved, say):
         check_not_finished(config, folder)
         check_report_folder(folder)
@@ -132,6 +145,7 @@ def _run(config: RunConfig, folder: Path, command_line: str, terminal: int | Non
         raise
     finally:
         with ignored_interrupts():
+            _end_for_guests(config, started, outcome, failure)
             _end_participants(started, quick=outcome == "stopped")
             if note is not None:  # the run id was free on this cluster, so its files are those of this run
                 _delete_files(config, note)
@@ -154,7 +168,9 @@ def _show_end(config: RunConfig, folder: Path, end: tuple[str, str], telemetry: 
     if outcome == "failed" and (log := folder / LIBRARY_LOG).exists() and log.stat().st_size:
         console.print(f"Log of Ray and the participants: {log}", highlight=False, markup=False, soft_wrap=True)
     is_complete = show_report(telemetry, folder, console)
-    is_complete &= show_checkpoint(config, telemetry.events(), finished=outcome == "finished", console=console)
+    is_complete &= show_checkpoint(
+        config, telemetry.events(), finished=outcome == "finished", console=console, last_commit=telemetry.last_commit
+    )
     if outcome == "finished":
         return EXIT_CODES["finished" if is_complete else "failed"]
     return EXIT_CODES[outcome]
@@ -169,7 +185,8 @@ def _train(
 ) -> str:
     """Launch and monitor the participants; return `finished` or `stopped`.
 
-    If the checkpoint to resume from turns out to be damaged, start again from the one before it.
+    If the checkpoint to resume from turns out to be damaged, start again from the one before it. If the
+    machines do not share the folder that `checkpoint.keep_model` has chosen, start again without a store.
     Raises RunFailedError.
     """
     skip: frozenset[CheckpointId] = frozenset()
@@ -190,8 +207,15 @@ def _train(
             damaged = CheckpointId(*error.damaged_checkpoint)
             telemetry.report(CheckpointSkipped(damaged.folder, f"{error}. Trying the checkpoint before it."))
             skip, unusable = skip | {damaged}, error
-            _end_participants(started, quick=False)
-            started.clear()
+        except ray.exceptions.RayTaskError as error:
+            settings = config.checkpoint
+            is_optional = settings.keep_model and settings.url not in ("", settings.resume)
+            if not (is_optional and isinstance(innermost_cause(error), StoreUnusableError)):
+                raise
+            telemetry.report(StoreNotShared(settings.url))
+            config = dataclasses.replace(config, checkpoint=dataclasses.replace(settings, url=""))
+        _end_participants(started, quick=False)
+        started.clear()
 
 
 def _train_once(
@@ -206,9 +230,9 @@ def _train_once(
         telemetry.begin(genesis)
     churn = ScheduledChurn(config, report, started, churn_schedule(config))
     faults = DriverFaults(fault_schedule(config), initial_participants(config), FaultLog(fault_folder(report.folder)))
-    monitor = RunMonitor(
-        started, config.checkpoint.first_commit, telemetry, faults, churn, check_commit, PeriodicRenewal(config)
-    )
+    first, renewal = config.checkpoint.first_commit, PeriodicRenewal(config)
+    is_told_to_leave = (Path(config.mesh.invitation_dir) / LEAVE).exists if config.mesh.joins else lambda: False
+    monitor = RunMonitor(started, first, telemetry, faults, churn, check_commit, renewal, is_told_to_leave)
     try:
         outcome = monitor.wait_for_end()
     except KeyboardInterrupt as interrupt:
@@ -221,13 +245,61 @@ def _train_once(
             console.print(
                 f"Run {config.run_id} continues. Stop it with `tessera stop {config.run_id}`.", highlight=False
             )
-            finish_output(console)
-            os._exit(0)  # skips all cleanup: the participants and their Ray cluster need no driver
+            _detach(config, telemetry, console, 0)
+        _stop(config, started, monitor, telemetry, console, is_terminated=isinstance(interrupt, TerminatedError))
         raise
     if outcome == "finished":
         faults.check_complete()
         churn.check_complete()
     return outcome
+
+
+def _detach(config: RunConfig, telemetry: Telemetry, console: Console, code: int) -> None:
+    """End this process without any cleanup: the participants and their Ray cluster need no driver."""
+    show_checkpoint(config, telemetry.events(), finished=False, console=console, continues=True)
+    finish_output(console)
+    os._exit(code)
+
+
+def _stop(
+    config: RunConfig,
+    started: list[LaunchedParticipant],
+    monitor: RunMonitor,
+    telemetry: Telemetry,
+    console: Console,
+    *,
+    is_terminated: bool,
+) -> None:
+    """Let the participants write a last checkpoint, and end the run for all.
+
+    `ray job stop` soon kills this process. Participants on the job's cluster outlive it, and finish by themselves.
+    """
+    ignore_sigterm()  # some senders repeat it
+    for participant in started:
+        participant.actor.stop.remote(STOP_REASON)
+    if console.is_terminal and config.checkpoint.url:
+        telemetry.close_display()  # it would overwrite the wait
+    limit_s, is_job = last_checkpoint_limit_s(config), is_terminated and bool(submission_id())
+    if is_job:
+        limit_s = min(limit_s, max(0.0, stop_grace_s() - CLEAN_UP_S))
+    if not wait_for_stop(config, monitor.has_ended, limit_s, console) and is_job and config.checkpoint.url:
+        telemetry.finish("stopped", "the job was stopped")
+        console.print("The participants go on writing it, and end by themselves.", highlight=False)
+        _detach(config, telemetry, console, EXIT_CODES["stopped"])
+
+
+def _end_for_guests(config: RunConfig, started: list[LaunchedParticipant], outcome: str, failure: str) -> None:
+    """Tell members at other sites that the run has ended: they would wait for these participants for ever.
+
+    A site that has joined only leaves. If one of several invited sites fails, the others may go on.
+    """
+    goes_on = config.mesh.joins or (outcome == "failed" and config.mesh.invitation_dir)
+    if outcome == "finished" or goes_on or not started or not ray.is_initialized():
+        return
+    failed = outcome == "failed"
+    why = f"the run has failed at its owner: {failure}" if failed else STOP_REASON
+    calls = [participant.actor.stop.remote(why, save=False, failed=failed) for participant in started]
+    ray.wait(calls, num_returns=len(calls), timeout=0.5)
 
 
 def _leave(started: list[LaunchedParticipant], monitor: RunMonitor, console: Console) -> None:

@@ -46,6 +46,11 @@ def install_sigterm_handler() -> None:
     signal.signal(signal.SIGTERM, terminate)
 
 
+def ignore_sigterm() -> None:
+    """Ignore SIGTERM until `sigterm_raises` ends."""
+    signal.signal(signal.SIGTERM, lambda *_: None)
+
+
 @contextlib.contextmanager
 def ignored_interrupts() -> Iterator[None]:
     """Only note Ctrl+C and SIGTERM."""

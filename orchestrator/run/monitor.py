@@ -10,7 +10,7 @@ from typing import Any
 
 import ray
 
-from actors.interface.status import PollAnswer
+from actors.interface.status import MeshStatus, PollAnswer
 from actors.run_events.driver import ParticipantAnswers, ParticipantLost
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.run.commit_order import COMMIT_GAP_S as COMMIT_GAP_S
@@ -32,6 +32,8 @@ ALL_LOST_AFTER_S = 60.0
 """If no participant has answered for this long, the run fails here."""
 END_GRACE_S = 10.0
 """Once one participant reports the end of the run, the others have this long to report it."""
+STRANDED_S = 5.0
+"""Participants that want to leave end after this time without a quorum: nobody can let them go."""
 
 ENDED = ("finished", "stopped")
 ABSENT = ("lost", "left")
@@ -70,6 +72,7 @@ class RunMonitor:
         churn: scheduled joins and leaves.
         check_commit: called with each commit; may raise RunFailedError.
         renew: called about once a second with a MeshActor that answers.
+        is_told_to_leave: whether a user has asked this site to leave, by another command.
     """
 
     def __init__(
@@ -81,18 +84,21 @@ class RunMonitor:
         churn: ScheduledChurn,
         check_commit: Callable[[CommitRecord], None] = lambda record: None,
         renew: Callable[[Any], None] = lambda actor: None,
+        is_told_to_leave: Callable[[], bool] = lambda: False,
     ) -> None:
-        self._renew = renew
+        self._renew, self._is_told_to_leave = renew, is_told_to_leave
         self._started, self._telemetry = started, telemetry
         self._faults, self._churn, self._check_commit = faults, churn, check_commit
         self._polled: list[PolledParticipant] = []
         self._answered_at = time.monotonic()
         self._order = CommitOrder(first_commit)
         self._status_at = 0.0
+        self._ended_at: float | None = None
+        """When the first participant reported the end of the run."""
+        self._no_quorum_since: float | None = None
 
     def wait_for_end(self) -> str:
         """Return `finished` or `stopped`, as the participants report it. Raises RunFailedError."""
-        ended_at: float | None = None
         while True:
             self._poll()
             self._forward_commits()
@@ -100,22 +106,42 @@ class RunMonitor:
             self._churn.perform_due(self._order.step, self._telemetry.report)
             self._forward_status()
             phases = {participant.phase for participant in self._polled}
-            if phases & set(ENDED):
-                ended_at = ended_at or time.monotonic()
-                if phases <= {*ENDED, *ABSENT} or time.monotonic() - ended_at > END_GRACE_S:
-                    self._forward_commits(skip_gaps=True)
-                    self._faults.inject_due(self._order.step, self._telemetry.event)
-                    return "finished" if "finished" in phases else "stopped"
+            if self._end_is_reported():
+                self._faults.inject_due(self._order.step, self._telemetry.event)
+                return "finished" if "finished" in phases else "stopped"
+            if self._is_stranded() and self._is_told_to_leave():
+                return "stopped"
             if phases == {"left"} and time.monotonic() - self._answered_at > END_GRACE_S:
                 return "stopped"  # their processes have ended, and the run continues at other sites
             time.sleep(POLL_INTERVAL_S)
 
+    def _end_is_reported(self) -> bool:
+        """Whether all participants have reported the end, or one has long ago. If so, forward the last commits."""
+        phases = {participant.phase for participant in self._polled}
+        if not phases & set(ENDED):
+            return False
+        self._ended_at = self._ended_at or time.monotonic()
+        if phases <= {*ENDED, *ABSENT} or time.monotonic() - self._ended_at > END_GRACE_S:
+            self._forward_commits(skip_gaps=True)
+            return True
+        return False
+
+    def _is_stranded(self) -> bool:
+        return self._no_quorum_since is not None and time.monotonic() - self._no_quorum_since > STRANDED_S
+
+    def has_ended(self) -> bool:
+        """Forward news once, after a moment; return whether the run has ended here. Raises RunFailedError."""
+        time.sleep(POLL_INTERVAL_S)
+        self._poll()
+        self._forward_commits()
+        return self._end_is_reported() or all(one.phase in ABSENT for one in self._polled)
+
     def wait_until_left(self) -> None:
-        """Forward news until all participants of this site have left the run, or it has ended.
+        """Forward news until all participants of this site have left the run, or it has ended or has no quorum.
 
         That may take long: the last replica of a stage stays until somebody takes its place.
         """
-        while any(one.phase not in (*ENDED, *ABSENT) for one in self._polled):
+        while any(one.phase not in (*ENDED, *ABSENT) for one in self._polled) and not self._is_stranded():
             self._poll()
             self._forward_commits()
             self._forward_status()
@@ -192,5 +218,12 @@ class RunMonitor:
             call = present.launched.actor.status.remote()
             ready, _ = ray.wait([call], timeout=1.0)
             if ready:
-                self._telemetry.status(ray.get(call))
+                status = ray.get(call)
+                self._no_quorum_since = None if _has_quorum(status) else self._no_quorum_since or time.monotonic()
+                self._telemetry.status(status)
                 self._renew(present.launched.actor)
+
+
+def _has_quorum(status: MeshStatus) -> bool:
+    """Whether most votes can be had, as far as that participant knows any."""
+    return not status.votes or 2 * sum(not vote.lost for vote in status.votes) > len(status.votes)

@@ -49,6 +49,8 @@ class Telemetry:
         self._finished = False
         self.outcome_shown = False
         """Whether the progress display has printed how the run ended."""
+        self.last_commit = 0
+        """Of the newest step that was committed."""
         self.report_problem = ""
         """Why the report files are not complete; empty if nothing is wrong."""
 
@@ -120,7 +122,7 @@ class Telemetry:
 
     def commit(self, record: CommitRecord) -> None:
         """Take a committed step."""
-        self._expected = None
+        self._expected, self.last_commit = None, record.commit
         if self._report.add_commit(record):
             self._each(lambda sink: sink.commit(record))
         self._tell(self._report.incidents.advance)

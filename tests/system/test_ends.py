@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -11,8 +12,9 @@ from pathlib import Path
 import pytest
 
 from orchestrator.run.local.local_cluster import has_this_project
-from tests.system.conftest import HANGS_S, PACED, ROOT, Cluster, committed, wait_for
+from tests.system.conftest import HANGS_S, PACED, ROOT, Cluster, committed, committed_steps, wait_for
 from tests.system.fork_server import FORKED
+from tests.system.runs import EXACT, good
 
 LONG = ["layout.stages=2", "layout.replicas=1", "train.steps=100000", "train.validate_every=0", *PACED]
 """On a busy machine, too."""
@@ -66,3 +68,51 @@ def test_a_run_restarts_under_its_name_after_a_crash_and_can_be_stopped_without_
     stopped = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=HANGS_S, check=False)
     assert stopped.returncode == 0, stopped.stderr
     assert_all_gone([*meshes, *shards])
+
+
+def test_a_run_with_a_guest_is_stopped_at_its_last_commit_and_continued_by_the_same_command(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    same = [*EXACT, "layout.stages=2", "layout.replicas=1", "train.validate_every=0"]
+    saving = ["checkpoint.keep_model=true", "checkpoint.interval=10", "checkpoint.keep_last=1000"]
+    settings = [*same, *saving, "train.steps=100000", "emulate.allow=true", "emulate.tokens_per_s=1000"]
+
+    def tessera(*arguments: str) -> str:
+        command = [*FORKED, "-m", "orchestrator", *arguments, "--address", cluster.address]
+        return subprocess.check_output(command, cwd=ROOT, text=True, timeout=HANGS_S)
+
+    def model(output: str) -> tuple[Path, int]:
+        found = re.search(r"^Model: (\S+) \(step (\d+), ", output, re.MULTILINE)
+        assert found, output
+        return Path(found[1]), int(found[2])
+
+    owner = cluster.start("simulate", *settings, run_id="hosted")
+    wait_for(lambda: committed(cluster.output, "hosted") > 0, "the first step", of=owner)
+    here = [f"telemetry.output={tmp_path}", "telemetry.wandb=disabled", f"ray.address={cluster.address}"]
+    guest = subprocess.Popen(
+        [sys.executable, "-m", "orchestrator", "join", tessera("ticket", "hosted").split()[2], *here],
+        cwd=ROOT,
+        env={**os.environ, "XDG_STATE_HOME": str(tmp_path)},
+        text=True,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+    )
+    cluster.started.append(guest)
+    with_guest = lambda: sum(len(step["counted"]) == 3 for step in committed_steps(cluster.output, "hosted"))  # noqa: E731
+    wait_for(lambda: with_guest() >= 40, "forty steps with the guest", of=guest)
+    path, last = model(tessera("stop", "hosted"))
+    assert model(owner.communicate(timeout=HANGS_S)[0]) == (path, last)
+    assert f"The run's owner has a checkpoint of step {last}." in guest.communicate(timeout=HANGS_S)[0]
+    before = committed_steps(cluster.output, "hosted")
+    assert last == before[-1]["commit"]
+    assert good(path.parent)[::-1] == [f"t0000-c{commit:010}" for commit in sorted({*range(10, last, 10), last})]
+
+    owner = cluster.start("simulate", *settings, run_id="continued")
+    wait_for(lambda: committed(cluster.output, "continued") >= 3, "three more steps", of=owner)
+    owner.send_signal(signal.SIGINT)
+    later, end = model(owner.communicate(timeout=HANGS_S)[0])
+    after = committed_steps(cluster.output, "continued")
+    assert (later.parent, after[0]["step"], after[-1]["commit"]) == (path.parent, last, end)
+    whole = cluster.reference(*same, f"train.steps={end}", run_id="uninterrupted")
+    expected = [step["loss"] for step in whole["steps"][:end]]
+    assert [step["loss"] for step in (*before, *after)] == pytest.approx(expected, abs=1e-4)

@@ -1,18 +1,21 @@
-"""What a run leaves in its checkpoint store, looked at after its end."""
+"""The last lines of a run: where its model is and of which step, or that it was not kept and how to keep it."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import contextlib
+from collections.abc import Iterable, Sequence
+from pathlib import Path
 
 from rich.console import Console
 from rich.markup import escape
 
 from actors.interface.status import Event
-from actors.run_events.checkpoints import CheckpointNotWritten
+from actors.run_events.checkpoints import CheckpointElsewhere, CheckpointNotWritten, StoreNotShared
 from checkpoint.catalog import CatalogEntry, CheckpointState, catalog, inspect
 from checkpoint.format.errors import StoreError
 from checkpoint.format.names import CheckpointId
 from checkpoint.storage.store import Store
+from checkpoint.storage.urls import local_path
 from orchestrator.config.run_config import RunConfig
 from orchestrator.telemetry.format.text import size
 
@@ -22,32 +25,97 @@ MAX_VERIFIED_BYTES = 2_000_000_000
 UNDAMAGED = (CheckpointState.GOOD, CheckpointState.DIVERGED)
 
 
-def show_checkpoint(config: RunConfig, events: Iterable[Event], *, finished: bool, console: Console) -> bool:
-    """Print which checkpoint of the run is in its store; return whether that is the one it should end with.
+def show_checkpoint(
+    config: RunConfig,
+    events: Iterable[Event],
+    *,
+    finished: bool,
+    console: Console,
+    last_commit: int = 0,
+    continues: bool = False,
+    is_remote: bool = False,
+) -> bool:
+    """Print where the run's model is, or why it is not kept; return whether the run ends with the checkpoint it should.
 
     Args:
         config: of the run.
         events: of the run.
         finished: all steps were trained, so the parameters after the last one should be there.
-        console: for the line.
+        console: for the lines.
+        last_commit: the newest one that is known.
+        continues: the run goes on without this command.
+        is_remote: this may be another machine than those of the run, and lack its folders.
     """
-    url, problem = config.checkpoint.url, why_not_saved(events, config.train.steps)
-    last: CatalogEntry | None = None
-    if url:
-        try:
-            last = last_checkpoint(Store.open(url), config.run_id)
-        except StoreError as error:
-            problem = problem or f"the store cannot be read: {error}"
-        else:
-            is_final = last is not None and last.id.commit == config.train.steps
-            problem = None if is_final else problem or "it was not completed"
-    if finished and problem is not None:
-        there = f" The last one there is of commit {last.id.commit}." if last else " There is none of this run."
-        text = f"[bold red]The final checkpoint is missing from {escape(url)}:[/] {escape(problem.rstrip('.'))}.{there}"
+    events, url = list(events), config.checkpoint.url
+    commit = config.train.steps if finished else last_commit
+    problem = why_not_saved(events, commit)
+    if not url or any(event.name == StoreNotShared.__name__ for event in events):
+        say_model(console, _not_kept(config, events, "will not be" if continues else "was not"))
+        return problem is None or not finished or config.mesh.joins
+    try:
+        last = last_checkpoint(Store.open(url), config.run_id)
+    except StoreError as error:
+        last, problem = None, problem or f"the store cannot be read: {error}"
+    if finished and (last is None or last.id.commit != commit):
+        there = f"The last one there is of commit {last.id.commit}" if last else "There is none of this run"
+        why = (problem or "it was not completed").rstrip(".")
+        text = f"[bold red]The final checkpoint is missing from {escape(url)}:[/] {escape(why)}. {there}."
         console.print(text, highlight=False, soft_wrap=True)
-    elif last is not None:
-        console.print(f"Checkpoint: {escape(_described(url, last))}", highlight=False, soft_wrap=True)
-    return problem is None or not finished
+        return False
+    if last is None and (resumed := _resumed(config)) is not None:
+        url, last = config.checkpoint.resume, resumed
+    if last is not None:
+        say_model(console, f"Model{' so far' if continues else ''}: {_described(url, last)}")
+    elif continues:
+        say_model(console, f"The model will be in {url}. It has no checkpoint yet.")
+    elif is_remote and (path := local_path(url)) is not None and not Path(path).exists():
+        say_model(console, f"The model is in {url} on the run's machines. `tessera checkpoints` lists it there.")
+    else:
+        say_model(console, f"The model was not kept: {url} has no checkpoint of this run{_because(problem)}.")
+    if last is not None and not continues and not config.mesh.joins and last.id.commit < config.train.steps:
+        if last.id.commit < commit:
+            say_model(console, f"Steps {last.id.commit + 1} to {commit} are lost{_because(problem)}.")
+        say_model(console, _how_to_continue(config, url))
+    return True
+
+
+def say_model(console: Console, line: str) -> None:
+    """Print one of the last lines, which are about the model."""
+    console.print(line, highlight=False, markup=False, soft_wrap=True)
+
+
+def _because(problem: str | None) -> str:
+    return f", because {problem.rstrip('.')}" if problem else ""
+
+
+def _not_kept(config: RunConfig, events: Sequence[Event], tense: str) -> str:
+    """Return the line of a run without a store."""
+    if config.mesh.joins:
+        known = [event.data["commit"] for event in events if event.name == CheckpointElsewhere.__name__]
+        there = f"has a checkpoint of step {known[-1]}" if known else "keeps it if the run has a checkpoint.url"
+        return f"The model is not kept on this machine. The run's owner {there}."
+    how = "checkpoint.keep_model=true or checkpoint.url=FOLDER"
+    if config.mesh.invitation_dir or config.checkpoint.url:
+        how = "checkpoint.url to a bucket or a folder that all machines share"
+    return f"The model {tense} kept. To keep it, set {how}."
+
+
+def _how_to_continue(config: RunConfig, url: str) -> str:
+    settings = config.checkpoint
+    takes_newest = settings.resume == settings.url and settings.resume_commit is None and not settings.skip_steps
+    if not config.mesh.invitation_dir and (settings.keep_model or not settings.resume or takes_newest):
+        return "The same command continues the training."
+    return f"To continue the training, set checkpoint.resume={url}."
+
+
+def _resumed(config: RunConfig) -> CatalogEntry | None:
+    """Return the checkpoint that the run has begun with, if any."""
+    settings = config.checkpoint
+    with contextlib.suppress(StoreError):
+        for found in catalog(Store.open(settings.resume)) if settings.resume else ():
+            if found.state is CheckpointState.GOOD and settings.resume_commit in (None, found.id.commit):
+                return found if _is_whole(Store.open(settings.resume), found) else None
+    return None
 
 
 def last_checkpoint(store: Store, run_id: str) -> CatalogEntry | None:
@@ -55,17 +123,21 @@ def last_checkpoint(store: Store, run_id: str) -> CatalogEntry | None:
     for found in catalog(store):
         if found.manifest is None or found.manifest.run != run_id or found.state not in UNDAMAGED:
             continue
-        is_small = found.manifest.tensor_bytes <= MAX_VERIFIED_BYTES
-        if not is_small or inspect(store, found.id, deep=True).state in UNDAMAGED:
+        if _is_whole(store, found):
             return found
     return None
+
+
+def _is_whole(store: Store, found: CatalogEntry) -> bool:
+    assert found.manifest is not None
+    return found.manifest.tensor_bytes > MAX_VERIFIED_BYTES or inspect(store, found.id, deep=True).state in UNDAMAGED
 
 
 def _described(url: str, found: CatalogEntry) -> str:
     assert found.manifest is not None
     count = found.manifest.tensor_bytes
     check = "every byte verified" if count <= MAX_VERIFIED_BYTES else "all files are there"
-    text = f"{url.rstrip('/')}/{found.id.folder} (commit {found.id.commit}, {size(count)}, {check})"
+    text = f"{url.rstrip('/')}/{found.id.folder} (step {found.id.commit}, {size(count)}, {check})"
     return f"{text}. It would not be resumed: {found.problems[0]}" if found.problems else text
 
 

@@ -6,7 +6,7 @@ import contextlib
 import os
 import socket
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 import psutil
 
@@ -88,18 +88,26 @@ def _check_room(store: Store, config: RunConfig) -> None:
 def _check_free(store: Store, config: RunConfig, claims: dict[str, RunClaim], say: Callable[[str], None]) -> None:
     """Raise ConfigError if another run writes to the store, or if it has the checkpoints of another training."""
     invited = bool(config.mesh.invitation_dir) and config.run_id in claims  # another site has begun the run
-    for claim in claims.values():
-        if invited and claim.run == config.run_id:
-            continue
-        if claim.process_table == process_table():
-            if _lives_here(claim, same=claim.run == config.run_id):
-                raise _refusal(config, f"run {claim.run} is under way and saves there")
-        elif not has_run_out(store, claim, say):
-            raise _refusal(config, f"run {claim.run} is under way on the machine {claim.machine} and saves there")
+    others = [claim for claim in claims.values() if not (invited and claim.run == config.run_id)]
+    if why := why_in_use(store, config, say, others):
+        raise _refusal(config, why)
     found = [one for one in catalog(store) if one.state is not CheckpointState.UNFINISHED]
     if found and not invited and not _continues(store, config.checkpoint):
         continue_it = f"To continue that training, set checkpoint.resume={config.checkpoint.url}"
         raise _refusal(config, f"{_described(found[0])}. {continue_it}")
+
+
+def why_in_use(
+    store: Store, config: RunConfig, say: Callable[[str], None], claims: Iterable[RunClaim] | None = None
+) -> str:
+    """Return which run is under way and saves to a store; empty if none of these claims, or of all, lives."""
+    for claim in read_claims(store).values() if claims is None else claims:
+        if claim.process_table == process_table():
+            if _lives_here(claim, same=claim.run == config.run_id):
+                return f"run {claim.run} is under way and saves there"
+        elif not has_run_out(store, claim, say):
+            return f"run {claim.run} is under way on the machine {claim.machine} and saves there"
+    return ""
 
 
 def _lives_here(claim: RunClaim, *, same: bool) -> bool:

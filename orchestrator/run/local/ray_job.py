@@ -10,6 +10,17 @@ from checkpoint.storage.user_folders import MAX_NAME
 
 DESCRIPTION = "RAY_JOB_CONFIG_JSON_ENV_VAR"
 """Variable in which Ray's job server describes the job to its driver."""
+GRACE = "RAY_JOB_STOP_WAIT_TIME_S"
+"""Variable with the seconds between SIGTERM and SIGKILL of `ray job stop`."""
+DEFAULT_GRACE_S = 3.0
+
+
+def stop_grace_s() -> float:
+    """Return how long this process lives after `ray job stop`."""
+    try:
+        return float(os.environ.get(GRACE, DEFAULT_GRACE_S))
+    except ValueError:
+        return DEFAULT_GRACE_S
 
 
 def submission_id() -> str:

@@ -60,7 +60,14 @@ def write(store: Store, id: CheckpointId, stage: int, part: int, writer: str) ->
     return write_part(store, place, inventory(stage), stream(stage, id.commit), SIZES)
 
 
-def save(store: Store, id: CheckpointId, created: int = 0, run: str = "a-run", **protocol: float) -> Manifest:
+def save(
+    store: Store,
+    id: CheckpointId,
+    created: int = 0,
+    run: str = "a-run",
+    config: str = "train:\n  steps: 40\n",
+    **protocol: float,
+) -> Manifest:
     """Save a complete checkpoint. Two writers write part 1 of stage 0. `protocol` may have the loss."""
     stages = []
     for stage in range(STAGES):
@@ -73,7 +80,7 @@ def save(store: Store, id: CheckpointId, created: int = 0, run: str = "a-run", *
         run=run,
         created=created,
         stages=tuple(stages),
-        config="train:\n  steps: 40\n",
+        config=config,
         data_position={"step": id.commit},
         random={"seed": 3},
         protocol={"view": [1, 2, {"a": "b"}], **protocol},

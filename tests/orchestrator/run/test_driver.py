@@ -19,6 +19,7 @@ import ray.exceptions
 from rich.console import Console
 from rich.live import _RefreshThread
 
+from actors.interface.errors import StoreUnusableError
 from actors.participant.storage.state_dir import owner_folder
 from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import CheckpointCompleted, CheckpointNotWritten
@@ -50,9 +51,16 @@ class Participant:
 
     def __init__(self) -> None:
         self.ended = self.killed = self.cleaned = 0
+        self.stops: list[str] = []
         self.actor = types.SimpleNamespace(
-            end=types.SimpleNamespace(remote=self._end), remove_files=types.SimpleNamespace(remote=self._remove_files)
+            end=types.SimpleNamespace(remote=self._end),
+            remove_files=types.SimpleNamespace(remote=self._remove_files),
+            stop=types.SimpleNamespace(remote=self._stop),
         )
+
+    def _stop(self, reason: str, save: bool = True, failed: bool = False) -> None:
+        assert not self.killed
+        self.stops.append("save" if save else "failed" if failed else "at once")
 
     def _end(self) -> None:
         self.ended += 1
@@ -71,6 +79,8 @@ class Scene:
         self.folder, self.participants, self.launched = folder, list[Participant](), list[RunConfig]()
         self.results: list[Callable[[], str]] = []
         """What the monitor of each attempt does."""
+        self.has_stopped: Callable[[], object] = lambda: True
+        """What it does when it is asked whether a stop is complete."""
         self.console = Console(quiet=True)
         monkeypatch.setenv("XDG_STATE_HOME", str(folder / "state"))
         monkeypatch.setattr(driver, "ray", types.SimpleNamespace(
@@ -83,7 +93,10 @@ class Scene:
         monkeypatch.setattr(driver, "launch", self._launch)
         monkeypatch.setattr(driver, "check_unused", lambda config: None)
         monkeypatch.setattr(driver, "resolve_config", lambda config, console: config)
-        monkeypatch.setattr(driver, "RunMonitor", lambda *_: types.SimpleNamespace(wait_for_end=self.results.pop(0)))
+        monkeypatch.setattr(driver, "RunMonitor", self._monitor)
+
+    def _monitor(self, *_: object) -> object:
+        return types.SimpleNamespace(wait_for_end=self.results.pop(0), has_ended=self.has_stopped)
 
     def _launch(self, config: RunConfig, report: object, show_phase: object, started: list[Any]) -> None:
         self.launched.append(config)
@@ -140,6 +153,45 @@ def test_exit_code_and_report_show_how_the_run_ended(
     assert (found, totals["outcome"], totals["failure"]) == (code, outcome, failure)
     assert scene.participants[0].ended == (outcome != "stopped"), "a stopped run ends without delay"
     assert scene.participants[0].cleaned == (outcome == "stopped")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("error", "settings", "stops"),
+    [
+        (KeyboardInterrupt(), [], ["save", "at once"]),
+        (TerminatedError(), [], ["save", "at once"]),
+        (RunFailedError("stage 1 is lost"), [], ["failed"]),
+        (RunFailedError("its disk is full"), ["mesh.invitation_dir=/invitation"], []),
+    ],
+    ids=["Ctrl+C", "SIGTERM", "failure", "failure of one site"],
+)
+def test_members_at_other_sites_hear_of_the_end_before_the_participants_are_killed(
+    scene: Scene, error: BaseException, settings: list[str], stops: list[str]
+) -> None:
+    scene.results = [raises(error)]
+    scene.start(*settings)
+    assert scene.participants[0].stops == stops
+
+
+def test_a_second_ctrl_c_skips_the_last_checkpoint_and_says_what_is_lost(scene: Scene) -> None:
+    screen = io.StringIO()
+    scene.results, scene.has_stopped = [raises(KeyboardInterrupt())], raises(KeyboardInterrupt())
+    scene.console = Console(file=screen)
+    assert scene.run("checkpoint.keep_model=true")[0] == 130
+    assert "Ctrl+C skips it.\nThe last checkpoint is skipped.\n" in screen.getvalue()
+    assert screen.getvalue().splitlines()[-1].startswith("The model was not kept: ")
+
+
+def test_a_run_whose_machines_share_no_folder_trains_and_says_that_its_model_is_not_kept(scene: Scene) -> None:
+    screen = io.StringIO()
+    unusable = ray.exceptions.RayTaskError("open", "", StoreUnusableError("another folder")).as_instanceof_cause()
+    scene.results, scene.console = [raises(unusable), lambda: "finished"], Console(file=screen)
+    assert scene.run("checkpoint.keep_model=true")[0] == 0
+    assert [bool(config.checkpoint.url) for config in scene.launched] == [True, False]
+    assert screen.getvalue().endswith("set checkpoint.url to a bucket or a folder that all machines share.\n")
+    scene.results = [raises(unusable)]
+    assert scene.run(f"checkpoint.url={scene.folder / 'kept'}")[0] == 1, "a store that the user has named is needed"
 
 
 def test_the_report_names_an_error_that_the_driver_does_not_expect(scene: Scene) -> None:

@@ -9,7 +9,7 @@ from typing import Any, cast
 import pytest
 import ray.exceptions
 
-from actors.interface.status import Event, PollAnswer
+from actors.interface.status import Event, PollAnswer, VoteStatus
 from actors.run_events.base import RunEvent
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.run import monitor
@@ -38,10 +38,12 @@ class Clock:
 class FakeActor:
     """A MeshActor whose remote calls are answered by a function. It does not answer while that returns None."""
 
+    votes: tuple[VoteStatus, ...] = ()
+
     def __init__(self, clock: Clock, answer: Callable[[float, int], PollAnswer | None]) -> None:
         self._clock, self._answer = clock, answer
         self.poll = types.SimpleNamespace(remote=lambda era, step, event, slot: (self._ask, step))
-        self.status = types.SimpleNamespace(remote=lambda: (lambda step: {}, 0))
+        self.status = types.SimpleNamespace(remote=lambda: (lambda step: types.SimpleNamespace(votes=self.votes), 0))
 
     def _ask(self, step: int) -> PollAnswer | None:
         return self._answer(self._clock.now - 1000.0, step)
@@ -110,14 +112,14 @@ def watch(monkeypatch: pytest.MonkeyPatch) -> Watch:
     monkeypatch.setattr(monitor, "time", clock)
     monkeypatch.setattr(monitor, "ray", types.SimpleNamespace(wait=wait, get=get, exceptions=ray.exceptions))
 
-    def run(*answers: Answer) -> tuple[str, FakeTelemetry]:
+    def run(*answers: Answer, **more: Any) -> tuple[str, FakeTelemetry]:
         started = [
             types.SimpleNamespace(actor=FakeActor(clock, answer), spec=types.SimpleNamespace(name=name))
             for name, answer in zip("abc", answers, strict=False)
         ]
         telemetry = FakeTelemetry()
         arguments = cast(Any, (started, 0, telemetry, NoSchedule(), NoSchedule()))
-        return RunMonitor(*arguments).wait_for_end(), telemetry
+        return RunMonitor(*arguments, **more).wait_for_end(), telemetry
 
     return run
 
@@ -125,6 +127,16 @@ def watch(monkeypatch: pytest.MonkeyPatch) -> Watch:
 def finishing(first: int = 0, last: int = 6) -> Answer:
     """Answer of a participant that has seen the commits from `first` to before `last`, and finishes after 10 s."""
     return lambda now, step: answered("finished" if now > 10 else "training", RECORDS[max(first, step) : last])
+
+
+@pytest.mark.parametrize(
+    ("lost", "told", "outcome"), [("", True, "finished"), ("gone", False, "finished"), ("gone", True, "stopped")]
+)
+def test_a_site_that_is_told_to_leave_does_not_wait_for_a_quorum_to_let_it_go(
+    watch: Watch, monkeypatch: pytest.MonkeyPatch, lost: str, told: bool, outcome: str
+) -> None:
+    monkeypatch.setattr(FakeActor, "votes", (VoteStatus("a", "a", 1, ""), VoteStatus("b", "b", 1, lost)))
+    assert watch(finishing(), is_told_to_leave=lambda: told)[0] == outcome
 
 
 def test_commits_are_forwarded_once_and_in_order(watch: Watch) -> None:

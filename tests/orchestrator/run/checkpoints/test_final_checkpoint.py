@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 from rich.console import Console
 
 from actors.interface.status import Event
-from actors.run_events.checkpoints import CheckpointNotWritten
+from actors.run_events.checkpoints import CheckpointElsewhere, CheckpointNotWritten
 from checkpoint.format.names import CheckpointId
 from checkpoint.storage.store import Store
 from orchestrator.config.loading import load
@@ -32,7 +33,7 @@ def test_the_final_checkpoint_is_verified_and_named(store_url: str, capsys: pyte
     store = Store.open(store_url)
     for commit in (10, 20):
         save(store, CheckpointId(0, commit))
-    line = f"Checkpoint: {store_url}/t0000-c0000000020 (commit 20, 1.48 kB, every byte verified)"
+    line = f"Model: {store_url}/t0000-c0000000020 (step 20, 1.48 kB, every byte verified)"
     assert shown(store_url, capsys) == (True, line)
     assert shown(store_url, capsys, NO_ROOM) == (True, line), "another participant has written it"
 
@@ -49,7 +50,7 @@ def test_a_missing_final_checkpoint_is_a_failure_that_names_the_last_one(
         f"{missing} no room. The last one there is of commit 10.",
     )
     well, line = shown(str(tmp_path), capsys, finished=False)
-    assert well and line.startswith(f"Checkpoint: {tmp_path}/t0000-c0000000010 (commit 10, ")
+    assert well and line.startswith(f"Model: {tmp_path}/t0000-c0000000010 (step 10, ")
 
 
 def test_a_damaged_final_checkpoint_does_not_count(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -75,5 +76,31 @@ def test_a_diverged_final_checkpoint_is_named_as_such(tmp_path: Path, capsys: py
     assert well and "every byte verified). It would not be resumed: " in line and "has a loss of 80" in line
 
 
-def test_a_run_without_a_store_says_nothing(capsys: pytest.CaptureFixture[str]) -> None:
-    assert shown("", capsys) == (True, "")
+def last_lines(capsys: pytest.CaptureFixture[str], *settings: str, events: Any = (), **how: Any) -> list[str]:
+    config = load(None, ["run_id=a-run", "train.steps=40", *settings])
+    assert show_checkpoint(config, events, console=Console(width=500), **{"finished": False, **how})
+    return capsys.readouterr().out.splitlines()
+
+
+def test_a_run_without_a_store_says_how_to_keep_a_model(capsys: pytest.CaptureFixture[str]) -> None:
+    how = "To keep it, set checkpoint.keep_model=true or checkpoint.url=FOLDER."
+    assert last_lines(capsys, finished=True) == [f"The model was not kept. {how}"]
+    assert last_lines(capsys, continues=True) == [f"The model will not be kept. {how}"]
+    heard = [Event.of(CheckpointElsewhere(30), 0.0, "amber-bear")]
+    assert last_lines(capsys, "mesh.joins=true", "mesh.invitation_dir=/ticket", events=heard) == [
+        "The model is not kept on this machine. The run's owner has a checkpoint of step 30."
+    ]
+
+
+def test_a_stopped_run_says_what_is_lost_and_how_to_continue(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    save(Store.open(str(tmp_path)), CheckpointId(0, 10))
+    model = f"Model: {tmp_path}/t0000-c0000000010 (step 10, 1.48 kB, every byte verified)"
+    assert last_lines(capsys, f"checkpoint.url={tmp_path}", events=[NO_ROOM], last_commit=20) == [
+        model,
+        "Steps 11 to 20 are lost, because no room.",
+        "The same command continues the training.",
+    ]
+    resumed = ["run_id=next", f"checkpoint.url={tmp_path / 'new'}", f"checkpoint.resume={tmp_path}"]
+    assert last_lines(capsys, *resumed) == [model, f"To continue the training, set checkpoint.resume={tmp_path}."]

@@ -1,0 +1,58 @@
+"""Ends a run for all its participants, also those at other sites, and shows the wait for its last checkpoint."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable
+
+from rich.console import Console
+from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
+
+from actors.interface.spec import MIN_TIMEOUT_S
+from actors.steps.durability.checkpoint_saver import LAST_SAVE_TIMEOUTS
+from orchestrator.config.run_config import RunConfig
+
+LINE_INTERVAL_S = 15.0
+"""Time between two lines about the wait, where there is no terminal."""
+
+
+def last_checkpoint_limit_s(config: RunConfig) -> float:
+    """Return how long participants may take to stop: one timeout more than they wait for their last checkpoint."""
+    return (LAST_SAVE_TIMEOUTS + 1) * MIN_TIMEOUT_S[config.mesh.profile]
+
+
+def wait_for_stop(config: RunConfig, has_ended: Callable[[], bool], limit_s: float, console: Console) -> bool:
+    """Wait for participants that were asked to stop; return False if they take too long, or Ctrl+C skips the wait.
+
+    Args:
+        config: of the run.
+        has_ended: asks the participants once, which takes a moment.
+        limit_s: the longest wait.
+        console: shows the wait.
+    """
+
+    def say(text: str) -> None:
+        if config.checkpoint.url:
+            console.print(text, highlight=False, markup=False, soft_wrap=True)
+
+    began = said = time.monotonic()
+    shown = console.is_terminal and bool(config.checkpoint.url)
+    columns = (SpinnerColumn(), TextColumn("waiting for the checkpoint"), TimeElapsedColumn())
+    progress = Progress(*columns, console=console, transient=True, redirect_stdout=False, redirect_stderr=False)
+    progress.add_task("", total=None)
+    try:
+        say(f"Writing a last checkpoint to {config.checkpoint.url}, for at most {limit_s:.0f} s. Ctrl+C skips it.")
+        with progress if shown else contextlib.nullcontext():
+            while not has_ended():
+                now = time.monotonic()
+                if now - began > limit_s:
+                    say(f"The last checkpoint is not complete after {limit_s:.0f} s.")
+                    return False
+                if not shown and now - said > LINE_INTERVAL_S:
+                    said = now
+                    say(f"Still waiting for the last checkpoint ({now - began:.0f} s).")
+    except KeyboardInterrupt:
+        say("The last checkpoint is skipped.")
+        return False
+    return True
