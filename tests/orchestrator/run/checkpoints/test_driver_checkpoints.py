@@ -105,7 +105,7 @@ def test_a_run_claims_its_store_and_fails_if_the_final_checkpoint_is_not_there(s
     assert "it was not completed. The last one there is of commit 10." in screen.getvalue()
     assert scene.run(*settings)[0] == 0, "the same command continues the training"
     assert [config.checkpoint.resume_commit for config in scene.launched] == [None, 10]
-    assert "t0000-c0000000020 (commit 20, " in screen.getvalue()
+    assert "t0000-c0000000020 (step 20, " in screen.getvalue()
     assert not read_claims(store)
 
 
