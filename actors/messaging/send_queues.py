@@ -5,15 +5,18 @@ from __future__ import annotations
 import asyncio
 import enum
 import logging
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Protocol
 
+from actors.interface.spec import ParticipantSpec
 from actors.messaging.registry import BACKGROUND
 from actors.steps.core.shard_jobs import ChunkOf, Payload, TokensOf
 from actors.transport.wire.deadline import Deadline
 from actors.transport.wire.errors import LinkError, WireError
 from actors.transport.wire.values import Array
+from sharding.codecs.formats import Direction, boundary_bytes_per_token
 
 log = logging.getLogger("tessera.peers")
 MAX_SEND_S = 120.0
@@ -39,6 +42,14 @@ class SendLimits:
         """Return the limits for a step whose activations may all wait for one peer, each with a repeat."""
         queued = max(MAX_QUEUED_BYTES, 2 * microbatches * activation_bytes)
         return cls(queued, max(MAX_SEND_S, activation_bytes / SLOWEST_BYTES_PER_S))
+
+
+def send_limits(spec: ParticipantSpec) -> SendLimits:
+    """Return the limits for the activations of a run."""
+    train, codecs = spec.train, map(spec.codec.at, range(spec.layout.stages - 1))
+    sizes = [boundary_bytes_per_token(codec, spec.model, way) for codec in codecs for way in Direction]
+    activation = math.ceil(train.microbatch_size * train.seq_len * max(sizes, default=0))
+    return SendLimits.of(activation, train.num_microbatches + train.validation_microbatches)
 
 
 class Priority(enum.Enum):

@@ -26,6 +26,7 @@ from actors.membership.view import complete, missing
 from actors.messaging.gossip_driver import GossipDriver
 from actors.messaging.peer_links import MeshTransport, PeerLinks
 from actors.messaging.receiver import Destinations, Receiver
+from actors.messaging.send_queues import send_limits
 from actors.messaging.tensor_admission import TensorAdmission
 from actors.participant.checkpoints import RunCheckpoints
 from actors.participant.effect_executor import EffectExecutor
@@ -136,7 +137,9 @@ class ParticipantRuntime:
             rng,
             self._broken,
         )
-        self._peers = PeerLinks(self.gossip, self.transport, self.shards.resolve, self._spawn, self.handle)
+        self._peers = PeerLinks(
+            self.gossip, self.transport, self.shards.resolve, self._spawn, self.handle, event_log.add, send_limits(spec)
+        )
         self._admission = TensorAdmission(spec, self._peers.stage_of)
         self._faults = make_faults(spec, self)
         endpoint.receiver.connect(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 import dataclasses
 import math
 
@@ -9,6 +10,7 @@ from actors.interface.fault_schedule import parse
 from actors.interface.listen_address import AUTO, NOWHERE
 from actors.limits.allowance import hours_of
 from actors.steps.consensus.decision import REFERENCE
+from actors.steps.consensus.room import RunShape
 from actors.steps.core.setup import LostStagePolicy
 from actors.transport.connections.address import check_reachable, split_optional_port
 from actors.transport.emulation.config import EmulateConfig
@@ -63,6 +65,7 @@ def check(config: RunConfig) -> None:
     check_local(config)
     _check_codec_overrides(config)
     _check_message_size(config)
+    _check_run_size(config)
     check_model_share(config)
 
 
@@ -105,6 +108,31 @@ def _check_message_size(config: RunConfig) -> None:
             f"that a message can have: train.microbatch_size={train.microbatch_size} x train.seq_len={train.seq_len} x "
             f"model.hidden_size={model.hidden_size}. Use smaller microbatches, and more of them."
         )
+
+
+def _check_run_size(config: RunConfig) -> None:
+    """The plan of a step, and its decision, have to fit into a message."""
+    layout, train = config.layout, config.train
+    validations = train.validation_microbatches if train.validate_every else 0
+    members = layout.stages * (layout.replicas + layout.spares)
+
+    def fits(microbatches: int, validations: int = validations) -> bool:
+        return RunShape(layout.stages, microbatches, validations, config.consensus.liars).can_begin(members)
+
+    if fits(train.num_microbatches):
+        return
+    if not fits(1, 0):
+        raise ConfigError(
+            f"{members:,} participants are more than the decisions of a run can name. "
+            "Use fewer layout.stages, layout.replicas or layout.spares."
+        )
+    most = bisect.bisect_left(range(1, train.num_microbatches), True, key=lambda number: not fits(number))
+    if not most:
+        raise ConfigError(f"train.validation_microbatches={validations} is more than the plan of a step can hold.")
+    raise ConfigError(
+        f"train.num_microbatches={train.num_microbatches} is more than the plan of a step can hold with "
+        f"layout.stages={layout.stages}. Use at most {most}, with a larger train.microbatch_size."
+    )
 
 
 def _check_names(config: RunConfig) -> None:
