@@ -293,7 +293,7 @@ def _add_stop_and_leave(commands: Subcommands) -> None:
     stop = _add(
         commands,
         "stop",
-        "Stop a run, even if the process that started it has died.",
+        "Stop a run with a last checkpoint, even if the process that started it has died.",
         "tessera stop 1217-093000-otter",
     )
     complete_with(stop.add_argument("run", nargs="?", default="", help=RUN_HELP), complete_run)
