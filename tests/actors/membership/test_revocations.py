@@ -8,7 +8,7 @@ from actors.membership.revocations import MAX_CANDIDATES
 from actors.membership.state.events import Revoke, Update
 from actors.membership.state.messages import Gossip, Sync
 from actors.membership.state.statements import revocation
-from actors.run_events.membership import InvitationRevoked
+from actors.run_events.membership import InvitationRevoked, RevocationRefused
 from orchestrator.simulation.membership.stub_crypto import StubCrypto
 from tests.actors.membership.support.helpers import RUN, SmallMesh
 
@@ -90,3 +90,13 @@ def test_the_name_of_a_delegate_revokes_all_its_tickets() -> None:
     small.run(60.0)
     assert set(small.cores[1].live) == {small.peer(number) for number in (0, 3, 4)}
     assert small.changed(2, "revoked")
+
+
+def test_a_revocation_beyond_the_limit_is_reported(monkeypatch) -> None:
+    monkeypatch.setattr("actors.membership.revocations.MAX_REVOCATIONS", 1)
+    small = mesh(3)
+    for name in ("first", "second"):
+        small.give(0, revoke(small, name))
+    assert [event for _, event in small.events if isinstance(event, RevocationRefused)] == [
+        RevocationRefused("second", 1)
+    ]
