@@ -7,6 +7,7 @@ the checkpoints of every other layout.
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -22,6 +23,7 @@ from checkpoint.storage.store import Store
 from checkpoint.verify import read_blocks
 
 if TYPE_CHECKING:
+    import numpy.typing as npt
     from torch import Tensor
 
 
@@ -123,6 +125,21 @@ class Reader:
                 yield one, values
         finally:
             blocks.close()
+
+    def read_arrays(self, wanted: Sequence[TensorSlice]) -> Generator[npt.NDArray[Any]]:
+        """Yield the values of slices as `read` does, but without torch. numpy must have their type."""
+        import numpy as np
+
+        sources = [self._sources(one) for one in wanted]
+        with closing(ReadAhead(self._fetch, [source for found in sources for source in found])) as blocks:
+            for one, found in zip(wanted, sources, strict=True):
+                values = np.empty(one.sizes, one.dtype)
+                for source in found:
+                    common = source.rows.overlap(one)
+                    assert common is not None
+                    rows = np.frombuffer(b"".join(blocks.pieces(source)), one.dtype).reshape(source.rows.sizes)
+                    narrow(values, one, common)[...] = narrow(rows, source.rows, common)
+                yield values
 
     @property
     def bytes_read(self) -> int:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import argparse
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
 from orchestrator.cli.completion import SHELLS, complete_assignment, complete_run, complete_setting, complete_with
@@ -46,6 +46,8 @@ def argument_parser() -> argparse.ArgumentParser:
     _add_stop_and_leave(commands)
     _add_remove_voters(commands)
     _add_checkpoints(commands)
+    _add_export(commands)
+    _add_generate(commands)
     _add_verify(commands)
     _add_completion(commands)
     return parser
@@ -335,6 +337,81 @@ def _add_checkpoints(commands: Subcommands) -> None:
     checkpoints.add_argument("url", help="folder, file:// or s3:// URL")
     checkpoints.add_argument("--verify", action="store_true", help="read every byte and compare it with its checksum")
     checkpoints.add_argument("--json", action="store_true", help="print JSON")
+
+
+def _add_checkpoint_choice(command: argparse.ArgumentParser, more: str = "") -> None:
+    command.add_argument(
+        "checkpoints", metavar="CHECKPOINTS", help=f"their folder or URL, one of them, or a run's output folder{more}"
+    )
+    command.add_argument(
+        "--commit", "--step", type=int, metavar="N", help="the checkpoint of this step (default: the newest good one)"
+    )
+    command.add_argument(
+        "--base", default="", metavar="MODEL", help="where model.pretrained is now: a folder, or a name on the Hub"
+    )
+
+
+def _add_export(commands: Subcommands) -> None:
+    export = _add(
+        commands,
+        "export",
+        "Write a trained model as a folder that transformers loads.",
+        "tessera export outputs/checkpoints my-model",
+        "tessera export outputs/checkpoints my-adapter --adapter",
+        "tessera export s3://bucket/run my-model --commit 500 --dtype bf16",
+    )
+    _add_checkpoint_choice(export)
+    export.add_argument("folder", metavar="FOLDER", help="new or empty folder")
+    lora = export.add_mutually_exclusive_group()
+    lora.add_argument("--merge", action="store_true", help="LoRA: add the adapter to the weights (default)")
+    lora.add_argument("--adapter", action="store_true", help="LoRA: write only the adapter, for peft")
+    export.add_argument(
+        "--dtype",
+        choices=("auto", "fp32", "bf16", "fp16"),
+        default="auto",
+        help="type of the weights (default: that of the pretrained model if it loses nothing, else fp32)",
+    )
+    export.add_argument(
+        "--shard-gb", type=_above_zero(float), default=2.0, metavar="GB", help="size of a file at most (default: 2)"
+    )
+    export.add_argument("--overwrite", action="store_true", help="replace the model in a folder that is not empty")
+
+
+def _add_generate(commands: Subcommands) -> None:
+    generate = _add(
+        commands,
+        "generate",
+        "Let a trained or a pretrained model write text.",
+        "tessera generate outputs/checkpoints --prompt 'Once upon a time'",
+        "tessera generate outputs/checkpoints --prompt 'Who are you?' --temperature 0 --before",
+        "tessera generate HuggingFaceTB/SmolLM2-135M-Instruct --prompt 'Who are you?' --system 'Answer briefly.'",
+    )
+    _add_checkpoint_choice(generate, "; or a model's folder or name on the Hub")
+    generate.add_argument("--prompt", default="", metavar="TEXT", help="text to continue, or a question; - reads stdin")
+    generate.add_argument("--max-tokens", type=_above_zero(int), metavar="N", help="default: 256, within the context")
+    generate.add_argument("--temperature", type=float, default=0.7, metavar="T", help="0 is greedy (default: 0.7)")
+    generate.add_argument(
+        "--top-p", type=float, default=0.9, metavar="P", help="choose among the likeliest tokens (default: 0.9)"
+    )
+    generate.add_argument("--seed", type=int, metavar="N", help="repeat a text (default: another one each time)")
+    form = generate.add_mutually_exclusive_group()
+    form.add_argument("--chat", action="store_true", help="use the chat template (default for a model that has one)")
+    form.add_argument("--raw", action="store_true", help="continue the prompt as it is")
+    generate.add_argument("--system", default="", metavar="TEXT", help="system message of the chat template")
+    generate.add_argument("--before", action="store_true", help="use the pretrained model that the run started from")
+    generate.add_argument("--device", default="cpu", help="torch's name, such as cuda (default: cpu)")
+    generate.add_argument("--dtype", choices=("fp32", "bf16"), default="fp32", help="bf16 needs half the memory")
+
+
+def _above_zero(kind: Callable[[str], float]) -> Callable[[str], float]:
+    """Return a reader of numbers of this kind."""
+
+    def number(text: str) -> float:
+        if not 0 < (value := kind(text)) < 1e15:
+            raise argparse.ArgumentTypeError(f"{text} must be above 0 and below 1e15")
+        return value
+
+    return number
 
 
 def _add_verify(commands: Subcommands) -> None:

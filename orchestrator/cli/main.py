@@ -104,6 +104,14 @@ def _run(options: argparse.Namespace, command_line: str, console: Console) -> in
             from orchestrator.cli.checkpoints import show_checkpoints
 
             return show_checkpoints(options.url, verify=options.verify, as_json=options.json, console=console)
+        case "export":
+            from orchestrator.cli.export import export_command
+
+            return export_command(options, console)
+        case "generate":
+            from orchestrator.cli.generate import generate_command
+
+            return generate_command(options, console)
         case "verify":
             from orchestrator.verification.command import verify_run
 

@@ -6,6 +6,7 @@ import dataclasses
 from collections.abc import Iterator
 
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.run.pretrained_folders import remember_folder
 from orchestrator.telemetry.format.text import count
 from sharding.plan.presets import adapted_matrices, adapter_parameters, embedding_parameters, parameter_count
 from sharding.pretrained.files import WeightFiles
@@ -16,12 +17,15 @@ def pinned(config: RunConfig) -> RunConfig:
     """Return the config with the hashes of the model's files, unless it has them. Raises ConfigError."""
     model = config.model
     if not model.pretrained or model.pretrained_hash:
+        remember_folder(model)
         return config
     try:
         hashes = WeightFiles.of(model.pretrained, model.revision).pin()
     except PretrainedError as error:
         raise ConfigError(f"model.pretrained: {error}") from None
-    return dataclasses.replace(config, model=dataclasses.replace(model, pretrained_hash=hashes))
+    model = dataclasses.replace(model, pretrained_hash=hashes)
+    remember_folder(model)
+    return dataclasses.replace(config, model=model)
 
 
 def fetch_weights(config: RunConfig) -> None:

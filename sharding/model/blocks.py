@@ -13,6 +13,7 @@ import torch.nn.functional as functional
 from torch import Tensor, nn
 
 from sharding.config import ModelConfig
+from sharding.model.kv_cache import LayerCache, capacity_for
 from sharding.model.rotary import Scaling, rotary_tables, rotate
 from sharding.parallel.group import ALONE, TensorParallelGroup
 from sharding.parallel.layers import ColumnParallelLinear, RowParallelLinear
@@ -75,18 +76,28 @@ class Attention(nn.Module):
             model.hidden_size, all_heads * self.head_size, outputs, bias=model.family == "qwen2"
         )
 
-    def forward(self, x_BTD: Tensor) -> Tensor:
-        """Return the attention's output, which the block adds to the residual stream, x_BTD -> [B, T, D]."""
+    def forward(self, x_BTD: Tensor, cache: LayerCache | None = None) -> Tensor:
+        """Return the attention's output, which the block adds to the residual stream, x_BTD -> [B, T, D].
+
+        The tokens follow those in `cache`, and are added to it.
+        """
         x_BTD = enter_layer(x_BTD, self._group)
         batch, tokens, _ = x_BTD.shape
-        cos_TH, sin_TH = rotary_tables(tokens, self.head_size, self.theta, x_BTD.device, self._scaling)
+        first = 0 if cache is None else cache.tokens
+        positions = tokens if cache is None else capacity_for(first + tokens)  # so that few tables are made
+        cos_TH, sin_TH = rotary_tables(positions, self.head_size, self.theta, x_BTD.device, self._scaling)
+        if cache is not None:
+            cos_TH, sin_TH = cos_TH[first : first + tokens], sin_TH[first : first + tokens]
         q_BNTH = rotate(self._split(self.q(x_BTD), self.num_heads, self.q_norm), cos_TH, sin_TH)
         k_BKTH = rotate(self._split(self.k(x_BTD), self.num_kv_heads, self.k_norm), cos_TH, sin_TH)
         v_BKTH = self._split(self.v(x_BTD), self.num_kv_heads)
+        if cache is not None:
+            k_BKTH, v_BKTH = cache.extend(k_BKTH, v_BKTH)
         if self._kv_head_of is not None:
             k_BKTH, v_BKTH = (torch.stack([x[:, head] for head in self._kv_head_of], 1) for x in (k_BKTH, v_BKTH))
+        visible = x_BTD.new_ones(tokens, first + tokens, dtype=torch.bool).tril(first) if first and tokens > 1 else None
         mixed_BNTH = functional.scaled_dot_product_attention(
-            q_BNTH, k_BKTH, v_BKTH, is_causal=True, enable_gqa=k_BKTH.shape[1] != self.num_heads
+            q_BNTH, k_BKTH, v_BKTH, visible, is_causal=not first, enable_gqa=k_BKTH.shape[1] != self.num_heads
         )
         y_BTD: Tensor = self.out(mixed_BNTH.transpose(1, 2).reshape(batch, tokens, -1))
         return y_BTD
@@ -133,9 +144,9 @@ class Block(nn.Module):
         for name in adapted_matrices(model):
             layers[name].add_adapter(model.lora_rank, model.lora_alpha)
 
-    def forward(self, x_BTD: Tensor) -> Tensor:
+    def forward(self, x_BTD: Tensor, cache: LayerCache | None = None) -> Tensor:
         """Return the residual stream after attention and feed-forward."""
-        attended: Tensor = self.attention(self.attention_norm(x_BTD))
+        attended: Tensor = self.attention(self.attention_norm(x_BTD), cache)
         x_BTD = x_BTD + attended
         added: Tensor = self.ffn(self.ffn_norm(x_BTD))
         return x_BTD + added

@@ -16,6 +16,7 @@ from sharding.dtypes import DTYPES
 from sharding.model.blocks import Block, RMSNorm
 from sharding.model.initial_values import InitialValues
 from sharding.model.initial_values import initial_value as initial_value
+from sharding.model.kv_cache import KVCache
 from sharding.model.loss import mean_cross_entropy
 from sharding.parallel.cross_entropy import parallel_cross_entropy
 from sharding.parallel.group import ALONE, TensorParallelGroup
@@ -51,15 +52,18 @@ class Stage(nn.Module):
         for name, parameter in self.named_parameters():
             parameter.requires_grad_(is_adapter(name) or not model.lora_rank)
 
-    def forward(self, x: Tensor) -> Tensor:
+    def forward(self, x: Tensor, cache: KVCache | None = None) -> Tensor:
         """Map token ids [B, T] (integers, first stage) or x_BTD to x_BTD, or to logits_BTV on the last stage.
 
         With tensor parallelism, the logits are those of this rank's token ids, and other outputs the same on all ranks.
+        With a `cache`, the tokens follow those of the earlier calls; that is for generation, without gradients.
         """
         tokens, x_BTD = x.shape[1], x if self.embedding is None else self.embedding(x)
         x_BTD = own_tokens(x_BTD, self._group)
-        for block in self.layers.values():
-            if self.activation_checkpointing and torch.is_grad_enabled():
+        for layer, block in self.layers.items():
+            if cache is not None:
+                x_BTD = block(x_BTD, cache.layers[layer])
+            elif self.activation_checkpointing and torch.is_grad_enabled():
                 x_BTD = checkpoint(block, x_BTD, use_reentrant=False, preserve_rng_state=False)
             else:
                 x_BTD = block(x_BTD)

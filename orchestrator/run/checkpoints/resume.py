@@ -91,7 +91,7 @@ def _resume(
     """Return the settings with the checkpoint to resume from and the first sample after it."""
     settings = config.checkpoint
     try:
-        manifest, unusable = _choose(Store.open(settings.resume), settings, skip)
+        manifest, unusable = choose_checkpoint(Store.open(settings.resume), settings, skip)
     except ValueError as error:
         raise ConfigError(f"checkpoint.resume={settings.resume}: {error}") from None
     if manifest.id.commit >= config.train.steps:
@@ -128,7 +128,7 @@ def resumed_loss(config: RunConfig) -> float | None:
     return manifest.loss if is_same_corpus(manifest, config) else None
 
 
-def _choose(
+def choose_checkpoint(
     store: Store, settings: CheckpointConfig, skip: frozenset[CheckpointId]
 ) -> tuple[Manifest, list[CatalogEntry]]:
     """Return the checkpoint that the settings name, or else the newest good one and the unusable ones after it.

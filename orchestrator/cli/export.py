@@ -1,0 +1,58 @@
+"""`tessera export`: writes the model of a checkpoint as a folder for transformers."""
+
+from __future__ import annotations
+
+import argparse
+import signal
+import sys
+from pathlib import Path
+
+from rich.console import Console
+from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeRemainingColumn
+
+from checkpoint.storage.urls import local_path
+from orchestrator.export.export import export_model
+from orchestrator.export.new_folder import ExportError, check_folder
+from orchestrator.export.saved_model import SavedModel, with_saved_model
+from orchestrator.export.text_stream import without_control_codes
+from orchestrator.telemetry.format.text import count, size
+
+
+def export_command(options: argparse.Namespace, console: Console) -> int:
+    """Export, and say how to load the result. Raises ValueError."""
+    if not (path := local_path(options.folder)):
+        raise ExportError(f"{options.folder!r} is no folder of this machine. Export to one, and upload it.")
+    folder = Path(path)
+    check_folder(folder, overwrite=options.overwrite)
+
+    def say(line: str) -> None:
+        console.print(without_control_codes(line), markup=False, highlight=False, emoji=False, soft_wrap=True)
+
+    def export(saved: SavedModel) -> None:
+        columns = TextColumn("{task.description}"), BarColumn(), DownloadColumn(), TimeRemainingColumn()
+        with Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as bar:
+            task = bar.add_task(f"Exporting step {saved.manifest.id.commit:,}", total=None)
+            written = export_model(
+                saved,
+                folder,
+                adapter=options.adapter,
+                dtype=options.dtype,
+                overwrite=options.overwrite,
+                shard_bytes=round(options.shard_gb * 1e9),
+                progress=lambda done, total: bar.update(task, completed=done, total=total),
+            )
+        what = "adapter" if options.adapter else "merged model" if saved.model.lora_rank else "model"
+        say(
+            f"Wrote the {what} of step {saved.manifest.id.commit:,} to {folder}: {count(written.parameters)} "
+            f"parameters in {written.dtype}, {size(written.nbytes)}."
+        )
+        loader = "peft.AutoPeftModelForCausalLM" if options.adapter else "transformers.AutoModelForCausalLM"
+        trust = ", trust_remote_code=True" if saved.boundaries else ""
+        say(f"Load it with {loader}.from_pretrained({str(folder)!r}{trust})")
+
+    before = signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # so that it cleans up
+    try:
+        with_saved_model(options.checkpoints, options.commit, options.base, export, say)
+    finally:
+        signal.signal(signal.SIGTERM, before)
+    return 0

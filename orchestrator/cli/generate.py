@@ -1,0 +1,86 @@
+"""`tessera generate`: lets a trained or a pretrained model write. Only its text goes to standard output."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+from collections.abc import Iterator
+
+from rich.console import Console
+
+from orchestrator.data.config import is_hub_name
+from orchestrator.export.generation import TextModel, load_model, load_pretrained
+from orchestrator.export.saved_model import SavedModel, with_saved_model
+from orchestrator.export.text_stream import text_pieces, without_control_codes
+from orchestrator.output.standard_streams import has_reader
+from sharding.model.sampling import Sampling
+from sharding.pretrained.hub import CONFIG
+
+
+def generate_command(options: argparse.Namespace, console: Console) -> int:
+    """Stream the text that follows the prompt. Raises ValueError."""
+    sampling = Sampling(options.temperature, options.top_p, options.seed)
+    if options.raw and options.system:
+        raise ValueError("A system message needs the chat template. Leave --raw or --system out.")
+    prompt = sys.stdin.buffer.read().decode("utf-8-sig", "replace") if options.prompt == "-" else options.prompt
+    with console.status("Loading the model"):
+        model = _load(options)
+    chat = bool(options.chat or options.system or (model.is_chat and not options.raw))
+    if chat and not prompt:
+        raise ValueError("This model answers a question: give one with --prompt, or let it write freely with --raw.")
+    ids = model.encode(prompt, chat=chat, system=options.system)
+    most, written, last = options.max_tokens or model.default_tokens(ids), 0, ""
+
+    def tokens() -> Iterator[int]:
+        nonlocal written
+        for token in model.tokens(ids, most, sampling):
+            if not written and console.is_terminal and not chat:
+                console.out(without_control_codes(prompt), style="dim", end="", highlight=False)
+            written += 1
+            yield token
+
+    try:
+        for piece in text_pieces(tokens(), model.tokenizer.decode, () if chat else ids):
+            console.file.write(piece)
+            last = piece or last
+            if not has_reader(console):
+                return 0
+    finally:
+        if written and not last.endswith("\n"):
+            console.file.write("\n")
+    if note := _note(model, len(ids), written, None if options.max_tokens else most):
+        _say(note)
+    return 0
+
+
+def _note(model: TextModel, prompt: int, written: int, default: int | None) -> str:
+    """Return why the text has ended, unless the user knows, or why it may be bad."""
+    if 0 < model.config.sliding_window < prompt + written:
+        return f"Stopped at the model's sliding window of {model.config.sliding_window:,} tokens."
+    if prompt + written > model.context + 1:
+        return f"The text is longer than the {model.context:,} tokens that the model was trained on."
+    if written == default:
+        return f"Stopped after {written:,} tokens; --max-tokens allows more."
+    return "" if written else "The model has ended the text at once."
+
+
+def _say(line: str) -> None:
+    sys.stderr.write(f"{without_control_codes(line)}\n")
+
+
+def _load(options: argparse.Namespace) -> TextModel:
+    source, folder = options.checkpoints, os.path.expanduser(options.checkpoints)
+    has_config = any(os.path.isfile(os.path.join(folder, name)) for name in (CONFIG, f"adapter_{CONFIG}"))
+    is_mistyped_path = os.path.isdir(os.path.dirname(folder))
+    if has_config or (is_hub_name(source) and not is_mistyped_path):
+        if options.commit is not None or options.base or options.before:
+            raise ValueError(
+                f"{source} is a model, and no folder of checkpoints. Leave --commit, --base, --before out."
+            )
+        return load_pretrained(source, device=options.device, dtype=options.dtype)
+
+    def load(saved: SavedModel) -> TextModel:
+        return load_model(saved, trained=not options.before, device=options.device, dtype=options.dtype)
+
+    return with_saved_model(source, options.commit, options.base, load, _say)

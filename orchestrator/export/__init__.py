@@ -1,0 +1,1 @@
+"""A trained model for its users: found in its checkpoints, exported for transformers, or asked for text."""

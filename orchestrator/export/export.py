@@ -1,0 +1,178 @@
+"""Writes a trained model as a folder that transformers loads, or its adapter as one that peft loads.
+
+Only a few rows of one tensor are in memory at a time, and torch is not imported.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import tokenizers
+
+from checkpoint.storage.urls import local_path
+from orchestrator.data.tokens.tokenizer import DEFINITION_FILE, SETTINGS_FILE
+from orchestrator.export.base_model import GENERATION_CONFIG, base_file, is_from_hub
+from orchestrator.export.boundaries import MODULE, boundary_config, boundary_weights, modelling_file
+from orchestrator.export.model_card import model_card
+from orchestrator.export.new_folder import ExportError, check_folder, new_folder
+from orchestrator.export.safetensors_files import write_shards, write_weights
+from orchestrator.export.saved_model import SavedModel
+from orchestrator.export.weights import adapter_weights, model_weights
+from sharding.plan.presets import adapted_matrices
+from sharding.pretrained.config_file import config_of
+from sharding.pretrained.families import settings_of
+from sharding.pretrained.hub import CONFIG
+
+DTYPES = {"auto": "", "fp32": "float32", "bf16": "bfloat16", "fp16": "float16"}
+SHARD_BYTES = 2_000_000_000
+KEPT_SAMPLING = ("do_sample", "temperature", "top_p", "top_k")
+"""What the pretrained model recommends stays. A penalty would change greedy tokens, too."""
+
+
+@dataclass(frozen=True)
+class Exported:
+    """What was written."""
+
+    parameters: int
+    dtype: str
+    """torch's name."""
+    nbytes: int
+
+
+def export_model(
+    saved: SavedModel,
+    folder: Path,
+    *,
+    adapter: bool = False,
+    dtype: str = "auto",
+    overwrite: bool = False,
+    shard_bytes: int = SHARD_BYTES,
+    progress: Callable[[int, int], None] = lambda done, total: None,
+) -> Exported:
+    """Write a model. After an error, the folder is as it was.
+
+    Args:
+        saved: from `open_saved_model`.
+        folder: new or empty.
+        adapter: write only LoRA's matrices. Otherwise they are merged.
+        dtype: a key of DTYPES. `auto`: that of the pretrained model if it loses nothing, and else fp32.
+        overwrite: replace the model in a folder that is not empty.
+        shard_bytes: of a file of weights at most, unless one tensor is larger.
+        progress: gets the bytes that are written, and those of all weights.
+
+    Raises ValueError (ExportError, CheckpointError, PretrainedError).
+    """
+    _check_is_no_source(saved, folder)
+    check_folder(folder, overwrite=overwrite)
+    if adapter:
+        configs = {"adapter_config.json": _adapter_config(saved)}
+        weights = [dataclasses.replace(one, dtype=DTYPES[dtype] or one.dtype) for one in adapter_weights(saved)]
+    else:
+        weights, is_tied = model_weights(saved, DTYPES[dtype])
+        configs = _model_configs(saved, weights[0].dtype, is_tied)
+    parameters = sum(math.prod(one.shape) for one in weights)
+    texts = {name: json.dumps(content, indent=2) + "\n" for name, content in configs.items()} | _tokenizer_files(saved)
+    texts["README.md"] = model_card(saved, parameters, weights[0].dtype, adapter=adapter)
+    if saved.boundaries:
+        weights += boundary_weights(saved)
+        texts[f"{MODULE}.py"] = modelling_file(saved)
+    done, total = 0, sum(one.nbytes for one in weights)
+
+    def advance(written: int) -> None:
+        nonlocal done
+        done += written
+        progress(done, total)
+
+    with new_folder(folder, total + sum(map(len, texts.values())), overwrite=overwrite) as unfinished:
+        if adapter:
+            write_weights(unfinished / "adapter_model.safetensors", weights, advance)
+        else:
+            write_shards(unfinished, weights, shard_bytes, advance)
+        for name, text in texts.items():
+            (unfinished / name).write_text(text, encoding="utf-8")
+    return Exported(parameters, weights[0].dtype, total)
+
+
+def _check_is_no_source(saved: SavedModel, folder: Path) -> None:
+    sources = {"the checkpoints": local_path(saved.url), "the base model": saved.base and saved.base.pretrained}
+    for what, path in sources.items():
+        if path and Path(path).resolve() == folder.resolve():
+            raise ExportError(f"{folder} is the folder of {what}. Name a new folder.")
+
+
+def _model_configs(saved: SavedModel, dtype: str, is_tied: bool) -> dict[str, dict[str, Any]]:
+    model, original = saved.model, base_file(saved.base, CONFIG)
+    model = dataclasses.replace(model, tie_embeddings=is_tied, max_positions=model.max_positions or saved.seq_len)
+    ends, beginning = list(saved.end_ids), saved.tokenizer.tokenizer.beginning
+    tokens = {
+        "bos_token_id": original.get("bos_token_id") if beginning is None else beginning,
+        "eos_token_id": ends[0] if len(ends) == 1 else ends or None,
+    }
+    recommended = base_file(saved.base, GENERATION_CONFIG)
+    generation = {key: recommended[key] for key in KEPT_SAMPLING if key in recommended and recommended.get("do_sample")}
+    padding = model.pad_token_id if model.pad_token_id >= 0 else next(iter(ends), None)
+    return {
+        CONFIG: config_of(model, dtype, original) | tokens | (boundary_config(saved) if saved.boundaries else {}),
+        GENERATION_CONFIG: generation | tokens | {"pad_token_id": padding},
+    }
+
+
+def _adapter_config(saved: SavedModel) -> dict[str, Any]:
+    model = saved.model
+    if not model.lora_rank:
+        raise ExportError("This model was trained without LoRA, so it has no adapter. Leave --adapter out.")
+    base = model if is_from_hub(model) else saved.required_base()
+    original = base_file(saved.base, CONFIG)
+    if saved.boundaries or (original and _computes_otherwise(saved, original)):
+        raise ExportError(
+            "The run has changed how the base model computes (codec, model.rope_… or model.norm_eps), which an adapter "
+            "cannot say. Leave --adapter out."
+        )
+    return {
+        "peft_type": "LORA",
+        "task_type": "CAUSAL_LM",
+        "base_model_name_or_path": base.pretrained,
+        "revision": base.revision or None,
+        "r": model.lora_rank,
+        "lora_alpha": int(model.lora_alpha) if model.lora_alpha == int(model.lora_alpha) else model.lora_alpha,
+        "lora_dropout": 0.0,
+        "target_modules": adapted_matrices(model),
+        "bias": "none",
+        "inference_mode": True,
+    }
+
+
+def _computes_otherwise(saved: SavedModel, original: dict[str, Any]) -> bool:
+    theirs = {"rope_scaling": "none"} | settings_of(original)
+    return any(getattr(saved.model, name) != theirs[name] for name in theirs if name.startswith(("rope_", "norm_")))
+
+
+def _tokenizer_files(saved: SavedModel) -> dict[str, str]:
+    files = saved.tokenizer.files()
+    settings = json.loads(files[SETTINGS_FILE])
+    if not saved.is_chat:  # programs take a template as a sign that the model can talk
+        del settings["chat_template"]
+    if "eos_token" in settings:
+        settings.setdefault("pad_token", settings["eos_token"])
+    files[SETTINGS_FILE] = json.dumps(settings, indent=2) + "\n"
+    files[DEFINITION_FILE] = _as_trained(files[DEFINITION_FILE], saved.tokenizer.tokenizer.beginning)
+    return files
+
+
+def _as_trained(definition: str, beginning: int | None) -> str:
+    """Return a tokenizer.json that neither cuts nor pads a text, and adds no token but the model's first one."""
+    library: Any = tokenizers.Tokenizer.from_str(definition)
+    library.no_truncation()
+    library.no_padding()
+    first = [] if beginning is None else [beginning]
+    if library.encode("").ids != first:
+        added = [(library.id_to_token(token), token) for token in first]
+        single = [*(name for name, _ in added), "$A"]
+        library.post_processor = tokenizers.processors.TemplateProcessing(single=single, special_tokens=added)
+    return str(library.to_str())

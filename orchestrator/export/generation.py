@@ -1,0 +1,203 @@
+"""Loads a whole model into this process, and lets it write.
+
+model = load_model("outputs/checkpoints")
+for piece in model.stream("Once upon a time", max_tokens=100):
+    print(piece, end="")
+
+Legend: B batch of one, T new tokens, D hidden size.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+
+import numpy as np
+import psutil
+import torch
+from torch import Tensor, nn
+
+from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
+from orchestrator.data.tokens.model_tokenizer import read_tokenizer
+from orchestrator.export.base_model import end_ids
+from orchestrator.export.saved_model import SavedModel, open_saved_model
+from orchestrator.export.text_stream import text_pieces
+from orchestrator.export.weights import saved_tensor
+from orchestrator.telemetry.format.text import size
+from sharding.codecs.coefficients.filling import filling
+from sharding.config import ModelConfig
+from sharding.model.initial_values import InitialValues
+from sharding.model.kv_cache import KVCache
+from sharding.model.sampling import Sampling
+from sharding.model.stage import Stage, build_stage
+from sharding.plan.partition import whole_stage
+from sharding.plan.presets import parameter_count
+from sharding.pretrained.families import model_settings
+from sharding.pretrained.files import commit_of
+from sharding.pretrained.names import is_adapter
+
+DEFAULT_TOKENS = 256
+PROMPT_PIECE = 256
+"""Tokens of a prompt that are computed together. Each has logits for the whole vocabulary."""
+
+
+@dataclass(frozen=True)
+class TextModel:
+    """A model with its tokenizer. It writes one text at a time."""
+
+    module: Stage
+    config: ModelConfig
+    tokenizer: ChatTokenizer
+    end_ids: tuple[int, ...]
+    is_chat: bool
+    """Whether a prompt is a user's turn by default."""
+    context: int
+    """Length of the texts that it was made for. It writes worse beyond."""
+    kept: Mapping[int, int] = field(default_factory=dict)
+    """Layer -> how many channels go on after it, where `transform` has replaced the others."""
+
+    def stream(
+        self,
+        prompt: str,
+        *,
+        max_tokens: int | None = None,
+        sampling: Sampling | None = None,
+        chat: bool | None = None,
+        system: str = "",
+    ) -> Iterator[str]:
+        """Yield the text that follows a prompt, in whole characters and without control codes. Raises ValueError.
+
+        Args:
+            prompt: a text to continue, or the user's turn.
+            max_tokens: None for DEFAULT_TOKENS, or fewer if `context` ends before.
+            sampling: None for the defaults of `Sampling`; `GREEDY` always takes the most likely token.
+            chat: whether to use the chat template. None: if `is_chat`, or with `system`.
+            system: the system message.
+        """
+        chat = self.is_chat or bool(system) if chat is None else chat
+        ids = self.encode(prompt, chat=chat, system=system)
+        tokens = self.tokens(ids, self.default_tokens(ids) if max_tokens is None else max_tokens, sampling)
+        return text_pieces(tokens, self.tokenizer.decode, () if chat else ids)
+
+    def default_tokens(self, prompt: Sequence[int]) -> int:
+        """Return how many tokens follow a prompt unless the user says otherwise."""
+        room = self.context - len(prompt)
+        return min(DEFAULT_TOKENS, room) if room > 0 else DEFAULT_TOKENS
+
+    def encode(self, prompt: str, *, chat: bool, system: str = "") -> list[int]:
+        """Return the ids of a prompt. Raises ValueError."""
+        prompt, system = (text.encode(errors="replace").decode() for text in (prompt, system))
+        if chat:
+            turns = [{"role": "system", "content": system}] if system else []
+            return self.tokenizer.prompt([*turns, {"role": "user", "content": prompt}])
+        separator = self.tokenizer.tokenizer.separator  # documents begin after it
+        return self.tokenizer.encode(prompt) or ([] if separator is None else [separator])
+
+    def tokens(self, prompt: Sequence[int], max_tokens: int, sampling: Sampling | None = None) -> Iterator[int]:
+        """Yield the ids that follow, up to an end token, which is left out, or the end of a sliding window.
+
+        Raises ValueError.
+        """
+        ids, window, sampling = list(prompt), self.config.sliding_window, sampling or Sampling()
+        if not ids:
+            raise ValueError("This tokenizer has no token with which a text begins, so the prompt cannot be empty.")
+        if max(ids) >= self.config.vocab_size:
+            raise ValueError(f"The prompt has the token {max(ids)}, which the model does not know.")
+        if 0 < window < len(ids):
+            raise ValueError(
+                f"The prompt has {len(ids):,} tokens, but the model attends only to {window:,}, and Tessera has no "
+                "sliding window: shorten it."
+            )
+        cache, generator, cached = KVCache(), sampling.generator(), 0
+        for _ in range(min(max_tokens, window + 1 - len(ids)) if window else max_tokens):
+            for first in range(cached, len(ids), PROMPT_PIECE):
+                logits_V = self._last_logits(ids[: first + PROMPT_PIECE], first, cache)
+            cached, token = len(ids), sampling.choose(logits_V, generator)
+            if token in self.end_ids:
+                return
+            ids.append(token)
+            yield token
+
+    @torch.no_grad()
+    def _last_logits(self, ids: list[int], first: int, cache: KVCache) -> Tensor:
+        """Compute the tokens from `first` on; the cache has those before."""
+        device = next(self.module.parameters()).device
+        recent = torch.tensor([ids[max(0, first - 3) :]], device=device)  # the first is not used, as in training
+        hooks = [
+            self.module.layers[str(layer)].register_forward_hook(partial(_replace_channels, kept, recent[:, 1:]))
+            for layer, kept in self.kept.items()
+        ]
+        try:
+            logits_BTV: Tensor = self.module(recent[:, first - len(ids) :], cache)
+        finally:
+            for hook in hooks:
+                hook.remove()
+        return logits_BTV[0, -1]
+
+
+def _replace_channels(kept: int, ids: Tensor, _block: nn.Module, _inputs: object, x_BTD: Tensor) -> Tensor:
+    """Do what `transform` does, except for its rounding, which depends on later tokens."""
+    _, tokens, width = x_BTD.shape
+    return torch.cat((x_BTD[..., :kept], filling(ids, width - kept)[:, -tokens:].to(x_BTD.dtype)), -1)
+
+
+def load_model(
+    source: str | SavedModel, *, trained: bool = True, device: str = "cpu", dtype: str = "fp32"
+) -> TextModel:
+    """Load the model of a checkpoint. Raises ValueError.
+
+    Args:
+        source: the place of checkpoints, for the newest good one, or the result of `open_saved_model`.
+        trained: False for the pretrained model that the run has started from, with the run's tokenizer and template.
+        device: torch's name.
+        dtype: fp32 or bf16.
+    """
+    saved = open_saved_model(source) if isinstance(source, str) else source
+    context = max(saved.model.max_positions, saved.seq_len)
+    if trained:
+        config = saved.required_base() if saved.model.lora_rank else saved.model
+        kept = {layer: one.kept for layer, one in saved.boundaries.items() if one.kept < one.width}
+    else:
+        config, kept = dataclasses.replace(saved.required_base(), lora_rank=0), {}
+    module = _build(config, saved if trained else None, device, dtype)
+    return TextModel(module, config, saved.tokenizer, saved.end_ids, saved.is_chat, context, kept)
+
+
+def load_pretrained(source: str, *, device: str = "cpu", dtype: str = "fp32") -> TextModel:
+    """Load a model in the format of transformers, from a folder or from the Hub. Raises ValueError."""
+    revision = commit_of(source, "")
+    config = ModelConfig(pretrained=source, revision=revision, **model_settings(source, revision))
+    tokenizer = ChatTokenizer(read_tokenizer(source, revision).parse())
+    ends, module = end_ids(config, tokenizer.stop_ids), _build(config, None, device, dtype)
+    return TextModel(module, config, tokenizer, ends, tokenizer.has_own_template, config.max_positions)
+
+
+def _build(config: ModelConfig, saved: SavedModel | None, device: str, dtype: str) -> Stage:
+    """Build the whole model from a checkpoint, and what that lacks from the pretrained model."""
+    config = dataclasses.replace(config, dtype="bf16" if dtype == "bf16" else "fp32")
+    _check_device(config, device)
+    pretrained = InitialValues(config, 0) if saved is None or config.lora_rank else None
+
+    def value(name: str, shape: Sequence[int]) -> Tensor:
+        if pretrained is not None and not is_adapter(name):
+            return pretrained(name, shape)
+        assert saved is not None
+        return torch.from_numpy(np.concatenate([*saved_tensor(saved, f"model.{name}", tuple(shape))]))
+
+    try:
+        return build_stage(config, whole_stage(config), 0, device, values=value).requires_grad_(False)
+    except torch.OutOfMemoryError:
+        raise ValueError(f"The model does not fit into the memory of {device}.") from None
+
+
+def _check_device(config: ModelConfig, device: str) -> None:
+    try:
+        torch.zeros(1, device=device).item()
+    except (RuntimeError, AssertionError, ImportError):
+        raise ValueError(f"This machine's torch has no device {device!r}. Use cpu, or cuda with a GPU.") from None
+    needed, free = parameter_count(config) * (2 if config.dtype == "bf16" else 4), psutil.virtual_memory().available
+    if device == "cpu" and needed > free:
+        advice = "use a larger machine" if config.dtype == "bf16" else "--dtype bf16 needs half of it"
+        raise ValueError(f"The model needs {size(needed)} of memory, and {size(free)} are free: {advice}.")

@@ -1,0 +1,100 @@
+"""Lets the files of an export appear only when all of them are written."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+from checkpoint.storage.atomic_file import fsync_folder, fsync_handle
+from checkpoint.storage.file_lock import FileLock
+from orchestrator.telemetry.format.text import size
+
+UNFINISHED = ".tessera-unfinished"
+LOCK = f"{UNFINISHED}.lock"
+CONFIGS = ("config.json", "adapter_config.json")
+"""Without one of them, nothing loads a folder."""
+MODEL_FILES = (
+    *CONFIGS,
+    "model.safetensors",
+    "model-*-of-*.safetensors",
+    "model.safetensors.index.json",
+    "adapter_model.safetensors",
+    "modeling_tessera.py",
+    "generation_config.json",
+    "chat_template.jinja",
+    "special_tokens_map.json",
+    "added_tokens.json",
+)
+"""Those of an earlier model would be loaded together with the new one, or instead of it."""
+
+
+class ExportError(ValueError):
+    """A model cannot be exported. The message is one sentence for the user."""
+
+
+def check_folder(folder: Path, *, overwrite: bool) -> None:
+    """Raise ExportError unless a model may be written there."""
+    if os.path.lexists(folder) and not folder.is_dir():
+        raise ExportError(f"{folder} is a file. Name a new folder.")
+    if not overwrite and folder.is_dir() and set(os.listdir(folder)) - {UNFINISHED, LOCK}:
+        raise ExportError(f"{folder} is not empty. Name a new folder, or replace the model in it with --overwrite.")
+
+
+@contextlib.contextmanager
+def new_folder(folder: Path, needed: int, *, overwrite: bool) -> Iterator[Path]:
+    """Yield an empty folder whose files replace the model in `folder` at the end. Other files stay.
+
+    It is inside of `folder`, which may be a mount point or the working folder. After an error everything is as before,
+    and what a killed export has left is removed by the next one.
+
+    Args:
+        folder: created if necessary.
+        needed: bytes that will be written.
+        overwrite: whether it may have files.
+
+    Raises ExportError, also for a full disk, and OSError.
+    """
+    created = [one for one in (folder, *folder.parents) if not os.path.lexists(one)]
+    lock, unfinished = FileLock(folder / LOCK), folder / UNFINISHED
+    too_full = f"The disk of {folder} is too full for the model's {size(needed)}: make room, or name another folder."
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        if not lock.acquire():
+            raise ExportError(f"Another export is writing {folder}. Wait for it, or name another folder.")
+        check_folder(folder, overwrite=overwrite)
+        shutil.rmtree(unfinished, ignore_errors=True)
+        disk = shutil.disk_usage(folder)
+        if disk.total and disk.free < needed:  # some network file systems state no size
+            raise ExportError(too_full)
+        unfinished.mkdir()
+        yield unfinished
+        _move(unfinished, folder)
+    except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            raise ExportError(too_full) from None
+        raise ExportError(f"{error.filename or folder} cannot be used: {error.strerror or error}.") from None
+    finally:
+        if lock.is_held:
+            shutil.rmtree(unfinished, ignore_errors=True)
+            lock.release(delete=True)
+        with contextlib.suppress(OSError):  # only empty ones go
+            for one in created:
+                one.rmdir()
+
+
+def _move(unfinished: Path, folder: Path) -> None:
+    """The config goes first and comes last, so a mixture of two models is never loaded."""
+    files = sorted(unfinished.iterdir(), key=lambda path: path.name in CONFIGS)
+    for path in files:
+        with path.open("rb") as file:
+            fsync_handle(file.fileno(), folder)
+    for pattern in MODEL_FILES:
+        for old in folder.glob(pattern):
+            old.unlink()
+    for path in files:
+        path.replace(folder / path.name)
+    fsync_folder(folder)

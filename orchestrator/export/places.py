@@ -1,0 +1,104 @@
+"""Finds the checkpoint that a user means by a store, a run's output folder, or the folder of one checkpoint."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from checkpoint.catalog import CatalogEntry, checkpoint_ids, inspect, newest_good
+from checkpoint.config import CheckpointConfig
+from checkpoint.format.errors import NoCheckpointError
+from checkpoint.format.manifest import Manifest
+from checkpoint.format.names import MANIFEST, CheckpointId
+from checkpoint.storage.store import Store
+from checkpoint.storage.urls import local_path
+from orchestrator.run.checkpoints.resume import choose_checkpoint
+
+HIDDEN = ".../"
+"""Stands for the folders of an absolute path in reports and manifests."""
+REPORT = "report.json"
+MAX_REPORT_BYTES = 256 << 20
+
+
+@dataclass(frozen=True)
+class Found:
+    """A checkpoint."""
+
+    store: Store
+    url: str
+    """Of the store."""
+    manifest: Manifest
+    passed_over: list[CatalogEntry]
+    """Newer ones that cannot be used."""
+
+
+def find_checkpoint(place: str, commit: int | None = None, skip: Collection[CheckpointId] = ()) -> Found:
+    """Return the checkpoint of a commit, or else the newest good one that is not in `skip`. Raises CheckpointError."""
+    folder = local_path(place)
+    parent, slash, name = (place if folder is None else os.path.abspath(folder)).rstrip("/").rpartition("/")
+    try:
+        if (id := CheckpointId.parse(name)) is not None:
+            if commit not in (None, id.commit):
+                raise NoCheckpointError(f"it is the checkpoint of commit {id.commit}, not of {commit}.")
+            return _chosen(parent or slash, id.commit, id.timeline)
+        url, run = _store_at(place)
+        if commit is not None:
+            return _chosen(url, commit, None)
+        store = Store.open(url)
+        others = {id for id in checkpoint_ids(store) if run and _run_of(store, id) not in (run, None)}
+        return Found(store, url, *newest_good(store, skip=lambda id: id in skip or id in others))
+    except NoCheckpointError as error:
+        raise NoCheckpointError(f"{place}: {error}") from None
+
+
+def nearby(stored: str, place: str) -> Iterator[str]:
+    """Yield the folders that a path from a report or a manifest may mean, seen from here and from `place`."""
+    folder = local_path(place)
+    starts = [Path.cwd(), *(() if folder is None else (Path(folder).absolute(), *Path(folder).absolute().parents))]
+    paths = (start / os.path.expanduser(stored.removeprefix(HIDDEN)) for start in starts)
+    yield from dict.fromkeys(str(path) for path in paths if stored and os.path.isdir(path))
+
+
+def _chosen(url: str, commit: int, timeline: int | None) -> Found:
+    store, choice = Store.open(url), CheckpointConfig(resume_commit=commit, resume_timeline=timeline)
+    return Found(store, url, *choose_checkpoint(store, choice, frozenset()))
+
+
+def _store_at(place: str) -> tuple[str, str]:
+    """Return the URL of the store, and the run whose checkpoints are meant; empty for all."""
+    store = Store.open(place)
+    if checkpoint_ids(store):
+        return place, ""
+    if checkpoint_ids(Store.open(inside := f"{place.rstrip('/')}/checkpoints")):
+        return inside, ""
+    if store.exists(REPORT):
+        return _store_of_run(place, store.read(REPORT, 0, MAX_REPORT_BYTES))
+    if store.exists(MANIFEST):
+        raise NoCheckpointError("the folder of a checkpoint must keep its name, such as t0000-c0000000120.")
+    if (folder := local_path(place)) is not None and not os.path.isdir(folder):
+        raise NoCheckpointError("there is no such folder.")
+    raise NoCheckpointError("there is no checkpoint. Name the folder that the run had as checkpoint.url.")
+
+
+def _store_of_run(place: str, content: bytes) -> tuple[str, str]:
+    try:
+        report = json.loads(content)
+        run, named = str(report["run_id"]), str(report["config"]["checkpoint"]["url"])
+    except (ValueError, LookupError, TypeError, RecursionError):
+        raise NoCheckpointError(f"there is no checkpoint, and {REPORT} does not say where they are.") from None
+    if not named:
+        raise NoCheckpointError("this run has not kept its model, because it had no checkpoint.url.")
+    path = local_path(named)
+    for url in [named] if path is None else nearby(path, place):
+        store = Store.open(url)
+        if any(_run_of(store, id) == run for id in checkpoint_ids(store)):
+            return url, run
+    raise NoCheckpointError(f"no checkpoint of this run was found in its checkpoint.url, {named}. Name their folder.")
+
+
+def _run_of(store: Store, id: CheckpointId) -> str | None:
+    manifest = inspect(store, id).manifest
+    return None if manifest is None else manifest.run

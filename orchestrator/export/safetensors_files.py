@@ -1,0 +1,134 @@
+"""Reads and writes safetensors files a few rows at a time, as numpy arrays.
+
+The library takes all tensors of a file at once, and has bf16 only with torch, which is larger than a small stage.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from checkpoint.format.slices import DTYPE_BYTES
+from checkpoint.storage.atomic_file import fsync_handle
+from sharding.pretrained.files import INDEX, SINGLE
+
+Floats = npt.NDArray[np.float32]
+TYPES = {"float32": "F32", "bfloat16": "BF16", "float16": "F16"}
+"""torch's name -> that of the format."""
+PIECE_VALUES = 1 << 19
+"""Of a tensor that are in memory together."""
+
+
+@dataclass(frozen=True)
+class Weight:
+    """A tensor whose values are read when they are needed."""
+
+    name: str
+    shape: tuple[int, ...]
+    dtype: str
+    """A key of TYPES: its type in a file."""
+    pieces: Callable[[], Iterable[Floats]]
+    """Yields the rows of `row_ranges` in fp32."""
+
+    @property
+    def nbytes(self) -> int:
+        """Its size in a file."""
+        return math.prod(self.shape) * DTYPE_BYTES[self.dtype]
+
+
+def row_ranges(shape: Sequence[int]) -> list[range]:
+    """Return the rows of each piece of a tensor."""
+    step = max(1, PIECE_VALUES // math.prod(shape[1:]))
+    return [range(first, min(first + step, shape[0])) for first in range(0, shape[0], step)]
+
+
+def narrowed(values: Floats, dtype: str) -> npt.NDArray[Any]:
+    """Return finite values rounded to a type, to the nearest or even one. bf16 is given as its bits."""
+    if dtype != "bfloat16":
+        with np.errstate(over="ignore", under="ignore"):
+            return values.astype(dtype, copy=False)
+    bits = values.view(np.uint32)
+    return ((bits + (0x7FFF + ((bits >> 16) & 1))) >> 16).astype(np.uint16)
+
+
+def widened(values: npt.NDArray[Any]) -> Floats:
+    """Return what `narrowed` has returned as fp32."""
+    if values.dtype == np.uint16:
+        return (values.astype(np.uint32) << 16).view(np.float32)
+    return values.astype(np.float32, copy=False)
+
+
+def read_weights(path: Path) -> dict[str, Weight]:
+    """Return the tensors of a file that have one of TYPES. The caller has compared the file with its hash."""
+    with path.open("rb") as file:
+        size = int.from_bytes(file.read(8), "little")
+        header = json.loads(file.read(size))
+    names = {theirs: ours for ours, theirs in TYPES.items()}
+
+    def weight(name: str, dtype: str, shape: list[int], start: int) -> Weight:
+        def pieces() -> Iterator[Floats]:
+            with path.open("rb") as file:
+                file.seek(start)
+                for rows in row_ranges(shape):
+                    data = file.read(len(rows) * math.prod(shape[1:]) * DTYPE_BYTES[dtype])
+                    yield widened(np.frombuffer(data, dtype.replace("bfloat", "uint"))).reshape(len(rows), *shape[1:])
+
+        return Weight(name, tuple(shape), dtype, pieces)
+
+    return {
+        name: weight(name, names[one["dtype"]], one["shape"], 8 + size + one["data_offsets"][0])
+        for name, one in header.items()
+        if name != "__metadata__" and one["dtype"] in names
+    }
+
+
+def write_weights(path: Path, weights: Sequence[Weight], advance: Callable[[int], None]) -> None:
+    """Write one file; `advance` gets the bytes of each piece. Raises OSError, and ValueError if a value overflows."""
+    weights = sorted(weights, key=lambda one: -DTYPE_BYTES[one.dtype])  # so that all are aligned
+    header: dict[str, Any] = {"__metadata__": {"format": "pt"}}
+    end = 0
+    for one in weights:
+        header[one.name] = {"dtype": TYPES[one.dtype], "shape": one.shape, "data_offsets": [end, end + one.nbytes]}
+        end += one.nbytes
+    text = json.dumps(header, separators=(",", ":")).encode()
+    text += b" " * (-len(text) % 8)
+    with path.open("wb") as file:
+        file.write(len(text).to_bytes(8, "little") + text)
+        for one in weights:
+            for piece in one.pieces():
+                values = np.ascontiguousarray(narrowed(piece, one.dtype))
+                if one.dtype == "float16" and np.isinf(values).any():
+                    raise ValueError(f"{one.name} has values that are too large for fp16. Use --dtype bf16.")
+                advance(file.write(values.data.cast("B")))
+        file.flush()
+        fsync_handle(file.fileno(), path.parent)
+
+
+def write_shards(folder: Path, weights: Sequence[Weight], shard_bytes: int, advance: Callable[[int], None]) -> None:
+    """Write a model as transformers does: one file, or several of at most `shard_bytes` or one tensor, and an index."""
+    shards: list[list[Weight]] = []
+    room = 0
+    for one in weights:
+        if one.nbytes > room:
+            shards.append([])
+            room = shard_bytes
+        shards[-1].append(one)
+        room -= one.nbytes
+    if len(shards) == 1:
+        write_weights(folder / SINGLE, weights, advance)
+        return
+    files = {f"model-{number:05d}-of-{len(shards):05d}.safetensors": one for number, one in enumerate(shards, 1)}
+    for name, shard in files.items():
+        write_weights(folder / name, shard, advance)
+    index = {
+        "metadata": {"total_size": sum(one.nbytes for one in weights)},
+        "weight_map": {one.name: name for name, shard in files.items() for one in shard},
+    }
+    (folder / INDEX).write_text(json.dumps(index, indent=2) + "\n")

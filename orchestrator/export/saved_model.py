@@ -1,0 +1,139 @@
+"""A trained model in its checkpoint: its settings, its tokenizer, and where its weights are. Does not import torch."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from typing import TypeVar
+
+from pydantic import TypeAdapter, ValidationError
+
+from checkpoint.format.errors import DamagedError, DivergedError, IncompatibleError, NoCheckpointError
+from checkpoint.format.manifest import Manifest
+from checkpoint.format.names import CheckpointId
+from checkpoint.reader import Reader, open_checkpoint
+from checkpoint.storage.store import Store
+from orchestrator.data.config import DataConfig
+from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
+from orchestrator.export.base_model import base_name, end_ids, locate_base
+from orchestrator.export.places import Found, find_checkpoint
+from orchestrator.run.checkpoints.changed_settings import Settings, saved_settings
+from orchestrator.run.checkpoints.saved_tokenizer import load_tokenizer
+from sharding.codecs.formats import TransformFormat
+from sharding.codecs.narrow_boundaries import model_boundaries
+from sharding.config import CodecConfig, LayoutConfig, ModelConfig
+from sharding.plan.presets import check_model
+from sharding.pretrained.hub import PretrainedError
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class SavedModel:
+    """What export and generation need of a checkpoint."""
+
+    store: Store
+    url: str
+    manifest: Manifest
+    reader: Reader
+    model: ModelConfig
+    """As the run had it."""
+    base: ModelConfig | None
+    """The same with the place where the pretrained model is now; None without one, or if it was not found."""
+    boundaries: dict[int, TransformFormat]
+    """Those that are a part of the model, by the layer before each."""
+    seq_len: int
+    tokenizer: ChatTokenizer
+    is_chat: bool
+    """Whether it has a chat template of its own, or was trained on conversations."""
+    end_ids: tuple[int, ...]
+
+    def required_base(self) -> ModelConfig:
+        """Return `base`. Raises PretrainedError if there is none."""
+        if self.base is None and not (self.model.pretrained or self.model.pretrained_hash):
+            raise PretrainedError("This model has not started from a pretrained one.")
+        if self.base is None:
+            raise PretrainedError(
+                f"The model {base_name(self.model)}, which the run has started from, was not found with the same "
+                "weights: name its folder with --base."
+            )
+        return self.base
+
+
+def open_saved_model(place: str, commit: int | None = None, base: str = "") -> SavedModel:
+    """Return the model of a checkpoint. No weights are read.
+
+    Args:
+        place: a store (a path or any fsspec URL), a run's output folder, or the folder of one checkpoint.
+        commit: None for the newest good checkpoint.
+        base: where the pretrained model is now, a folder or a name on the Hub. Empty: it is looked for.
+
+    Raises ValueError (CheckpointError, PretrainedError, DataError).
+    """
+    return _saved_model(find_checkpoint(place, commit), base)
+
+
+def with_saved_model(
+    place: str, commit: int | None, base: str, use: Callable[[SavedModel], T], say: Callable[[str], None]
+) -> T:
+    """Call `use` with the result of `open_saved_model`, and again with an older one if it finds the newest damaged.
+
+    `say` gets a line for each checkpoint that is passed over.
+    """
+    damaged: set[CheckpointId] = set()
+    found = find_checkpoint(place, commit)
+    while True:
+        for newer in found.passed_over:
+            say(f"Passing over {newer.id.folder}: {newer.problems[0]}")
+        try:
+            return use(_saved_model(found, base))
+        except (DamagedError, DivergedError) as error:
+            id = found.manifest.id
+            damaged |= {id, *(newer.id for newer in found.passed_over)}
+            if (older := _older(place, commit, damaged)) is None:
+                raise
+            say(f"Passing over {id.folder}: {error}")
+            found = older
+
+
+def _older(place: str, commit: int | None, damaged: Collection[CheckpointId]) -> Found | None:
+    try:
+        found = find_checkpoint(place, commit, damaged)
+    except NoCheckpointError:
+        return None
+    return None if found.manifest.id in damaged else found  # the user has chosen that one
+
+
+def _saved_model(found: Found, given_base: str) -> SavedModel:
+    manifest, settings = found.manifest, saved_settings(found.manifest)
+    try:
+        model, data = _section(settings, "model", ModelConfig), _section(settings, "data", DataConfig)
+        codec, layout = _section(settings, "codec", CodecConfig), _section(settings, "layout", LayoutConfig)
+        seq_len = int(settings["train"]["seq_len"])
+        check_model(model)
+    except (ValidationError, ValueError, KeyError):
+        raise IncompatibleError(
+            f"checkpoint {manifest.id.folder} has no settings of a model that this version of Tessera knows."
+        ) from None
+    base = locate_base(model, found.url, given_base)
+    if base is not None and data.tokenizer == model.pretrained:
+        data = dataclasses.replace(data, tokenizer=base.pretrained, tokenizer_revision=base.revision)
+    tokenizer = load_tokenizer(found.store, data)
+    return SavedModel(
+        found.store,
+        found.url,
+        manifest,
+        open_checkpoint(found.store, manifest),
+        model,
+        base,
+        model_boundaries(model, codec, layout),
+        seq_len,
+        tokenizer,
+        tokenizer.has_own_template,
+        end_ids(base if base is not None and data.tokenizer == base.pretrained else None, tokenizer.stop_ids),
+    )
+
+
+def _section(settings: Settings, name: str, kind: type[T]) -> T:
+    return TypeAdapter(kind).validate_python(settings[name])

@@ -1,0 +1,47 @@
+"""The keys and values of earlier tokens, so that generating a token computes only that token.
+
+Legend: B batch, K key/value heads, T new tokens, S all tokens so far, H head size.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+import torch
+from torch import Tensor
+
+FIRST_CAPACITY = 64
+
+
+def capacity_for(tokens: int) -> int:
+    """Return for how many tokens room is made. It doubles, so a token is copied once on average."""
+    return max(FIRST_CAPACITY, 1 << (tokens - 1).bit_length())
+
+
+class LayerCache:
+    """Of one attention layer. With tensor parallelism, it has this rank's heads."""
+
+    def __init__(self) -> None:
+        self.tokens = 0
+        self._both: Tensor | None = None
+
+    def extend(self, k_BKTH: Tensor, v_BKTH: Tensor) -> tuple[Tensor, Tensor]:
+        """Add the rotated keys and the values of new tokens; return those of all tokens, [B, K, S, H]."""
+        batch, heads, new, size = k_BKTH.shape
+        first, stop = self.tokens, self.tokens + new
+        if self._both is None or self._both.shape[3] < stop:
+            larger = k_BKTH.new_empty(2, batch, heads, capacity_for(stop), size)
+            if self._both is not None:
+                larger[..., :first, :] = self._both[..., :first, :]
+            self._both = larger
+        self._both[..., first:stop, :] = torch.stack((k_BKTH, v_BKTH))
+        self.tokens = stop
+        return self._both[0, ..., :stop, :], self._both[1, ..., :stop, :]
+
+
+class KVCache:
+    """Of one batch of sequences of equal length. Each stage may have its own, with only its layers."""
+
+    def __init__(self) -> None:
+        self.layers: defaultdict[str, LayerCache] = defaultdict(LayerCache)
+        """By the number that a layer has in the whole model."""

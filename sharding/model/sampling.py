@@ -1,0 +1,48 @@
+"""Chooses the next token from logits.
+
+Legend: V vocabulary.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+
+@dataclass(frozen=True)
+class Sampling:
+    """How tokens are chosen. Raises ValueError for a value out of range."""
+
+    temperature: float = 0.7
+    """Logits are divided by it. 0: always the most likely token."""
+    top_p: float = 0.9
+    """Choose among the fewest tokens that have this probability together (Holtzman et al., arXiv 1904.09751)."""
+    seed: int | None = None
+    """None: another text each time."""
+
+    def __post_init__(self) -> None:
+        if not 0 <= self.temperature < float("inf"):
+            raise ValueError(f"The temperature is {self.temperature:g}. It must be a number of 0 or more.")
+        if not 0 < self.top_p <= 1:
+            raise ValueError(f"Top-p is {self.top_p:g}. It must be above 0 and at most 1.")
+
+    def generator(self) -> torch.Generator:
+        """Return the random numbers of one text. They are drawn on the CPU, so a seed means the same on all devices."""
+        generator = torch.Generator()
+        return generator.manual_seed(generator.seed() if self.seed is None else self.seed % 2**64)
+
+    def choose(self, logits_V: Tensor, generator: torch.Generator) -> int:
+        """Return a token id. Raises ValueError if the logits are not finite."""
+        if not logits_V.isfinite().all():
+            raise ValueError("The model computes values that are not finite: its training had diverged.")
+        if not self.temperature:
+            return int(logits_V.argmax())
+        sorted_V, ids_V = logits_V.cpu().double().sort(descending=True, stable=True)
+        shares_V = ((sorted_V - sorted_V[0]) / self.temperature).softmax(0)
+        kept_V = shares_V.masked_fill(shares_V.cumsum(0) - shares_V >= self.top_p, 0)
+        return int(ids_V[torch.multinomial(kept_V, 1, generator=generator)])
+
+
+GREEDY = Sampling(temperature=0.0)

@@ -1,0 +1,57 @@
+"""Writes settings as a config.json: the inverse of `families.py`. Does not import torch."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from sharding.config import ModelConfig
+from sharding.pretrained.families import CLASSES, SIZES
+
+
+def config_of(model: ModelConfig, dtype: str, original: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the content of a config.json. It has the keys of transformers 4, which 5 and other programs read, too.
+
+    Args:
+        model: with `max_positions`.
+        dtype: torch's name of the weights' type.
+        original: config.json of the pretrained model; may be empty. Only it says which of Qwen's layers have a window.
+    """
+    config: dict[str, Any] = {
+        "architectures": [CLASSES[model.family]],
+        "model_type": model.family,
+        **{theirs: getattr(model, ours) for ours, theirs in SIZES.items()},
+        "num_key_value_heads": model.num_kv_heads,
+        "head_dim": model.head_size,
+        "hidden_act": "silu",
+        "rms_norm_eps": model.norm_eps,
+        "rope_theta": model.rope_theta,
+        "rope_scaling": _rope_scaling(model),
+        "tie_word_embeddings": model.tie_embeddings,
+        "pad_token_id": None if model.pad_token_id < 0 else model.pad_token_id,
+        "torch_dtype": dtype,
+        "dtype": dtype,
+        "use_cache": True,
+    }
+    if model.family != "llama":
+        config["sliding_window"] = model.sliding_window or None
+    if model.family in ("qwen2", "qwen3"):
+        config["use_sliding_window"] = bool(model.sliding_window)
+        if model.sliding_window:
+            config["max_window_layers"] = original.get("max_window_layers", 28 if original else 0)
+            config |= {"layer_types": original["layer_types"]} if original.get("layer_types") else {}
+    return config
+
+
+def _rope_scaling(model: ModelConfig) -> dict[str, Any] | None:
+    if model.rope_scaling == "none":
+        return None
+    scaling: dict[str, Any] = {"rope_type": model.rope_scaling, "factor": model.rope_factor}
+    if model.rope_scaling != "linear":
+        scaling["original_max_position_embeddings"] = model.rope_original_positions
+    if model.rope_scaling == "llama3":
+        return scaling | {
+            "low_freq_factor": model.rope_low_freq_factor,
+            "high_freq_factor": model.rope_high_freq_factor,
+        }
+    return scaling | {"type": model.rope_scaling}  # the name that was usual when these kinds came up
