@@ -31,7 +31,8 @@ class DataConfig:
     `hf:NAME:CONFIG` for the `train` split of a Hugging Face dataset (needs the package `datasets`). A site of an
     invited run may have `none`: its participants compute, but others read the tokens."""
     field: str = "text"
-    """Field or column that contains the text, in JSON, CSV, Parquet and datasets."""
+    """Field or column that contains the text, in JSON, CSV, Parquet and datasets. Rows without it may be
+    conversations: `messages`, `conversations`, `prompt` with `completion`, or `instruction` with `output`."""
     tokenizer: str = "bytes"
     """`bytes`, `bpe` (trained on the corpus), the path or URL of a tokenizer.json, or a model: its folder, or
     `OWNER/MODEL` of the Hugging Face Hub. A model also gives its special tokens and its chat template."""

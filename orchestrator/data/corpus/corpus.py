@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Protocol
 
 from orchestrator.data.config import STANDARD_LIBRARY, DataConfig
+from orchestrator.data.corpus.conversations import Document
 from orchestrator.data.corpus.files import TextFiles
 from orchestrator.data.corpus.hub import HubDataset
 from orchestrator.data.corpus.standard_library import StandardLibrary
@@ -14,9 +15,9 @@ from orchestrator.data.errors import DataError
 
 
 class Corpus(Protocol):
-    """Documents as bytes, normally UTF-8. Invalid UTF-8 is accepted."""
+    """Documents as bytes, normally UTF-8. Invalid UTF-8 is accepted. Rows may be conversations instead."""
 
-    def __iter__(self) -> Iterator[bytes]:
+    def __iter__(self) -> Iterator[Document]:
         """Yield the documents of the source in order, without empty ones. Raises DataError."""
 
     def stamp(self) -> str | None:
@@ -39,7 +40,7 @@ def open_corpus(config: DataConfig) -> Corpus:
 
 def content_hash(corpus: Corpus) -> str:
     """Return the hash of all documents. It does not depend on paths or times. Reads the whole source."""
-    return digest_all(corpus)
+    return digest_all(map(bytes, corpus))
 
 
 def identity(corpus: Corpus) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from orchestrator.data.corpus.conversations import Document
 from orchestrator.data.corpus.file_search import find_files
 from orchestrator.data.corpus.formats import check_name, read_file
 from orchestrator.data.digest import digest, digest_all
@@ -24,7 +25,7 @@ class TextFiles:
         for file in self._found:
             check_name(file.path)
 
-    def __iter__(self) -> Iterator[bytes]:
+    def __iter__(self) -> Iterator[Document]:
         """Yield the documents file by file. Raises DataError when a file cannot be read or parsed."""
         for file in self._found:
             with readable(file.path), self._file_system.open(file.path, "rb") as stream:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, BinaryIO
 
+from orchestrator.data.corpus.conversations import Document
 from orchestrator.data.corpus.rows import begins_with_row, read_csv, read_json, read_parquet
 from orchestrator.data.corpus.streams import split_beginning
 from orchestrator.data.corpus.text import read_text
@@ -31,7 +32,7 @@ class Format:
     """With which every file of the format begins; None for formats without such a mark."""
     unpack: Callable[[BinaryIO], Any] | None = None
     """Returns the decompressed stream. Raises ImportError without the format's package."""
-    read: Callable[[BinaryIO, str, str], Iterator[bytes]] | None = None
+    read: Callable[[BinaryIO, str, str], Iterator[Document]] | None = None
     """Yields the documents of a stream, given `data.field` and the path."""
     advice: str = ""
     """What to do with a file that is not read."""
@@ -76,12 +77,12 @@ FORMATS = (
 )  # fmt: skip
 
 
-def read_file(stream: BinaryIO, field: str, path: str) -> Iterator[bytes]:
+def read_file(stream: BinaryIO, field: str, path: str) -> Iterator[Document]:
     """Yield the documents of an open file; some may be empty. Raises DataError when it has none that can be read."""
     yield from _read(stream, field, path, path.lower())
 
 
-def _read(stream: BinaryIO, field: str, path: str, name: str) -> Iterator[bytes]:
+def _read(stream: BinaryIO, field: str, path: str, name: str) -> Iterator[Document]:
     """Read a file, or what was compressed in it, whose lower-case name is `name`."""
     beginning, stream = split_beginning(stream, _BEGINNING_BYTES)
     if not beginning:

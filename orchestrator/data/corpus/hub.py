@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
-from orchestrator.data.corpus.rows import text_in
+from orchestrator.data.corpus.conversations import Document
+from orchestrator.data.corpus.rows import document_in
 from orchestrator.data.digest import digest
 from orchestrator.data.errors import DataError
 
@@ -29,11 +30,11 @@ class HubDataset:
             raise DataError(f"data.source '{source}' names no dataset; write hf:NAME or hf:NAME:CONFIG.")
         return cls(name, configuration or None, field)
 
-    def __iter__(self) -> Iterator[bytes]:
-        """Yield one document per row. Raises DataError when a row has no text in the field."""
+    def __iter__(self) -> Iterator[Document]:
+        """Yield one document per row. Raises DataError when a row has no text in the field and no conversation."""
         for number, row in enumerate(self._rows):
-            if text := text_in(row, self.field, f"{self._source}: row {number}"):
-                yield text
+            if document := document_in(row, self.field, f"{self._source}: row {number}"):
+                yield document
 
     def stamp(self) -> str | None:
         """Return the fingerprint that the library has for the rows on disk."""

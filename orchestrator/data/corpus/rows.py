@@ -10,10 +10,24 @@ import sys
 from collections.abc import Iterator, Mapping
 from typing import BinaryIO
 
+from orchestrator.data.corpus.conversations import FIELDS, Document, conversation_in, has_conversation
 from orchestrator.data.corpus.text import as_utf8
 from orchestrator.data.errors import DataError
 
 _ROWS_AT_ONCE = 1024
+
+
+def document_in(row: object, field: str, place: str) -> Document:
+    """Return the text in a row's field, or else its conversation. Raises DataError when it has neither."""
+    if isinstance(row, Mapping) and not isinstance(row.get(field), str):
+        if (conversation := conversation_in(row, field, place)) is not None:
+            return conversation if any(row.values()) or "" not in row.values() else b""  # an empty row of a table
+        if FIELDS & row.keys():
+            raise DataError(
+                f"{place} has no text in the field '{field}' (it has: {', '.join(sorted(map(str, row)))}); set "
+                "data.field, or for a conversation give it messages, prompt and completion, or instruction and output."
+            )
+    return text_in(row, field, place)
 
 
 def text_in(row: object, field: str, place: str) -> bytes:
@@ -25,12 +39,12 @@ def text_in(row: object, field: str, place: str) -> bytes:
     return text.encode("utf-8", "replace")
 
 
-def read_json(stream: BinaryIO, field: str, path: str) -> Iterator[bytes]:
-    """Yield the text in `field` of each row.
+def read_json(stream: BinaryIO, field: str, path: str) -> Iterator[Document]:
+    """Yield the document of each row.
 
     A row is a line with a JSON object, or an element of the JSON array that the file consists of, or the file's only
     object. Only the first form is read in bounded memory. Raises DataError with file and line number when something is
-    not valid JSON, or is an object without text in the field.
+    not valid JSON, or is an object without text in the field or a conversation.
     """
     stream, is_first = as_utf8(stream), True
     for number, line in enumerate(stream, start=1):
@@ -38,7 +52,7 @@ def read_json(stream: BinaryIO, field: str, path: str) -> Iterator[bytes]:
         if is_first and (text.startswith(b"[") or _continues(text)):
             yield from _whole(line + stream.read(), field, path, number)
         elif text:
-            yield text_in(_parsed(text, path, number), field, f"{path}, line {number}")
+            yield document_in(_parsed(text, path, number), field, f"{path}, line {number}")
         is_first &= not text
 
 
@@ -67,14 +81,14 @@ def _continues(line: bytes) -> bool:
     return False
 
 
-def _whole(content: bytes, field: str, path: str, first_line: int) -> Iterator[bytes]:
-    """Yield the texts of a JSON array, or of one object over several lines."""
+def _whole(content: bytes, field: str, path: str, first_line: int) -> Iterator[Document]:
+    """Yield the documents of a JSON array, or of one object over several lines."""
     value = _parsed(content, path, first_line)
     if isinstance(value, list):
         for number, row in enumerate(value, start=1):
-            yield text_in(row, field, f"{path}, element {number}")
+            yield document_in(row, field, f"{path}, element {number}")
     else:
-        yield text_in(value, field, path)
+        yield document_in(value, field, path)
 
 
 def _parsed(text: bytes, path: str, first_line: int) -> object:
@@ -88,20 +102,20 @@ def _parsed(text: bytes, path: str, first_line: int) -> object:
         ) from error
 
 
-def read_csv(stream: BinaryIO, field: str, path: str) -> Iterator[bytes]:
-    """Yield the text in the column `field` of a table whose first row has the names of its columns.
+def read_csv(stream: BinaryIO, field: str, path: str) -> Iterator[Document]:
+    """Yield the document of each row of a table whose first row has the names of its columns.
 
-    Raises DataError when there is no such column, or a row is shorter.
+    Raises DataError when it has neither the column `field` nor conversations, or a row is shorter.
     """
     text = io.TextIOWrapper(as_utf8(stream), newline="")
     csv.field_size_limit(sys.maxsize >> 32)  # the default of 128 kB is less than a long document
     table = csv.DictReader(text, delimiter="\t" if ".tsv" in path.lower() else ",")
     for row in table:
-        yield text_in(row, field, f"{path}, line {table.line_num}")
+        yield document_in(row, field, f"{path}, line {table.line_num}")
 
 
-def read_parquet(stream: BinaryIO, field: str, path: str) -> Iterator[bytes]:
-    """Yield the text in `field` of each row of a Parquet file, which is read into memory.
+def read_parquet(stream: BinaryIO, field: str, path: str) -> Iterator[Document]:
+    """Yield the document of each row of a Parquet file, which is read into memory.
 
     Raises DataError when the field or the package is missing.
     """
@@ -111,10 +125,12 @@ def read_parquet(stream: BinaryIO, field: str, path: str) -> Iterator[bytes]:
         raise DataError(f"{path} is a Parquet file, which needs the package `pyarrow`: pip install pyarrow.") from error
     table = parquet.ParquetFile(io.BytesIO(stream.read()))
     names = table.schema_arrow.names
-    if field not in names:
-        text_in(dict.fromkeys(names), field, path)
+    if field not in names and not has_conversation(names):
+        document_in(dict.fromkeys(names), field, path)
+    is_text = field in names and str(table.schema_arrow.field(field).type).endswith("string")
+    columns = [name for name in names if name == field or (name in FIELDS and not is_text)]
     number = 0
-    for batch in table.iter_batches(_ROWS_AT_ONCE, columns=[field]):
+    for batch in table.iter_batches(_ROWS_AT_ONCE, columns=columns):
         for row in batch.to_pylist():
             number += 1
-            yield text_in(row, field, f"{path}, row {number}")
+            yield document_in(row, field, f"{path}, row {number}")

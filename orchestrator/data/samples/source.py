@@ -7,18 +7,23 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from actors.interface.counted_tokens import plain_ids
 from actors.interface.token_source import Int32, TokenSourceOpener
 from actors.steps.core.setup import TrainConfig
 from orchestrator.data.config import NO_CORPUS, DataConfig
 from orchestrator.data.errors import DataError
 from orchestrator.data.fingerprint import data_fingerprint
+from orchestrator.data.samples.conversations import ConversationCounts, ConversationSamples, plan_conversations
 from orchestrator.data.samples.permutation import Permutation
 from orchestrator.data.samples.windows import Windows, plan_windows
+from orchestrator.data.tokens.id_store import Tokens
 from orchestrator.data.tokens.tokenised import Tokenised, open_tokenised
 from orchestrator.data.tokens.tokenizer import Tokenizer
 
 _BEGINNING_TOKENS = 200
 """Decoded to show a user what the run trains on."""
+
+Samples = Windows | ConversationSamples
 
 
 @dataclass(frozen=True)
@@ -42,7 +47,11 @@ class DataDescription:
     bytes: int
     """Bytes of their text."""
     beginning: str
-    """First characters of the text."""
+    """First characters of the text; of conversations, those of the first one's answers."""
+    conversations: ConversationCounts | None = None
+    """None for plain text."""
+    has_own_template: bool = False
+    """Whether the tokenizer has a chat template."""
 
 
 @dataclass(frozen=True)
@@ -62,16 +71,19 @@ class CorpusTokens:
     permutation. So each epoch has every window once, and a sample depends only on the corpus and the run's settings,
     not on the process or on earlier calls. Row b of microbatch i of a step is sample
     first_sample + ((step - first_step) * num_microbatches + i) * B + b.
+
+    In a corpus of conversations, each one takes the place of a window, and tokens that do not count are `~id`.
     """
 
     def __init__(
-        self, corpus: Tokenised, windows: Windows, train: TrainConfig, begin: FirstSample, description: DataDescription
+        self, corpus: Tokenised, windows: Samples, train: TrainConfig, begin: FirstSample, description: DataDescription
     ) -> None:
         self._corpus = corpus
         self._windows = windows
         self._train = train
         self._begin = begin
         self.description = description
+        self.every_token_counts = isinstance(windows, Windows)
 
     @property
     def fingerprint(self) -> str:
@@ -89,28 +101,30 @@ class CorpusTokens:
         assert step >= begin.step, (step, begin)
         assert 0 <= index < train.num_microbatches, (index, train.num_microbatches)
         first = begin.sample + ((step - begin.step) * train.num_microbatches + index) * train.microbatch_size
-        return self._samples("train", first, self._windows.train, self._windows.train_start)
+        return self._samples("train", first, self._windows.train, self._windows.train_sample)
 
     def validation(self, index: int) -> Int32:
         """Return token ids of shape [B, T + 1] for held-out microbatch `index`, counted from 0.
 
-        The order is the same in every validation, and starts again after the last held-out window. Raises DataError
-        when `data.holdout` is 0.
+        The order is the same in every validation, and starts again after the last held-out window. Conversations
+        may be few and unequal, so repeated ones do not count. Raises DataError when `data.holdout` is 0.
         """
         assert index >= 0, index
         if not self._windows.validation:
             raise DataError("data.holdout is 0, so there is nothing to validate on; set it above 0.")
-        wrapped = index * self._train.microbatch_size % self._windows.validation
-        return self._samples("validate", wrapped, self._windows.validation, self._windows.validation_start)
+        first, held = index * self._train.microbatch_size, self._windows.validation
+        samples = self._samples("validate", first % held, held, self._windows.validation_sample)
+        if not self.every_token_counts:
+            repeated = samples[max(0, held - first) :]
+            repeated[:] = ~plain_ids(repeated)
+        return samples
 
-    def _samples(self, purpose: str, first: int, windows: int, start: Callable[[int], int]) -> Int32:
+    def _samples(self, purpose: str, first: int, windows: int, read: Callable[[Tokens, int], Tokens]) -> Int32:
         """Return samples `first` .. `first` + B - 1 of an infinite sequence of epochs over `windows`."""
         out = np.empty((self._train.microbatch_size, self._train.seq_len + 1), dtype=np.int32)
         for row, sample in zip(out, range(first, first + len(out)), strict=True):
             epoch, position = divmod(sample, windows)
-            permuted = self._order(purpose, epoch, windows)(position)
-            at = start(permuted)
-            row[:] = self._corpus.ids[at : at + len(row)]
+            row[:] = read(self._corpus.ids, self._order(purpose, epoch, windows)(position))
         return out
 
     def _order(self, purpose: str, epoch: int, windows: int) -> Permutation:
@@ -137,7 +151,12 @@ class OpenTokens:
                 "or train.validate_every to 0."
             )
         corpus = open_tokenised(self.data, on_build)
-        windows = plan_windows(corpus.record.tokens, self.train.seq_len, self.data.holdout, self.data.source)
+        seq_len, holdout, source = self.train.seq_len, self.data.holdout, self.data.source
+        windows: Samples = (
+            plan_windows(corpus.record.tokens, seq_len, holdout, source)
+            if corpus.index is None
+            else plan_conversations(corpus.index, seq_len, holdout, corpus.tokenizer.separator or 0, source)
+        )
         return CorpusTokens(corpus, windows, self.train, self.begin, _description(corpus, windows, self.data))
 
 
@@ -155,8 +174,10 @@ def describe(data: DataConfig, train: TrainConfig, on_build: Callable[[], None] 
     return OpenTokens(data, train).open(on_build).description
 
 
-def _description(corpus: Tokenised, windows: Windows, data: DataConfig) -> DataDescription:
+def _description(corpus: Tokenised, windows: Samples, data: DataConfig) -> DataDescription:
     record = corpus.record
+    first = corpus.ids if isinstance(windows, Windows) else windows.train_sample(corpus.ids, 0)
+    shown = first[:_BEGINNING_TOKENS] if isinstance(windows, Windows) else first[first >= 0][:_BEGINNING_TOKENS]
     return DataDescription(
         fingerprint=data_fingerprint(record.fingerprint, windows.seq_len, data.holdout),
         tokenizer=corpus.tokenizer.fingerprint,
@@ -166,5 +187,7 @@ def _description(corpus: Tokenised, windows: Windows, data: DataConfig) -> DataD
         validation_windows=windows.validation,
         documents=record.documents,
         bytes=record.bytes,
-        beginning=corpus.tokenizer.decode(corpus.ids[:_BEGINNING_TOKENS]),
+        beginning=corpus.tokenizer.decode(shown),
+        conversations=None if isinstance(windows, Windows) else windows.counts,
+        has_own_template="chat_template" in record.tokenizer_settings,
     )

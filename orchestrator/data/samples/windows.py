@@ -22,6 +22,7 @@ import numpy.typing as npt
 
 from orchestrator.data.errors import DataError
 from orchestrator.data.samples.permutation import Permutation
+from orchestrator.data.tokens.id_store import Tokens
 
 _MAX_BLOCKS = 1024
 _MAX_HOLDOUT = 0.5
@@ -56,6 +57,14 @@ class Windows:
         number, inside = divmod(window, self.block - 1)
         return (self.held[number] * self.block + inside) * self.seq_len + 1
 
+    def train_sample(self, ids: Tokens, window: int) -> Tokens:
+        """Return a training window, shape [T + 1]."""
+        return ids[self.train_start(window) :][: self.seq_len + 1]
+
+    def validation_sample(self, ids: Tokens, window: int) -> Tokens:
+        """Return a held-out window, shape [T + 1]."""
+        return ids[self.validation_start(window) :][: self.seq_len + 1]
+
 
 def plan_windows(tokens: int, seq_len: int, holdout: float, source: str) -> Windows:
     """Split `tokens` tokens of `source` into windows of T = `seq_len`, with a share `holdout` of them held out.
@@ -63,7 +72,7 @@ def plan_windows(tokens: int, seq_len: int, holdout: float, source: str) -> Wind
     At least one window is held out unless the share is 0. Raises DataError for a share outside [0, 0.5], for T < 2,
     and for a corpus too short to leave a window on either side.
     """
-    _check(seq_len, holdout)
+    check_split(seq_len, holdout)
     total = (tokens - 1) // seq_len
     wanted = max(1, int(total * holdout)) if holdout else 0
     blocks = min(_MAX_BLOCKS, math.isqrt(wanted))
@@ -86,7 +95,8 @@ def _held_blocks(of: int, blocks: int) -> tuple[int, ...]:
     return tuple(sorted(scattered(position) for position in range(blocks)))
 
 
-def _check(seq_len: int, holdout: float) -> None:
+def check_split(seq_len: int, holdout: float) -> None:
+    """Raise DataError for a length or a held-out share with which no corpus can be divided."""
     if not 0 <= holdout <= _MAX_HOLDOUT:
         raise DataError(
             f"data.holdout {holdout} is outside [0, {_MAX_HOLDOUT}]; it is the share of windows to validate on."

@@ -50,7 +50,7 @@ class CorpusRecord:
     vocab_size: int
     """One more than the largest id."""
     dtype: str
-    """`<u1`, `<u2` or `<u4`."""
+    """`<u1`, `<u2` or `<u4`; `<i4` for conversations, whose tokens are `~id` where they do not count."""
     fingerprint: str
     """Of the documents and their ids; see `orchestrator.data.fingerprint`."""
     tokenizer: str
@@ -59,6 +59,8 @@ class CorpusRecord:
     """Result of `file_check` for the file of ids."""
     tokenizer_settings: dict[str, Any] = field(default_factory=dict)
     """The tokenizer's `settings`."""
+    conversations: bool = False
+    """Whether the documents are conversations. Then the file ends with two more numbers for each."""
 
 
 def dtype_for(vocab_size: int) -> np.dtype[Any]:
@@ -86,7 +88,7 @@ def paths(folder: Path, key: str) -> tuple[Path, Path]:
 
 
 def load(folder: Path, key: str) -> tuple[CorpusRecord, Tokens]:
-    """Return the record, and the ids as a read-only memory map, shape [tokens]. Raises CacheMissError."""
+    """Return the record, and the whole file as a read-only memory map. Raises CacheMissError."""
     ids, sidecar = paths(folder, key)
     if not (ids.exists() and sidecar.exists()):
         raise CacheMissError(f"{ids} does not exist", damaged=ids.exists() or sidecar.exists())
@@ -99,7 +101,8 @@ def load(folder: Path, key: str) -> tuple[CorpusRecord, Tokens]:
     if not valid:
         raise CacheMissError(f"{ids} does not match its record", damaged=True)
     _mark_used(ids, sidecar)
-    mapped = np.memmap(ids, dtype=record.dtype, mode="r", shape=(record.tokens,))
+    length = record.tokens + 2 * record.documents * record.conversations
+    mapped = np.memmap(ids, dtype=record.dtype, mode="r", shape=(length,))
     return record, mapped.view(np.ndarray)
 
 

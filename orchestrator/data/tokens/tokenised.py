@@ -9,20 +9,18 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import BinaryIO
-
-import numpy as np
 
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.user_folders import user_folder
 from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus.corpus import Corpus, identity, open_corpus
-from orchestrator.data.digest import RunningDigest, digest
+from orchestrator.data.digest import digest
 from orchestrator.data.errors import DataError
 from orchestrator.data.fingerprint import corpus_fingerprint
 from orchestrator.data.tokens import id_store
 from orchestrator.data.tokens.bpe import check_vocab_size, train_bpe
 from orchestrator.data.tokens.building import one_builder
+from orchestrator.data.tokens.id_writing import text_of, write_ids
 from orchestrator.data.tokens.model_tokenizer import TokenizerFiles, read_tokenizer
 from orchestrator.data.tokens.tokenizer import ByteTokenizer, Tokenizer, restore
 
@@ -39,6 +37,9 @@ class Tokenised:
     record: id_store.CorpusRecord
     ids: id_store.Tokens
     """Read-only memory map, shape [tokens]."""
+    index: id_store.Tokens | None = None
+    """Of conversations, shape [documents, 2]: the length of each, and the place of its first counted token, which is
+    the length if it has none."""
 
     @cached_property
     def tokenizer(self) -> Tokenizer:
@@ -59,16 +60,22 @@ def open_tokenised(config: DataConfig, on_build: Callable[[], None] = lambda: No
     key = digest(_FORMAT, identity(corpus), choice.identity())
     folder = cache_folder(config)
     with suppress(id_store.CacheMissError):
-        return Tokenised(*id_store.load(folder, key))
+        return _load(folder, key)
     on_build()
     with _writable(folder), one_builder(folder / f"{key}.lock"):
         try:
-            return Tokenised(*id_store.load(folder, key))
+            return _load(folder, key)
         except id_store.CacheMissError as miss:
             if miss.damaged:
                 log.warning("cached corpus is damaged, building it again: %s", miss)
         _build(corpus, choice, folder, key)
-        return Tokenised(*id_store.load(folder, key))
+        return _load(folder, key)
+
+
+def _load(folder: Path, key: str) -> Tokenised:
+    record, values = id_store.load(folder, key)
+    index = values[record.tokens :].reshape(-1, 2) if record.conversations else None
+    return Tokenised(record, values[: record.tokens] if record.conversations else values, index)
 
 
 def cache_folder(config: DataConfig) -> Path:
@@ -109,10 +116,10 @@ def _build(corpus: Corpus, choice: _TokenizerChoice, folder: Path, key: str) -> 
     """Tokenise the corpus into the cache."""
     id_store.delete_unused(folder)
     started = time.monotonic()
-    tokenizer = choice.make(corpus)
+    tokenizer = choice.make(map(text_of, corpus))
     ids_path, _ = id_store.paths(folder, key)
     with atomic_write(ids_path, 0o644) as file:
-        stream = _write_ids(corpus, tokenizer, file)
+        stream = write_ids(corpus, tokenizer, file)
     if not stream.documents:
         ids_path.unlink(missing_ok=True)
         raise DataError(f"data.source '{choice.config.source}' is empty; name a corpus with text in it.")
@@ -121,50 +128,18 @@ def _build(corpus: Corpus, choice: _TokenizerChoice, folder: Path, key: str) -> 
         documents=stream.documents,
         bytes=stream.bytes,
         vocab_size=tokenizer.vocab_size,
-        dtype=id_store.dtype_for(tokenizer.vocab_size).str,
+        dtype=stream.dtype,
         fingerprint=corpus_fingerprint(stream.content, digest(stream.ids, str(tokenizer.vocab_size))),
         tokenizer=tokenizer.dump(),
         check=id_store.file_check(ids_path),
         tokenizer_settings=dict(tokenizer.settings),
+        conversations=stream.conversations,
     )
     id_store.save_record(folder, key, record)
     log.info(
         "tokenised %d documents, %d bytes, into %d tokens in %.1f s: %s",
         record.documents, record.bytes, record.tokens, time.monotonic() - started, ids_path,
     )  # fmt: skip
-
-
-@dataclass(frozen=True)
-class _Stream:
-    """Counts and hashes of a file of ids."""
-
-    tokens: int
-    documents: int
-    bytes: int
-    content: str
-    """Hash of the documents."""
-    ids: str
-    """Hash of the ids. It differs between library versions that tokenise differently."""
-
-
-def _write_ids(corpus: Corpus, tokenizer: Tokenizer, file: BinaryIO) -> _Stream:
-    """Write the ids of all documents, each followed by the separator, and preceded by a model's first token."""
-    dtype = id_store.dtype_for(tokenizer.vocab_size)
-    beginning, separator = (
-        np.array([] if token is None else [token], dtype=dtype).tobytes()
-        for token in (tokenizer.beginning, tokenizer.separator)
-    )
-    content, ids = RunningDigest(), RunningDigest()
-    written = documents = size = 0
-    for document in corpus:
-        encoded = beginning + tokenizer.encode(document).astype(dtype, copy=False).tobytes() + separator
-        content.add(document)
-        ids.add(encoded)
-        file.write(encoded)
-        written += len(encoded)
-        documents += 1
-        size += len(document)
-    return _Stream(written // dtype.itemsize, documents, size, content.hex(), ids.hex())
 
 
 @contextmanager

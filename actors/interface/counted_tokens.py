@@ -1,0 +1,82 @@
+"""Which tokens count in the loss, and how a step's loss becomes the mean over those.
+
+In a sample, and in the labels, a token that does not count (a question, padding) is stored as `~id`, which is negative.
+Engines skip such labels but divide by all positions of their microbatch, and a step takes the mean of its microbatches.
+So one factor for the whole step, all positions over the counted ones, gives every counted token the same weight,
+however they are spread over microbatches and ranks. Samples are a pure function, so every origin finds the same factor.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from actors.interface.token_source import Int32, TokenSource
+from actors.steps.core.setup import TrainConfig
+from actors.steps.core.shard_jobs import Purpose
+
+Array = npt.NDArray[Any]
+
+
+def plain_ids(tokens: Array) -> Array:
+    """Return the ids of tokens, whether they count or not."""
+    return np.where(tokens < 0, ~tokens, tokens)
+
+
+def positions(train: TrainConfig, purpose: Purpose) -> int:
+    """Return the number of labels of a step, or of a validation."""
+    return _microbatches(train, purpose) * train.microbatch_size * train.seq_len
+
+
+def _microbatches(train: TrainConfig, purpose: Purpose) -> int:
+    return train.num_microbatches if purpose is Purpose.TRAIN else train.validation_microbatches
+
+
+def split_labels(tensors: tuple[Array, ...]) -> tuple[tuple[Array, ...], Array, int | None]:
+    """Take apart what travels forward: a stage's inputs, the labels [B, T], and the counted tokens of the step.
+
+    If all tokens of the step count, the labels come last and the number is None. Otherwise it follows them, once for
+    each sample, so that it is divided among data parallel ranks like all other tensors.
+    """
+    if tensors[-1].ndim == 1:
+        return tensors[:-2], tensors[-2], int(tensors[-1][0])
+    return tensors[:-1], tensors[-1], None
+
+
+class StepSamples:
+    """The microbatches of a token source, with what only their whole step decides.
+
+    A source with a true attribute `every_token_counts` is not read to count its tokens.
+    """
+
+    def __init__(self, source: TokenSource, train: TrainConfig) -> None:
+        self._source, self._train = source, train
+        self._counted: dict[Purpose, tuple[int, int]] = {}
+        """The latest step and its counted tokens."""
+
+    def sample(self, step: int, index: int, purpose: Purpose) -> Int32:
+        """Return a microbatch, shape [B, T + 1]."""
+        return self._source.microbatch(step, index) if purpose is Purpose.TRAIN else self._source.validation(index)
+
+    def counted(self, step: int, purpose: Purpose) -> int:
+        """Return the number of labels of a step, or of a validation, that count; at least 1."""
+        if getattr(self._source, "every_token_counts", False):
+            return positions(self._train, purpose)
+        if purpose not in self._counted or self._counted[purpose][0] != step:
+            samples = (self.sample(step, index, purpose) for index in range(_microbatches(self._train, purpose)))
+            self._counted[purpose] = step, max(1, sum(int((sample[:, 1:] >= 0).sum()) for sample in samples))
+        return self._counted[purpose][1]
+
+    def scale(self, step: int, purpose: Purpose) -> float:
+        """Return the factor for the losses of a step's microbatches; exactly 1 if all tokens count."""
+        return positions(self._train, purpose) / self.counted(step, purpose)
+
+    def tensors(self, step: int, index: int, purpose: Purpose, dtype: str) -> tuple[Array, ...]:
+        """Return what the first stage gets; see `split_labels`. `dtype` is that of token ids on the wire."""
+        sample, counted = self.sample(step, index, purpose), self.counted(step, purpose)
+        ids = plain_ids(sample[:, :-1]).astype(dtype)
+        if counted == positions(self._train, purpose):
+            return ids, sample[:, 1:].astype(dtype)
+        return ids, sample[:, 1:].astype(np.int32), np.full(len(sample), counted, np.int32)

@@ -1,0 +1,173 @@
+"""Finds the answers in a conversation that a chat template has written.
+
+Few templates mark them with `{% generation %}`. Searching for an answer's text fails when a template trims or rewrites
+it, and writing the conversation turn by turn fails when earlier turns look different once later ones follow. So the
+conversation is written a second time with a placeholder for each answer. What stands between two placeholders is not
+the model's, and is searched in the real text; the answers are the rest.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import takewhile
+
+import numpy as np
+
+from actors.interface.token_source import Int32
+from orchestrator.data.corpus.conversations import Conversation
+from orchestrator.data.errors import DataError
+from orchestrator.data.tokens.chat_template import TemplateError
+from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
+
+Spans = dict[int, tuple[int, int]]
+"""Number of a message -> range of its characters in the text."""
+
+_OPEN, _CLOSE = "\ufdd0", "\ufdd1"
+"""Unicode keeps these for a program's internal use."""
+_PLACEHOLDER = re.compile(f"{_OPEN}([0-9]+){_CLOSE}")
+_GENERATION = re.compile(r"\{%[-+]?\s*generation\b")
+
+
+@dataclass(frozen=True)
+class _Frame:
+    """What a template writes around an answer."""
+
+    prompt: str = ""
+    """Between a question and the place where the model begins to write."""
+    lead: str = ""
+    """From there to the answer's content: a space, or an empty block of reasoning."""
+    closing: str = ""
+    """After the content, up to and with the token that ends the turn."""
+
+
+class ConversationEncoder:
+    """Writes conversations with a tokenizer's template. Raises DataError when the template is invalid."""
+
+    def __init__(self, tokenizer: ChatTokenizer) -> None:
+        self._tokenizer, self._template = tokenizer, tokenizer.template
+        self._has_marks = bool(_GENERATION.search(self._template.source))
+        self._earlier = self._last = _Frame()
+        with suppress(TemplateError):  # then it refuses the rows as well, and their errors have a place
+            self._earlier, self._last = self._frames()
+
+    def encode(self, conversation: Conversation) -> Int32:
+        """Return the ids that `apply_chat_template` gives, shape [n]. Those outside the answers are stored as `~id`.
+
+        An answer is all that the model would write itself, up to and with the end of its turn. Raises DataError.
+        """
+        if not conversation.answers:
+            return np.empty(0, np.int32)
+        try:
+            text = self._template.render(conversation.messages, tools=conversation.tools)
+        except TemplateError as error:
+            raise DataError(f"{conversation.place}: {error}; repair the row or remove it.") from error
+        spans = self._spans(conversation, text)
+        tokens, offsets = self._tokenizer.encode_with_offsets(text)
+        ids, (starts, ends) = np.array(tokens, np.int32), np.array(offsets, np.int64).reshape(-1, 2).T
+        counts = np.zeros(len(ids), np.bool_)
+        for start, end in (spans[number] for number in conversation.answers if number in spans):
+            counts |= (ends > start) & (starts < end)
+        counts[:1] = False  # nothing predicts the first token
+        return np.where(counts, ids, ~ids)
+
+    def _spans(self, conversation: Conversation, text: str) -> Spans:
+        for find in (self._by_marks, self._by_placeholders, self._by_prefixes):
+            with suppress(TemplateError):
+                if spans := find(conversation, text):
+                    return spans
+        raise DataError(
+            f"{conversation.place}: the answers cannot be found in what the chat template writes; in a copy of the "
+            "model's template, put {% generation %} and {% endgeneration %} around them."
+        )
+
+    def _by_marks(self, conversation: Conversation, text: str) -> Spans | None:
+        """Take the `{% generation %}` blocks, if there is one for each turn of the assistant."""
+        if not self._has_marks:
+            return None
+        marked = self._template.render(
+            conversation.messages, tools=conversation.tools, around_generation=(_OPEN, _OPEN)
+        )
+        pieces, numbers = marked.split(_OPEN), _assistant_turns(conversation)
+        if "".join(pieces) != text or len(pieces) != 2 * len(numbers) + 1:
+            return None
+        edges = np.cumsum([len(piece) for piece in pieces]).tolist()
+        spans = {}
+        for number, start, end in zip(numbers, edges[::2], edges[1::2], strict=False):
+            closing = (self._last if number == numbers[-1] else self._earlier).closing
+            is_outside = closing not in text[start:end] and text.startswith(closing, end)  # the model must learn to end
+            spans[number] = (start, end + len(closing) * is_outside)
+        return spans
+
+    def _by_placeholders(self, conversation: Conversation, text: str) -> Spans | None:
+        """See the module's description."""
+        messages = list(conversation.messages)
+        for number in _assistant_turns(conversation):
+            messages[number] = _placeholder("assistant", number)
+        first, *rest = _PLACEHOLDER.split(self._template.render(messages, tools=conversation.tools))
+        before = self._without_lead(first)
+        if not text.startswith(before):
+            return None
+        spans, start = {}, len(before)
+        for place, (name, after) in enumerate(zip(rest[::2], rest[1::2], strict=True), start=1):
+            is_last = 2 * place == len(rest)
+            closing = next((one.closing for one in (self._last, self._earlier) if after.startswith(one.closing)), "")
+            between = after[len(closing) :] if is_last else self._without_lead(after)[len(closing) :]
+            if is_last:
+                end = len(text) - len(between) if text.endswith(between) else -1
+            elif (end := text.find(closing + between, start)) >= 0:
+                end += len(closing)
+            else:  # a call of a tool may have an ending of its own
+                end = text.find(between, start) if between else -1
+            if end < start:
+                return None
+            spans[int(name)] = (start, end)
+            start = end + len(between)
+        return spans
+
+    def _by_prefixes(self, conversation: Conversation, text: str) -> Spans | None:
+        """Write the conversation up to each answer, for templates that refuse a placeholder for a call of a tool."""
+        spans, messages, tools = {}, conversation.messages, conversation.tools
+        for number in conversation.answers:
+            prompt = self._template.render(messages[:number], tools=tools, add_generation_prompt=True)
+            whole = self._template.render(messages[: number + 1], tools=tools)
+            if not (text.startswith(whole) and whole.startswith(prompt) and whole != prompt):
+                return None
+            spans[number] = (len(prompt), len(whole.rstrip()))
+        return spans
+
+    def _without_lead(self, before: str) -> str:
+        """Return the text before an answer's content up to where the model begins to write."""
+        for frame in (self._last, self._earlier):
+            if frame.lead and before.endswith(frame.prompt + frame.lead):
+                return before.removesuffix(frame.lead)
+        return before
+
+    def _frames(self) -> tuple[_Frame, _Frame]:
+        """Return the frames of an earlier answer and of the last one, from a conversation of placeholders."""
+        messages = [_placeholder(role, number) for number, role in enumerate(("user", "assistant") * 2)]
+        prompt = _PLACEHOLDER.split(self._template.render(messages[:1], add_generation_prompt=True))[-1]
+        _, *rest = _PLACEHOLDER.split(self._template.render(messages))
+        after = {int(name): text for name, text in zip(rest[::2], rest[1::2], strict=True)}
+
+        def frame(number: int, closing: str) -> _Frame:
+            before = after.get(number - 1, "")
+            shared = _shared_beginning(prompt, before)
+            special = self._tokenizer.first_special(closing)
+            lead = before[len(shared) :] if shared == prompt else ""
+            return _Frame(shared, lead, closing[: special[1]] if special else closing)
+
+        return frame(1, _shared_beginning(after.get(1, ""), after.get(3, ""))), frame(3, after.get(3, ""))
+
+
+def _shared_beginning(one: str, other: str) -> str:
+    return "".join(pair[0] for pair in takewhile(lambda pair: pair[0] == pair[1], zip(one, other, strict=False)))
+
+
+def _assistant_turns(conversation: Conversation) -> list[int]:
+    return [number for number, turn in enumerate(conversation.messages) if turn["role"] == "assistant"]
+
+
+def _placeholder(role: str, number: int) -> dict[str, str]:
+    return {"role": role, "content": f"{_OPEN}{number}{_CLOSE}"}
