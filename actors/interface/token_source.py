@@ -15,7 +15,10 @@ Int32 = npt.NDArray[np.int32]
 
 
 class TokenSource(Protocol):
-    """Samples by microbatch index: a pure function of the run's config."""
+    """Samples by microbatch index: a pure function of the run's config.
+
+    A token that does not count in the loss is stored as `~id`; see `counted_tokens`.
+    """
 
     @property
     def fingerprint(self) -> str:

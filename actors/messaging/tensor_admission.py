@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from actors.interface.counted_tokens import plain_ids, positions, split_labels
 from actors.interface.spec import ParticipantSpec
 from actors.steps.averaging.messages import GradientSlice
 from actors.steps.consensus.timeline import follows
@@ -73,6 +74,8 @@ class TensorAdmission:
                 tokens = self._token_ids()
                 inputs = (tokens,) if own == 0 else self._boundary(own - 1, message)
                 expected = (*inputs, tokens)  # the labels come last
+                if len(specs) == len(expected) + 1 and specs[-1] == TensorSpec("int32", tokens.shape[:1]):
+                    expected = (*inputs, TensorSpec("int32", tokens.shape), specs[-1])  # see `split_labels`
                 return self._index(message.index, message.purpose) or _difference(specs, expected)
             case Backward():
                 if message.stage != own or stage != own + 1:
@@ -89,14 +92,21 @@ class TensorAdmission:
     def wrong_values(self, message: object, tensors: tuple[Array, ...]) -> str | None:
         """Return what is impossible in tensors that were admitted, None if nothing is.
 
-        Shards end with an error if a token id is outside the vocabulary.
+        Shards end with an error if a token id is outside the vocabulary. Too few counted tokens would give a
+        microbatch more weight than its whole step has.
         """
         if not isinstance(message, Forward):
             return None
         vocab_size = self._spec.model.vocab_size
-        ids = tensors if message.stage == 0 else tensors[-1:]
-        wrong = any(array.size and not 0 <= array.min() <= array.max() < vocab_size for array in ids)
-        return f"token ids outside the vocabulary of {vocab_size}" if wrong else None
+        inputs, labels, counted = split_labels(tensors)
+        ids = (*(inputs if message.stage == 0 else ()), labels if counted is None else plain_ids(labels))
+        if any(array.size and not 0 <= array.min() <= array.max() < vocab_size for array in ids):
+            return f"token ids outside the vocabulary of {vocab_size}"
+        if counted is None:
+            return None
+        least, most = max(1, int((labels >= 0).sum())), positions(self._spec.train, message.purpose)
+        fits = least <= counted <= most and bool((tensors[-1] == counted).all())
+        return None if fits else f"the step's counted tokens have to be one number from {least} to {most}"
 
     def _part(self, message: GradientSlice | StateChunk, specs: tuple[TensorSpec, ...]) -> str | None:
         state = isinstance(message, StateChunk) and message.part is TransferKind.STATE

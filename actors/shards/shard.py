@@ -8,6 +8,7 @@ from typing import Any, Protocol
 
 import numpy.typing as npt
 
+from actors.interface.counted_tokens import positions, split_labels
 from actors.interface.spec import ParticipantSpec
 from actors.shards.operations import Answer, Operation, SnapshotFailed, StateWritten
 from actors.shards.storage.part_saver import PartSaver, describe, finalize_parts, load_checkpoint
@@ -29,7 +30,7 @@ class EngineLoss(Protocol):
 
     @property
     def loss(self) -> float:
-        """Mean over the tokens, in nats."""
+        """Mean over all positions, in nats. A negative label adds 0."""
 
     @property
     def gradient(self) -> Arrays | None:
@@ -100,8 +101,8 @@ class Shard:
     def compute(self, job: Job, tensors: Arrays) -> tuple[Arrays, float]:
         """Run a job on this rank's slice of the microbatch; return tensors and loss.
 
-        In forward direction, the last tensor has the labels [B, T], which only the last stage uses. All tensor parallel
-        ranks compute the same result; only the first of them returns its tensors.
+        In forward direction, the labels follow the inputs (see `split_labels`) and are passed on to the last stage.
+        All tensor parallel ranks compute the same result; only the first of them returns its tensors.
         """
         with self._lock:
             found, loss = self._compute(job, tensors)
@@ -115,16 +116,16 @@ class Shard:
             return (), 0.0
         if job.kind is JobKind.BACKWARD:
             return engine.backward(key, tensors) or (), 0.0
-        *inputs, labels = tensors
-        x = tuple(inputs)
+        x, labels, counted = split_labels(tensors)
         if job.kind is JobKind.FORWARD:
-            return (*engine.forward(key, x, job.purpose is Purpose.TRAIN, labels), labels), 0.0
-        if job.kind is JobKind.EVALUATE:
-            return (), engine.evaluate(x, labels)
+            return (*engine.forward(key, x, job.purpose is Purpose.TRAIN, labels), *tensors[len(x) :]), 0.0
         train = self._spec.train
+        scale = 1.0 if counted is None else positions(train, job.purpose) / counted
+        if job.kind is JobKind.EVALUATE:
+            return (), engine.evaluate(x, labels) * scale
         weight = len(labels) / train.microbatch_size / train.num_microbatches
-        result = engine.loss(key, x, labels, weight)
-        return result.gradient or (), result.loss
+        result = engine.loss(key, x, labels, weight * scale)
+        return result.gradient or (), result.loss * scale
 
     def execute(self, operation: Operation) -> Answer:
         """Carry out an operation in its turn. Those in `WRITES` are only begun: `finish` answers them."""

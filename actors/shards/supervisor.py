@@ -9,6 +9,7 @@ from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
 
+from actors.interface.counted_tokens import StepSamples
 from actors.interface.errors import reason
 from actors.interface.spec import ParticipantSpec
 from actors.interface.token_source import TokenSource
@@ -73,7 +74,7 @@ class ShardSupervisor:
         self._number = 0
         """Of the next group."""
         self._group: ShardGroup | None = None
-        self._tokens: TokenSource | None = None
+        self._samples: StepSamples | None = None
         self._data_ok = self._opened = False
         self._tasks: set[asyncio.Task[None]] = set()
         self._closed = False
@@ -91,10 +92,11 @@ class ShardSupervisor:
         Without the run's corpus, the participant serves its stage, but originates no microbatches.
         """
         try:
-            self._tokens = await asyncio.to_thread(self._spec.tokens)
-            self._data_ok = self._tokens is not None and self._tokens.fingerprint == self._spec.fingerprint
-            if self._tokens is not None and not self._data_ok:
-                self._add_event(CorpusDiffers(self._spec.name, self._tokens.fingerprint, self._spec.fingerprint))
+            tokens = await asyncio.to_thread(self._spec.tokens)
+            self._samples = None if tokens is None else StepSamples(tokens, self._spec.train)
+            self._data_ok = tokens is not None and tokens.fingerprint == self._spec.fingerprint
+            if tokens is not None and not self._data_ok:
+                self._add_event(CorpusDiffers(self._spec.name, tokens.fingerprint, self._spec.fingerprint))
         except ValueError as error:
             self._add_event(CorpusUnreadable(self._spec.name, str(error)))
         self._opened = True
@@ -265,16 +267,12 @@ class ShardSupervisor:
         `ChunkOf` is read from its source.
         """
         if isinstance(payload, TokensOf):
-            ids = self._sample(payload.step, payload.index, payload.purpose)
-            ids = ids.astype(token_dtype(self._spec.model.vocab_size))
-            return ids[:, :-1].copy(), ids[:, 1:].copy()
+            assert self._samples is not None, "only participants that can read the corpus are asked for tokens"
+            dtype = token_dtype(self._spec.model.vocab_size)
+            return self._samples.tensors(payload.step, payload.index, payload.purpose, dtype)
         if isinstance(payload, ChunkOf):
             return (payload.source.read(payload.chunk),)
         return payload
-
-    def _sample(self, step: int, index: int, purpose: Purpose) -> Array:
-        assert self._tokens is not None, "only participants that can read the corpus are asked for tokens"
-        return self._tokens.microbatch(step, index) if purpose is Purpose.TRAIN else self._tokens.validation(index)
 
     # Tests and fault injection
 

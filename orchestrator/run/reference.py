@@ -12,8 +12,10 @@ from dataclasses import dataclass
 
 import torch
 
+from actors.interface.counted_tokens import StepSamples, plain_ids
 from actors.interface.token_source import Int32, TokenSource
 from actors.steps.core.setup import TrainConfig
+from actors.steps.core.shard_jobs import Purpose
 from sharding.codecs.boundary import build_boundaries
 from sharding.codecs.whole_model import Crossings
 from sharding.config import DENSE, CodecConfig, ModelConfig, OptimizerConfig
@@ -96,9 +98,9 @@ def train_whole_model(
 
 
 def _accumulate(whole: Stage, train: TrainConfig, tokens: TokenSource, step: int) -> float:
-    total = 0.0
+    total, scale = 0.0, StepSamples(tokens, train).scale(step, Purpose.TRAIN)
     for index in range(train.num_microbatches):
-        loss = _loss(whole, tokens.microbatch(step, index))
+        loss = _loss(whole, tokens.microbatch(step, index)) * scale
         torch.autograd.backward(loss / train.num_microbatches)
         total += loss.item()
     return total / train.num_microbatches
@@ -107,9 +109,9 @@ def _accumulate(whole: Stage, train: TrainConfig, tokens: TokenSource, step: int
 @torch.no_grad()
 def _validate(whole: Stage, train: TrainConfig, tokens: TokenSource) -> float:
     losses = [_loss(whole, tokens.validation(index)).item() for index in range(train.validation_microbatches)]
-    return sum(losses) / len(losses)
+    return sum(losses) / len(losses) * StepSamples(tokens, train).scale(0, Purpose.VALIDATE)
 
 
 def _loss(whole: Stage, sample: Int32) -> torch.Tensor:
-    ids = torch.from_numpy(sample).long()
-    return mean_cross_entropy(whole(ids[:, :-1]), ids[:, 1:])
+    inputs, labels = (torch.from_numpy(ids).long() for ids in (plain_ids(sample[:, :-1]), sample[:, 1:]))
+    return mean_cross_entropy(whole(inputs), labels)

@@ -29,8 +29,8 @@ class Channel(Enum):
 
     @property
     def max_tensors(self) -> int:
-        """Largest number: a compressed activation has up to four tensors, then come the labels."""
-        return 5 if self is Channel.BOUNDARY else self.tensors
+        """Largest number: a compressed activation has up to four tensors, then come labels and counted tokens."""
+        return 6 if self is Channel.BOUNDARY else self.tensors
 
 
 class Message:

@@ -17,6 +17,8 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from actors.interface.counted_tokens import StepSamples, plain_ids
+from actors.steps.core.shard_jobs import Purpose
 from actors.interface.spec import ParticipantSpec
 from actors.interface.token_source import TokenSource
 from actors.steps.core.setup import TrainConfig
@@ -91,14 +93,19 @@ def backward(values: Mapping[str, Array], stage: StageSpec, done: Pass, g_BTD: A
 
 
 def cross_entropy(values: Mapping[str, Array], h_BTD: Array, labels_BT: Array) -> tuple[float, Array, Array]:
-    """Mean loss over all tokens, its gradient for the head, and for the head's input [B, T, D]."""
+    """Mean loss over all tokens, its gradient for the head, and for the head's input [B, T, D].
+
+    A negative label adds 0 to the mean.
+    """
+    counts_BT, labels_BT = labels_BT >= 0, plain_ids(labels_BT)
     logits_BTV = h_BTD @ values["head"]
     shifted = logits_BTV - logits_BTV.max(axis=-1, keepdims=True)
     log_p = shifted - np.log(np.exp(shifted).sum(axis=-1, keepdims=True))
     rows, columns = np.indices(labels_BT.shape)
-    loss = -float(log_p[rows, columns, labels_BT].mean())
+    loss = -float((log_p[rows, columns, labels_BT] * counts_BT).mean())
     d_BTV = np.exp(log_p)
     d_BTV[rows, columns, labels_BT] -= 1
+    d_BTV[~counts_BT] = 0
     d_BTV /= labels_BT.size
     return loss, np.einsum("btd,btv->dv", h_BTD, d_BTV), d_BTV @ values["head"].T
 
@@ -137,14 +144,14 @@ def reference(spec: ParticipantSpec, tokens: TokenSource) -> Reference:
     losses, commits, norms, validation = [], [dict(values)], [], [_held_out(values, spec, tokens)]
     for step in range(train.steps):
         total: Values = {name: np.zeros_like(array) for name, array in values.items()}
-        loss_sum = 0.0
+        loss_sum, scale = 0.0, StepSamples(tokens, train).scale(step, Purpose.TRAIN)
         for ids in (tokens.microbatch(step, index) for index in range(train.num_microbatches)):
-            done = forward(values, stage, ids[:, :-1])
+            done = forward(values, stage, plain_ids(ids[:, :-1]))
             loss, g_head, g_BTD = cross_entropy(values, done.hidden[-1], ids[:, 1:])
             gradients, _ = backward(values, stage, done, g_BTD)
             for name, gradient in (*gradients.items(), ("head", g_head)):
-                total[name] += gradient / train.num_microbatches
-            loss_sum += loss
+                total[name] += gradient * scale / train.num_microbatches
+            loss_sum += loss * scale
         norm = float(np.sqrt(sum(float((gradient**2).sum()) for gradient in total.values())))
         factor = min(1.0, config.max_grad_norm / norm) if config.max_grad_norm else 1.0
         clipped = {name: gradient * factor for name, gradient in total.items()}
@@ -160,9 +167,9 @@ def _held_out(values: Values, spec: ParticipantSpec, tokens: TokenSource) -> flo
     losses = []
     for index in range(spec.train.validation_microbatches):
         ids = tokens.validation(index)
-        done = forward(values, whole_stage(spec.model), ids[:, :-1])
+        done = forward(values, whole_stage(spec.model), plain_ids(ids[:, :-1]))
         losses.append(cross_entropy(values, done.hidden[-1], ids[:, 1:])[0])
-    return float(np.mean(losses))
+    return float(np.mean(losses)) * StepSamples(tokens, spec.train).scale(0, Purpose.VALIDATE)
 
 
 class CountingTokens:
@@ -171,6 +178,8 @@ class CountingTokens:
     Args:
         spec: of the run.
     """
+
+    every_token_counts = True
 
     def __init__(self, spec: ParticipantSpec) -> None:
         self._vocabulary = spec.model.vocab_size

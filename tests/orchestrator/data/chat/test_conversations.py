@@ -101,7 +101,7 @@ def test_the_start_says_what_is_cut_and_left_out(tmp_path):
     assert "24 conversations" in said
     assert "20 to train on, 1 held out" in said
     assert "1 cut at train.seq_len=80 (the longest has 241 tokens)" in said
-    assert "2 left out, whose answers begin after" in said
+    assert "2 left out for no answer within train.seq_len=80" in said
     assert "1 left out without an answer" in said
     assert "no chat template" in said
     with pytest.raises(DataError, match=r"no conversation with an answer within train\.seq_len=8 tokens; raise it"):
