@@ -12,7 +12,6 @@ from typing import Any
 from actors.interface.counted_tokens import StepSamples
 from actors.interface.errors import reason
 from actors.interface.spec import ParticipantSpec
-from actors.interface.token_source import TokenSource
 from actors.run_events.base import RunEvent
 from actors.run_events.participant import CorpusDiffers, CorpusUnreadable
 from actors.run_events.storage import SnapshotDamaged, SnapshotNotSaved
@@ -22,7 +21,7 @@ from actors.shards.profiler import StepProfiler
 from actors.shards.storage.chunk_writer import ChunkWriter
 from actors.shards.storage.state_saver import snapshot_folder
 from actors.steps.core import effects, events
-from actors.steps.core.shard_jobs import ChunkOf, Job, Payload, Purpose, TokensOf
+from actors.steps.core.shard_jobs import ChunkOf, Job, Payload, TokensOf
 from actors.transport.wire.values import Array
 from checkpoint.states.shared_state import ProvidedState
 from checkpoint.states.snapshot_folder import SnapshotFolder

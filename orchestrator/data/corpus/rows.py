@@ -20,8 +20,10 @@ _ROWS_AT_ONCE = 1024
 def document_in(row: object, field: str, place: str) -> Document:
     """Return the text in a row's field, or else its conversation. Raises DataError when it has neither."""
     if isinstance(row, Mapping) and not isinstance(row.get(field), str):
+        if has_conversation(row) and all(cell == "" for cell in row.values()):  # an empty row of a table
+            return b""
         if (conversation := conversation_in(row, field, place)) is not None:
-            return conversation if any(row.values()) or "" not in row.values() else b""  # an empty row of a table
+            return conversation
         if FIELDS & row.keys():
             raise DataError(
                 f"{place} has no text in the field '{field}' (it has: {', '.join(sorted(map(str, row)))}); set "
@@ -127,8 +129,7 @@ def read_parquet(stream: BinaryIO, field: str, path: str) -> Iterator[Document]:
     names = table.schema_arrow.names
     if field not in names and not has_conversation(names):
         document_in(dict.fromkeys(names), field, path)
-    is_text = field in names and str(table.schema_arrow.field(field).type).endswith("string")
-    columns = [name for name in names if name == field or (name in FIELDS and not is_text)]
+    columns = [name for name in names if name == field or (name in FIELDS and has_conversation(names))]
     number = 0
     for batch in table.iter_batches(_ROWS_AT_ONCE, columns=columns):
         for row in batch.to_pylist():

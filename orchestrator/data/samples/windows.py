@@ -59,11 +59,13 @@ class Windows:
 
     def train_sample(self, ids: Tokens, window: int) -> Tokens:
         """Return a training window, shape [T + 1]."""
-        return ids[self.train_start(window) :][: self.seq_len + 1]
+        start = self.train_start(window)
+        return ids[start : start + self.seq_len + 1]
 
     def validation_sample(self, ids: Tokens, window: int) -> Tokens:
         """Return a held-out window, shape [T + 1]."""
-        return ids[self.validation_start(window) :][: self.seq_len + 1]
+        start = self.validation_start(window)
+        return ids[start : start + self.seq_len + 1]
 
 
 def plan_windows(tokens: int, seq_len: int, holdout: float, source: str) -> Windows:

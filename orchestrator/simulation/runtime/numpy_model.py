@@ -18,10 +18,10 @@ import numpy as np
 import numpy.typing as npt
 
 from actors.interface.counted_tokens import StepSamples, plain_ids
-from actors.steps.core.shard_jobs import Purpose
 from actors.interface.spec import ParticipantSpec
 from actors.interface.token_source import TokenSource
 from actors.steps.core.setup import TrainConfig
+from actors.steps.core.shard_jobs import Purpose
 from actors.transport.emulation.config import EmulateConfig
 from sharding.config import DENSE, LayoutConfig, ModelConfig, OptimizerConfig
 from sharding.plan.lr_schedule import learning_rate

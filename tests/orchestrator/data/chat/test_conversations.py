@@ -18,7 +18,7 @@ from orchestrator.data.samples.source import OpenTokens
 from orchestrator.run.resolve import resolve_data
 
 TRAIN = TrainConfig(seq_len=80, microbatch_size=2, num_microbatches=3, validation_microbatches=2)
-PAIRS = [(f"Say {number}, \"Zoë\".", "so " * (number % 7) + str(number)) for number in range(20)]
+PAIRS = [(f'Say {number}, "Zoë".', "so " * (number % 7) + str(number)) for number in range(20)]
 
 
 def messages(question, answer):
