@@ -14,6 +14,7 @@ from orchestrator.data.config import NO_CORPUS, STANDARD_LIBRARY
 from orchestrator.data.fingerprint import difference
 from orchestrator.data.samples.source import DataDescription, describe
 from orchestrator.run.checkpoints.format_1 import has_fingerprint
+from orchestrator.run.data_summary import data_summary
 from orchestrator.run.local.ray_job import job_run_id
 from orchestrator.run.participants.invitations import RunData, read_invitation, read_invited_data
 from orchestrator.run.participants.names import participant_names, run_name
@@ -61,7 +62,7 @@ def resolve_data(config: RunConfig, console: Console | None = None) -> RunConfig
         return _with_data(config, invited)
     source = config.data.source
     found = describe(config.data, config.train, lambda: say(f"Tokenising {source}, once on this machine ..."))
-    say(_summary(found))
+    say(data_summary(found, config.train.seq_len))
     for expected in (config.data.fingerprint, invited.fingerprint if invited else ""):
         if expected and expected != found.fingerprint and not _is_old_fingerprint(config, expected):
             hint = " (stdlib needs the same Python release)" if source == STANDARD_LIBRARY else ""
@@ -100,12 +101,3 @@ def _with_data(config: RunConfig, data: RunData) -> RunConfig:
     )
     check_model_share(config)
     return config
-
-
-def _summary(found: DataDescription) -> str:
-    """Describe a corpus in one line, so that a user sees whether it is the right one."""
-    documents = "1 document" if found.documents == 1 else f"{found.documents:,} documents"
-    return (
-        f"Training data: {documents}, {size(found.bytes)}, {count(found.tokens)} tokens. "
-        f"It begins with: {shorten(found.beginning, 60)}"
-    )

@@ -179,8 +179,6 @@ class CountingTokens:
         spec: of the run.
     """
 
-    every_token_counts = True
-
     def __init__(self, spec: ParticipantSpec) -> None:
         self._vocabulary = spec.model.vocab_size
         self._shape = (spec.train.microbatch_size, spec.train.seq_len + 1)

@@ -185,3 +185,25 @@ def test_token_ids_are_in_the_vocabulary(stage: int, ids: int, labels: int, says
     tensors = np.array([[0, ids]]), np.array([[labels, 0]])
     assert one.wrong_values(forward(stage=stage), tensors) == says
     assert one.wrong_values(backward(), (np.array([[-1.0]]),)) is None
+
+
+@pytest.mark.parametrize(
+    ("labels", "counted", "says"),
+    [
+        ([~255, 255], [2, 2], None),
+        ([~0, ~0], [256, 256], None),
+        ([~256, 0], [9, 9], "outside the vocabulary"),
+        ([1, 1], [3, 3], "one number from 4 to 256"),
+        ([~0, ~0], [0, 0], "one number from 1 to 256"),
+        ([1, 1], [257, 257], "one number from 4 to 256"),
+        ([1, 1], [9, 0], "one number from 4 to 256"),
+    ],
+)
+def test_the_counted_tokens_of_a_step_fit_the_labels(labels, counted, says):
+    spec = spec_of(1)
+    one = TensorAdmission(replace(spec, model=replace(spec.model, vocab_size=256)), STAGES.get)
+    count = TensorSpec("int32", (2,))
+    assert fits(one, "before", forward(), ACTIVATION, TensorSpec("int32", (2, 8)), labels=count)
+    assert not fits(one, "before", forward(), ACTIVATION, TensorSpec("uint8", (2, 8)), labels=count)
+    found = one.wrong_values(forward(), (np.zeros((2, 2)), np.array([labels] * 2), np.array(counted)))
+    assert found is None if says is None else says in found

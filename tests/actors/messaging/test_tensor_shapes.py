@@ -189,4 +189,4 @@ def test_the_wire_accepts_the_tensors_of_every_codec(codec: CodecConfig) -> None
         specs = [TensorSpec(array.dtype, array.shape) for array in arrays]
         assert check_specs(registry.kind_of(message), specs) == sum(array.nbytes for array in arrays)
         with pytest.raises(WireError, match="tensor-count"):
-            check_specs(registry.kind_of(message), specs * 6)
+            check_specs(registry.kind_of(message), specs * (message.channel.max_tensors + 1))

@@ -16,6 +16,7 @@ from orchestrator.data.config import DataConfig
 from orchestrator.data.errors import DataError
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.run.resolve import resolve_data
+from tests.orchestrator.data.corpus.test_formats import parquet
 
 TRAIN = TrainConfig(seq_len=80, microbatch_size=2, num_microbatches=3, validation_microbatches=2)
 PAIRS = [(f'Say {number}, "Zoë".', "so " * (number % 7) + str(number)) for number in range(20)]
@@ -45,10 +46,9 @@ SHAPES = {
 }
 
 
-def write(path, rows):
+def write(path, rows, monkeypatch=None):
     if path.suffix == ".parquet":
-        arrow, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
-        parquet.write_table(arrow.Table.from_pylist(rows), path)
+        path.write_bytes(parquet(rows, monkeypatch))
     elif path.suffix == ".csv":
         with path.open("w", newline="", encoding="utf-8-sig") as file:
             table = csv.DictWriter(file, list(rows[0]))  # writes lists as pandas does
@@ -68,10 +68,10 @@ def rows_of(shape, pairs=PAIRS):
 
 
 @pytest.mark.parametrize("ending", ["jsonl", "json", "csv", "parquet"])
-def test_all_shapes_in_all_formats_are_the_same_data(ending, tmp_path):
+def test_all_shapes_in_all_formats_are_the_same_data(ending, tmp_path, monkeypatch):
     clean = OpenTokens(data(write(tmp_path / "clean.jsonl", rows_of("messages"))), TRAIN)()
     for shape in SHAPES:
-        other = OpenTokens(data(write(tmp_path / f"{shape}.{ending}", rows_of(shape))), TRAIN)()
+        other = OpenTokens(data(write(tmp_path / f"{shape}.{ending}", rows_of(shape), monkeypatch)), TRAIN)()
         assert other.fingerprint == clean.fingerprint, shape
 
 
@@ -95,7 +95,7 @@ def test_the_start_says_what_is_cut_and_left_out(tmp_path):
         *rows_of("messages", [*PAIRS, ("a", "b" * 100), ("a" * 100, "b"), ("a" * 200, "b")]),
         {"messages": messages("a", "b")[:2]},
     ]
-    console = Console(record=True, quiet=False)
+    console = Console(record=True)
     resolve_data(RunConfig(data=data(write(tmp_path / "rows.jsonl", rows)), train=TRAIN), console)
     said = console.export_text()
     assert "24 conversations" in said
