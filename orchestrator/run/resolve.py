@@ -12,7 +12,7 @@ from orchestrator.config.local_checks import check_deepspeed
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS, STANDARD_LIBRARY
 from orchestrator.data.fingerprint import difference
-from orchestrator.data.samples.source import DataDescription, describe
+from orchestrator.data.samples.source import describe
 from orchestrator.run.checkpoints.format_1 import has_fingerprint
 from orchestrator.run.data_summary import data_summary
 from orchestrator.run.local.ray_job import job_run_id
@@ -21,7 +21,6 @@ from orchestrator.run.participants.names import participant_names, run_name
 from orchestrator.run.participants.specs import check_overrides, churn_schedule, fault_schedule
 from orchestrator.run.pretrained_start import pinned, start_lines
 from orchestrator.scenarios.churn import ChurnAction
-from orchestrator.telemetry.format.text import count, shorten, size
 
 
 def resolve_config(config: RunConfig, console: Console | None = None) -> RunConfig:

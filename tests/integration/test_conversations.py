@@ -67,7 +67,8 @@ def test_engines_and_reference_have_the_loss_and_gradient_of_plain_torch(tmp_pat
     assert losses == pytest.approx({Purpose.TRAIN: expected.item(), Purpose.VALIDATE: held_out}, rel=1e-6)
     gradients = {name: parameter.grad.numpy().ravel() for name, parameter in whole.named_parameters()}
     for engine in engines:
-        wanted = np.concatenate([gradients[name] for name, _ in engine.full_parameters()])
+        own = dict(engine.full_parameters())
+        wanted = np.concatenate([gradient for name, gradient in gradients.items() if name in own])
         np.testing.assert_allclose(engine.export_gradient(), wanted, atol=1e-6)
 
     steps = []
@@ -82,7 +83,9 @@ def test_steps_in_which_all_tokens_count_send_only_ids_and_labels():
     spec = base_spec(2, 1)
     sample = CountingTokens(spec).microbatch(1, 2)
     tensors = StepSamples(CountingTokens(spec), spec.train).tensors(1, 2, Purpose.TRAIN, "uint8")
-    assert [one.tobytes() for one in tensors] == [bytes(part.ravel().tolist()) for part in (sample[:, :-1], sample[:, 1:])]
+    assert [one.tobytes() for one in tensors] == [
+        bytes(part.ravel().tolist()) for part in (sample[:, :-1], sample[:, 1:])
+    ]
 
 
 class UnequalTokens(CountingTokens):
