@@ -68,10 +68,11 @@ def rows_of(shape, pairs=PAIRS):
 
 
 @pytest.mark.parametrize("ending", ["jsonl", "json", "csv", "parquet"])
-def test_all_shapes_in_all_formats_are_the_same_data(ending, tmp_path, monkeypatch):
+def test_all_shapes_in_all_formats_are_the_same_data(ending, tmp_path):
     clean = OpenTokens(data(write(tmp_path / "clean.jsonl", rows_of("messages"))), TRAIN)()
     for shape in SHAPES:
-        other = OpenTokens(data(write(tmp_path / f"{shape}.{ending}", rows_of(shape), monkeypatch)), TRAIN)()
+        with pytest.MonkeyPatch.context() as patch:
+            other = OpenTokens(data(write(tmp_path / f"{shape}.{ending}", rows_of(shape), patch)), TRAIN)()
         assert other.fingerprint == clean.fingerprint, shape
 
 
