@@ -8,7 +8,7 @@ from actors.interface.counted_tokens import plain_ids, positions, split_labels
 from actors.interface.spec import ParticipantSpec
 from actors.steps.averaging.messages import GradientSlice
 from actors.steps.consensus.timeline import follows
-from actors.steps.core.arrays import CHUNK
+from actors.steps.core.arrays import largest_chunk
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.pipeline.messages import Backward, Forward
 from actors.steps.state_transfer.chunks import Chunking, state_chunk_size
@@ -117,7 +117,7 @@ class TensorAdmission:
         if state:
             fits = size > 0 and size == Chunking(length, state_chunk_size(length)).elements(message.chunk)
         else:
-            fits = 0 < size <= min(CHUNK, length) and 0 <= message.chunk < max(1, length)
+            fits = 0 < size <= min(largest_chunk(length), length) and 0 <= message.chunk < max(1, length)
         return None if fits else f"chunk {message.chunk} with {size} elements does not fit a vector of {length}"
 
     def _index(self, index: int, purpose: Purpose) -> str | None:
