@@ -79,7 +79,7 @@ def _of_corpus(data: DataConfig) -> str:
     corpus = open_tokenised(data)
     key = (corpus.record.fingerprint, corpus.tokenizer.fingerprint)
     if key not in _computed:
-        _computed[key] = _of_tokens(open_corpus(data), corpus.tokenizer)
+        _computed[key] = _of_tokens(map(bytes, open_corpus(data)), corpus.tokenizer)
     return _computed[key]
 
 
