@@ -122,7 +122,7 @@ def commit_checkpoint(
         spec.run_id,
         int(time.time()),
         stages,
-        spec.config_text,
+        spec.shareable_config_text or spec.config_text,
         data_position={"step": commit_number, "samples": rules.first_sample + trained, "fingerprint": spec.fingerprint},
         random={"seed": train.seed},
         protocol=dict(protocol),

@@ -42,6 +42,7 @@ from orchestrator.benchmarks.membership import processes
 from orchestrator.benchmarks.plan import command as plan
 from orchestrator.benchmarks.soak import command as soak
 from orchestrator.benchmarks.wan import command as wan
+from orchestrator.config.old_settings import renamed_arguments
 
 PIPELINE = [
     "model.preset=tiny-1.5m",
@@ -147,6 +148,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     for name, benchmark in BENCHMARKS.items():
         benchmark.options(commands[name])
     options = parser.parse_args(arguments)
+    if getattr(options, "set", None):  # they override the benchmark's own settings, which have today's names
+        options.set, warning = renamed_arguments(options.set)
+        sys.stderr.write(warning)
     if options.name == "pipeline":
         figures = pipeline(options.set, options.repeats)
     else:

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, TypeAlias
 
-from orchestrator.config.old_settings import NEW_NAMES
+from orchestrator.compat.setting_names import NEW_NAMES
 from orchestrator.config.run_config import ConfigError
 from orchestrator.config.settings import Setting, sections, settings
 from orchestrator.config.suggestions import quoted, unknown_setting

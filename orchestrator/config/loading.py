@@ -16,9 +16,9 @@ from orchestrator.config.given import Given, from_argument, from_file
 from orchestrator.config.old_settings import OldSettings
 from orchestrator.config.pretrained import with_pretrained
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.shareable import shareable
 from orchestrator.config.validation import validated
 from orchestrator.ledger.genesis import settings_hash
+from orchestrator.output.shareable import shareable
 from sharding.config import ModelConfig
 from sharding.plan.presets import PRESETS
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from difflib import SequenceMatcher
 
-from orchestrator.config.old_settings import NEW_NAMES
+from orchestrator.compat.setting_names import NEW_NAMES
 from orchestrator.config.settings import sections, settings
 
 RENAMED = NEW_NAMES | {

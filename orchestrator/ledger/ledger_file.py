@@ -78,7 +78,10 @@ class Ledger:
         """First slot, and offsets of the beginning and the end."""
         first = self._find_stretches()
         if first is None:
-            raise LedgerError(f"{folder} has no {NAME}, which has the signatures of the run's participants.")
+            raise LedgerError(
+                f"{folder} has no {NAME}, which has the signatures of the run's participants. The first release and "
+                "`tessera reference` write none, so their reports cannot be verified."
+            )
         if "genesis" not in first:
             raise LedgerError(
                 f"{self._path} does not begin with the run's first participants. Only a site that has begun the run "

@@ -6,6 +6,8 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Generic, TypeVar
 
+from orchestrator.compat.setting_names import NEW_NAMES, with_old_names
+from orchestrator.config.added_settings import with_defaults
 from orchestrator.ledger.genesis import Genesis
 from orchestrator.telemetry.format.files import plain
 from orchestrator.telemetry.format.ranges import Ranges
@@ -18,6 +20,8 @@ UNSIGNED = ("outcome", "failure", "steps_lost")
 """Totals that do not follow from the committed steps."""
 LOCAL = ("checkpoint", "data")
 """Sections of the config that a site may write in another way than the run has agreed on."""
+UNSIGNED_SETTINGS = ("model.pretrained", "model.revision", *(old for old, new in NEW_NAMES.items() if "local." in new))
+"""Each site has its own: where the model's files are, and the old names of settings in `local`."""
 ROUNDED = ("seconds", "tokens_per_s")
 """Totals whose last digits depend on the order of the sum."""
 T = TypeVar("T")
@@ -31,10 +35,13 @@ def differences(report: Mapping[str, Any], genesis: Genesis, run: ProvenRun) -> 
 def _settings(report: Mapping[str, Any], genesis: Genesis) -> Iterator[str]:
     if report["run_id"] != genesis.run_id:
         yield f"It is the report of run {report['run_id']}, and the decisions are those of run {genesis.run_id}."
-    for section, agreed in plain(genesis.settings).items():
+    signed = plain(genesis.settings)
+    implied = plain(with_old_names(with_defaults(signed)))  # a report may lack these, but cannot have other values
+    for section, agreed in signed.items():
         shown = report["config"].get(section, {})
-        for key, value in agreed.items() if section not in LOCAL else ():
-            if shown.get(key) != value:
+        for key, value in implied[section].items() if section not in LOCAL else ():
+            is_signed = key in agreed or (key in shown and f"{section}.{key}" not in UNSIGNED_SETTINGS)
+            if is_signed and shown.get(key) != value:
                 yield f"{section}.{key} is {shown.get(key)} in the report, and was {value} in the run."
 
 

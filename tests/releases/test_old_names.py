@@ -14,9 +14,10 @@ from checkpoint.compat.moved import MODULES, NAMES
 from checkpoint.format.slices import TensorSlice
 from checkpoint.reader import Reader
 from orchestrator.cli.main import main
+from orchestrator.compat.setting_names import NEW_NAMES
 from orchestrator.config.checks import check_not_emulated
 from orchestrator.config.loading import as_dict, load
-from orchestrator.config.old_settings import NEW_NAMES, renamed_arguments
+from orchestrator.config.old_settings import renamed_arguments
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.participants.run_settings import flat
 from tests.releases.conftest import only

@@ -15,6 +15,7 @@ from actors.participant.checkpoints import _clean_up, whole_checkpoints
 from actors.run_events.driver import SettingChanged
 from actors.shards.storage.part_saver import load_checkpoint
 from actors.steps.planning.commit_proposal import clip_factor
+from actors.transport.connections.messages import SOFTWARE
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity
 from checkpoint.catalog import catalog
@@ -25,16 +26,19 @@ from checkpoint.load import load_manifest
 from checkpoint.storage.store import Store
 from orchestrator.cli.joining.join import joining_config, prepare
 from orchestrator.cli.main import main
-from orchestrator.config.loading import config_hash, load
+from orchestrator.config.loading import as_dict, config_hash, load
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.installation.versions import VERSION
 from orchestrator.ledger.genesis import Genesis
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.founding import genesis_of
 from orchestrator.run.participants.invitations import invited_specs, read_founding, read_invitation
+from orchestrator.run.participants.run_settings import flat
 from orchestrator.run.participants.specs import initial_specs
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.run.resolve import resolve_config
+from orchestrator.telemetry.report.report import Report
 from tests.releases.conftest import only
 from tests.sharding.support.engines import build_engine
 
@@ -186,4 +190,29 @@ def test_the_report_is_verified_or_said_to_have_no_signatures(release: Path, cap
     if (release / "decisions.jsonl").exists():
         assert code == 0 and "The report says the same as the decisions" in out
     else:
-        assert code == 2 and "decisions.jsonl" in err
+        assert code == 2 and "The first release and `tessera reference` write none" in err
+
+
+@only("4e95974")
+def test_a_report_cannot_claim_a_setting_that_was_not_signed(release: Path, capsys) -> None:
+    report = json.loads((release / "report.json").read_text())
+    report["config"]["model"] |= {"lora_rank": 8, "width": 64, "pretrained": ".../model"}
+    (release / "report.json").write_text(json.dumps(report))
+    assert main(["verify", ".", "--json"]) == 1
+    assert [text.split()[0] for text in json.loads(capsys.readouterr().out)["problems"]] == [
+        "model.lora_rank",
+        "model.width",
+    ]
+
+
+def test_a_report_has_all_fields_of_the_release(release: Path) -> None:
+    then = json.loads((release / "report.json").read_text())
+    Report("fixture", config=as_dict(load("run.yaml"))).write(release)
+    now = json.loads((release / "report.json").read_text())
+    for part in ("config", "versions"):
+        assert dict(flat(then[part])).keys() <= dict(flat(now[part])).keys()
+    assert then.keys() <= now.keys() and then["totals"].keys() <= now["totals"].keys()
+
+
+def test_the_handshake_names_the_version_of_the_package() -> None:
+    assert SOFTWARE == VERSION

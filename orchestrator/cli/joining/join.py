@@ -41,9 +41,9 @@ from orchestrator.cli.joining.background import (
     start_in_background,
 )
 from orchestrator.cli.joining.join_lock import joined_folder, only_join
+from orchestrator.compat.setting_names import NEW_NAMES
 from orchestrator.config.given import from_argument
 from orchestrator.config.loading import load
-from orchestrator.config.old_settings import NEW_NAMES
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS

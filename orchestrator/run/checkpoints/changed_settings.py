@@ -9,11 +9,11 @@ from omegaconf import OmegaConf
 
 from actors.run_events.driver import SettingChanged
 from checkpoint.format.manifest import Manifest
+from orchestrator.compat.setting_names import with_new_names
 from orchestrator.config.added_settings import with_defaults
 from orchestrator.config.loading import as_dict
-from orchestrator.config.old_settings import with_new_names
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.shareable import shareable
+from orchestrator.output.shareable import shareable
 from orchestrator.run.checkpoints import format_1
 from orchestrator.run.checkpoints.saved_tokenizer import advice
 

@@ -15,7 +15,7 @@ from checkpoint.storage.store import Store
 from orchestrator.config.added_settings import without_added_defaults
 from orchestrator.config.loading import as_dict, from_yaml, settings_hash, shared_values
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.config.shareable import shareable
+from orchestrator.output.shareable import shareable
 from orchestrator.run.checkpoints.store_claim import why_in_use
 
 MODELS = "models"

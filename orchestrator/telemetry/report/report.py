@@ -13,7 +13,9 @@ from actors.run_events.membership import MemberDied, MemberJoined, MemberLeft
 from actors.run_events.participant import PeerUnreachable
 from actors.run_events.planning import RolledBack, ViewChanged
 from actors.steps.consensus.commit_record import CommitRecord
+from orchestrator.compat.setting_names import with_old_names
 from orchestrator.installation.versions import versions
+from orchestrator.output.shareable import shareable_report
 from orchestrator.telemetry.format.files import Journal, dump, plain, write_atomic
 from orchestrator.telemetry.incidents.log import IncidentLog
 from orchestrator.telemetry.page.html import render_page
@@ -162,7 +164,7 @@ class Report:
         return sorted(self._events.values(), key=lambda event: event.time)
 
     def to_dict(self) -> dict[str, Any]:
-        """Return the content of report.json as JSON types."""
+        """Return the content of the report as JSON types, without the user's folders and credentials."""
         series = self._series
         steps, validation = series.steps(), series.validation()
         timed = series.records() if self._timeline is None else [self._timeline]
@@ -193,11 +195,11 @@ class Report:
             "totals": totals(steps, validation, series.sums if series.is_thinned else None)
             | {"steps_lost": series.steps_lost, "outcome": self._outcome, "failure": self._failure},
         }
-        clean: dict[str, Any] = plain(document)
+        clean: dict[str, Any] = plain(shareable_report(document))
         return clean
 
     def write(self, folder: Path | str) -> None:
         """Write report.json and report.html atomically."""
         document = self.to_dict()
-        write_atomic(Path(folder) / "report.json", dump(document))
+        write_atomic(Path(folder) / "report.json", dump(document | {"config": with_old_names(document["config"])}))
         write_atomic(Path(folder) / "report.html", render_page(document))

@@ -14,6 +14,7 @@ from typing import Any
 
 from actors.interface.status import Event, MeshStatus
 from actors.steps.consensus.commit_record import CommitRecord
+from orchestrator.output.shareable import shareable
 from orchestrator.telemetry.incidents.incident import Incident
 
 log = logging.getLogger("tessera.telemetry")
@@ -36,7 +37,12 @@ class WandbSink:
             raise ValueError(f"telemetry.wandb={mode} must be one of {', '.join(MODES)}.")
         os.environ.setdefault("WANDB_ERROR_REPORTING", "false")  # its reports go to its makers, also when it is offline
         self._folder = folder
-        self._arguments: dict[str, Any] = {"mode": mode, "project": project, "name": run_id, "config": dict(config)}
+        self._arguments: dict[str, Any] = {
+            "mode": mode,
+            "project": project,
+            "name": run_id,
+            "config": shareable(config),
+        }
         self._queue: queue.Queue[dict[str, Any]] = queue.Queue(maxsize=MAX_QUEUED_STEPS)
         self._closing = threading.Event()
         self._exit_code = 0

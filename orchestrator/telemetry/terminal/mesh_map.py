@@ -97,6 +97,8 @@ def render_status(status: MeshStatus) -> RenderableType:
 def status_json(status: MeshStatus) -> dict[str, Any]:
     """Return the status as plain values for `--json`."""
     clean: dict[str, Any] = plain(asdict(status))
+    for vote in clean["votes"]:
+        vote["life"] = vote["generation"]  # its old name
     return clean
 
 

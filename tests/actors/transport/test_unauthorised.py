@@ -15,7 +15,7 @@ import pytest
 
 from actors.transport.connections.acceptor import MAX_SILENT
 from actors.transport.connections.address import split_address
-from actors.transport.connections.messages import LINK_MESSAGES, PROTOCOL, Hello, LinkPing, Refusal
+from actors.transport.connections.messages import LINK_MESSAGES, PROTOCOL, SOFTWARE, Hello, LinkPing, Refusal
 from actors.transport.security.identity import Identity, Owner
 from actors.transport.security.tls import client_context
 from actors.transport.wire.frame import MAGIC, PREFIX, build
@@ -135,7 +135,9 @@ async def wrong_version(owner: Owner, folder: Path, a: Node, b: Node) -> None:
     writer.write(wire(hello(protocol=99)))
     refusal = await read_refusal(reader)
     assert refusal.reason == "wrong-version"
-    assert f"has protocol 99 (software 9.9), {b.peer.name} has protocol {PROTOCOL} (software 0.1.0)" in refusal.detail
+    assert (
+        f"has protocol 99 (software 9.9), {b.peer.name} has protocol {PROTOCOL} (software {SOFTWARE})" in refusal.detail
+    )
     await shut(writer)
 
 

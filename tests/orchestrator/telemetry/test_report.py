@@ -301,4 +301,4 @@ def test_journals_of_another_version_or_with_damaged_bytes_are_continued(tmp_pat
 def test_a_path_that_is_not_utf_8_does_not_prevent_the_report(tmp_path: Path) -> None:
     source = os.fsdecode(b"/data/\xff.txt")
     Report("r", "simulate", {"data": {"source": source}}).write(tmp_path)
-    assert json.loads((tmp_path / "report.json").read_text())["config"]["data"]["source"] == "/data/?.txt"
+    assert json.loads((tmp_path / "report.json").read_text())["config"]["data"]["source"] == ".../?.txt"

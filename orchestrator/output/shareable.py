@@ -14,7 +14,8 @@ from typing import Any
 _LOCAL = r"(?:(?:file|local)://)?"
 _PATH = re.compile(rf"{_LOCAL}(~?/.*)", re.DOTALL)
 _NAME = r"[^\s/'\"`,;:()\[\]{}<>]+"
-_USER = re.compile(r"(?<=://)[^\s/]*@")
+_USER = re.compile(r"(?<=://)(?:[^\s/:]*:(?!\d+/)\S*|[^\s/]*)@")
+"""A password may have slashes; a port is none."""
 _QUERY = re.compile(r"(https?://[^\s?]*)\?[^\s'\"]*")
 REPORT_TEXTS = ("command", "events", "incidents", "totals")
 """Parts of a report that have sentences."""

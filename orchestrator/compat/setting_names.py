@@ -1,0 +1,56 @@
+"""The settings of release 0275dc1 that have other names today."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+NEW_NAMES = {
+    "model.width": "model.hidden_size",
+    "model.layers": "model.num_layers",
+    "model.heads": "model.num_heads",
+    "model.kv_heads": "model.num_kv_heads",
+    "model.ffn": "model.intermediate_size",
+    "model.recompute": "local.activation_checkpointing",
+    "optimizer.clip": "optimizer.max_grad_norm",
+    "train.microbatches": "train.num_microbatches",
+    "train.sequence": "train.seq_len",
+    "train.in_flight": "train.max_in_flight",
+    "train.keep_every": "train.local_snapshot_interval",
+    "train.lost_stage": "train.on_stage_lost",
+    "layout.devices": "local.data_parallel",
+    "layout.zero": "local.zero_stage",
+    "layout.device": "local.device",
+    "layout.threads": "local.threads",
+    "mesh.host": "mesh.listen",
+    "mesh.bundle": "mesh.invitation_dir",
+    "mesh.spot": "mesh.preemption_notice",
+    "mesh.spot_url": "mesh.preemption_url",
+    "checkpoint.every": "checkpoint.interval",
+    "checkpoint.last": "checkpoint.keep_last",
+    "checkpoint.keep_multiples": "checkpoint.keep_every_n",
+    "checkpoint.history": "checkpoint.first_timeline",
+    "checkpoint.resume_history": "checkpoint.resume_timeline",
+}
+"""Old key -> the key that has its meaning."""
+
+
+def with_new_names(stored: Mapping[str, Mapping[str, Any]]) -> dict[str, dict[str, Any]]:
+    """Return the sections of a stored config with today's names."""
+    found: dict[str, dict[str, Any]] = {}
+    for section, values in stored.items():
+        for name, value in values.items():
+            key = f"{section}.{name}"
+            new_section, _, new_name = NEW_NAMES.get(key, key).partition(".")
+            found.setdefault(new_section, {})[new_name] = value
+    return found
+
+
+def with_old_names(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a config that also has each renamed setting under its old name, for programs that read reports."""
+    found = {name: dict(value) if isinstance(value, Mapping) else value for name, value in config.items()}
+    for old, new in NEW_NAMES.items():
+        (section, name), (new_section, new_name) = old.split("."), new.split(".")
+        if section in found and new_name in found.get(new_section, {}):
+            found[section][name] = found[new_section][new_name]
+    return found
