@@ -81,7 +81,8 @@ class Reader:
     ) -> None:
         if isinstance(name, Manifest):
             warn("Reader(store, manifest)", "open_checkpoint(store, manifest)")
-            name, parts = f"checkpoint {name.id.folder}", _parts(store, name, stages if parts is None else parts)
+            parts = _parts(store, name, stages if parts is None else parts)
+            name = f"checkpoint {name.id.folder}"
         self._store, self._name = store, name
         self._read: list[int] = []
         self._paths: dict[int, tuple[str, ...]] = {}

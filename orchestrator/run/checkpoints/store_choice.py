@@ -13,8 +13,9 @@ from checkpoint.config import CheckpointConfig
 from checkpoint.format.errors import CheckpointError
 from checkpoint.storage.store import Store
 from orchestrator.config.added_settings import without_added_defaults
-from orchestrator.config.loading import as_dict, from_yaml, settings_hash, shared_values
+from orchestrator.config.loading import as_dict, from_yaml, shared_values
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.ledger.genesis import settings_hash
 from orchestrator.output.shareable import shareable
 from orchestrator.run.checkpoints.store_claim import why_in_use
 

@@ -150,7 +150,7 @@ def test_exit_code_and_report_show_how_the_run_ended(
 ) -> None:
     scene.results = [result]
     found, totals = scene.run()
-    assert (found, totals["outcome"], totals["failure"]) == (code, outcome, failure)
+    assert (found, totals["outcome"], totals["failure"]) == (code, outcome, failure.replace("/tmp/", ".../"))
     assert scene.participants[0].ended == (outcome != "stopped"), "a stopped run ends without delay"
     assert scene.participants[0].cleaned == (outcome == "stopped")
 
