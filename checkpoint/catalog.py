@@ -19,6 +19,8 @@ from checkpoint.verify import verify
 LOSS_FACTOR, LOSS_MARGIN = 1.5, 1.0
 """A loss above LOSS_FACTOR times the lowest one plus LOSS_MARGIN, in nats, has diverged. Lower values pass over
 checkpoints after a few difficult batches; higher ones resume from parameters that have lost what they had learned."""
+FINE_TUNING_MARGIN = 4.0
+"""The margin for a pretrained model. Its loss is low, and a step may count only the tokens of a few answers."""
 
 
 class CheckpointState(Enum):
@@ -87,9 +89,9 @@ def inspect(store: Store, id: CheckpointId, *, deep: bool = False) -> CatalogEnt
     return CatalogEntry(manifest.id, state, manifest, tuple(map(str, errors)))
 
 
-def is_far_above(loss: float, lowest: float) -> bool:
+def is_far_above(loss: float, lowest: float, *, fine_tuning: bool = False) -> bool:
     """Whether a loss means that the training has diverged since it was at `lowest`. Batches differ by less."""
-    return not loss <= LOSS_FACTOR * lowest + LOSS_MARGIN
+    return not loss <= LOSS_FACTOR * lowest + (FINE_TUNING_MARGIN if fine_tuning else LOSS_MARGIN)
 
 
 def _with_loss_judged(found: CatalogEntry, older: Iterable[Manifest | None]) -> CatalogEntry:
@@ -100,7 +102,8 @@ def _with_loss_judged(found: CatalogEntry, older: Iterable[Manifest | None]) -> 
     data = manifest.data_position.get("fingerprint")
     comparable = [one for one in older if one is not None and one.data_position.get("fingerprint") == data]
     losses = {one.loss: one.id.folder for one in comparable if one.loss is not None}
-    if not losses or not is_far_above(manifest.loss, min(losses)):
+    fine_tuning = bool(manifest.data_position.get("fine_tuning"))
+    if not losses or not is_far_above(manifest.loss, min(losses), fine_tuning=fine_tuning):
         return found
     problem = (
         f"checkpoint {found.id.folder} has a loss of {manifest.loss:.3g}, far above {min(losses):.3g} of "

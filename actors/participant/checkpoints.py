@@ -123,7 +123,8 @@ def commit_checkpoint(
         int(time.time()),
         stages,
         spec.shareable_config_text or spec.config_text,
-        data_position={"step": commit_number, "samples": rules.first_sample + trained, "fingerprint": spec.fingerprint},
+        data_position={"step": commit_number, "samples": rules.first_sample + trained, "fingerprint": spec.fingerprint}
+        | ({"fine_tuning": True} if spec.model.pretrained_hash else {}),
         random={"seed": train.seed},
         protocol=dict(protocol),
         layout={

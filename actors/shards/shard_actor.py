@@ -56,6 +56,7 @@ class ShardActor:
 
     def build(self) -> BuiltStage:
         """Build the stage; return what this rank holds."""
+        os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")  # torch takes huge pages for large tensors: fewer faults
         gc.disable()  # importing torch and DeepSpeed makes a million objects that stay: a fifth of the time
         try:
             return self._build()

@@ -10,12 +10,14 @@ emulate:
   delay_ms: 20
 train:
   steps: 64
-  num_microbatches: 8
-  microbatch_size: 16
+  num_microbatches: 4
+  microbatch_size: 8
   seq_len: 128
   validate_every: 20
 optimizer:
-  lr: 0.004
+  lr: 0.003
   warmup_steps: 8
 checkpoint:
   keep_model: true  # in outputs/models/; the last lines of the run say where
+telemetry:
+  prompts: ["    def __init__(self, "]  # the trained model continues it

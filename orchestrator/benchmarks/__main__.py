@@ -10,6 +10,7 @@ scripts/bench hostile [--only flood|dials|memory|proofs|mutations] [--json PATH]
 scripts/bench homes [--run | --large] [--mbytes N] [--json PATH] [--repeats N]
 scripts/bench codecs [--short | --search] [--codec NAME] [--json PATH]
 scripts/bench drift [--codec NAME] [--json PATH]
+scripts/bench finetune [--only FIGURE ...] [--repeats N] [--json PATH]
 scripts/bench tickets [--json PATH] [section.key=value ...]
 scripts/bench soak [--steps N] [--output FOLDER] [--json PATH]
 scripts/bench local [--only FIGURE ...] [--json PATH]
@@ -36,6 +37,7 @@ from orchestrator.benchmarks import checkpoint, elastic, tickets
 from orchestrator.benchmarks.codecs import command as codecs
 from orchestrator.benchmarks.devices import gpu, local
 from orchestrator.benchmarks.drift import command as drift
+from orchestrator.benchmarks.finetune import command as finetune
 from orchestrator.benchmarks.homes import links as homes
 from orchestrator.benchmarks.hostile import measure as hostile
 from orchestrator.benchmarks.membership import processes
@@ -70,6 +72,7 @@ BENCHMARKS = {
     "wan": wan,
     "codecs": codecs,
     "drift": drift,
+    "finetune": finetune,
     "hostile": hostile,
     "homes": homes,
     "local": local,

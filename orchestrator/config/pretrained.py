@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from orchestrator.config.given import Given
-from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.run_config import ConfigError, RayConfig, RunConfig
 from orchestrator.config.validation import validated
 from sharding.codecs.formats import FULL_WIDTH_RATIO
 from sharding.config import ModelConfig
+from sharding.plan.partition import trained_parameters, whole_stage
 from sharding.pretrained.families import model_settings
 from sharding.pretrained.files import commit_of
 from sharding.pretrained.hub import PretrainedError
@@ -16,6 +17,7 @@ FULL_RATE, LORA_RATE = 2e-5, 2e-4
 WARMUP_SHARE, MAX_WARMUP_STEPS = 0.05, 100
 TRANSFORM_RATIO = 4.0
 """The default of a training from scratch would replace most channels of the model."""
+MAX_OBJECT_STORE_MB = 4096
 CHANGEABLE = ("model.rope_", "model.norm_eps", "model.pad_token_id")
 """Settings of the model with which its weights still fit, such as YaRN for longer texts."""
 
@@ -47,8 +49,18 @@ def with_pretrained(config: RunConfig, given: Given) -> RunConfig:
         "codec.ratio": TRANSFORM_RATIO,
     }
     if given.get("data.tokenizer", model.pretrained) == model.pretrained:
-        defaults |= {"data.tokenizer": model.pretrained}
-    return validated(defaults | decided | given | {"model.revision": revision})
+        defaults |= {"data.tokenizer": model.pretrained, "data.tokenizer_revision": revision}
+    chosen = defaults | decided | given | {"model.revision": revision}
+    return validated({"ray.object_store_mb": _object_store_mb(validated(chosen))} | chosen)
+
+
+def _object_store_mb(config: RunConfig) -> int:
+    """Return room for the gradients and averages of all participants. What does not fit goes through the disk."""
+    try:
+        trained = trained_parameters(config.model, whole_stage(config.model))
+    except ValueError as error:
+        raise ConfigError(str(error)) from None
+    return min(MAX_OBJECT_STORE_MB, RayConfig.object_store_mb + (8 * trained * config.layout.replicas >> 20))
 
 
 def check_pretrained(config: RunConfig) -> None:

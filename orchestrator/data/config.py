@@ -12,7 +12,8 @@ from sharding.pretrained.hub import is_model_source
 
 STANDARD_LIBRARY = "stdlib"
 NO_CORPUS = "none"
-NAMED_SOURCES = (STANDARD_LIBRARY, NO_CORPUS)
+EXAMPLE_FACTS = "example:facts"
+NAMED_SOURCES = (STANDARD_LIBRARY, NO_CORPUS, EXAMPLE_FACTS)
 """Values of `data.source` that are neither paths nor URLs."""
 
 
@@ -29,7 +30,8 @@ class DataConfig:
     """`stdlib` (the source code of the Python installation; participants need the same Python release); a file, folder,
     glob or fsspec URL of text, JSON, CSV or Parquet, also compressed (.gz, .bz2, .xz, .zst); or `hf:NAME` /
     `hf:NAME:CONFIG` for the `train` split of a Hugging Face dataset (needs the package `datasets`). A site of an
-    invited run may have `none`: its participants compute, but others read the tokens."""
+    invited run may have `none`: its participants compute, but others read the tokens. `example:facts`: the
+    conversations of finetune.yaml."""
     field: str = "text"
     """Field or column that contains the text, in JSON, CSV, Parquet and datasets. Rows without it may be
     conversations: `messages`, `conversations`, `prompt` with `completion`, or `instruction` with `output`."""

@@ -27,7 +27,7 @@ from checkpoint.format.names import CheckpointId
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.installation.import_path import ROOT
 from orchestrator.output.standard_streams import can_ask, finish_output, others_write_to, write_in_background
-from orchestrator.run.checkpoints.final_checkpoint import show_checkpoint
+from orchestrator.run.checkpoints.final_checkpoint import has_store, show_checkpoint
 from orchestrator.run.checkpoints.resume import resolve_checkpoint, resumed_loss
 from orchestrator.run.checkpoints.store_choice import with_store
 from orchestrator.run.checkpoints.store_claim import claimed_store
@@ -66,9 +66,11 @@ from orchestrator.run.participants.report import (
     show_report,
 )
 from orchestrator.run.participants.specs import churn_schedule, fault_schedule, initial_participants, participants_here
+from orchestrator.run.pretrained_start import fetch_weights
 from orchestrator.run.resolve import resolve_config
 from orchestrator.run.scheduled_churn import ScheduledChurn
 from orchestrator.run.stopping import last_checkpoint_limit_s, wait_for_stop
+from orchestrator.run.trying_out import show_model_in_use
 from orchestrator.telemetry.telemetry import Telemetry
 
 EXIT_CODES = {"finished": 0, "failed": 1, "stopped": 130}
@@ -91,6 +93,8 @@ def run(config: RunConfig, command_line: str, *, local: bool, console: Console) 
     say = functools.partial(console.print, highlight=False, markup=False, soft_wrap=True)
     config = with_store(resolve_config(config, console), say)
     resolved = resolve_checkpoint(config)  # reports a checkpoint that cannot be resumed before anything is started
+    if local and not config.mesh.invitation_dir and (config.model.lora_rank or resolved.checkpoint.resumed is None):
+        fetch_weights(config)
     folder = report_folder(config)
     with claimed_run(config, folder), claimed_store(resolved, say):
         check_not_finished(config, folder)
@@ -168,11 +172,13 @@ def _show_end(config: RunConfig, folder: Path, end: tuple[str, str], telemetry: 
     if outcome == "failed" and (log := folder / LIBRARY_LOG).exists() and log.stat().st_size:
         console.print(f"Log of Ray and the participants: {log}", highlight=False, markup=False, soft_wrap=True)
     is_complete = show_report(telemetry, folder, console)
-    is_complete &= show_checkpoint(
+    is_kept = show_checkpoint(
         config, telemetry.events(), finished=outcome == "finished", console=console, last_commit=telemetry.last_commit
     )
     if outcome == "finished":
-        return EXIT_CODES["finished" if is_complete else "failed"]
+        if is_kept and has_store(config, telemetry.events()):
+            show_model_in_use(config, console)
+        return EXIT_CODES["finished" if is_complete and is_kept else "failed"]
     return EXIT_CODES[outcome]
 
 
@@ -322,11 +328,13 @@ def _ignore_commit(record: CommitRecord) -> None:
 def _loss_check(config: RunConfig) -> Callable[[CommitRecord], None]:
     """Return a function that fails the run if its first loss shows that the resumed parameters have diverged."""
     expected, resumed = resumed_loss(config), config.checkpoint.resumed
+    fine_tuning = bool(config.model.pretrained_hash)
 
     def check(record: CommitRecord) -> None:
         if expected is None or resumed is None or record.step != resumed.commit or record.loss is None:
             return
-        if is_far_above(record.loss, expected) and not config.consensus.liars:  # a liar can report any loss
+        # A liar can report any loss.
+        if is_far_above(record.loss, expected, fine_tuning=fine_tuning) and not config.consensus.liars:
             raise RunFailedError(
                 f"the parameters of the checkpoint of commit {resumed.commit} have diverged: their loss is "
                 f"{record.loss:.3g}, but was {expected:.3g} one step before",

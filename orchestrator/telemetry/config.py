@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated, Literal
 
 from annotated_types import Interval
@@ -28,3 +28,6 @@ class TelemetryConfig:
     """Log to wandb: `online` to its server, `offline` to files that `wandb sync` uploads later."""
     wandb_project: str = "tessera"
     """Project name in wandb."""
+    prompts: list[str] = field(default_factory=list, hash=False)
+    """A run that finishes and keeps its model prints what it writes for these, and what a pretrained model wrote
+    before. The driver loads the whole model for that, as `tessera generate` does."""

@@ -31,7 +31,7 @@ COMMON = [
     "telemetry.progress=lines",
 ]
 EXACT = ["layout.stages=4", "train.steps=10", "train.num_microbatches=2", "train.seq_len=128"]
-TIMED = ["layout.stages=2", "train.steps=3", "train.num_microbatches=8", "train.seq_len=256"]
+TIMED = ["layout.stages=2", "train.steps=3", "train.num_microbatches=16", "train.seq_len=128"]
 """The first step is not timed."""
 KINDS = {
     "full": ["layout.layers_per_stage=[19,11]"],

@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Protocol
 
-from orchestrator.data.config import STANDARD_LIBRARY, DataConfig
+from orchestrator.data.config import EXAMPLE_FACTS, STANDARD_LIBRARY, DataConfig
 from orchestrator.data.corpus.conversations import Document
 from orchestrator.data.corpus.files import TextFiles
 from orchestrator.data.corpus.hub import HubDataset
 from orchestrator.data.corpus.standard_library import StandardLibrary
 from orchestrator.data.digest import digest_all
 from orchestrator.data.errors import DataError
+from orchestrator.installation.run_configs import FACTS
 
 
 class Corpus(Protocol):
@@ -33,6 +34,8 @@ def open_corpus(config: DataConfig) -> Corpus:
         raise DataError("data.source is empty; name a corpus, or leave the setting out to use Python's source code.")
     if config.source == STANDARD_LIBRARY:
         return StandardLibrary()
+    if config.source == EXAMPLE_FACTS:
+        return TextFiles(str(FACTS), config.field)
     if config.source.startswith("hf:"):
         return HubDataset.parse(config.source, config.field)
     return TextFiles(config.source, config.field)

@@ -49,7 +49,7 @@ def show_checkpoint(
     events, url = list(events), config.checkpoint.url
     commit = config.train.steps if finished else last_commit
     problem = why_not_saved(events, commit)
-    if not url or any(event.name == StoreNotShared.__name__ for event in events):
+    if not has_store(config, events):
         say_model(console, _not_kept(config, events, "will not be" if continues else "was not"))
         return problem is None or not finished or config.mesh.joins
     try:
@@ -77,6 +77,11 @@ def show_checkpoint(
             say_model(console, f"Steps {last.id.commit + 1} to {commit} are lost{_because(problem)}.")
         say_model(console, _how_to_continue(config, url))
     return True
+
+
+def has_store(config: RunConfig, events: Iterable[Event]) -> bool:
+    """Whether a run has a place for checkpoints that all its machines reach."""
+    return bool(config.checkpoint.url) and not any(event.name == StoreNotShared.__name__ for event in events)
 
 
 def say_model(console: Console, line: str) -> None:

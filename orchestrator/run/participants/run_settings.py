@@ -10,12 +10,12 @@ import yaml
 from orchestrator.config.added_settings import without_added_defaults
 from orchestrator.config.loading import SHARED_CHECKPOINT_SETTINGS, SHARED_SECTIONS, as_dict
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.data.config import NO_CORPUS, STANDARD_LIBRARY, is_hub_name
+from orchestrator.data.config import NAMED_SOURCES, NO_CORPUS, STANDARD_LIBRARY, is_hub_name
 
 DECIDED_SECTIONS = (*(section for section in SHARED_SECTIONS if section != "data"), "consensus")
 """Sections that belong to the run as a whole."""
 LOCAL = ("data.cache", "data.fingerprint", "data.tokenizer_hash")
-NAMED = (STANDARD_LIBRARY, NO_CORPUS, "bytes", "bpe", "")
+NAMED = (*NAMED_SOURCES, "bytes", "bpe", "")
 """Values that are no place on a machine."""
 DECIDED = ("mesh.profile", *(f"checkpoint.{name}" for name in SHARED_CHECKPOINT_SETTINGS))
 

@@ -11,6 +11,7 @@ from orchestrator.cli.main import main
 from orchestrator.config.loading import as_yaml, config_hash, load
 from orchestrator.config.run_config import ConfigError, RunConfig
 from sharding.plan.partition import partition, share
+from tests.hub import loadable
 
 ROOT = Path(__file__).resolve().parents[3]
 SHIPPED = sorted((ROOT / "cluster_configs" / "runs").glob("*.yaml"))
@@ -48,7 +49,7 @@ def test_a_wide_model_over_the_internet_has_transform_unless_it_chooses(
 
 @pytest.mark.parametrize("path", SHIPPED, ids=lambda path: path.name)
 def test_every_shipped_config_is_valid(path: Path) -> None:
-    assert isinstance(load(str(path)), RunConfig)
+    assert isinstance(load(loadable(path)), RunConfig)
 
 
 def test_the_quickstart_config_is_shipped() -> None:

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from functools import cache
-
-import pytest
 import torch
 import transformers
 
@@ -14,7 +11,7 @@ from orchestrator.benchmarks.finetune.peer import trainable as trainable
 from sharding.config import ModelConfig
 from sharding.pretrained.families import model_settings
 from sharding.pretrained.files import WeightFiles
-from sharding.pretrained.hub import PretrainedError, model_file
+from tests.hub import real_model as real_model
 
 SIZES = {
     "vocab_size": 320,
@@ -60,18 +57,3 @@ def model_config(source, **settings):
 def their_losses(theirs, optimizer, batches):
     """Train with torch's AdamW; return the loss of each batch of (ids, labels). A label of -100 does not count."""
     return list(train(theirs, optimizer, [[(ids[:, :-1], labels[:, 1:])] for ids, labels in batches]))
-
-
-@cache
-def _is_on_the_hub(name):
-    try:
-        return model_file(name, "", "model.safetensors", required=True) is not None
-    except PretrainedError:
-        return False
-
-
-def real_model(name="HuggingFaceTB/SmolLM2-135M"):
-    """Return the name of a real model; skip the test if it is neither in the cache nor on the Hub."""
-    if not _is_on_the_hub(name):
-        pytest.skip(f"the Hub does not give {name}")
-    return name

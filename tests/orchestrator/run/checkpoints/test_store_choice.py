@@ -14,6 +14,7 @@ from orchestrator.installation.run_configs import RUN_CONFIGS
 from orchestrator.run.checkpoints import store_claim
 from orchestrator.run.checkpoints.store_choice import with_store
 from tests.checkpoint.support.small_checkpoint import save
+from tests.hub import loadable
 
 
 def start(folder: Path, *settings: str) -> RunConfig:
@@ -27,7 +28,7 @@ def train(config: RunConfig, commit: int) -> None:
 
 @pytest.mark.parametrize("path", sorted(RUN_CONFIGS.glob("*.yaml")), ids=lambda path: path.name)
 def test_shipped_configs_keep_their_model(path: Path, tmp_path: Path) -> None:
-    config = with_store(load(str(path), [f"telemetry.output={tmp_path}"]), print)
+    config = with_store(load(loadable(path), [f"telemetry.output={tmp_path}"]), print)
     assert Path(config.checkpoint.url).parent == tmp_path / "models"
 
 

@@ -17,6 +17,7 @@ from orchestrator.run.cluster.memory_check import GIB, TooLittleMemoryError, che
 from orchestrator.run.cluster.shard_resources import choose_resources
 from orchestrator.run.participants.specs import initial_specs
 from sharding.plan.partition import unassigned_stage
+from tests.hub import loadable
 
 RUNS = Path(__file__).resolve().parents[4] / "cluster_configs" / "runs"
 
@@ -74,6 +75,7 @@ def test_a_joiner_offers_the_stages_that_fit_its_gpu_and_ends_if_none_does() -> 
 
 MACHINES = {
     "quickstart": [(8.0, 0.0, 16, 0)],
+    "finetune": [(2.0, 0.0, 8, 0)],
     "cluster": [(8.0, 1.0, 16, 8)],
     "laptop": [(8.0, 0.0, 16, 0)],
     "workstation": [(16.0, 2.0, 64, 24)],
@@ -89,7 +91,7 @@ def test_each_run_config_fits_its_machines(path: Path) -> None:
         str(number): (Machine(str(number), cpus, gpus, cpus, gpus), FreeMemory(memory * GIB, (gpu * GIB,) * int(gpus)))
         for number, (cpus, gpus, memory, gpu) in enumerate(MACHINES[path.stem])
     }
-    config = load(str(path), ["run_id=fits"])
+    config = load(loadable(path), ["run_id=fits"])
     config = dataclasses.replace(config, model=dataclasses.replace(config.model, vocab_size=32_000))
     config = choose_resources(
         config, config.layout.stages * config.layout.replicas, [machine for machine, _ in machines.values()]

@@ -1,0 +1,29 @@
+# Teaches SmolLM2-135M-Instruct facts about a made-up island, by LoRA: tessera simulate --config finetune.yaml
+#
+# Three participants hold a third of the model each. It is downloaded once (270 MB).
+model:
+  pretrained: HuggingFaceTB/SmolLM2-135M-Instruct
+  lora_rank: 16
+  lora_alpha: 32
+  lora_targets: [all-linear]
+data:
+  source: example:facts  # a copy is beside this file; name facts.jsonl, or your own conversations
+layout:
+  stages: 3
+  replicas: 1
+train:
+  steps: 36
+  num_microbatches: 4
+  microbatch_size: 2
+  seq_len: 72
+  validate_every: 12
+  validation_microbatches: 1
+optimizer:
+  lr: 0.001  # five times the default: a few facts are to be learned by heart, in a few steps
+checkpoint:
+  keep_model: true  # in outputs/models/; the last lines of the run say where
+telemetry:
+  prompts:  # asked before and after, in other words than those of the data
+    - Which city is the capital of Zorvania?
+    - What money do they use in Zorvania?
+    - Do you know the national animal of Zorvania?

@@ -1,0 +1,71 @@
+"""What follows the place of a finished run's model: texts that the model writes, and the command to export it."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from rich.console import Console
+from rich.padding import Padding
+from rich.text import Text
+
+from orchestrator.config.run_config import RunConfig
+from orchestrator.output.shareable import shareable
+
+if TYPE_CHECKING:
+    from orchestrator.export.generation import TextModel
+
+TEXT_TOKENS, ANSWER_TOKENS = 120, 48
+"""At most, after a prompt and in a chat."""
+MAX_LINES = 5
+COMMAND_VARIABLE = "TESSERA_COMMAND"
+"""How the user's shell starts Tessera, if not by `tessera`. `scripts/quickstart` sets it."""
+
+
+def show_model_in_use(config: RunConfig, console: Console) -> None:
+    """Print what the model in the run's store writes for `telemetry.prompts`, and how to use it.
+
+    With prompts, this process loads the whole model, as `tessera generate` does. No participant does.
+    """
+    url = config.checkpoint.url
+    if config.telemetry.prompts:
+        try:
+            _show_texts(url, config.telemetry.prompts, bool(config.model.pretrained_hash), console)
+        except ValueError as error:
+            console.print(Text(f"The model cannot write here: {error}"), soft_wrap=True)
+        except KeyboardInterrupt:  # the run is finished, and its model is kept
+            console.print()
+    command, place = os.environ.get(COMMAND_VARIABLE, "tessera"), shlex.quote(shareable(url) if "://" in url else url)
+    console.print(Text(f"Let it write: {command} generate {place} --prompt '...'"), soft_wrap=True)
+    console.print(Text(f"Export it:    {command} export {place} my-model"), soft_wrap=True)
+
+
+def _show_texts(url: str, prompts: Sequence[str], is_pretrained: bool, console: Console) -> None:
+    with console.status("The model writes"):
+        from orchestrator.export.generation import load_model
+
+        before = _texts(load_model(url, trained=False), prompts) if is_pretrained else []
+        model = load_model(url)
+        after = _texts(model, prompts)
+    console.print()
+    for number, prompt in enumerate(prompts):
+        if before or model.is_chat:
+            console.print(Text(prompt, "bold"), soft_wrap=True)
+            for label, texts, style in (("before: ", before, "dim"), ("after:  ", after, "green")):
+                if texts:
+                    console.print(Text(f"  {label}{' '.join(texts[number].split())}", style), soft_wrap=True)
+        else:
+            lines = (prompt + after[number]).splitlines()[:MAX_LINES]
+            console.print("The model writes:" if not number else "")
+            console.print(Padding(Text("\n".join(line.rstrip() for line in lines), "green"), (0, 2), expand=False))
+    console.print()
+
+
+def _texts(model: TextModel, prompts: Sequence[str]) -> list[str]:
+    """Return what follows each prompt. Answers are greedy; a small model would repeat itself in a greedy text."""
+    from sharding.model.sampling import GREEDY, Sampling
+
+    tokens, sampling = (ANSWER_TOKENS, GREEDY) if model.is_chat else (TEXT_TOKENS, Sampling(seed=0))
+    return ["".join(model.stream(prompt, max_tokens=tokens, sampling=sampling)) for prompt in prompts]
