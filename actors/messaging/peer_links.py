@@ -124,7 +124,8 @@ class PeerLinks:
         peers = {m.peer_id: Peer(m.peer_id, m.name, m.address) for m in self._gossip.view.members if m.takes_part}
         before, self._peers = self._peers, peers
         on_standby = self._transport.set_members(peers)
-        for peer_id in sorted(peer for peer in self._up if peers.get(peer) != before.get(peer)):
+        replaced = {peer for peer, old in before.items() if peer not in peers or not peers[peer].keeps_link_of(old)}
+        for peer_id in sorted(self._up & (replaced | (peers.keys() - before.keys()))):
             self.down(peer_id, "its address has changed" if peer_id in peers else "it is not in the view any more")
         for peer_id in on_standby:
             if peer_id not in self._up and peer_id in self._peers:

@@ -106,6 +106,10 @@ class MeshActor:
         """Return host:port; empty before it listens."""
         return str(self._call(self._process.address))
 
+    def listen_in_lan(self) -> str:
+        """Let other machines connect, for a ticket; see `ParticipantProcess.listen_in_lan`."""
+        return str(self._wait(self._process.listen_in_lan()))
+
     def leave(self, reason: str) -> None:
         """Finish the work under way, leave the committed view, and then the mesh."""
         self._call(lambda: self._process.leave(reason))

@@ -38,17 +38,17 @@ from actors.participant.process_lifetime import CHECK_INTERVAL_S, ProcessLifetim
 from actors.participant.processor_watch import INTERVAL_S, ProcessorWatch, read_times
 from actors.participant.runtime import Endpoint, ParticipantRuntime
 from actors.participant.storage.participant_folder import ParticipantFolder
-from actors.run_events.participant import RoomAwaited, StateInDoubt
+from actors.run_events.participant import AddressChanged, RoomAwaited, StateInDoubt
 from actors.run_events.storage import ReportNotWritten
 from actors.shards.free_memory import free_memory
 from actors.shards.memory_fit import stage_capacity
 from actors.shards.ray_group import RayShardGroup
 from actors.shards.shard_room import ShardRoom
 from actors.steps.consensus.membership_messages import RemoveVoters
-from actors.transport.connections.address import is_loopback, is_wildcard, join_address, split_address
+from actors.transport.connections.address import is_loopback, is_wildcard, join_address, on_loopback, split_address
 from actors.transport.connections.messages import Renewal
 from actors.transport.connections.profile import PROFILES
-from actors.transport.connections.sockets import own_addresses
+from actors.transport.connections.sockets import lan_host, own_addresses
 from actors.transport.emulation.shaping import Shape
 from actors.transport.relay.budget import RelayBudget
 from actors.transport.security.credentials import RunCrypto
@@ -100,6 +100,11 @@ class ParticipantProcess:
         self._tcp: TcpTransport | None = None
         self._lan_address = ("", 0)
         """Host and port at which its local network reaches it."""
+        self._waits_for_ticket = False
+        """It has begun on loopback only because nobody has asked for another address."""
+        self._added: dict[str, str] = {}
+        """Host -> `host:port` at which it listens beside loopback."""
+        self._adding = asyncio.Lock()
         relay_mbps = 0.0 if spec.address.advertised_host == NOWHERE else spec.relay_mbps
         self._own_mbps, relay_mbps = spec.limits.divide_uplink(relay_mbps)
         self._relay_budget = RelayBudget(relay_mbps * 125e3, spec.relay_gb_per_day * 1e9)
@@ -163,7 +168,7 @@ class ParticipantProcess:
         node_host = ray.util.get_node_ip_address()
         is_open = spec.address.expects_other_machines or spec.lan_discovery or spec.rendezvous
         if is_open and is_loopback(node_host):  # a Ray cluster that was started for this run
-            node_host = own_addresses().get("IPv4", node_host)
+            node_host = lan_host() or node_host
         host = node_host if spec.address.host == AUTO else spec.address.host
         try:
             bound = await self._listen_at(host, transport)
@@ -178,7 +183,39 @@ class ParticipantProcess:
         transport.gossip.speed_tests.allowed = not (spec.limits.up_mbps or spec.limits.gb_per_day)
         transport.on_renewal, self._tcp = self._take_renewal, transport
         transport.relayed.hidden = not self._endpoint.address
-        return self._endpoint.address
+        self._waits_for_ticket = is_loopback(host) and spec.address.host == spec.address.advertised_host == AUTO
+        if self._folder.was_in_lan:
+            await self.listen_in_lan()
+        return self.address()
+
+    async def listen_in_lan(self) -> str:
+        """Listen at the machine's address beside loopback, and publish it; return that `host:port`.
+
+        Returns an empty text and changes nothing if a setting or the Ray cluster has chosen the address, or if the
+        machine has only loopback.
+        """
+        if not self._waits_for_ticket or not (host := lan_host() or own_addresses().get("IPv6")):
+            return ""
+        async with self._adding:
+            if host not in self._added:
+                try:
+                    self._added[host] = await self._listen_beside_loopback(host)
+                except OSError as error:
+                    log.warning("%s cannot listen at %s: %s", self._spec.name, host, error)
+                    return ""
+        if (address := self._added[host]) != self.address():
+            self._endpoint = dataclasses.replace(_opened(self._endpoint), address=address)
+            self._folder.save_in_lan()
+            if self._runtime is not None:
+                self._runtime.gossip.update(addresses=(f"tcp:{address}",))
+                self._log.add(AddressChanged(self._spec.name, address))
+        return address
+
+    async def _listen_beside_loopback(self, host: str) -> str:
+        """Use the same port if it is free there, so that a ticket is still right after a restart."""
+        with contextlib.suppress(OSError):
+            return await _opened(self._tcp).listen(host, self._lan_address[1])
+        return await _opened(self._tcp).listen(host, 0)
 
     async def _listen_at(self, host: str, transport: MeshTransport) -> str:
         """Listen at the port of the process before, if it is free: after a restart of all, others know no other one."""
@@ -193,6 +230,8 @@ class ParticipantProcess:
 
     async def start(self, bootstrap: list[str]) -> None:
         """Find the mesh through these addresses, and take part; the shards are built in the background."""
+        if not all(map(on_loopback, bootstrap)):  # before its first record, so that no guest sees a loopback address
+            await self.listen_in_lan()
         identity, endpoint, scratch = _opened(self._identity), _opened(self._endpoint), self._folder.scratch
         spec = self._spec
         room = ShardRoom(spec.actor_name, spec.needs)
@@ -204,7 +243,8 @@ class ParticipantProcess:
         runtime = self._runtime = ParticipantRuntime(
             self._spec, endpoint, crypto, self._log, make_shards, broken=self._restart, capacity=capacity
         )
-        _opened(self._tcp).gossip.outside = follow_address(endpoint.address, runtime.gossip, self._log.add)
+        if not self._waits_for_ticket:  # otherwise it listens at single addresses, and could not follow to another one
+            _opened(self._tcp).gossip.outside = follow_address(endpoint.address, runtime.gossip, self._log.add)
         runtime.start(tuple(bootstrap))
         self._tasks.append(asyncio.create_task(self._watch(runtime)))
         self._tasks.append(asyncio.create_task(self._watch_processors(runtime)))
@@ -212,6 +252,8 @@ class ParticipantProcess:
         self._tasks.append(
             asyncio.create_task(keep_claim(self._spec, lambda: self._driver_is_gone and runtime.keeps_report))
         )
+        if self._waits_for_ticket:
+            self._tasks.append(asyncio.create_task(self._follow_into_lan(runtime)))
         if self._spec.preemption_notice != "none":
             self._tasks.append(asyncio.create_task(self._leave_on_notice()))
         allowance = Allowance(spec.limits, self._folder.path.parent)
@@ -222,6 +264,12 @@ class ParticipantProcess:
         if spec.rendezvous:
             file = Rendezvous(spec.rendezvous, spec.run_id)
             self._tasks.append(asyncio.create_task(keep_rendezvous(file, runtime.gossip, spec.name, self._log.add)))
+
+    async def _follow_into_lan(self, runtime: ParticipantRuntime) -> None:
+        """Listen in the local network once another member does: this one may have been away when a ticket was made."""
+        while all(on_loopback(one.address) for one in runtime.gossip.view.members if one.address):  # noqa: ASYNC110
+            await asyncio.sleep(CHECK_INTERVAL_S)
+        await self.listen_in_lan()
 
     def _restart(self, why: StateInDoubt) -> None:
         """Restart after the driver has had time to learn the reason."""

@@ -48,10 +48,12 @@ class LinkTable:
         return self._loop.time() - max(lane.heard_at for lane in self.links[peer_id].lanes.values())
 
     def set_members(self, members: Mapping[str, Peer]) -> list[str]:
-        """See `base.Transport.set_members`. A changed address replaces the link."""
+        """See `base.Transport.set_members`. A changed address replaces the link, unless it was on loopback."""
         self.members = dict(members)
         for peer_id, link in list(self.links.items()):
-            if members.get(peer_id) != link.peer:
+            if peer_id in members and members[peer_id].keeps_link_of(link.peer):
+                link.peer = members[peer_id]
+            else:
                 self._close(self.links.pop(peer_id), "the peer is not a member")
         for peer_id, peer in members.items():
             if peer_id != self.own_id and peer_id not in self.links:

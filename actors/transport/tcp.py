@@ -175,20 +175,22 @@ class TcpTransport:
         return tuple(link.info() for link in self._links.values())
 
     async def listen(self, host: str, port: int) -> str:
-        """Accept connections. Raises OSError if the address cannot be bound."""
-        assert self._acceptor is None, "the transport listens already"
+        """Accept connections; each call adds an address. Raises OSError if it cannot be bound."""
         buffer = self._shaper.socket_buffer if self._shaper is not None else None
         listener = await open_listener(host, port, buffer)
-        self._acceptor = Acceptor(
-            listener,
-            self.tls.server,
-            self._new_connection,
-            self.profile.handshake_s,
-            self._refusals,
-            buffer,
-            self.relayed.forwarding.take,
-        )
-        self.relayed.adopt = self._acceptor.adopt
+        if self._acceptor is None:
+            self._acceptor = Acceptor(
+                listener,
+                self.tls.server,
+                self._new_connection,
+                self.profile.handshake_s,
+                self._refusals,
+                buffer,
+                self.relayed.forwarding.take,
+            )
+            self.relayed.adopt = self._acceptor.adopt
+        else:
+            self._acceptor.add(listener)
         bound = listener.getsockname()
         return join_address(bound[0], bound[1])
 

@@ -85,15 +85,24 @@ class RunConnection:
 
     def processor_waits(self) -> dict[str, float]:
         """Return `MeshStatus.processor_waits`. Each participant knows only its own."""
+        waits = self._ask_all("processor_wait", SHORT_ANSWER_S)
+        return {name: round(share, 2) for name, share in sorted(waits.items()) if share}
+
+    def listen_in_lan(self) -> dict[str, str]:
+        """Let participants that are on loopback by default listen for other machines; return name -> `host:port`."""
+        return {name: address for name, address in self._ask_all("listen_in_lan", ANSWER_S).items() if address}
+
+    def _ask_all(self, method: str, timeout_s: float) -> dict[str, Any]:
+        """Return name -> answer of those that answer in time. Participants of an older release may lack the method."""
         import ray
 
-        actors = self.actors().items()  # those of release 0.1 do not measure it
-        names = {actor.processor_wait.remote(): name for name, actor in actors if hasattr(actor, "processor_wait")}
-        waits = {}
-        for call in ray.wait(list(names), num_returns=len(names), timeout=SHORT_ANSWER_S)[0] if names else ():
+        actors = self.actors().items()
+        names = {getattr(actor, method).remote(): name for name, actor in actors if hasattr(actor, method)}
+        answers = {}
+        for call in ray.wait(list(names), num_returns=len(names), timeout=timeout_s)[0] if names else ():
             with contextlib.suppress(ray.exceptions.RayError):
-                waits[names[call]] = ray.get(call)
-        return {name: round(share, 2) for name, share in sorted(waits.items()) if share}
+                answers[names[call]] = ray.get(call)
+        return answers
 
     def actors(self) -> dict[str, Any]:
         """Return the mesh actors of the run's participants by name, sorted, without those that have ended.

@@ -12,7 +12,7 @@ from actors.interface.spec import ParticipantSpec
 from actors.participant.storage.state_dir import folder_of
 from checkpoint.storage.file_lock import FileLock
 
-LOCK, PORT, SCRATCH = "lock", "port", "scratch"
+LOCK, PORT, IN_LAN, SCRATCH = "lock", "port", "in-lan", "scratch"
 """Names in the folder."""
 MAX_LOCK_TRIES, LOCK_INTERVAL_S = 40, 0.5
 """Tries to lock the folder, and the time between them: an earlier process has 20 s to end. With less, restarts fail
@@ -78,6 +78,16 @@ class ParticipantFolder:
         """Save the port for the next process, if the disk allows."""
         with contextlib.suppress(OSError):
             (self.path / PORT).write_text(str(port))
+
+    @property
+    def was_in_lan(self) -> bool:
+        """Whether a process before has begun on loopback, and then listened in the local network, too."""
+        return (self.path / IN_LAN).exists()
+
+    def save_in_lan(self) -> None:
+        """Let the next process listen in the local network from its start, if the disk allows."""
+        with contextlib.suppress(OSError):
+            (self.path / IN_LAN).touch()
 
     def remove(self) -> None:
         """Delete what is not needed after the run, unless another process uses the folder."""

@@ -80,7 +80,7 @@ class Acceptor:
         relay: Callable[[socket.socket, str], Coroutine[Any, Any, None]],
     ) -> None:
         self._relay = relay
-        self._listener, self._context, self._factory = listener, context, factory
+        self._context, self._factory = context, factory
         self._handshake_s, self._refusals, self._buffer = handshake_s, refusals, buffer
         self._members = MemberSources()
         self._connects = FairRate(CONNECTS_PER_S, self._members)
@@ -89,32 +89,43 @@ class Acceptor:
         self._shaking = FairPlaces[_Incoming](MAX_HANDSHAKES, self._members)
         self._open: set[_Incoming] = set()
         self._loop = asyncio.get_running_loop()
-        self._retry: asyncio.TimerHandle | None = None
+        self._listeners: list[socket.socket] = []
+        self._retries: dict[socket.socket, asyncio.TimerHandle] = {}
+        self.add(listener)
+
+    def add(self, listener: socket.socket) -> None:
+        """Accept from one more listening socket, within the same limits."""
+        self._listeners.append(listener)
+        self._watch(listener)
+
+    def _watch(self, listener: socket.socket) -> None:
         # Not loop.sock_accept: cancelling it may drop a socket that was accepted in the same turn.
-        self._loop.add_reader(listener, self._accept)
+        self._loop.add_reader(listener, self._accept, listener)
 
     async def close(self) -> None:
         """Stop accepting, and end running handshakes."""
-        self._loop.remove_reader(self._listener)
-        if self._retry is not None:
-            self._retry.cancel()
+        for listener in self._listeners:
+            self._loop.remove_reader(listener)
+        for retry in self._retries.values():
+            retry.cancel()
         tasks = [incoming.task for incoming in self._open if incoming.task is not None]
         for incoming in list(self._open):
             self._end(incoming)
         await asyncio.gather(*tasks, return_exceptions=True)
-        self._listener.close()
+        for listener in self._listeners:
+            listener.close()
 
-    def _accept(self) -> None:
+    def _accept(self, listener: socket.socket) -> None:
         """Accept connections that wait."""
         for _ in range(MAX_ACCEPTED):
             try:
-                sock, address = self._listener.accept()
+                sock, address = listener.accept()
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
             except OSError as error:  # out of file descriptors: retrying at once would only use the processor
                 self._refusals.count("accept", f"cannot accept a connection: {error}")
-                self._loop.remove_reader(self._listener)
-                self._retry = self._loop.call_later(_RETRY_S, self._loop.add_reader, self._listener, self._accept)
+                self._loop.remove_reader(listener)
+                self._retries[listener] = self._loop.call_later(_RETRY_S, self._watch, listener)
                 return
             source = source_of(address[0])
             if self._connects.take(source, self._loop.time()):

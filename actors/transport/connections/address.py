@@ -73,6 +73,13 @@ def is_loopback(host: str) -> bool:
     return ip.is_loopback
 
 
+def on_loopback(address: str) -> bool:
+    """Whether `host:port` reaches only the machine itself; False for any other text."""
+    with contextlib.suppress(ValueError):
+        return is_loopback(split_address(address)[0])
+    return False
+
+
 def check_reachable(hosts: Iterable[str]) -> None:
     """Check that participants at these hosts can connect to each other, as far as their addresses show it.
 

@@ -12,9 +12,10 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVar
 
+import psutil
 from aiohappyeyeballs import AddrInfoType, start_connection
 
-from actors.transport.connections.address import join_address, split_address
+from actors.transport.connections.address import is_loopback, join_address, split_address
 from actors.transport.connections.connection import SHUTDOWN_S
 
 HEAD_START_S = 0.25
@@ -114,6 +115,16 @@ def source_address(host: str) -> str | None:
 def own_addresses() -> dict[str, str]:
     """Return the address from which this machine reaches the internet, for IPv4 and IPv6 if it has them."""
     return {name: address for name, host in _ANYWHERE.items() if (address := source_address(host))}
+
+
+def lan_host() -> str | None:
+    """Return this machine's IPv4 address in its network, also without a router; None if it has none. Sends nothing."""
+    if routed := source_address(_ANYWHERE["IPv4"]):
+        return routed
+    up = {name for name, state in psutil.net_if_stats().items() if state.isup}
+    addresses = (one for name, found in psutil.net_if_addrs().items() if name in up for one in found)
+    hosts = (one.address for one in addresses if one.family == socket.AF_INET)
+    return next((host for host in hosts if not is_loopback(host)), None)
 
 
 def share_port(sock: socket.socket, local: tuple[str, int]) -> None:

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import secrets
 import sys
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
 import yaml
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 
 from actors.interface.status import MeshStatus
-from actors.transport.connections.address import is_loopback, split_address
+from actors.transport.connections.address import on_loopback, split_address
+from actors.transport.connections.sockets import lan_host
 from actors.transport.security.delegate import Delegate
 from actors.transport.security.identity import DAYS, Owner
 from actors.transport.security.vouchers import Voucher
@@ -47,6 +48,10 @@ def print_ticket(run_id: str, address: str, owner: str, days: int, machines: int
         status = connection.status()
         found = _issuer(connection.run_id, owner, delegate)
         config_text = _config_text(connection)
+        in_lan = connection.listen_in_lan()
+    if in_lan:
+        hosts = ", ".join(sorted({split_address(one)[0] for one in in_lan.values()}))
+        sys.stderr.write(f"Until the run ends, its participants also listen at {hosts}, for other machines.\n")
     taken = {one.name for one in status.participants}
     config = yaml.safe_load(config_text)
     group = secrets.token_hex(8) if machines > 1 else ""
@@ -57,7 +62,7 @@ def print_ticket(run_id: str, address: str, owner: str, days: int, machines: int
             name,
             shared_settings(config_text),
             RunData(config["data"]["fingerprint"], config["model"]["vocab_size"], config["data"]["tokenizer_hash"]),
-            _addresses(status),
+            _addresses(status, in_lan),
             x509.load_pem_x509_certificate(found.ca_pem).public_bytes(serialization.Encoding.DER),
             Voucher.issue(found, name, connection.run_id, days, group),
             status.view_decision,
@@ -94,14 +99,16 @@ def _new_name(run_id: str, taken: Collection[str], prefix: str = "") -> str:
             return prefix + name
 
 
-def _addresses(status: MeshStatus) -> tuple[tuple[str, str], ...]:
-    """Return participants that can be reached, of different stages first."""
+def _addresses(status: MeshStatus, in_lan: Mapping[str, str]) -> tuple[tuple[str, str], ...]:
+    """Return participants that can be reached, of different stages first. `in_lan`: addresses newer than the status."""
     present = [one for one in status.participants if one.state == "active" and one.address]
+    if in_lan:  # without those that have not answered: the guest would dial its own loopback
+        present = [one for one in present if one.name in in_lan or not on_loopback(one.address)]
     seen: dict[int, int] = {}
     order = []
     for one in present:
         seen[one.stage] = seen.get(one.stage, 0) + 1
-        order.append((seen[one.stage], one.stage, one.name, one.address))
+        order.append((seen[one.stage], one.stage, one.name, in_lan.get(one.name, one.address)))
     if not order:
         raise ConfigError(f"Run {status.run_id} has no participant yet that others could join. Try again in a minute.")
     return tuple((name, address) for _, _, name, address in sorted(order)[:MAX_ADDRESSES])
@@ -113,11 +120,9 @@ def _explain(ticket: Ticket, profile: str) -> None:
         f"Whoever runs this command first joins run {ticket.run_id} as {ticket.name}. It works once, until "
         f"{ticket.voucher.expiry:%Y-%m-%d}. Send it like a password."
     ]
-    if all(is_loopback(split_address(address)[0]) for _, address in ticket.addresses):
-        lines.append(
-            "The participants of this run listen on this machine only, so the command works only here. For other "
-            "machines, start the run with mesh.listen=0.0.0.0."
-        )
+    if all(on_loopback(address) for _, address in ticket.addresses):
+        why = "See mesh.listen." if lan_host() else "This machine is in no network."
+        lines.append(f"The participants of this run listen on this machine only, so the command works only here. {why}")
     elif profile != "wan":
         lines.append("This run has the timeouts of a local network. For the internet, start it with mesh.profile=wan.")
     sys.stderr.write("\n".join(lines) + "\n")
