@@ -46,11 +46,14 @@ class ReadAhead:
     Args:
         fetch: reads and verifies a block range.
         sources: all sources in the order in which `pieces` will be called.
+        request_bytes: size of a read request at most; 0 for MAX_READ_BYTES.
     """
 
-    def __init__(self, fetch: Callable[[BlockRange], bytes], sources: Sequence[ReadSource]) -> None:
+    def __init__(
+        self, fetch: Callable[[BlockRange], bytes], sources: Sequence[ReadSource], request_bytes: int = 0
+    ) -> None:
         self._fetch = fetch
-        self._order = _plan(sources)
+        self._order = _plan(sources, request_bytes or MAX_READ_BYTES)
         self._at = {
             (id(one.index), one.file, block): i
             for i, one in enumerate(self._order)
@@ -82,7 +85,7 @@ class ReadAhead:
         return self._futures[number].result()
 
 
-def _plan(sources: Sequence[ReadSource]) -> list[BlockRange]:
+def _plan(sources: Sequence[ReadSource], request_bytes: int) -> list[BlockRange]:
     """Return the needed blocks, joined into ranges, with the files in the order in which they are first needed."""
     needed: dict[tuple[int, int], tuple[PartIndex, set[int]]] = {}
     for source in sources:
@@ -91,7 +94,7 @@ def _plan(sources: Sequence[ReadSource]) -> list[BlockRange]:
         blocks.update(range(source.start // size, -(-source.stop // size)))
     ranges: list[BlockRange] = []
     for (_, file), (index, wanted) in needed.items():
-        most = max(1, MAX_READ_BYTES // index.block_bytes)
+        most = max(1, request_bytes // index.block_bytes)
         for block in sorted(wanted):
             last = ranges[-1] if ranges else None
             joins = last is not None and last.index is index and last.file == file and last.stop == block

@@ -18,7 +18,7 @@ from checkpoint.format.part_index import Entry, PartIndex
 from checkpoint.format.slices import DTYPE_BYTES, SliceLike, TensorSlice, coverage_error, narrow
 from checkpoint.format.tensor_entry import empty, fill
 from checkpoint.load import load_index
-from checkpoint.read_ahead import BlockRange, ReadAhead, ReadSource
+from checkpoint.read_ahead import MAX_READ_BYTES, BlockRange, ReadAhead, ReadSource
 from checkpoint.storage.store import Store
 from checkpoint.verify import read_blocks
 
@@ -128,11 +128,15 @@ class Reader:
             blocks.close()
 
     def read_arrays(self, wanted: Sequence[TensorSlice]) -> Generator[npt.NDArray[Any]]:
-        """Yield the values of slices as `read` does, but without torch. numpy must have their type."""
+        """Yield the values of slices as `read` does, but without torch. numpy must have their type.
+
+        No request is much larger than the largest slice, so small slices need little memory.
+        """
         import numpy as np
 
         sources = [self._sources(one) for one in wanted]
-        with closing(ReadAhead(self._fetch, [source for found in sources for source in found])) as blocks:
+        request_bytes = min(MAX_READ_BYTES, max((one.nbytes for one in wanted), default=0))
+        with closing(ReadAhead(self._fetch, [one for found in sources for one in found], request_bytes)) as blocks:
             for one, found in zip(wanted, sources, strict=True):
                 values = np.empty(one.sizes, one.dtype)
                 for source in found:

@@ -395,7 +395,7 @@ def _add_generate(commands: Subcommands) -> None:
     )
     generate.add_argument("--seed", type=int, metavar="N", help="repeat a text (default: another one each time)")
     form = generate.add_mutually_exclusive_group()
-    form.add_argument("--chat", action="store_true", help="use the chat template (default for a model that has one)")
+    form.add_argument("--chat", action="store_true", help="use the chat template (default if it has or learned one)")
     form.add_argument("--raw", action="store_true", help="continue the prompt as it is")
     generate.add_argument("--system", default="", metavar="TEXT", help="system message of the chat template")
     generate.add_argument("--before", action="store_true", help="use the pretrained model that the run started from")

@@ -16,6 +16,7 @@ from checkpoint.format.names import MANIFEST, CheckpointId
 from checkpoint.storage.store import Store
 from checkpoint.storage.urls import local_path
 from orchestrator.run.checkpoints.resume import choose_checkpoint
+from orchestrator.run.checkpoints.store_choice import MODELS
 
 HIDDEN = ".../"
 """Stands for the folders of an absolute path in reports and manifests."""
@@ -80,7 +81,7 @@ def _store_at(place: str) -> tuple[str, str]:
         raise NoCheckpointError("the folder of a checkpoint must keep its name, such as t0000-c0000000120.")
     if (folder := local_path(place)) is not None and not os.path.isdir(folder):
         raise NoCheckpointError("there is no such folder.")
-    raise NoCheckpointError("there is no checkpoint. Name the folder that the run had as checkpoint.url.")
+    raise NoCheckpointError("there is no checkpoint. Name the folder that the run printed at its end, after `Model:`.")
 
 
 def _store_of_run(place: str, content: bytes) -> tuple[str, str]:
@@ -90,9 +91,10 @@ def _store_of_run(place: str, content: bytes) -> tuple[str, str]:
     except (ValueError, LookupError, TypeError, RecursionError):
         raise NoCheckpointError(f"there is no checkpoint, and {REPORT} does not say where they are.") from None
     if not named:
-        raise NoCheckpointError("this run has not kept its model, because it had no checkpoint.url.")
+        raise NoCheckpointError("this run has not kept its model, because it had no checkpoint.url or keep_model.")
     path = local_path(named)
-    for url in [named] if path is None else nearby(path, place):
+    paths = () if path is None else (path, f"{MODELS}/{os.path.basename(path)}")
+    for url in [named] if path is None else [url for one in paths for url in nearby(one, place)]:
         store = Store.open(url)
         if any(_run_of(store, id) == run for id in checkpoint_ids(store)):
             return url, run

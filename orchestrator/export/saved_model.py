@@ -19,7 +19,7 @@ from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.export.base_model import base_name, end_ids, locate_base
 from orchestrator.export.places import Found, find_checkpoint
 from orchestrator.run.checkpoints.changed_settings import Settings, saved_settings
-from orchestrator.run.checkpoints.saved_tokenizer import load_tokenizer
+from orchestrator.run.checkpoints.saved_tokenizer import had_conversations, load_tokenizer
 from sharding.codecs.formats import TransformFormat
 from sharding.codecs.narrow_boundaries import model_boundaries
 from sharding.config import CodecConfig, LayoutConfig, ModelConfig
@@ -130,7 +130,7 @@ def _saved_model(found: Found, given_base: str) -> SavedModel:
         model_boundaries(model, codec, layout),
         seq_len,
         tokenizer,
-        tokenizer.has_own_template,
+        tokenizer.has_own_template or had_conversations(found.store, data),
         end_ids(base if base is not None and data.tokenizer == base.pretrained else None, tokenizer.stop_ids),
     )
 

@@ -21,6 +21,12 @@ from orchestrator.run.participants.names import participant_names, run_name
 from orchestrator.run.participants.specs import check_overrides, churn_schedule, fault_schedule
 from orchestrator.run.pretrained_start import pinned, start_lines
 from orchestrator.scenarios.churn import ChurnAction
+from sharding.codecs.narrow_boundaries import model_boundaries
+
+NO_PLAIN_LLAMA = (
+    "With `transform` above 6x, this model will be no plain Llama: its export has a modelling file, which transformers "
+    "loads with trust_remote_code=True. codec.name=quantized gives a plain one."
+)
 
 
 def resolve_config(config: RunConfig, console: Console | None = None) -> RunConfig:
@@ -38,7 +44,10 @@ def resolve_config(config: RunConfig, console: Console | None = None) -> RunConf
     started = participant_names(config.run_id, config.layout.stages * config.layout.replicas + joins)
     check_deepspeed(config.local)
     check_overrides(config, [member.name for member in invited] or started)
-    return resolve_data(config, console)
+    config = resolve_data(config, console)
+    if console is not None and model_boundaries(config.model, config.codec, config.layout):
+        console.print(NO_PLAIN_LLAMA, markup=False, highlight=False, soft_wrap=True)
+    return config
 
 
 def resolve_data(config: RunConfig, console: Console | None = None) -> RunConfig:

@@ -6,6 +6,7 @@ replaced: a run reads its settings and data, claims its folders, writes small ch
 
 from __future__ import annotations
 
+import argparse
 import shlex
 import shutil
 import subprocess
@@ -23,6 +24,7 @@ from orchestrator.cli import reference
 from orchestrator.cli.arguments import parse_arguments
 from orchestrator.cli.main import main
 from orchestrator.config.run_config import RunConfig
+from orchestrator.export.places import find_checkpoint
 from orchestrator.run import driver
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from tests.checkpoint.support.small_checkpoint import save
@@ -44,6 +46,12 @@ def train(config: RunConfig, folder: Path, command_line: str, terminal: int | No
     return 0
 
 
+def find_model(options: argparse.Namespace, console: Console) -> int:
+    """Find the checkpoint that a command would use. These small ones have no model."""
+    find_checkpoint(options.checkpoints, options.commit)
+    return 0
+
+
 @pytest.fixture(scope="module")
 def cache(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Tokenised corpora, for all pages."""
@@ -62,6 +70,8 @@ def reader(tmp_path: Path, cache: Path, monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setattr(driver, "_run", train)
     monkeypatch.setattr(reference, "run_reference", lambda *_, **__: None)
+    monkeypatch.setattr("orchestrator.cli.export.export_command", find_model)
+    monkeypatch.setattr("orchestrator.cli.generate.generate_command", find_model)
 
 
 def run(command: str) -> None:

@@ -25,11 +25,16 @@ def save_tokenizer(store: Store, config: RunConfig) -> None:
     """Write the run's tokenizer to its store; that of bytes has no file. Raises StoreError, DataError.
 
     A model's tokenizer has a second file, with its special tokens and chat template. A folder may have another
-    tokenizer already: its files get a number then.
+    tokenizer already: its files get a number then. Conversations leave the template that they were written with.
     """
-    if config.data.tokenizer == "bytes" or config.data.source == NO_CORPUS:
+    if config.data.source == NO_CORPUS or (config.data.tokenizer == "bytes" and not config.data.fingerprint):
         return
-    tokenizer = OpenTokens(config.data, config.train)().tokenizer
+    tokens = OpenTokens(config.data, config.train)()
+    tokenizer = tokens.tokenizer
+    if tokens.description.conversations is not None:
+        store.put(_template_file(tokens.fingerprint), ChatTokenizer(tokenizer).template.source.encode())
+    if config.data.tokenizer == "bytes":
+        return
     wanted = {FILE: tokenizer.dump().encode()}
     if tokenizer.settings:
         wanted[SETTINGS_FILE] = json.dumps(dict(tokenizer.settings), indent=2, sort_keys=True).encode()
@@ -41,6 +46,15 @@ def save_tokenizer(store: Store, config: RunConfig) -> None:
         store.delete(found.keys() - wanted.keys())
     for name, content in wanted.items():
         store.put(name, content)
+
+
+def had_conversations(store: Store, data: DataConfig) -> bool:
+    """Whether the run with this section in its checkpoint has trained on conversations. Raises StoreError."""
+    return data.fingerprint.isalnum() and store.exists(_template_file(data.fingerprint))
+
+
+def _template_file(fingerprint: str) -> str:
+    return f"conversations-{fingerprint}.jinja"
 
 
 def load_tokenizer(store: Store, data: DataConfig) -> ChatTokenizer:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 from collections import Counter
+from pathlib import Path
 
 import pytest
 import torch
@@ -74,6 +76,19 @@ def test_a_chat_is_answered_as_by_transformers_before_and_after_the_training(cap
         assert written(capsys, *source, *options, "--system", "Be brief.").out == expected(folder, ids)
     raw = written(capsys, "kept", *options, "--raw").out
     assert raw == expected("out", tokenizer("Who hides?").input_ids) != written(capsys, "kept", *options).out
+
+
+def test_a_model_that_learned_conversations_gets_their_template(capsys):
+    rows = [{"prompt": f"{number}?", "completion": "Yes"} for number in range(60)]
+    Path("talk.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    train(*SMALL, "data.source=talk.jsonl", "train.seq_len=64")
+    options = ("kept", "--prompt=7?", "--seed=0")
+    assert written(capsys, *options) == written(capsys, *options, "--chat") != written(capsys, *options, "--raw")
+    assert main(["export", "kept", "out"]) == 0
+    turns, tokenizer = [{"role": "user", "content": "7?"}], transformers.AutoTokenizer.from_pretrained("out")
+    assert tokenizer.apply_chat_template(turns, add_generation_prompt=True).input_ids == list(
+        b"User:\n7?\nAssistant:\n"
+    )
 
 
 def test_a_seed_repeats_a_text_and_an_end_token_ends_it(capsys):
