@@ -46,6 +46,8 @@ def export_command(options: argparse.Namespace, console: Console) -> int:
             f"Wrote the {what} of step {saved.manifest.id.commit:,} to {folder}: {count(written.parameters)} "
             f"parameters in {written.dtype}, {size(written.nbytes)}."
         )
+        if saved.model.pretrained and saved.base is None:
+            say("The base model was not found, so only the tokenizer's end tokens are known. --base names its folder.")
         loader = "peft.AutoPeftModelForCausalLM" if options.adapter else "transformers.AutoModelForCausalLM"
         trust = ", trust_remote_code=True" if saved.boundaries else ""
         say(f"Load it with {loader}.from_pretrained({str(folder)!r}{trust})")

@@ -168,6 +168,14 @@ def test_the_base_model_is_found_on_the_machine_that_trained_or_is_named(capsys)
     assert tensors("again") == tensors("out")
 
 
+def test_a_model_that_was_trained_in_full_needs_no_base(capsys):
+    run = train(f"model.pretrained={base_model('qwen3')}")
+    shutil.rmtree("base")
+    assert main(["export", "kept", "out"]) == 0
+    assert "base model was not found" in capsys.readouterr().out
+    assert_same_logits(loaded("out"), run)
+
+
 def test_a_checkpoint_is_named_in_many_ways_and_a_damaged_one_is_passed_over(capsys):
     for steps in (1, 2):
         train(*SMALL, steps=steps)

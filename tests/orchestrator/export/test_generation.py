@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import io
 import json
 from collections import Counter
 from pathlib import Path
@@ -91,10 +92,12 @@ def test_a_model_that_learned_conversations_gets_their_template(capsys):
     )
 
 
-def test_a_seed_repeats_a_text_and_an_end_token_ends_it(capsys):
+def test_a_seed_repeats_a_text_and_an_end_token_ends_it(capsys, monkeypatch):
     train(*SMALL)
     first, again, other = (written(capsys, "kept", "--prompt=The", f"--seed={seed}") for seed in (1, 1, 2))
     assert first.out == again.out != other.out
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"\xef\xbb\xbfThe\r\n")))
+    assert written(capsys, "kept", "--prompt=-", "--seed=1") == first
     assert "Stopped after 21 tokens" in first.err  # it was trained on 24
     model = load_model("kept")
     assert "".join(model.stream("The", sampling=Sampling(seed=1))).strip() == first.out.strip()
