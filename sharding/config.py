@@ -138,9 +138,9 @@ class CodecConfig:
     """How activations and their gradients travel between stages."""
 
     name: Literal["dense", "quantized", "transform"] = "quantized"
-    """`quantized`: as integers of 8 or 4 bits. `transform`: far fewer bytes, but the boundaries become a part of the
-    model; see docs/codecs.md. `dense`: all values. With mesh.profile=wan and a hidden size of 256 or more, the default
-    is `transform`, unless this section has another setting than `ratio`."""
+    """`quantized`: as integers of 8 or 4 bits. `transform`: far fewer bytes; above 6x, the boundaries become a part of
+    a new model, see docs/codecs.md. `dense`: all values. For a new model with mesh.profile=wan and a hidden size of 256
+    or more, the default is `transform`, unless this section has another setting than `ratio`."""
     forward: Literal["int8", "int4"] = "int8"
     """`quantized`: type of activations. int4 needs half the bytes, but the model learns less from each token."""
     backward: Literal["int8", "int4"] = "int8"
@@ -149,12 +149,18 @@ class CodecConfig:
     """`quantized`: neighbouring values that share a range and an offset, 3 bytes together. Smaller blocks are more
     accurate."""
     ratio: Annotated[float, Interval(ge=4, le=1000)] = 16.0
-    """`transform`: how many times fewer bytes than with bf16, in both directions together."""
+    """`transform`: how many times fewer bytes than with bf16, in both directions together. With model.pretrained, the
+    default is 4; more needs a calibration, which the run does by itself, and 8 is the most."""
     dtype: Literal["model", "fp32", "bf16"] = "model"
     """`dense`: type of the values sent. `model`: that of model.dtype, which changes nothing."""
     overrides: list[CodecOverride] = field(default_factory=list, hash=False)
     """Other values for single boundaries, such as one that crosses a slow connection. Later entries override earlier
     ones."""
+    calibration_tokens: Annotated[int, Interval(ge=0, le=1_000_000_000)] = 0
+    """`transform` above 4x with model.pretrained: tokens of the run's data from which the codec learns before the first
+    update, in up to 256 steps on top of train.steps. 0: 16 times the hidden size."""
+    calibration_steps: list[Annotated[int, Interval(ge=0, le=2_000_000_000)]] = field(default_factory=list, hash=False)
+    """The steps that calibrate, set by the launcher when a run resumes."""
 
     def at(self, boundary: int) -> CodecConfig:
         """Return the settings of the boundary between stage `boundary` and the next one, without `overrides`."""

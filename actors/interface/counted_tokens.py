@@ -16,6 +16,7 @@ import numpy.typing as npt
 from actors.interface.token_source import Int32, TokenSource
 from actors.steps.core.setup import TrainConfig
 from actors.steps.core.shard_jobs import Purpose
+from sharding.plan.codec_steps import CodecSteps
 
 Array = npt.NDArray[Any]
 
@@ -49,16 +50,32 @@ class StepSamples:
     """The microbatches of a token source, with what only their whole step decides.
 
     A source with a true attribute `every_token_counts` is not read to count its tokens.
+
+    Args:
+        source: of the samples. It knows nothing of steps that calibrate.
+        train: of the run.
+        steps: those that calibrate or check the codec.
+        first_step: of the run, if it has resumed.
     """
 
-    def __init__(self, source: TokenSource, train: TrainConfig) -> None:
-        self._source, self._train = source, train
+    def __init__(
+        self, source: TokenSource, train: TrainConfig, steps: CodecSteps | None = None, first_step: int = 0
+    ) -> None:
+        self._source, self._train, self._steps = source, train, steps or CodecSteps()
+        self._skipped = first_step - self._steps.updates_before(first_step)
         self._counted: dict[Purpose, tuple[int, int]] = {}
         """The latest step and its counted tokens."""
 
     def sample(self, step: int, index: int, purpose: Purpose) -> Int32:
         """Return a microbatch, shape [B, T + 1]."""
-        return self._source.microbatch(step, index) if purpose is Purpose.TRAIN else self._source.validation(index)
+        train, batch = self._train, self._steps.batch_of(step) + self._skipped
+        if purpose is Purpose.TRAIN:
+            return self._source.microbatch(batch, index)
+        index %= train.validation_microbatches  # a check has each one twice
+        if getattr(self._source, "holds_out", True):
+            return self._source.validation(index)
+        later, index = divmod(index, train.num_microbatches)  # then it takes samples that follow the calibration's
+        return self._source.microbatch(batch + len(self._steps.calibrating) + later, index)
 
     def counted(self, step: int, purpose: Purpose) -> int:
         """Return the number of labels of a step, or of a validation, that count; at least 1."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 
 from actors.interface.fault_schedule import Fault
 from actors.interface.listen_address import ListenAddress
@@ -14,8 +15,10 @@ from actors.steps.core.setup import ConsensusConfig, LostStagePolicy, StepSetup,
 from actors.steps.pipeline.schedules import schedule_of
 from actors.transport.emulation.config import EmulateConfig
 from checkpoint.config import CheckpointConfig
+from sharding.codecs.preparation import calibration_values, codec_steps
 from sharding.config import CodecConfig, LayoutConfig, ModelConfig, OptimizerConfig
 from sharding.local_config import LocalConfig
+from sharding.plan.codec_steps import CodecSteps
 from sharding.plan.lr_schedule import learning_rate
 from sharding.plan.partition import StageSpec, partition, share, stage_parameters, trained_parameters
 
@@ -97,6 +100,11 @@ class ParticipantSpec:
         place = f"stage-{self.stage.index}" if self.stage.assigned else "joins"
         return f"tessera/{self.run_id}/{place}/{self.name}"
 
+    @cached_property
+    def codec_steps(self) -> CodecSteps:
+        """The steps that calibrate and check the codec."""
+        return codec_steps(self.codec, self.model, self.train, self.layout.stages)
+
     def serving(self, stage: int) -> ParticipantSpec:
         """The same participant with another stage."""
         return replace(self, stage=partition(self.model, self.layout.stages, self.layout.layers_per_stage)[stage])
@@ -110,11 +118,13 @@ def stage_bytes(model: ModelConfig, stage: StageSpec) -> int:
 
 def step_setup(spec: ParticipantSpec) -> StepSetup:
     """Return the settings of the step protocol."""
-    train, optimizer = spec.train, spec.optimizer
+    train, optimizer, steps = spec.train, spec.optimizer, spec.codec_steps
     stages = partition(spec.model, spec.layout.stages, spec.layout.layers_per_stage)
     return StepSetup(
         stages=spec.layout.stages,
-        steps=train.steps,
+        steps=steps.total(train.steps),
+        codec_steps=steps,
+        calibration_lengths=tuple(calibration_values(spec.codec, spec.model, stage) for stage in stages),
         num_microbatches=train.num_microbatches,
         tokens_per_microbatch=train.microbatch_size * train.seq_len,
         max_in_flight=schedule_of(train).in_flight(spec.layout.stages),
@@ -122,7 +132,9 @@ def step_setup(spec: ParticipantSpec) -> StepSetup:
         validate_every=train.validate_every,
         validation_microbatches=train.validation_microbatches,
         max_grad_norm=optimizer.max_grad_norm,
-        learning_rate=lambda step: learning_rate(optimizer, step, train.steps),
+        learning_rate=lambda step: (
+            0.0 if steps.calibrates(step) else learning_rate(optimizer, steps.updates_before(step), train.steps)
+        ),
         config_hash=spec.config_hash,
         liars=spec.consensus.liars,
         run_id=spec.run_id,

@@ -17,6 +17,7 @@ from actors.transport.wire.deadline import Deadline
 from actors.transport.wire.errors import LinkError, WireError
 from actors.transport.wire.values import Array
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
+from sharding.codecs.preparation import used_codecs
 
 log = logging.getLogger("tessera.peers")
 MAX_SEND_S = 120.0
@@ -46,10 +47,12 @@ class SendLimits:
 
 def send_limits(spec: ParticipantSpec) -> SendLimits:
     """Return the limits for the activations of a run."""
-    train, codecs = spec.train, map(spec.codec.at, range(spec.layout.stages - 1))
+    train, codecs = spec.train, used_codecs(spec.codec, spec.model, spec.train, spec.layout.stages)
     sizes = [boundary_bytes_per_token(codec, spec.model, way) for codec in codecs for way in Direction]
     activation = math.ceil(train.microbatch_size * train.seq_len * max(sizes, default=0))
-    return SendLimits.of(activation, train.num_microbatches + train.validation_microbatches)
+    return SendLimits.of(
+        activation, train.num_microbatches + spec.codec_steps.most_validations(train.validation_microbatches)
+    )
 
 
 class Priority(enum.Enum):

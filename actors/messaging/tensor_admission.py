@@ -7,7 +7,7 @@ from collections.abc import Callable
 from actors.interface.counted_tokens import plain_ids, positions, split_labels
 from actors.interface.spec import ParticipantSpec
 from actors.steps.averaging.messages import GradientSlice
-from actors.steps.consensus.timeline import follows
+from actors.steps.consensus.timeline import follows, step_of
 from actors.steps.core.arrays import largest_chunk
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.pipeline.messages import Backward, Forward
@@ -15,6 +15,7 @@ from actors.steps.state_transfer.chunks import Chunking, state_chunk_size
 from actors.steps.state_transfer.messages import StateChunk, TransferKind
 from actors.transport.wire.values import Array, TensorSpec
 from sharding.codecs.formats import Direction, message_format, token_dtype
+from sharding.codecs.preparation import calibration_values, codec_for
 
 MIN_KEPT, MAX_KEPT_BYTES = 8 << 20, 256 << 20
 """Bounds of `most_kept`."""
@@ -111,6 +112,8 @@ class TensorAdmission:
     def _part(self, message: GradientSlice | StateChunk, specs: tuple[TensorSpec, ...]) -> str | None:
         state = isinstance(message, StateChunk) and message.part is TransferKind.STATE
         length = self.state_length if state else self.gradient_length
+        if length and not state and self._spec.codec_steps.calibrates(_averaged_step(message)):
+            length = calibration_values(self._spec.codec, self._spec.model, self._spec.stage)
         if len(specs) != 1 or specs[0].dtype != "float32" or len(specs[0].shape) != 1:
             return "a part of a vector has to be one vector of float32"
         size = specs[0].shape[0]
@@ -122,7 +125,8 @@ class TensorAdmission:
 
     def _index(self, index: int, purpose: Purpose) -> str | None:
         train = self._spec.train
-        count = train.num_microbatches if purpose is Purpose.TRAIN else train.validation_microbatches
+        validations = self._spec.codec_steps.most_validations(train.validation_microbatches)
+        count = train.num_microbatches if purpose is Purpose.TRAIN else validations
         return None if 0 <= index < count else f"there is no {purpose} microbatch {index}"
 
     def _token_ids(self) -> TensorSpec:
@@ -131,12 +135,18 @@ class TensorAdmission:
 
     def _boundary(self, boundary: int, message: Forward | Backward) -> tuple[TensorSpec, ...]:
         spec, train = self._spec, self._spec.train
+        validates = isinstance(message, Forward) and message.purpose is Purpose.VALIDATE
+        coding = spec.codec_steps.coding(step_of(message.step_id), message.index if validates else -1)
         arrays = message_format(
-            spec.codec.at(boundary),
+            codec_for(coding, spec.codec.at(boundary)),
             spec.model,
             Direction.FORWARD if isinstance(message, Forward) else Direction.BACKWARD,
         ).arrays((train.microbatch_size, train.seq_len, spec.model.hidden_size))
         return tuple(TensorSpec(array.dtype, array.shape) for array in arrays)
+
+
+def _averaged_step(message: GradientSlice | StateChunk) -> int:
+    return step_of(message.step_id) if isinstance(message, GradientSlice) else message.commit - 1
 
 
 def _difference(specs: tuple[TensorSpec, ...], expected: tuple[TensorSpec, ...]) -> str | None:

@@ -116,7 +116,8 @@ def commit_checkpoint(
     _check_owner(spec, store)
     stages = tuple(StageReceipt.from_json(json.loads(receipt)) for receipt in receipts)
     train, layout, rules = spec.train, spec.layout, spec.checkpoint
-    trained = (commit_number - rules.first_commit) * train.num_microbatches * train.microbatch_size
+    updates = spec.codec_steps.updates_before(commit_number) - spec.codec_steps.updates_before(rules.first_commit)
+    trained = updates * train.num_microbatches * train.microbatch_size
     manifest = Manifest(
         id,
         spec.run_id,

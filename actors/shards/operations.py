@@ -55,6 +55,8 @@ def split(operation: Operation, lengths: Sequence[int]) -> list[Operation]:
     lengths: elements that each rank holds of the flat gradient, which is the ranks' parts in order.
     """
     if isinstance(operation, effects.ApplyUpdate):
+        if len(operation.average) != sum(lengths):  # the sums of a calibration, which are divided in the same way
+            lengths = [-(-len(operation.average) // len(lengths))] * len(lengths)
         parts = np.split(operation.average, np.cumsum(lengths)[:-1])
         return [dataclasses.replace(operation, average=part) for part in parts]
     return [operation] * len(lengths)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Collection, Iterable, Iterator
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 import numpy.typing as npt
 
@@ -56,8 +56,8 @@ class ShardEngine(Protocol):
     def loss(self, key: Key, x: Arrays, labels_BT: Array, weight: float) -> EngineLoss:
         """Last stage: forward and backward of `weight` times the mean loss."""
 
-    def evaluate(self, x: Arrays, labels_BT: Array) -> float:
-        """Last stage: return the mean loss."""
+    def evaluate(self, x: Arrays, labels_BT: Array, index: int = 0) -> float:
+        """Last stage: return the mean loss of validation microbatch `index`."""
 
     def export_gradient(self) -> Array:
         """Return this rank's part of the flat gradient; a copy."""
@@ -79,6 +79,13 @@ class ShardEngine(Protocol):
 
     def load_named_state(self, tensors: Iterable[tuple[Any, Any]] | None) -> None:
         """Take over a state by name."""
+
+
+class CalibratingEngine(Protocol):
+    """What a shard also needs of it in a run that calibrates its codec."""
+
+    def export_calibration(self) -> Array:
+        """Return this rank's part of the sums that take the place of the flat gradient; a copy."""
 
 
 class Shard:
@@ -122,7 +129,7 @@ class Shard:
         train = self._spec.train
         scale = 1.0 if counted is None else positions(train, job.purpose) / counted
         if job.kind is JobKind.EVALUATE:
-            return (), engine.evaluate(x, labels) * scale
+            return (), engine.evaluate(x, labels, job.index) * scale
         weight = len(labels) / train.microbatch_size / train.num_microbatches
         result = engine.loss(key, x, labels, weight * scale)
         return result.gradient or (), result.loss * scale
@@ -136,7 +143,11 @@ class Shard:
                     engine.discard()
                 case effects.ExportGradient(step, number):
                     counted = frozenset(index for _, index in engine.counted)
-                    return events.GradientExported(step, number, engine.export_gradient(), counted)
+                    calibrates = self._spec.codec_steps.calibrates(step)
+                    export = (
+                        cast("CalibratingEngine", engine).export_calibration if calibrates else engine.export_gradient
+                    )
+                    return events.GradientExported(step, number, export(), counted)
                 case effects.ExportState() | effects.SaveSnapshot():
                     self._states.begin(operation)
                 case effects.ApplyUpdate(step, average, clip_factor):

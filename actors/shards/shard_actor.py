@@ -83,6 +83,7 @@ class ShardActor:
                 rank=self._rank,
                 rendezvous=self._rendezvous,
                 codec=spec.codec,
+                codec_steps=spec.codec_steps,
             )
         )
         self._shard, self._stopwatch = Shard(spec, self._rank, engine), engine.stopwatch

@@ -92,7 +92,8 @@ class ShardSupervisor:
         """
         try:
             tokens = await asyncio.to_thread(self._spec.tokens)
-            self._samples = None if tokens is None else StepSamples(tokens, self._spec.train)
+            steps, first = self._spec.codec_steps, self._spec.checkpoint.first_commit
+            self._samples = None if tokens is None else StepSamples(tokens, self._spec.train, steps, first)
             self._data_ok = tokens is not None and tokens.fingerprint == self._spec.fingerprint
             if tokens is not None and not self._data_ok:
                 self._add_event(CorpusDiffers(self._spec.name, tokens.fingerprint, self._spec.fingerprint))

@@ -35,7 +35,8 @@ def _report(context: StepContext, report: MemberReport) -> str:
 
 def _indices(context: StepContext, indices: Iterable[int], purpose: Purpose = Purpose.TRAIN) -> str:
     setup = context.setup
-    count = setup.num_microbatches if purpose is Purpose.TRAIN else setup.validation_microbatches
+    validations = setup.codec_steps.most_validations(setup.validation_microbatches)
+    count = setup.num_microbatches if purpose is Purpose.TRAIN else validations
     wrong = [index for index in indices if not 0 <= index < count]
     return f"there is no microbatch {wrong[0]}" if wrong else ""
 

@@ -48,13 +48,19 @@ def _train(config: RunConfig, folder: Path, command_line: str, console: Console)
     """Return the outcome and the telemetry."""
     telemetry = open_telemetry(config, folder, command_line, console)
     outcome = "failed"
+
+    def on_step(step: ReferenceStep) -> None:
+        if step.check is not None:
+            telemetry.report(step.check)
+        telemetry.commit(_commit_record(step))
+
     try:
         run_reference(
             config.model,
             config.optimizer,
             config.train,
             OpenTokens(config.data, config.train)(),
-            on_step=lambda step: telemetry.commit(_commit_record(step)),
+            on_step=on_step,
             threads=_threads(config),
             stages=config.layout.stages,
             layers_per_stage=config.layout.layers_per_stage,

@@ -21,6 +21,7 @@ from orchestrator.config.pretrained import check_pretrained
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.scenarios import churn
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
+from sharding.codecs.preparation import used_codecs
 from sharding.plan.partition import partition, share
 from sharding.plan.presets import check_model
 
@@ -99,7 +100,7 @@ def _check_codec_overrides(config: RunConfig) -> None:
 def _check_message_size(config: RunConfig) -> None:
     """A message between stages carries the activation of one microbatch, B x T x D."""
     model, train = config.model, config.train
-    boundaries = [config.codec.at(number) for number in range(config.layout.stages - 1)]
+    boundaries = used_codecs(config.codec, model, train, config.layout.stages)
     sizes = [boundary_bytes_per_token(codec, model, direction) for codec in boundaries for direction in Direction]
     activation = train.microbatch_size * train.seq_len * max(sizes, default=0)
     if activation > MAX_PAYLOAD:
@@ -113,7 +114,7 @@ def _check_message_size(config: RunConfig) -> None:
 def _check_run_size(config: RunConfig) -> None:
     """The plan of a step, and its decision, have to fit into a message."""
     layout, train = config.layout, config.train
-    validations = train.validation_microbatches if train.validate_every else 0
+    validations = config.codec_steps.most_validations(train.validation_microbatches if train.validate_every else 0)
     members = layout.stages * (layout.replicas + layout.spares)
 
     def fits(microbatches: int, validations: int = validations) -> bool:
@@ -128,7 +129,9 @@ def _check_run_size(config: RunConfig) -> None:
         )
     most = bisect.bisect_left(range(1, train.num_microbatches), True, key=lambda number: not fits(number))
     if not most:
-        raise ConfigError(f"train.validation_microbatches={validations} is more than the plan of a step can hold.")
+        raise ConfigError(
+            f"train.validation_microbatches={train.validation_microbatches} is more than the plan of a step can hold."
+        )
     raise ConfigError(
         f"train.num_microbatches={train.num_microbatches} is more than the plan of a step can hold with "
         f"layout.stages={layout.stages}. Use at most {most}, with a larger train.microbatch_size."

@@ -5,7 +5,7 @@ from __future__ import annotations
 from orchestrator.config.given import Given
 from orchestrator.config.run_config import ConfigError, RayConfig, RunConfig
 from orchestrator.config.validation import validated
-from sharding.codecs.formats import FULL_WIDTH_RATIO
+from sharding.codecs.formats import MAX_PRETRAINED_RATIO, UNCALIBRATED_RATIO
 from sharding.config import ModelConfig
 from sharding.plan.partition import trained_parameters, whole_stage
 from sharding.pretrained.families import model_settings
@@ -15,8 +15,6 @@ from sharding.pretrained.hub import PretrainedError
 FULL_RATE, LORA_RATE = 2e-5, 2e-4
 """Usual peak learning rates. The default of a training from scratch would erase what the model knows."""
 WARMUP_SHARE, MAX_WARMUP_STEPS = 0.05, 100
-TRANSFORM_RATIO = 4.0
-"""The default of a training from scratch would replace most channels of the model."""
 MAX_OBJECT_STORE_MB = 4096
 CHANGEABLE = ("model.rope_", "model.norm_eps", "model.pad_token_id")
 """Settings of the model with which its weights still fit, such as YaRN for longer texts."""
@@ -46,7 +44,7 @@ def with_pretrained(config: RunConfig, given: Given) -> RunConfig:
     defaults: Given = {
         "optimizer.lr": LORA_RATE if model.lora_rank else FULL_RATE,
         "optimizer.warmup_steps": min(MAX_WARMUP_STEPS, round(WARMUP_SHARE * config.train.steps)),
-        "codec.ratio": TRANSFORM_RATIO,
+        "codec.ratio": float(UNCALIBRATED_RATIO),
     }
     if given.get("data.tokenizer", model.pretrained) == model.pretrained:
         defaults |= {"data.tokenizer": model.pretrained, "data.tokenizer_revision": revision}
@@ -76,17 +74,20 @@ def check_pretrained(config: RunConfig) -> None:
         )
     if model.pretrained or model.pretrained_hash:
         _check_ratios(config)
+    steps = config.codec.calibration_steps
+    if steps and (steps != sorted(set(steps)) or not (model.pretrained or model.pretrained_hash)):
+        raise ConfigError("codec.calibration_steps is set by the launcher. Leave it out.")
 
 
 def _check_ratios(config: RunConfig) -> None:
     for number in range(config.layout.stages - 1):
         codec = config.codec.at(number)
-        if codec.name == "transform" and codec.ratio > FULL_WIDTH_RATIO:
+        if codec.name == "transform" and codec.ratio > MAX_PRETRAINED_RATIO:
             key = (
                 "codec.ratio" if codec.ratio == config.codec.ratio else f"codec.overrides: boundary-{number} has ratio"
             )
             raise ConfigError(
                 f"{key}={codec.ratio:g}, which is too much for pretrained weights: they need all their channels, and "
-                f"with so few bits the model loses what it knows. Set it to at most {FULL_WIDTH_RATIO}, or use "
+                f"with so few bits the model loses what it knows. Set it to at most {MAX_PRETRAINED_RATIO}, or use "
                 "codec.name=quantized."
             )

@@ -14,8 +14,10 @@ from actors.transport.emulation.config import EmulateConfig
 from checkpoint.config import CheckpointConfig
 from orchestrator.data.config import DataConfig
 from orchestrator.telemetry.config import TelemetryConfig
+from sharding.codecs.preparation import codec_steps
 from sharding.config import CodecConfig, LayoutConfig, ModelConfig, OptimizerConfig
 from sharding.local_config import LocalConfig
+from sharding.plan.codec_steps import CodecSteps
 
 
 class ConfigError(ValueError):
@@ -67,3 +69,13 @@ class RunConfig:
     """`simulate` only: faults to inject, one sentence each, such as `kill leader at step 5 averaging`."""
     churn: list[str] = field(default_factory=list)
     """`simulate` only: joins and leaves, such as `join x2 at step 5` or `leave stage-0/1 at second 8`."""
+
+    @property
+    def codec_steps(self) -> CodecSteps:
+        """The steps that calibrate and check the codec."""
+        return codec_steps(self.codec, self.model, self.train, self.layout.stages)
+
+    @property
+    def total_steps(self) -> int:
+        """train.steps, and those that calibrate the codec: the number of the run's last commit."""
+        return self.codec_steps.total(self.train.steps)

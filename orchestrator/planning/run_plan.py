@@ -89,9 +89,9 @@ def _why_nothing_fits(config: RunConfig, participants: int) -> str:
 
 
 def run_tokens(config: RunConfig) -> float:
-    """Return the number of tokens that a run trains."""
+    """Return the number of tokens that a run trains, and those with which it calibrates its codec."""
     train = config.train
-    return float(train.steps * train.num_microbatches * train.microbatch_size * train.seq_len)
+    return float(config.total_steps * train.num_microbatches * train.microbatch_size * train.seq_len)
 
 
 def _configured_layout(config: RunConfig, participants: Sequence[PlannedParticipant]) -> RunLayout | None:

@@ -34,7 +34,10 @@ def setting_changes(
     found = []
     transforms = [("codec.name=transform", CodecConfig("transform"), "the model learns less from a token")]
     if config.model.pretrained or config.model.pretrained_hash:
-        transforms = [("codec.name=transform", CodecConfig("transform", ratio=4), "a little more loss")]
+        transforms = [
+            ("codec.name=transform codec.ratio=4", CodecConfig("transform", ratio=4), "nearly the same loss"),
+            ("codec.name=transform codec.ratio=8", CodecConfig("transform", ratio=8), "a calibration, and more loss"),
+        ]
     for settings, codec, effect in (
         ("codec.name=dense", CodecConfig("dense"), "activations and gradients are exact"),
         ("codec.name=quantized", CodecConfig("quantized"), "nearly the same loss as with dense"),

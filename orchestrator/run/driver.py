@@ -93,6 +93,7 @@ def run(config: RunConfig, command_line: str, *, local: bool, console: Console) 
     say = functools.partial(console.print, highlight=False, markup=False, soft_wrap=True)
     config = with_store(resolve_config(config, console), say)
     resolved = resolve_checkpoint(config)  # reports a checkpoint that cannot be resumed before anything is started
+    config = dataclasses.replace(config, codec=resolved.codec)  # with the steps that calibrate, for the run's length
     if local and not config.mesh.invitation_dir and (config.model.lora_rank or resolved.checkpoint.resumed is None):
         fetch_weights(config)
     folder = report_folder(config)

@@ -58,5 +58,10 @@ def start_lines(config: RunConfig) -> Iterator[str]:
             "Its embedding and its head are tied. They are untied and trained apart, so the result has "
             f"{count(parameter_count(model))} parameters. With model.lora_rank they stay tied."
         )
+    if steps := len(config.codec_steps.calibrating):
+        yield (
+            f"The codec is calibrated with the run's data: that takes {steps} more step{'s' * (steps > 1)} before the "
+            "first update. A run that resumes repeats that only with other boundaries or data."
+        )
     if 0 < model.max_positions < config.train.seq_len:
         yield f"train.seq_len={config.train.seq_len} is more than the {model.max_positions} tokens that it is made for."

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 import numpy as np
+import torch
 from torch import Tensor
 
 from sharding.codecs.formats import ArraySpec, Format
@@ -21,6 +22,14 @@ class Known:
     ids: Tensor | None = None
     """Of the tokens but for the first one of each sequence, [B, T - 1]: the labels but for the last one. Only
     `transform` uses them."""
+    lengths: tuple[int, ...] | None = None
+    """Of each sequence, up to its last token that counts in the loss. Later ones, such as padding, have no effect."""
+
+    @classmethod
+    def of(cls, labels_BT: Tensor) -> Known:
+        """Return what follows from the int64 labels. A negative one, `~id`, does not count in the loss."""
+        counts_BT, places_T = labels_BT >= 0, torch.arange(1, labels_BT.shape[1] + 1, device=labels_BT.device)
+        return cls(labels_BT.where(counts_BT, ~labels_BT)[:, :-1], tuple((counts_BT * places_T).amax(1).tolist()))
 
 
 NOTHING = Known()

@@ -3,24 +3,29 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 
 import torch
 from torch import Tensor
 
+from sharding.codecs.all_channels import AllChannelsCodec
 from sharding.codecs.base import Arrays, Codec, Known
+from sharding.codecs.coefficients.calibration import Calibration
 from sharding.codecs.dense import DenseCodec
 from sharding.codecs.formats import (
+    AllChannelsFormat,
     DenseFormat,
     Direction,
     QuantizedFormat,
     TransformFormat,
     message_format,
 )
+from sharding.codecs.preparation import codec_for, is_calibrated
 from sharding.codecs.quantized import QuantizedCodec
 from sharding.codecs.transform import TransformCodec
 from sharding.config import CodecConfig, ModelConfig
 from sharding.dtypes import DTYPES
+from sharding.plan.codec_steps import Coding
 
 
 @dataclass(frozen=True)
@@ -31,6 +36,14 @@ class Boundary:
     """Of activations."""
     backward: Codec
     """Of their gradients."""
+    calibration: Calibration | None = None
+    """Of `transform` above 4x for pretrained weights."""
+    others: Mapping[Coding, Boundary] = field(default_factory=dict, compare=False)
+    """Its codecs while a run calibrates or checks these."""
+
+    def using(self, coding: Coding) -> Boundary:
+        """Return the codecs for a microbatch that travels in this way."""
+        return self if coding is Coding.CODEC else self.others[coding]
 
     @property
     def learners(self) -> Mapping[Direction, TransformCodec]:
@@ -40,15 +53,16 @@ class Boundary:
 
     def encode_gradient(self, g_BTD: Tensor, activations: Arrays, known: Known) -> Arrays:
         """Return the message with the gradient of the activations that came in another message."""
-        if isinstance(self.forward, TransformCodec) and self.forward.format.by_channel:
+        if isinstance(self.forward, TransformCodec | AllChannelsCodec):
             g_BTD = g_BTD * self.forward.received_sizes(activations, str(g_BTD.device))
         return self.backward.encode(g_BTD, known)
 
     def decode_gradient(self, gradient: Arrays, x_BTD: Tensor, activations: Arrays, known: Known) -> Tensor:
         """Return the gradient of `x_BTD`, which was sent as `activations`, from the message that has come back."""
         g_BTD = self.backward.decode(gradient, str(x_BTD.device), known)
-        if isinstance(self.forward, TransformCodec) and self.forward.format.by_channel:
+        if isinstance(self.forward, TransformCodec | AllChannelsCodec):
             g_BTD = (g_BTD / self.forward.received_sizes(activations, str(g_BTD.device))).to(g_BTD.dtype)
+        if isinstance(self.forward, TransformCodec):
             return g_BTD + self.forward.gradient_of_rounding(x_BTD, g_BTD, activations, known)
         return g_BTD
 
@@ -61,6 +75,19 @@ class Boundary:
             direction: codec.observe(messages[direction], device, known) for direction, codec in self.learners.items()
         }
 
+    def calibration_sums(self, activations: Arrays, gradients: Arrays, known: Known, device: str) -> Tensor:
+        """Return what both sides learn from the messages of a microbatch in a step that calibrates."""
+        assert self.calibration is not None
+        assert known.ids is not None
+        codecs = self.using(Coding.CALIBRATION)
+        forward, backward = codecs.forward, codecs.backward
+        assert isinstance(forward, QuantizedCodec)
+        assert isinstance(backward, QuantizedCodec)
+        # In fp32, as the sides may compute with unlike types.
+        x_BTD = QuantizedCodec(forward.format, torch.float32).decode(activations, device)
+        g_BTD = QuantizedCodec(backward.format, torch.float32).decode(gradients, device)
+        return self.calibration.observe(x_BTD, g_BTD, known.ids)
+
 
 def build_boundary(codec: CodecConfig, model: ModelConfig, compute_type: str = "") -> Boundary:
     """Return the codecs that the config asks for, with the settings that it has for all boundaries.
@@ -71,10 +98,17 @@ def build_boundary(codec: CodecConfig, model: ModelConfig, compute_type: str = "
         compute_type: type of decoded tensors, fp32 or bf16. If empty, that of the model.
     """
     dtype = getattr(torch, DTYPES[compute_type or model.dtype].torch_name)
-    return Boundary(_codec(codec, model, Direction.FORWARD, dtype), _codec(codec, model, Direction.BACKWARD, dtype))
+    calibration = Calibration(model.vocab_size, model.hidden_size) if is_calibrated(codec, model) else None
+    boundaries = {}
+    for coding in Coding:
+        forward, backward = (_codec(codec_for(coding, codec), model, way, dtype, calibration) for way in Direction)
+        boundaries[coding] = Boundary(forward, backward)
+    return replace(boundaries.pop(Coding.CODEC), calibration=calibration, others=boundaries)
 
 
-def _codec(codec: CodecConfig, model: ModelConfig, direction: Direction, dtype: torch.dtype) -> Codec:
+def _codec(
+    codec: CodecConfig, model: ModelConfig, direction: Direction, dtype: torch.dtype, calibration: Calibration | None
+) -> Codec:
     format_ = message_format(codec, model, direction)
     match format_:
         case DenseFormat():
@@ -83,6 +117,8 @@ def _codec(codec: CodecConfig, model: ModelConfig, direction: Direction, dtype: 
             return QuantizedCodec(format_, dtype, dither=direction is Direction.BACKWARD and format_.bits < 8)
         case TransformFormat():
             return TransformCodec(format_, dtype, model.vocab_size)
+        case AllChannelsFormat():
+            return AllChannelsCodec(format_, dtype, calibration)
 
 
 def build_boundaries(codec: CodecConfig, model: ModelConfig, stages: int) -> tuple[Boundary, ...]:

@@ -20,6 +20,14 @@ BACKWARD_SHARE = 0.35
 """Part of the bits of `transform` that gradients have. Their errors cancel, and those of activations do not."""
 FULL_WIDTH_RATIO = 6
 """Up to this ratio, `transform` sends all channels. Above it, it sends fewer, with the same bits for each."""
+UNCALIBRATED_RATIO, MAX_PRETRAINED_RATIO = 4, 8
+"""With pretrained weights, `transform` needs a calibration above the first ratio, and cannot exceed the second."""
+UNCALIBRATED_BACKWARD_SHARE, CALIBRATED_BACKWARD_SHARE = 0.3, 0.22
+"""Their gradients need fewer bits than those of a new model, as a few tokens and directions have most of their size."""
+ROW = 64
+"""Coefficients of a token that are rotated together and have the same bits, with pretrained weights."""
+SHORTEST_CENTERED = 64
+"""Tokens. In shorter sequences, the mean and the size of each channel would take more bits than they save."""
 
 
 class Direction(StrEnum):
@@ -133,7 +141,47 @@ class TransformFormat:
         return f"sizes, a scale and planes with {self.bits:.3g} bits a value"
 
 
-Format = DenseFormat | QuantizedFormat | TransformFormat
+@dataclass(frozen=True)
+class AllChannelsFormat:
+    """`transform` for pretrained weights. Each token has rows of `ROW` coefficients, each row 0 to 7 planes."""
+
+    width: int
+    """Hidden size."""
+    bits: float
+    """Of a message, for each value of the tensor."""
+    forward: bool
+    """Whether it has activations."""
+    calibrated: bool
+
+    @property
+    def rows(self) -> int:
+        """Of a token."""
+        return -(-self.width // ROW)
+
+    def arrays(self, shape: Shape) -> tuple[ArraySpec, ...]:
+        """Return the arrays of a tensor [..., T, D]: sizes of rows, planes, a scale, and bytes of tokens and channels.
+
+        Their size is `bits` for each value, rounded down to a plane.
+        """
+        *batch, tokens, _ = shape
+        of_token = 1 + self.calibrated if self.forward else 0  # its gain, and the weight of its prediction
+        of_channel = 0 if self.calibrated or tokens < SHORTEST_CENTERED else 1 + self.forward  # its size, and its mean
+        sizes, scale = ArraySpec("uint8", (tokens, self.rows)), ArraySpec("uint16", (1,))
+        figures = ArraySpec("uint8", (of_token * tokens + of_channel * self.width,))
+        others = (scale, figures) if figures.nbytes else (scale,)
+        left = tokens * self.width * self.bits / 8 - sum(array.nbytes for array in (sizes, *others))
+        planes = ArraySpec("uint8", (max(1, int(left * 8 / ROW)), ROW // 8))
+        return tuple(ArraySpec(array.dtype, (*batch, *array.shape)) for array in (sizes, planes, *others))
+
+    def tensor_shape(self, first: Shape) -> Shape:
+        """Return the shape of the tensor whose first array has the shape `first`."""
+        return (*first[:-1], self.width)
+
+    def __str__(self) -> str:
+        return f"sizes, planes and a scale with {self.bits:.3g} bits a value"
+
+
+Format = DenseFormat | QuantizedFormat | TransformFormat | AllChannelsFormat
 
 
 def message_format(codec: CodecConfig, model: ModelConfig, direction: Direction) -> Format:
@@ -141,6 +189,11 @@ def message_format(codec: CodecConfig, model: ModelConfig, direction: Direction)
     forward = direction is Direction.FORWARD
     if codec.name == "quantized":
         return QuantizedFormat(8 if (codec.forward if forward else codec.backward) == "int8" else 4, codec.block_size)
+    if codec.name == "transform" and (model.pretrained or model.pretrained_hash):
+        calibrated = codec.ratio > UNCALIBRATED_RATIO
+        share = CALIBRATED_BACKWARD_SHARE if calibrated else UNCALIBRATED_BACKWARD_SHARE
+        bits = 2 * BF16_BITS / codec.ratio * (1 - share if forward else share)
+        return AllChannelsFormat(model.hidden_size, bits, forward, calibrated)
     if codec.name == "transform":
         width, bits = model.hidden_size, 2 * BF16_BITS / codec.ratio
         kept = min(width, 8 * math.ceil(width * FULL_WIDTH_RATIO / codec.ratio / 8))

@@ -10,9 +10,11 @@ from torch import Tensor, nn
 
 from sharding.codecs.base import NOTHING, Arrays, Known
 from sharding.codecs.boundary import Boundary
+from sharding.codecs.coefficients.calibration import Calibration
 from sharding.codecs.coefficients.prediction import Prediction
 from sharding.codecs.formats import Direction
 from sharding.model.stage import Stage
+from sharding.plan.codec_steps import Coding
 from sharding.plan.partition import StageSpec
 
 
@@ -20,8 +22,9 @@ class _Crossing(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, x_BTD: Tensor, crossing: Crossing, known: Known) -> Tensor:
         ctx.crossing, ctx.known, ctx.sent = crossing, known, x_BTD.detach()
-        ctx.arrays = crossing.boundary.forward.encode(x_BTD, known)
-        return crossing.boundary.forward.decode(ctx.arrays, str(x_BTD.device), known)
+        codec = crossing.boundary.using(crossing.coding).forward
+        ctx.arrays = codec.encode(x_BTD, known)
+        return codec.decode(ctx.arrays, str(x_BTD.device), known)
 
     @staticmethod
     def backward(ctx: Any, g_BTD: Tensor) -> tuple[Tensor, None, None]:
@@ -33,6 +36,8 @@ class Crossing:
 
     def __init__(self, boundary: Boundary) -> None:
         self.boundary = boundary
+        self.coding = Coding.CODEC
+        """Of the next microbatches."""
         self._sums: dict[Direction, Tensor] = {}
 
     def __call__(self, x_BTD: Tensor, known: Known = NOTHING) -> Tensor:
@@ -42,10 +47,13 @@ class Crossing:
 
     def gradient(self, x_BTD: Tensor, activations: Arrays, g_BTD: Tensor, known: Known) -> Tensor:
         """Return the gradient that the previous stage receives, and add up what both sides learn."""
-        arrays, device = self.boundary.encode_gradient(g_BTD, activations, known), str(g_BTD.device)
-        for direction, sums in self.boundary.observe(activations, arrays, known, device).items():
+        boundary = self.boundary.using(self.coding)
+        arrays, device = boundary.encode_gradient(g_BTD, activations, known), str(g_BTD.device)
+        for direction, sums in boundary.observe(activations, arrays, known, device).items():
             self._sums[direction] = self._sums[direction] + sums if direction in self._sums else sums
-        return self.boundary.decode_gradient(arrays, x_BTD, activations, known)
+        if self.coding is Coding.CALIBRATION and self.boundary.calibration is not None:
+            self.boundary.calibration.add(self.boundary.calibration_sums(activations, arrays, known, device))
+        return boundary.decode_gradient(arrays, x_BTD, activations, known)
 
     def finish_step(self) -> None:
         """Learn from the messages of a step, if both sides do."""
@@ -64,17 +72,40 @@ class Crossings:
     """
 
     def __init__(self, whole: Stage, stages: Sequence[StageSpec], boundaries: Sequence[Boundary]) -> None:
-        self._ids = torch.empty(0)
+        self._known, self._labels_BT = NOTHING, torch.empty(0)
         self._crossings = [Crossing(boundary) for boundary in boundaries]
         assert whole.embedding is not None
-        whole.embedding.register_forward_pre_hook(self._remember)
+        self._hooks = [whole.embedding.register_forward_pre_hook(self._remember)]
         for stage, crossing in zip(stages[:-1], self._crossings, strict=True):
-            whole.layers[str(stage.last_layer - 1)].register_forward_hook(
-                lambda _block, _inputs, x_BTD, crossing=crossing: crossing(x_BTD, Known(self._ids))
+            hook = whole.layers[str(stage.last_layer - 1)].register_forward_hook(
+                lambda _block, _inputs, x_BTD, crossing=crossing: crossing(x_BTD, self._known)
             )
+            self._hooks.append(hook)
+
+    def remove(self) -> None:
+        """Leave the model without boundaries."""
+        for hook in self._hooks:
+            hook.remove()
+
+    def expect(self, labels_BT: Tensor, coding: Coding = Coding.CODEC) -> None:
+        """The next microbatch has these labels, and travels in this way. Without that, all its tokens count."""
+        self._labels_BT = labels_BT
+        for crossing in self._crossings:
+            crossing.coding = coding
+
+    def finish_calibration(self) -> None:
+        """Learn from all microbatches that have travelled for it."""
+        for calibration in self.calibrations:
+            calibration.finish()
+
+    @property
+    def calibrations(self) -> list[Calibration]:
+        """Of the boundaries that have one."""
+        return [one.boundary.calibration for one in self._crossings if one.boundary.calibration is not None]
 
     def _remember(self, _embedding: nn.Module, inputs: tuple[Tensor, ...]) -> None:
-        self._ids = inputs[0][:, 1:]
+        self._known = Known.of(self._labels_BT) if self._labels_BT.numel() else Known(inputs[0][:, 1:])
+        self._labels_BT = torch.empty(0)
 
     def finish_step(self) -> None:
         """Learn from the messages of the step. Called after each update of the model."""

@@ -44,6 +44,7 @@ from sharding.optimizers.builder import build_matrix_updates, build_optimizer, s
 from sharding.parallel.local_ranks import ModelParallelUnit, calm_gloo_threads, form_groups, shares_by_speed
 from sharding.parallel.slices import parameter_slices
 from sharding.parallel.weight_gradients import WeightGradients
+from sharding.plan.codec_steps import CodecSteps, Coding
 from sharding.plan.lr_schedule import learning_rate
 from sharding.plan.partition import StageSpec, trained_parameters
 from sharding.zero.deepspeed_config import deepspeed_config
@@ -71,6 +72,8 @@ class EngineSpec:
     """Path of the file store through which the ranks form their process group; unused with one rank."""
     codec: CodecConfig = DENSE
     """How tensors travel to and from other stages."""
+    codec_steps: CodecSteps = field(default_factory=CodecSteps)
+    """Those that calibrate come on top of `total_steps`."""
 
 
 @dataclass(frozen=True)
@@ -150,6 +153,9 @@ class StageEngine:
         if compute_type != spec.model.dtype:
             self._named.load_parameters(values)
         self._accumulator = Accumulator(self._slices | self._codecs.slices, ranks, self.device)
+        self._ranks = ranks
+        self._calibration: Accumulator | None = None
+        """Takes the place of the accumulator in a step that calibrates."""
         self._weights = WeightGradients(
             stage, self._accumulator.add, at_once=local.activation_checkpointing, compiled=local.compile
         )
@@ -176,11 +182,12 @@ class StageEngine:
 
         The codec `transform` needs the labels at all stages.
         """
-        x_in, received, known = self._receive(x, labels_BT)
+        coding = self.spec.codec_steps.coding(key[0], -1 if keep else key[1])
+        x_in, received, known = self._receive(x, labels_BT, coding)
         with self._stash.during_forward() if keep else torch.no_grad():
             y_BTD = self._engine.module(x_in)
         with self.stopwatch.during(Activity.CODEC):
-            sent = self._codecs.after.forward.encode(y_BTD, known)
+            sent = self._codecs.after.using(coding).forward.encode(y_BTD, known)
         if keep:
             self._activations[key] = Microbatch(x_in, y_BTD, known, received, sent)
         return sent
@@ -191,33 +198,34 @@ class StageEngine:
         A key's parameter gradients are added once in a step, those of weights by `finish_weight_gradients`. Raises
         KeyError without a `forward` that kept its activations.
         """
-        microbatch = self._activations.pop(key)
+        microbatch, after = self._activations.pop(key), self._codecs.after.using(self.spec.codec_steps.coding(key[0]))
         with self.stopwatch.during(Activity.CODEC):
-            g_BTD = self._codecs.after.decode_gradient(gradient, microbatch.y, microbatch.sent, microbatch.known)
+            g_BTD = after.decode_gradient(gradient, microbatch.y, microbatch.sent, microbatch.known)
         return self._differentiate(key, microbatch, g_BTD, gradient)
 
     def loss(self, key: Key, x: Array | Arrays, labels_BT: Array, weight: float) -> LossResult:
         """Run forward and `backward` of `weight` times the mean loss over this rank's tokens, on the last stage."""
-        x_in, received, known = self._receive(x, labels_BT)
+        x_in, received, known = self._receive(x, labels_BT, self.spec.codec_steps.coding(key[0]))
         with self.stopwatch.during(Activity.FORWARD):
             loss = self._engine.module.mean_loss(self._engine.module(x_in), self._tokens(labels_BT))
         gradient = self._differentiate(key, Microbatch(x_in, loss, known, received), torch.full_like(loss, weight))
         return LossResult(float(loss.detach()), gradient)
 
-    def evaluate(self, x: Array | Arrays, labels_BT: Array) -> float:
-        """Return the mean loss over this rank's tokens, on the last stage, without gradients."""
-        x_in, _, _ = self._receive(x, labels_BT)
+    def evaluate(self, x: Array | Arrays, labels_BT: Array, index: int = 0) -> float:
+        """Return the mean loss over this rank's tokens of validation microbatch `index`, on the last stage."""
+        coding = self.spec.codec_steps.coding(0, validation=index)
+        x_in, _, _ = self._receive(x, labels_BT, coding)
         with torch.no_grad():
             return float(self._engine.module.mean_loss(self._engine.module(x_in), self._tokens(labels_BT)))
 
-    def _receive(self, x: Array | Arrays, labels_BT: Array | None) -> tuple[Tensor, Arrays, Known]:
+    def _receive(self, x: Array | Arrays, labels_BT: Array | None, coding: Coding) -> tuple[Tensor, Arrays, Known]:
         """Return the stage's input, the message that brought it, and what is known about it."""
         received = x if isinstance(x, tuple) else (x,)
         known = self._codecs.known(labels_BT)
         if self.spec.stage.embedding:
             return self._tokens(received[0]), received, known
         with self.stopwatch.during(Activity.CODEC):
-            x_BTD = self._codecs.before.forward.decode(received, self.device, known)
+            x_BTD = self._codecs.before.using(coding).forward.decode(received, self.device, known)
         return x_BTD.requires_grad_(True), received, known
 
     def _tokens(self, tokens_BT: Array) -> Tensor:
@@ -225,6 +233,8 @@ class StageEngine:
 
     def _differentiate(self, key: Key, microbatch: Microbatch, g: Tensor, gradient: Arrays = ()) -> Arrays | None:
         """Return the encoded gradient of the input. `g`: that of the output, which came as `gradient`."""
+        if self.spec.codec_steps.calibrates(key[0]):
+            return self._observe(key, microbatch, g, gradient)
         inputs = [microbatch.x] if microbatch.x.requires_grad else []
         count = key not in self._counted
         wanted = inputs + (list(self._others.values()) if count else [])
@@ -244,6 +254,26 @@ class StageEngine:
             self._codecs.count(microbatch.known, before, after, self._accumulator.add)
             self._counted.add(key)
         return sent or None
+
+    def _observe(self, key: Key, microbatch: Microbatch, g: Tensor, gradient: Arrays) -> Arrays | None:
+        """The same in a step that calibrates: the messages are counted, and no weight needs a gradient."""
+        sent: Arrays = ()
+        if microbatch.x.requires_grad:
+            with self._weights.recording(None):
+                (g_BTD,) = torch.autograd.grad((microbatch.y * g).sum(), microbatch.x)
+            with self.stopwatch.during(Activity.CODEC):
+                sent = self._codecs.before.using(Coding.CALIBRATION).backward.encode(g_BTD)
+        if key not in self._counted:
+            before, after = Messages(microbatch.received, sent), Messages(microbatch.sent, gradient)
+            with self.stopwatch.during(Activity.CODEC):
+                self._codecs.observe(microbatch.known, before, after, self._calibration_sums().add)
+            self._counted.add(key)
+        return sent or None
+
+    def _calibration_sums(self) -> Accumulator:
+        if self._calibration is None:
+            self._calibration = Accumulator(self._codecs.calibration_slices, self._ranks, self.device)
+        return self._calibration
 
     def finish_weight_gradients(self, key: Key) -> None:
         """Compute and add the weight gradients of a microbatch. A collective call.
@@ -266,9 +296,22 @@ class StageEngine:
         flat: Array = self._accumulator.export().cpu().numpy()
         return flat
 
+    def export_calibration(self) -> Array:
+        """Return the same of the sums that take its place in a step that calibrates. A collective call."""
+        flat: Array = self._calibration_sums().export().cpu().numpy()
+        return flat
+
     def apply(self, average: Array, clip_factor: float, step: int) -> None:
         """Update the parameters with this rank's part of the averaged flat gradient, then clear the step."""
-        set_learning_rate(self._optimizer, learning_rate(self.spec.optimizer, step, self.spec.total_steps))
+        steps = self.spec.codec_steps
+        if steps.calibrates(step):
+            with self.stopwatch.during(Activity.CODEC):
+                sums = self._calibration_sums().all_gather(share_memory(average).to(self.device))
+                self._codecs.calibrate(sums, finish=not steps.calibrates(step + 1))
+            self.discard()
+            return
+        rate = learning_rate(self.spec.optimizer, steps.updates_before(step), self.spec.total_steps)
+        set_learning_rate(self._optimizer, rate)
         with self.stopwatch.during(Activity.OPTIMIZER):
             self._open_boundary()
             self._set_gradients(share_memory(average).to(self.device), clip_factor)
@@ -307,6 +350,7 @@ class StageEngine:
         self._counted.clear()
         self._weights.clear()
         self._accumulator.clear()
+        self._calibration = None
 
     # The whole state by tensor name
 

@@ -3,6 +3,7 @@
 `transform` learns from sums over all tokens of a step. Each shard adds the messages of the microbatches that it counts,
 and the sums travel as a part of the flat gradient. So every microbatch is in them exactly once, all replicas of a stage
 have the same sums, and the stages on both sides of a boundary learn the same, without a message between them.
+For pretrained weights it learns only in the steps of a calibration, whose sums travel instead of the flat gradient.
 """
 
 from __future__ import annotations
@@ -13,8 +14,11 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from sharding.codecs.all_channels import AllChannelsCodec
 from sharding.codecs.base import Array, Arrays, Known
 from sharding.codecs.boundary import Boundary, build_boundary
+from sharding.codecs.coefficients.calibration import Calibration
+from sharding.codecs.coefficients.prediction import Prediction
 from sharding.codecs.shared_memory import share_memory
 from sharding.codecs.transform import TransformCodec
 from sharding.config import CodecConfig, ModelConfig
@@ -61,6 +65,14 @@ class StageCodecs:
             for end, boundary in ends.items()
             for direction, learner in boundary.learners.items()
         }
+        self._calibrations = {
+            f"codec.{end}.calibration": one.calibration for end, one in ends.items() if one.calibration is not None
+        }
+        self._learned: dict[str, Prediction | Calibration] = {
+            **{name: one.prediction for name, one in self._learners.items()},
+            **self._calibrations,
+        }
+        self._needs_labels = any(isinstance(one.forward, TransformCodec | AllChannelsCodec) for one in ends.values())
 
     def __contains__(self, name: str) -> bool:
         return name in self._learners
@@ -72,10 +84,9 @@ class StageCodecs:
 
     def known(self, labels: Array | None) -> Known:
         """Return what both sides know about a microbatch with these labels [B, T]. Only `transform` needs them."""
-        if labels is None or not self._learners:
+        if labels is None or not self._needs_labels:
             return Known()
-        ids = share_memory(labels[:, :-1]).to(self._device, torch.int64)
-        return Known(ids.where(ids >= 0, ~ids))  # also the tokens that do not count in the loss
+        return Known.of(share_memory(labels).to(self._device, torch.int64))
 
     def count(self, known: Known, before: Messages, after: Messages, add: Callable[[str, Tensor], None]) -> None:
         """Give the sums that follow from the messages of a microbatch to `add`, with their names."""
@@ -89,6 +100,30 @@ class StageCodecs:
         """Learn from the sums of a whole step, which were a part of its averaged gradient."""
         self._learners[name].prediction.learn(average / UNNOTICED)
 
+    # A step that calibrates
+
+    @property
+    def calibration_slices(self) -> dict[str, ParameterSlice]:
+        """Return the shapes of the sums that the replicas add up, by name. A vector cannot be empty."""
+        slices = {name: whole_tensor(one.sums_shape) for name, one in self._calibrations.items()}
+        return slices or {"nothing": whole_tensor(torch.Size([1]))}
+
+    def observe(self, known: Known, before: Messages, after: Messages, add: Callable[[str, Tensor], None]) -> None:
+        """Give the sums that follow from the messages of a microbatch to `add`, with their names."""
+        for end, boundary in self._ends.items():
+            messages = before if boundary is self.before else after
+            if boundary.calibration is not None:
+                sums = boundary.calibration_sums(messages.activations, messages.gradients, known, self._device)
+                add(f"codec.{end}.calibration", sums * UNNOTICED)
+
+    def calibrate(self, sums: Iterable[tuple[str, Tensor]], *, finish: bool) -> None:
+        """Take the sums of a whole step. `finish`: it is the last one of the calibration."""
+        for name, values in sums:
+            if name in self._calibrations:
+                self._calibrations[name].add(values / UNNOTICED)
+        for calibration in self._calibrations.values() if finish else ():
+            calibration.finish()
+
     # What the stage has learned, as a part of its state
 
     def inventory(self) -> tuple[StateSlice, ...]:
@@ -96,12 +131,12 @@ class StageCodecs:
 
         Their names are those of optimizer state, which a checkpoint of another layout need not have.
         """
-        shapes = {name: tuple(one.prediction.state.shape) for name, one in self._learners.items()}
+        shapes = {name: tuple(one.state.shape) for name, one in self._learned.items()}
         return tuple(StateSlice(f"optimizer.{name}", "float32", one, (0,), one) for name, one in shapes.items())
 
     def export(self) -> Iterator[tuple[StateSlice, Tensor]]:
         """Yield what the stage has learned."""
-        return zip(self.inventory(), (one.prediction.state for one in self._learners.values()), strict=True)
+        return zip(self.inventory(), (one.state for one in self._learned.values()), strict=True)
 
     def load(self, tensors: Iterable[tuple[SliceAddress, Tensor]]) -> Iterator[tuple[SliceAddress, Tensor]]:
         """Take what was learned out of a state, and yield its other tensors. Raises ValueError if it does not fit."""
@@ -112,6 +147,6 @@ class StageCodecs:
             elif tuple(values.shape) != missing.pop(address.name):
                 raise ValueError(f"tensor {address.name!r} has shape {tuple(values.shape)}, which does not fit.")
             else:
-                self._learners[address.name.removeprefix("optimizer.")].prediction.load(values)
+                self._learned[address.name.removeprefix("optimizer.")].load(values)
         if missing:
             raise ValueError(f"the state lacks {len(missing)} tensors, the first is {next(iter(missing))!r}.")

@@ -49,6 +49,19 @@ def gram_schmidt(matrix: Tensor) -> Tensor:
     return torch.cat((left, gram_schmidt(right - precise_product(left, precise_product(left.T, right)))), 1)
 
 
+def cholesky(matrix: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the lower triangular L with L @ L.T = a positive definite float64 matrix, and its inverse."""
+    if len(matrix) == 1:
+        return matrix.sqrt(), 1 / matrix.sqrt()
+    half = len(matrix) // 2
+    lower, inverse = torch.zeros_like(matrix), torch.zeros_like(matrix)
+    lower[:half, :half], inverse[:half, :half] = cholesky(matrix[:half, :half])
+    lower[half:, :half] = below = precise_product(matrix[half:, :half], inverse[:half, :half].T)
+    lower[half:, half:], inverse[half:, half:] = cholesky(matrix[half:, half:] - precise_product(below, below.T))
+    inverse[half:, :half] = -precise_product(inverse[half:, half:], precise_product(below, inverse[:half, :half]))
+    return lower, inverse
+
+
 def _column_by_column(matrix: Tensor) -> Tensor:
     """Modified Gram-Schmidt. Every operation is rounded correctly, and sums add their terms in ascending order."""
     rows = matrix.T.cpu().numpy().copy()

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Annotated
 
 from annotated_types import Interval, Unit
 
 from actors.steps.core.arrays import SMALLEST
+from sharding.plan.codec_steps import CodecSteps
 
 
 class LostStagePolicy(StrEnum):
@@ -87,6 +88,15 @@ class StepSetup:
     """What happens when all replicas of a stage are lost."""
     heartbeat_s: float = 2.0
     """Seconds between two heartbeats of the leader. Lost messages are repeated at about this interval."""
+    codec_steps: CodecSteps = field(default_factory=CodecSteps)
+    """Those of `steps` that calibrate the codec, or check it."""
+    calibration_lengths: tuple[int, ...] = ()
+    """Elements that each stage averages in a step that calibrates."""
+
+    @property
+    def most_validations(self) -> int:
+        """Validation microbatches of a step at most."""
+        return self.codec_steps.most_validations(self.validation_microbatches if self.validate_every else 0)
 
     def share(self, stage: int) -> float:
         """Share of the model in a stage."""

@@ -258,8 +258,7 @@ class StepContext:
     def shape(self) -> RunShape:
         """Says what fits into the messages of this run."""
         setup = self.setup
-        validations = setup.validation_microbatches if setup.validate_every else 0
-        return RunShape(setup.stages, setup.num_microbatches, validations, setup.liars)
+        return RunShape(setup.stages, setup.num_microbatches, setup.most_validations, setup.liars)
 
     @property
     def last_stage(self) -> int:
@@ -335,7 +334,7 @@ class StepContext:
         if number <= plan.last_plan:
             return
         plan.last_plan, plan.routes = number, {}
-        validations = self.setup.validation_microbatches if self.setup.validate_every else 0
+        validations = self.setup.most_validations
         for purpose, rows in ((Purpose.VALIDATE, table.validate), (Purpose.TRAIN, table.train)):
             count = self.setup.num_microbatches if purpose is Purpose.TRAIN else validations
             for index, row in rows.items():

@@ -6,6 +6,7 @@ from collections import Counter
 from dataclasses import dataclass
 from itertools import pairwise
 
+from actors.run_events.codec import codec_checked
 from actors.run_events.planning import CountedTwice, MicrobatchesRepeated, StragglerAvoided
 from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.leader_messages import Plan
@@ -70,7 +71,19 @@ class Planner:
     @property
     def validated(self) -> list[float]:
         """Losses of the validation microbatches, ordered by index."""
+        setup = self._context.setup
+        due = setup.codec_steps.validates(self._context.step, setup.validate_every, closing=self.closing)
+        return self._losses()[: setup.validation_microbatches] if due else []
+
+    def _losses(self) -> list[float]:
         return [self._validated[index] for index in sorted(self._validated)]
+
+    def _report_check(self) -> None:
+        """Say what the codec costs, if all microbatches of its check are done."""
+        context, steps = self._context, self._context.setup.codec_steps
+        if steps.checks(context.step) and len(losses := self._losses()) == 2 * steps.compared:
+            loss, dense = (sum(half) / len(half) for half in (losses[: steps.compared], losses[steps.compared :]))
+            context.notify(codec_checked(context.step, loss, dense, steps.advice))
 
     @property
     def timeout_factor(self) -> float:
@@ -81,8 +94,8 @@ class Planner:
     def remaining(self) -> RemainingWork:
         """Return the microbatches that at least one stage has not completed."""
         setup, step = self._context.setup, self._context.step
-        due = setup.validate_every > 0 and (self.closing or step % setup.validate_every == 0)
-        validations = range(setup.validation_microbatches if due else 0)
+        every, count = setup.validate_every, setup.validation_microbatches
+        validations = range(setup.codec_steps.validations(step, every, count, closing=self.closing))
         train = [] if self.closing else self._member_reports.counted.missing(range(setup.num_microbatches))
         return RemainingWork(train, [index for index in validations if index not in self._validated])
 
@@ -93,7 +106,9 @@ class Planner:
             self._late.pop(peer, None)
         self._finished[message.purpose, message.index] = route.plan
         if message.purpose is Purpose.VALIDATE:
-            self._validated.setdefault(message.index, message.loss)
+            if message.index not in self._validated:
+                self._validated[message.index] = message.loss
+                self._report_check()
         elif not member_reports.resetting.keys() & set(route.replicas):
             member_reports.counted.completed(message.index, message.loss, route.replicas)
             if member_reports.counted.missing([message.index]):

@@ -353,4 +353,7 @@ class StateFetcher(Part):
     def _chunking(self, offer: StateOffer) -> Chunking:
         if offer.part is TransferKind.STATE:
             return Chunking(self.state_length, state_chunk_size(self.state_length, self._context.setup.smallest_chunk))
-        return Chunking(self.gradient_length, chunk_size(self.gradient_length, offer.replicas))
+        setup, length = self._context.setup, self.gradient_length
+        if length and setup.codec_steps.calibrates(offer.commit - 1):
+            length = setup.calibration_lengths[self._context.me.stage]
+        return Chunking(length, chunk_size(length, offer.replicas))

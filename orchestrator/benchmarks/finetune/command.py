@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import argparse
+import shutil
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
 from orchestrator.benchmarks.finetune import mesh_runs
+from orchestrator.data.config import DataConfig
+from orchestrator.data.tokens.tokenised import cache_folder
 
 Part = Callable[[Path, argparse.Namespace], dict[str, float]]
 """Measures figures that belong together, with a folder for its files."""
@@ -15,7 +18,22 @@ PARTS: dict[tuple[str, ...], Part] = {
     ("logit_error",): lambda folder, given: mesh_runs.logits(),
     ("loss_error_vs_transformers", "export_peak_memory_ratio"): lambda folder, _: mesh_runs.losses_and_export(folder),
     ("speed_vs_transformers",): lambda folder, given: mesh_runs.speed(folder, given.repeats),
+    tuple(f"{name}_at_{ratio}x" for name in ("loss_excess", "gradient_cosine") for ratio in (4, 8)): (
+        lambda folder, given: _boundaries(tuned=False)
+    ),
+    ("finetuned_loss_excess_at_4x", "finetuned_loss_excess_at_8x"): lambda folder, given: _boundaries(tuned=True),
 }
+
+
+def _boundaries(*, tuned: bool) -> dict[str, float]:
+    """Measure what codecs cost. The folder of the results outlives an interruption, but not the measurement."""
+    from orchestrator.benchmarks.finetune import boundaries  # imports torch
+
+    folder = cache_folder(DataConfig()) / ("bench-finetuned" if tuned else "bench-frozen")
+    folder.mkdir(parents=True, exist_ok=True)
+    figures = boundaries.finetuned(folder) if tuned else boundaries.frozen(folder)
+    shutil.rmtree(folder)
+    return figures
 
 
 def options(command: argparse.ArgumentParser) -> None:

@@ -10,7 +10,13 @@ from actors.interface.spec import stage_bytes
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.layouts.placement import StageCost
 from sharding.codecs.coefficients.table_size import learned_sums, learning_flops
-from sharding.codecs.formats import Direction, TransformFormat, boundary_bytes_per_token, message_format
+from sharding.codecs.formats import (
+    AllChannelsFormat,
+    Direction,
+    TransformFormat,
+    boundary_bytes_per_token,
+    message_format,
+)
 from sharding.config import CodecConfig, ModelConfig
 from sharding.plan.flops import backward_cost, forward_flops
 from sharding.plan.partition import StageSpec, partition, share, trained_parameters
@@ -26,6 +32,8 @@ CODEC_FLOPS = 150.0
 """Encoding or decoding a value as int8 takes as long as this many FLOPs of a matrix product, measured on a CPU core."""
 TRANSFORM_PRODUCTS = 10
 """Each side of a boundary with `transform` multiplies a token by about so many K x K matrices."""
+ALL_CHANNELS_FLOPS, CALIBRATED_PRODUCTS = 2000.0, 3
+"""`transform` for pretrained weights: the same for a value, and the D x D matrices that a calibration adds."""
 UPDATE_FLOPS = 200.0
 """Exporting the gradient of a parameter and updating it takes as long as this many FLOPs of a matrix product."""
 LEARNING_SHARE = 0.25
@@ -112,5 +120,8 @@ class StageCosts:
         length = self._train.seq_len
         passes = 1 + backward_cost(self.model, stage, length) + self._recomputes
         coded = 2 * ((not stage.embedding) + (not stage.head)) * self.model.hidden_size  # values, there and back
-        products = sum(TRANSFORM_PRODUCTS * 2 * kept**2 for kept in self._channels(stage))
+        products = sum(TRANSFORM_PRODUCTS * 2.0 * kept**2 for kept in self._channels(stage))
+        for codec, way in self._codecs(stage):
+            if isinstance(one := message_format(codec, self.model, way), AllChannelsFormat):
+                products += 2 * one.width * (ALL_CHANNELS_FLOPS + one.calibrated * CALIBRATED_PRODUCTS * one.width)
         return passes * forward_flops(self.model, stage, length) / length + coded * CODEC_FLOPS + products

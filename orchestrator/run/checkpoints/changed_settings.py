@@ -127,6 +127,8 @@ def _meaning(section: str, key: str, before: Settings, now: Settings) -> str:
         return f"a step trains on {samples_per_step(now['train'])} samples, not {samples_per_step(before['train'])}"
     if (section, key) == ("train", "steps"):
         return SCHEDULE if now["optimizer"]["schedule"] == "cosine" else ""
+    if (section, key) in BOUNDARIES and (now["model"].get("pretrained") or now["model"].get("pretrained_hash")):
+        return "with `transform` above 4x, new boundaries are calibrated first" if _transforms(now) else ""
     if (section, key) in BOUNDARIES and (_transforms(before) or _transforms(now)):
         return "with `transform` above 6x, a model depends on its boundaries, so the loss may rise until it has adapted"
     return MEANINGS.get((section, key), OPTIMIZER_MEANING if section == "optimizer" else "")

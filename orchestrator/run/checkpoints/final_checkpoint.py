@@ -47,7 +47,7 @@ def show_checkpoint(
         is_remote: this may be another machine than those of the run, and lack its folders.
     """
     events, url = list(events), config.checkpoint.url
-    commit = config.train.steps if finished else last_commit
+    commit = config.total_steps if finished else last_commit
     problem = why_not_saved(events, commit)
     if not has_store(config, events):
         say_model(console, _not_kept(config, events, "will not be" if continues else "was not"))
@@ -72,7 +72,7 @@ def show_checkpoint(
         say_model(console, f"The model is in {url} on the run's machines. `tessera checkpoints` lists it there.")
     else:
         say_model(console, f"The model was not kept: {url} has no checkpoint of this run{_because(problem)}.")
-    if last is not None and not continues and not config.mesh.joins and last.id.commit < config.train.steps:
+    if last is not None and not continues and not config.mesh.joins and last.id.commit < config.total_steps:
         if last.id.commit < commit:
             say_model(console, f"Steps {last.id.commit + 1} to {commit} are lost{_because(problem)}.")
         say_model(console, _how_to_continue(config, url))

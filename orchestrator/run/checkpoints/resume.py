@@ -16,6 +16,7 @@ from checkpoint.load import load_manifest
 from checkpoint.storage.run_claims import is_own, read_claims
 from checkpoint.storage.store import Store
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.run.checkpoints.calibration import with_calibration
 from orchestrator.run.checkpoints.changed_settings import (
     changed_settings,
     is_same_corpus,
@@ -43,7 +44,8 @@ def resolve_checkpoint(
         return config
     _check_choice(settings)
     if settings.resume and not _begins_here(settings):
-        settings = _resume(config, report_event, skip)
+        config = _resume(config, report_event, skip)
+        settings = config.checkpoint
     elif settings.resume:
         report_event(NothingToResume(settings.resume))
     elif settings.skip_steps:
@@ -85,19 +87,18 @@ def _begins_here(settings: CheckpointConfig) -> bool:
         raise ConfigError(f"checkpoint.url={settings.url}: {error}") from None
 
 
-def _resume(
-    config: RunConfig, report_event: Callable[[RunEvent], None], skip: frozenset[CheckpointId]
-) -> CheckpointConfig:
-    """Return the settings with the checkpoint to resume from and the first sample after it."""
+def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: frozenset[CheckpointId]) -> RunConfig:
+    """Return the config with the checkpoint to resume from, the first sample after it, and the codec's calibration."""
     settings = config.checkpoint
     try:
         manifest, unusable = choose_checkpoint(Store.open(settings.resume), settings, skip)
     except ValueError as error:
         raise ConfigError(f"checkpoint.resume={settings.resume}: {error}") from None
-    if manifest.id.commit >= config.train.steps:
+    config = with_calibration(config, manifest)
+    if (updates := config.codec_steps.updates_before(manifest.id.commit)) >= config.train.steps:
         raise ConfigError(
             f"checkpoint.resume: commit {manifest.id.commit} is not before the end of the run. "
-            f"Set train.steps to more than {manifest.id.commit}."
+            f"Set train.steps to more than {updates}."
         )
     changes = list(changed_settings(manifest, config))
     for found in unusable:
@@ -108,12 +109,13 @@ def _resume(
     first, left_out = next_sample(manifest, config), settings.skip_steps * samples_per_step(vars(config.train))
     if left_out:
         report_event(SamplesSkipped(first, left_out))
-    return dataclasses.replace(
+    settings = dataclasses.replace(
         settings,
         resume_timeline=manifest.id.timeline,
         resume_commit=manifest.id.commit,
         first_sample=first + left_out,
     )
+    return dataclasses.replace(config, checkpoint=settings)
 
 
 def resumed_loss(config: RunConfig) -> float | None:

@@ -17,6 +17,7 @@ from orchestrator.config.loading import as_dict, from_yaml, shared_values
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.ledger.genesis import settings_hash
 from orchestrator.output.shareable import shareable
+from orchestrator.run.checkpoints.calibration import saved_run
 from orchestrator.run.checkpoints.store_claim import why_in_use
 
 MODELS = "models"
@@ -69,7 +70,8 @@ def _with(config: RunConfig, **changes: Any) -> RunConfig:
 
 def _training(config: RunConfig) -> dict[str, object]:
     """Return the settings that decide what is trained."""
-    return shared_values(dataclasses.replace(config, checkpoint=CheckpointConfig()))
+    codec = dataclasses.replace(config.codec, calibration_steps=[])
+    return shared_values(dataclasses.replace(config, checkpoint=CheckpointConfig(), codec=codec))
 
 
 def _folder_name(config: RunConfig) -> str:
@@ -85,7 +87,7 @@ def _is_unfinished(url: str, config: RunConfig) -> bool:
     try:
         good = (one.manifest for one in catalog(Store.open(url)) if one.state is CheckpointState.GOOD)
         newest = next(good, None)
-        if newest is None or newest.id.commit >= config.train.steps:
+        if newest is None or saved_run(newest).codec_steps.updates_before(newest.id.commit) >= config.train.steps:
             return False
         return bool(shareable(_training(from_yaml(newest.config))) == shareable(_training(config)))
     except ValueError:  # claiming the store says what is wrong with it

@@ -89,7 +89,7 @@ def open_telemetry(
         folder=folder,
         resolved_config=as_dict(config),
         command=command_line,
-        total_steps=config.train.steps,
+        total_steps=config.total_steps,
         participants=participants,
         console=console,
         resume=resume,

@@ -31,7 +31,7 @@ def fault_schedule(config: RunConfig) -> tuple[Fault, ...]:
     if config.faults and config.mesh.invitation_dir:
         raise ConfigError("faults: faults can only be injected into a simulation, not with mesh.invitation_dir.")
     try:
-        return parse_all(config.faults, initial_participants(config), config.train.steps)
+        return parse_all(config.faults, initial_participants(config), config.total_steps)
     except ValueError as error:
         raise ConfigError(f"faults: {error}") from None
 
@@ -43,7 +43,7 @@ def churn_schedule(config: RunConfig) -> list[ChurnEvent]:
     spares = 0 if config.mesh.invitation_dir else config.layout.spares * config.layout.stages
     first = ["join spare at step 1"] * spares
     try:
-        return parse_schedule([*first, *config.churn], initial_participants(config), config.train.steps)
+        return parse_schedule([*first, *config.churn], initial_participants(config), config.total_steps)
     except ValueError as error:
         raise ConfigError(f"churn: {error}") from None
 

@@ -83,7 +83,7 @@ class NumpyEngine:
         gradients, g_in = backward(self._values, self.stage, done, g_BTD * weight)
         return NumpyLoss(loss, self.accumulate(key, {**gradients, "head": g_head * weight}, g_in))
 
-    def evaluate(self, x: Arrays, labels_BT: Array) -> float:
+    def evaluate(self, x: Arrays, labels_BT: Array, index: int = 0) -> float:
         """Last stage: mean loss; nothing is kept."""
         done = forward(self._values, self.stage, x[0])
         return cross_entropy(self._values, done.hidden[-1], labels_BT)[0]

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from actors.interface.status import Event, ParticipantStatus
+from actors.run_events.codec import CodecChecked
 from actors.run_events.membership import MemberDied, MemberJoined, MemberLeft
 from actors.run_events.participant import PeerUnreachable
 from actors.run_events.planning import RolledBack, ViewChanged
@@ -69,6 +70,7 @@ class Report:
         """The newest record with timelines, which the series may not keep."""
         self._events: dict[tuple[float, str, str, str], Event] = {}
         self._events_dropped = 0
+        self._codec_check: dict[str, Any] | None = None
         self._heard: dict[int, None] = {}
         """Hashes of the keys of the newest events, those that are not kept included."""
         self._facts: dict[tuple[str, str], Event] = {}
@@ -112,6 +114,8 @@ class Report:
             return False
         self._heard[hash(key)] = None
         self._profile.add_event(event)
+        if event.kind == CodecChecked.kind:
+            self._codec_check = {name: event.data.get(name) for name in ("step", "loss", "dense_loss")}
         # which participants say something may matter there; the clock of their machine may be ahead
         self.incidents.add(dataclasses.replace(event, time=min(event.time, self._clock())))
         if len(self._heard) > MAX_HEARD:
@@ -180,6 +184,7 @@ class Report:
             "participants": self._lanes.to_list(self._profile.participants),
             "max_model_share": self._lanes.max_share,
             "bottleneck": bottleneck.to_dict() if bottleneck is not None else None,
+            "codec_check": self._codec_check,
             "timeline": newest_timeline(timed),
             "series": {
                 "thinned": series.is_thinned,

@@ -28,6 +28,15 @@ def fixed_rotation(size: int, device: torch.device) -> Tensor:
     return orthonormal(_uniform(b"rotation", size, size)).to(device, torch.float32)
 
 
+@lru_cache(maxsize=4)
+def hadamard(size: int, device: torch.device) -> Tensor:
+    """Return the orthogonal and symmetric Hadamard matrix, fp32 [size, size]. `size` is a power of two."""
+    matrix = torch.ones(1, 1)
+    while len(matrix) < size:
+        matrix = torch.kron(torch.tensor([[1.0, 1.0], [1.0, -1.0]]), matrix)
+    return matrix.div_(size**0.5).to(device)
+
+
 def orthonormal(matrix: Tensor) -> Tensor:
     """Return the Q of a square matrix's QR decomposition, with the signs that make it unique."""
     q, r = torch.linalg.qr(matrix)

@@ -19,3 +19,16 @@ def learning_flops(vocab_size: int, kept: int) -> int:
     """
     _, errors, products = learned_sums(vocab_size, kept)
     return 3 * 2 * kept * (errors + 2 * products)
+
+
+CALIBRATED_IDS = 2048
+"""Vectors of a calibration. Ids with the same remainder share one."""
+
+
+def calibration_sums(vocab_size: int, width: int) -> list[int]:
+    """Return how many counts, activations by id and products a calibration adds up for one boundary.
+
+    The products are the triangles of two symmetric matrices, and each takes two numbers.
+    """
+    rows = min(vocab_size, CALIBRATED_IDS)
+    return [rows, rows * width, 2 * width * (width + 1)]

@@ -1,0 +1,93 @@
+"""Which boundaries of a run are calibrated, in which steps, and how their tensors travel meanwhile. No torch."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from sharding.codecs.coefficients.table_size import calibration_sums
+from sharding.codecs.formats import AllChannelsFormat, DenseFormat, Direction, message_format
+from sharding.config import DENSE, CodecConfig, ModelConfig
+from sharding.plan.codec_steps import CodecSteps, Coding
+from sharding.plan.partition import StageSpec
+
+TOKENS_PER_CHANNEL = 16
+"""Default of a calibration. With half as many, SmolLM2 has a seventh more error."""
+MAX_CALIBRATION_STEPS = 256
+
+
+class StepSizes(Protocol):
+    """What the `train` section says about them."""
+
+    @property
+    def num_microbatches(self) -> int:
+        """Of a step."""
+
+    @property
+    def microbatch_size(self) -> int:
+        """Sequences."""
+
+    @property
+    def seq_len(self) -> int:
+        """Tokens."""
+
+    @property
+    def validation_microbatches(self) -> int:
+        """Of a validation."""
+
+
+def codec_steps(codec: CodecConfig, model: ModelConfig, train: StepSizes, stages: int) -> CodecSteps:
+    """Return the steps in which a run calibrates and checks its codec."""
+    boundaries = [codec.at(number) for number in range(stages - 1)]
+    steps = tuple(codec.calibration_steps)
+    if not steps and any(is_calibrated(one, model) for one in boundaries):
+        steps = tuple(range(calibration_length(codec, model, train)))
+    exact = (DenseFormat("fp32"), DenseFormat(model.dtype))
+    is_lossy = any(message_format(one, model, Direction.FORWARD) not in exact for one in boundaries)
+    checks = is_lossy and bool(model.pretrained or model.pretrained_hash)
+    return (
+        CodecSteps(steps, train.validation_microbatches, _advice(codec, model, boundaries))
+        if checks
+        else CodecSteps(steps)
+    )
+
+
+def _advice(codec: CodecConfig, model: ModelConfig, boundaries: list[CodecConfig]) -> str:
+    """Return the settings of the next more accurate codec."""
+    also = ", also in codec.overrides" if codec.overrides else ""
+    if any(is_calibrated(one, model) for one in boundaries):
+        return f"a lower codec.ratio, such as 4, or more codec.calibration_tokens{also}"
+    if any(one.name == "transform" for one in boundaries):
+        return f"codec.name=quantized{also}"
+    if any(one.name == "quantized" and one.forward == "int4" for one in boundaries):
+        return f"codec.forward=int8, or codec.name=transform{also}"
+    return f"codec.name=dense codec.dtype=model{also}"
+
+
+def calibration_length(codec: CodecConfig, model: ModelConfig, train: StepSizes) -> int:
+    """Return how many steps one calibration takes."""
+    tokens = codec.calibration_tokens or TOKENS_PER_CHANNEL * model.hidden_size
+    return min(MAX_CALIBRATION_STEPS, -(-tokens // (train.num_microbatches * train.microbatch_size * train.seq_len)))
+
+
+def is_calibrated(codec: CodecConfig, model: ModelConfig) -> bool:
+    """Whether a boundary with these settings has a calibration."""
+    format_ = message_format(codec, model, Direction.FORWARD)
+    return isinstance(format_, AllChannelsFormat) and format_.calibrated
+
+
+def codec_for(coding: Coding, codec: CodecConfig) -> CodecConfig:
+    """Return the settings with which tensors cross a boundary that has `codec`."""
+    return {Coding.CODEC: codec, Coding.CALIBRATION: CodecConfig("quantized"), Coding.DENSE: DENSE}[coding]
+
+
+def used_codecs(codec: CodecConfig, model: ModelConfig, train: StepSizes, stages: int) -> list[CodecConfig]:
+    """Return the settings of the boundaries, and `dense` if a check sends it: no message of a run is larger."""
+    boundaries = [codec.at(number) for number in range(stages - 1)]
+    return [*boundaries, DENSE] if codec_steps(codec, model, train, stages).compared else boundaries
+
+
+def calibration_values(codec: CodecConfig, model: ModelConfig, stage: StageSpec) -> int:
+    """Return how many values the replicas of a stage add up in a step that calibrates, instead of their gradient."""
+    ends = [stage.index - 1] * (not stage.embedding) + [stage.index] * (not stage.head)
+    count = sum(is_calibrated(codec.at(number), model) for number in ends)
+    return max(1, count * sum(calibration_sums(model.vocab_size, model.hidden_size)))

@@ -1,0 +1,75 @@
+"""What a run from a pretrained model does for its codec before it trains. A pure function of the step. No torch.
+
+Steps that calibrate come on top of `train.steps`. They change no weight, and use no sample up: the updates after them
+have the samples and the learning rates that they have without a calibration.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from dataclasses import dataclass
+from enum import StrEnum
+
+
+class Coding(StrEnum):
+    """How the tensors of a microbatch cross the boundaries."""
+
+    CODEC = "codec"
+    """As the settings say."""
+    CALIBRATION = "calibration"
+    """With 8 bits, from which both sides learn."""
+    DENSE = "dense"
+    """Unchanged, for comparison."""
+
+
+@dataclass(frozen=True)
+class CodecSteps:
+    """The steps that calibrate the codec, and those that check it. A run from scratch has none."""
+
+    calibrating: tuple[int, ...] = ()
+    """In ascending order."""
+    compared: int = 0
+    """A check sends so many validation microbatches through the codec, and then the same ones dense. 0: no checks."""
+    advice: str = ""
+    """Settings of a more accurate codec, for a check that fails."""
+
+    def calibrates(self, step: int) -> bool:
+        """Whether a step calibrates instead of training."""
+        return step in self.calibrating
+
+    def checks(self, step: int) -> bool:
+        """Whether the loss with and without the codec is compared before a step: the first one after a calibration."""
+        return bool(self.compared) and not self.calibrates(step) and (step == 0 or self.calibrates(step - 1))
+
+    def total(self, updates: int) -> int:
+        """Return the steps of a run with so many updates."""
+        return updates + len(self.calibrating)
+
+    def updates_before(self, step: int) -> int:
+        """Return how many of the earlier steps have trained."""
+        return step - bisect_left(self.calibrating, step)
+
+    def batch_of(self, step: int) -> int:
+        """Return the update whose samples a step has. A calibration looks ahead."""
+        first = step
+        while self.calibrates(first) and self.calibrates(first - 1):
+            first -= 1
+        return self.updates_before(step) + step - first
+
+    def validates(self, step: int, every: int, *, closing: bool) -> bool:
+        """Whether the run validates before a step, with `train.validate_every`."""
+        return every > 0 and not self.calibrates(step) and (closing or self.updates_before(step) % every == 0)
+
+    def validations(self, step: int, every: int, count: int, *, closing: bool) -> int:
+        """Return how many validation microbatches a step has, if a validation has `count`."""
+        return 2 * self.compared if self.checks(step) else count * self.validates(step, every, closing=closing)
+
+    def most_validations(self, count: int) -> int:
+        """Return how many any step has at most."""
+        return max(count, 2 * self.compared)
+
+    def coding(self, step: int, validation: int = -1) -> Coding:
+        """Return how a step's training microbatches travel, or its validation microbatch with this index."""
+        if 0 < self.compared <= validation:
+            return Coding.DENSE
+        return Coding.CALIBRATION if validation < 0 and self.calibrates(step) else Coding.CODEC
