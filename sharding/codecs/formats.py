@@ -11,6 +11,7 @@ from enum import StrEnum
 
 import numpy as np
 
+from sharding.codecs.coefficients.table_size import ROW
 from sharding.config import CodecConfig, ModelConfig
 from sharding.dtypes import DTYPES
 
@@ -24,8 +25,6 @@ UNCALIBRATED_RATIO, MAX_PRETRAINED_RATIO = 4, 8
 """With pretrained weights, `transform` needs a calibration above the first ratio, and cannot exceed the second."""
 UNCALIBRATED_BACKWARD_SHARE, CALIBRATED_BACKWARD_SHARE = 0.3, 0.22
 """Their gradients need fewer bits than those of a new model, as a few tokens and directions have most of their size."""
-ROW = 64
-"""Coefficients of a token that are rotated together and have the same bits, with pretrained weights."""
 SHORTEST_CENTERED = 64
 """Tokens. In shorter sequences, the mean and the size of each channel would take more bits than they save."""
 

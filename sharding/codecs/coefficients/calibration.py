@@ -18,8 +18,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from sharding.codecs.coefficients.table_size import calibration_sums
-from sharding.codecs.formats import ROW
+from sharding.codecs.coefficients.table_size import ROW, calibration_sums
 from sharding.optimizers.exact_products import cholesky, exact_product, gram_schmidt
 
 UNIT = 16

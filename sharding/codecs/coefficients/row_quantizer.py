@@ -17,7 +17,7 @@ from sharding.codecs.coefficients.fixed_random import fixed_signs, hadamard
 from sharding.codecs.coefficients.level_tables import from_codes, to_codes
 from sharding.codecs.coefficients.matrix_quantizer import from_logarithm, root_mean_square, to_logarithm
 from sharding.codecs.coefficients.planes import pack, unpack
-from sharding.codecs.formats import ROW
+from sharding.codecs.coefficients.table_size import ROW
 
 
 def encode_rows(z_TK: Tensor, planes: int) -> tuple[Tensor, Tensor]:

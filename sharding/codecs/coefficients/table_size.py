@@ -21,6 +21,8 @@ def learning_flops(vocab_size: int, kept: int) -> int:
     return 3 * 2 * kept * (errors + 2 * products)
 
 
+ROW = 64
+"""Coefficients of a token that are rotated together and have the same bits, with pretrained weights."""
 CALIBRATED_IDS = 2048
 """Vectors of a calibration. Ids with the same remainder share one."""
 
