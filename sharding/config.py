@@ -77,6 +77,11 @@ class ModelConfig:
     """From `pretrained`: the token whose embedding is not trained, as in transformers. -1: none."""
 
     @property
+    def is_pretrained(self) -> bool:
+        """Whether the run starts from a pretrained model. A machine that does not have it knows only its hash."""
+        return bool(self.pretrained or self.pretrained_hash)
+
+    @property
     def head_size(self) -> int:
         """Size of an attention head, H."""
         return self.head_dim or self.hidden_size // self.num_heads

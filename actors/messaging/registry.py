@@ -9,7 +9,8 @@ import actors.steps.consensus.membership_messages
 import actors.steps.consensus.messages
 import actors.steps.durability.messages
 import actors.steps.pipeline.messages
-import actors.steps.state_transfer.messages  # noqa: F401
+import actors.steps.state_transfer.messages
+import actors.steps.state_transfer.weight_messages  # noqa: F401
 from actors.steps.schema.message import Channel, Message
 from actors.transport.wire.schema import Lane, MessageRegistry, TrafficClass
 

@@ -13,9 +13,11 @@ from actors.steps.core.shard_jobs import Purpose
 from actors.steps.pipeline.messages import Backward, Forward
 from actors.steps.state_transfer.chunks import Chunking, state_chunk_size
 from actors.steps.state_transfer.messages import StateChunk, TransferKind
+from actors.steps.state_transfer.weight_messages import WeightsChunk
 from actors.transport.wire.values import Array, TensorSpec
 from sharding.codecs.formats import Direction, message_format, token_dtype
 from sharding.codecs.preparation import calibration_values, codec_for
+from sharding.plan.partition import stage_parameters
 
 MIN_KEPT, MAX_KEPT_BYTES = 8 << 20, 256 << 20
 """Bounds of `most_kept`."""
@@ -83,10 +85,10 @@ class TensorAdmission:
                     return f"a gradient for stage {message.stage} from stage {stage}, and this is stage {own}"
                 expected = self._boundary(own, message)
                 return self._index(message.index, Purpose.TRAIN) or _difference(specs, expected)
-            case GradientSlice() | StateChunk():
+            case GradientSlice() | StateChunk() | WeightsChunk():
                 if stage != own:
                     return f"values of stage {stage}, and this is stage {own}"
-                return self._part(message, specs)
+                return self._weights(specs) if isinstance(message, WeightsChunk) else self._part(message, specs)
             case _:
                 return None
 
@@ -108,6 +110,14 @@ class TensorAdmission:
         least, most = max(1, int((labels >= 0).sum())), positions(self._spec.train, message.purpose)
         fits = least <= counted <= most and bool((tensors[-1] == counted).all())
         return None if fits else f"the step's counted tokens have to be one number from {least} to {most}"
+
+    def _weights(self, specs: tuple[TensorSpec, ...]) -> str | None:
+        """The exact size depends on the types of the weights, so the protocol checks it."""
+        model = self._spec.model
+        length = stage_parameters(model, self._spec.stage) if model.lora_rank else 0
+        is_vector = len(specs) == 1 and specs[0].dtype == "float32" and len(specs[0].shape) == 1
+        fits = is_vector and 0 < specs[0].shape[0] <= min(largest_chunk(length), length)
+        return None if fits else f"{_listed(specs)} is no chunk of this stage's frozen weights"
 
     def _part(self, message: GradientSlice | StateChunk, specs: tuple[TensorSpec, ...]) -> str | None:
         state = isinstance(message, StateChunk) and message.part is TransferKind.STATE

@@ -60,6 +60,8 @@ class EffectExecutor:
                 asyncio.get_running_loop().call_soon(self._tell, events.Resumed())
             case effects.StoreChunk():
                 self._shards.store(effect)
+            case effects.OpenWeights() | effects.StoreWeights() | effects.KeepWeights() | effects.DropWeights():
+                self._shards.handle_weights(effect)
             case effects.RestartShards(reason):
                 self._shards.restart(reason)
             case effects.DeleteSnapshot(timeline, commit):

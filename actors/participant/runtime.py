@@ -104,6 +104,8 @@ class ParticipantRuntime:
         self._clock, self._crypto = clock, crypto
         folder = Path(spec.folder) if spec.folder else None
         self._storage = StableStorage(folder, spec.run_id, spec.name, event_log.add)
+        self._first_stage = spec.stage.index
+        """With which the run has begun; -1 for a participant that joins."""
         self._acceptor_state = self._storage.acceptor_state()
         """Of an earlier process."""
         if self._acceptor_state is not None:
@@ -116,7 +118,16 @@ class ParticipantRuntime:
         """Events for the protocol until the run has begun."""
         self._memory = capacity
         self._profiler = StepProfiler(spec, self.transport, clock.monotonic)
-        self.shards = ShardSupervisor(spec, make_shards, self._from_shards, self.fail, event_log.add, self._profiler)
+        self.shards = ShardSupervisor(
+            spec,
+            make_shards,
+            self._from_shards,
+            self.fail,
+            event_log.add,
+            self._profiler,
+            self._wants_initial,
+            founds=self._first_stage >= 0 and not self._storage.began,
+        )
         member = LocalMember(
             self.transport.peer_id,
             spec.name,
@@ -235,6 +246,14 @@ class ParticipantRuntime:
             self._admission.gradient_length = event.gradient_length
             self._admission.state_length = event.state_length
         self.handle(event)
+
+    def _wants_initial(self) -> bool:
+        """Whether the run is at commit 0, and this participant has begun it or has no replica to fetch it from."""
+        if self.spec.checkpoint.resumed is not None or self.protocol is None:
+            return self.spec.checkpoint.resumed is None
+        context, stage = self.protocol.context, self.spec.stage.index
+        others = {one.peer_id for one in context.view.replicas(stage)} - {context.me.peer_id, *context.peers.gone}
+        return context.step <= 0 and (stage == self._first_stage or not others)
 
     def _serve(self, stage: int) -> None:
         """Serve the stage that the run has assigned to this participant."""

@@ -18,6 +18,7 @@ from actors.run_events.storage import SnapshotDamaged, SnapshotNotSaved
 from actors.shards.group import BuiltStage, ShardGroup, ShardLostError
 from actors.shards.operations import Operation, Outcome, SnapshotFailed, StateWritten
 from actors.shards.profiler import StepProfiler
+from actors.shards.stage_weights import Prepared, StageWeights
 from actors.shards.storage.chunk_writer import ChunkWriter
 from actors.shards.storage.state_saver import snapshot_folder
 from actors.steps.core import effects, events
@@ -57,6 +58,8 @@ class ShardSupervisor:
         fail: called with a sentence when nothing can be built.
         add_event: takes events for the user.
         profiler: measures what the shards and their waiting cost.
+        wants_initial: whether shards that are built now should read commit 0 of a full fine-tuning from its source.
+        founds: the run begins with this process, and fails if its first shards cannot.
     """
 
     def __init__(
@@ -67,7 +70,13 @@ class ShardSupervisor:
         fail: Callable[[str], None],
         add_event: Callable[[RunEvent], None],
         profiler: StepProfiler | None = None,
+        wants_initial: Callable[[], bool] = lambda: True,
+        *,
+        founds: bool = True,
     ) -> None:
+        self._wants_initial, self._founds = wants_initial, founds
+        self._weights: StageWeights | None = None
+        """Of a pretrained model, from the first build of the stage on."""
         self._spec, self._make, self._tell, self._fail, self._add_event = spec, make, tell, fail, add_event
         self._profiler = profiler or StepProfiler(spec)
         self._number = 0
@@ -117,7 +126,10 @@ class ShardSupervisor:
         if self._closed or number != self._number - 1:
             return
         self._saving = 0
-        group = self._group = self._make(self._spec, lambda reason: self._lost(number, reason), number)
+        prepared = await self._prepare(required=self._founds and number == 0)
+        if prepared is None or number != self._number - 1:
+            return
+        group = self._group = self._make(prepared.spec, lambda reason: self._lost(number, reason), number)
         built = await group.build()
         if self._group is group:
             self._built = built
@@ -125,7 +137,29 @@ class ShardSupervisor:
             self._profiler.built(self._spec, built.peak_flops)
             self._list_snapshots()
             lengths = (built.gradient_length, built.state_length)
-            self._tell(events.ShardsReady(built.parameter_hash, built.parameters, self._data_ok, *lengths))
+            origin = (prepared.initial, prepared.fetched)
+            self._tell(events.ShardsReady(built.parameter_hash, built.parameters, self._data_ok, *lengths, *origin))
+
+    async def _prepare(self, *, required: bool) -> Prepared | None:
+        """Get the weights of a pretrained model, which may take hours; None if another stage is served by then."""
+        if not self._spec.model.is_pretrained:
+            return Prepared(self._spec)
+        weights = self._weights = self._weights or StageWeights(self._spec, self._tell, self._add_event)
+        if self._spec.model.lora_rank:
+            prepared = await weights.frozen()
+        else:
+            prepared = await weights.trained(initial=self._wants_initial(), required=required)
+        return prepared if weights is self._weights else None
+
+    def handle_weights(self, effect: effects.WeightsOperation) -> None:
+        """Carry out an effect about frozen weights; an event answers it, see `effects`."""
+        if self._weights is None:
+            return
+        if isinstance(effect, effects.DropWeights):
+            self._weights.drop()
+            self.restart(f"the frozen weights of {self._spec.name} are wrong")
+        else:
+            self._spawn(self._weights.execute(effect), self._number - 1)
 
     def serve(self, spec: ParticipantSpec) -> None:
         """Serve another stage: end the shards, if there are any, and build those of the stage."""
@@ -134,6 +168,9 @@ class ShardSupervisor:
         group, self._group = self._group, None
         if group is not None:
             group.close()
+        weights, self._weights = self._weights, None
+        if weights is not None:
+            weights.close()
         if self._snapshots is not None:
             self._snapshots.delete_other_stages()
         if self._opened:

@@ -43,6 +43,8 @@ from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin
 from actors.steps.pipeline.stage_worker import StageWorker
 from actors.steps.state_transfer.fetcher import StateFetcher
 from actors.steps.state_transfer.provider import StateProvider
+from actors.steps.state_transfer.weight_fetcher import WeightFetcher
+from actors.steps.state_transfer.weight_provider import WeightProvider
 
 NO_DECISION = Decision(-1, -1, (), -1)
 """What a process starts with that does not know the run's state: any decision is newer."""
@@ -88,7 +90,8 @@ class StepProtocol:
 
         self._worker = worker = StageWorker(context)
         self._quorum = quorum = Quorum(context)
-        saver, provider, fetcher = CheckpointSaver(context), StateProvider(context), StateFetcher(context)
+        weights = WeightFetcher(context)
+        saver, provider, fetcher = CheckpointSaver(context), StateProvider(context), StateFetcher(context, weights)
         origin, averaging = MicrobatchOrigin(context), ReplicaRound(context)
         self._leader = leader = Leader(context, saver)
         election = LeaderElection(context, leader, quorum)
@@ -102,7 +105,8 @@ class StepProtocol:
         joiner_check = JoinerCheck(context, leader, election)
         parts = (quorum, saver, decisions, leader, election, report, worker, origin, follower, stage_state, averaging)
         others = (LocalSnapshots(context), fetcher, provider, departure, acceptor, joiner_check, AbsentVoters(context))
-        self._dispatcher = Dispatcher(context, (*parts, *others, RunStop(context, saver, leader)), arrange)
+        more = (RunStop(context, saver, leader), weights, WeightProvider(context))
+        self._dispatcher = Dispatcher(context, (*parts, *others, *more), arrange)
         decisions.begin()
 
     # What other packages read

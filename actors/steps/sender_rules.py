@@ -22,6 +22,7 @@ from actors.steps.pipeline import messages as pipeline
 from actors.steps.planning.record_bounds import MAX_TEXT, are_counts, is_profile
 from actors.steps.schema.message import Message
 from actors.steps.state_transfer import messages as transfer
+from actors.steps.state_transfer import weight_messages as weights
 
 Rule = Callable[[StepContext, str, Any], str]
 """(Context, sender, message) -> what is wrong; empty if nothing is."""
@@ -160,6 +161,11 @@ RULES: dict[type[Message], Rule | None] = {
     transfer.StateChunk: None,
     transfer.ChunkUnavailable: None,
     transfer.StateMismatch: None,
+    weights.WeightsRequest: None,
+    weights.WeightsOffer: None,
+    weights.WeightsChunkRequest: None,
+    weights.WeightsChunk: None,
+    weights.WeightsUnavailable: None,
     durability.PartWritten: _served,
     durability.StageComplete: _served,
     durability.CheckpointAnnounced: None,

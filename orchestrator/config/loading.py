@@ -66,7 +66,7 @@ def _composed(given: Given) -> RunConfig:
 def _with_default_codec(config: RunConfig, given: Given) -> RunConfig:
     """Return the config with `transform` if it is of a new, wide model over the internet, and chooses no codec."""
     is_chosen = any(key.startswith("codec.") and key != "codec.ratio" for key in given)
-    is_new = not (config.model.pretrained or config.model.pretrained_hash)
+    is_new = not config.model.is_pretrained
     if is_chosen or not is_new or config.mesh.profile != "wan" or config.model.hidden_size < TRANSFORM_WIDTH:
         return config
     return dataclasses.replace(config, codec=dataclasses.replace(config.codec, name="transform"))

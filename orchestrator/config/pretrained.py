@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from orchestrator.config.given import Given
 from orchestrator.config.run_config import ConfigError, RayConfig, RunConfig
+from orchestrator.config.started_model import invited_model, resumed_model
 from orchestrator.config.validation import validated
 from sharding.codecs.formats import MAX_PRETRAINED_RATIO, UNCALIBRATED_RATIO
 from sharding.config import ModelConfig
@@ -24,17 +25,16 @@ def with_pretrained(config: RunConfig, given: Given) -> RunConfig:
     """Return the config of the settings `given`, with those of the pretrained model. Raises ConfigError.
 
     The settings of a run that has begun, as in a ticket, are complete: its machines need not reach the model for them.
+    Nor need the sites of an invitation.
     """
     model = config.model
-    if not model.pretrained or (model.pretrained_hash and model.max_positions):
+    if model.pretrained_hash and model.max_positions:
+        return config
+    if not (decided := invited_model(config) or _model_settings(config)):
         return config
     if model.preset != ModelConfig.preset:
         raise ConfigError(f"model.pretrained decides the sizes of the model. Leave model.preset={model.preset} out.")
-    try:
-        revision = commit_of(model.pretrained, model.revision)
-        decided = {f"model.{name}": value for name, value in model_settings(model.pretrained, revision).items()}
-    except PretrainedError as error:
-        raise ConfigError(f"model.pretrained: {error}") from None
+    revision, tokenizer = decided.pop("model.revision", ""), decided.pop("data.tokenizer", model.pretrained)
     for key, value in decided.items():
         found = getattr(model, key.removeprefix("model."))
         if key in given and found != value and not key.startswith(CHANGEABLE):
@@ -46,8 +46,8 @@ def with_pretrained(config: RunConfig, given: Given) -> RunConfig:
         "optimizer.warmup_steps": min(MAX_WARMUP_STEPS, round(WARMUP_SHARE * config.train.steps)),
         "codec.ratio": float(UNCALIBRATED_RATIO),
     }
-    if given.get("data.tokenizer", model.pretrained) == model.pretrained:
-        defaults |= {"data.tokenizer": model.pretrained, "data.tokenizer_revision": revision}
+    if tokenizer and given.get("data.tokenizer", model.pretrained) == model.pretrained:
+        given = {"data.tokenizer_revision": revision} | given | {"data.tokenizer": tokenizer}
     chosen = defaults | decided | given | {"model.revision": revision}
     return validated({"ray.object_store_mb": _object_store_mb(validated(chosen))} | chosen)
 
@@ -61,21 +61,36 @@ def _object_store_mb(config: RunConfig) -> int:
     return min(MAX_OBJECT_STORE_MB, RayConfig.object_store_mb + (8 * trained * config.layout.replicas >> 20))
 
 
+def _model_settings(config: RunConfig) -> Given:
+    """Return the settings that the model's files decide. A resumed full fine-tuning does without them if need be."""
+    model = config.model
+    if not model.pretrained:
+        return {}
+    try:
+        revision = commit_of(model.pretrained, model.revision)
+        found = model_settings(model.pretrained, revision) | {"revision": revision}
+    except PretrainedError as error:
+        if saved := resumed_model(config):
+            return saved
+        raise ConfigError(f"model.pretrained: {error}") from None
+    return {f"model.{name}": value for name, value in found.items()}
+
+
 def check_pretrained(config: RunConfig) -> None:
     """Raise ConfigError for a setting that does not fit the pretrained model, or that needs one."""
     model, length = config.model, config.train.seq_len
     for name in ("lora_rank", "revision", "tie_embeddings"):
-        if getattr(model, name) and not (model.pretrained or model.pretrained_hash):
+        if getattr(model, name) and not model.is_pretrained:
             raise ConfigError(f"model.{name} needs model.pretrained: a name on the Hub, or a model's folder.")
     if 0 < model.sliding_window < length:
         raise ConfigError(
             f"The model attends only to the last {model.sliding_window} tokens, and Tessera has no sliding window: set "
             f"train.seq_len={length} to at most {model.sliding_window}."
         )
-    if model.pretrained or model.pretrained_hash:
+    if model.is_pretrained:
         _check_ratios(config)
     steps = config.codec.calibration_steps
-    if steps and (steps != sorted(set(steps)) or not (model.pretrained or model.pretrained_hash)):
+    if steps and (steps != sorted(set(steps)) or not model.is_pretrained):
         raise ConfigError("codec.calibration_steps is set by the launcher. Leave it out.")
 
 

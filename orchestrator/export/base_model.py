@@ -22,7 +22,7 @@ def is_from_hub(model: ModelConfig) -> bool:
 
 def base_name(model: ModelConfig) -> str:
     """Return the name of the pretrained model without any folders of a machine."""
-    return model.pretrained if is_from_hub(model) else os.path.basename(model.pretrained.rstrip("/"))
+    return model.pretrained if is_from_hub(model) else os.path.basename(model.pretrained.rstrip("/")) or "its model"
 
 
 def locate_base(model: ModelConfig, place: str, given: str = "") -> ModelConfig | None:
@@ -36,7 +36,7 @@ def locate_base(model: ModelConfig, place: str, given: str = "") -> ModelConfig 
     Raises PretrainedError if `given` is not that model.
     """
     if given:
-        if not (model.pretrained or model.pretrained_hash):
+        if not model.is_pretrained:
             raise PretrainedError("This model has not started from a pretrained one. Leave --base out.")
         revision = commit_of(given, model.revision if given == model.pretrained else "")
         source = os.path.abspath(os.path.expanduser(given)) if is_folder(given) else given

@@ -33,7 +33,7 @@ def boundary_config(saved: SavedModel) -> dict[str, Any]:
         "auto_map": {"AutoConfig": f"{MODULE}.TesseraConfig", "AutoModelForCausalLM": f"{MODULE}.TesseraForCausalLM"},
         "boundaries": [{"layer": layer, "kept": one.kept, "bits": one.bits} for layer, one in saved.boundaries.items()],
         "boundary_rounding": True,
-        "exact_rope_theta": None if model.pretrained or model.rope_scaling != "none" else model.rope_theta,
+        "exact_rope_theta": None if model.is_pretrained or model.rope_scaling != "none" else model.rope_theta,
     }
 
 

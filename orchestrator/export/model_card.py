@@ -29,7 +29,7 @@ def model_card(saved: SavedModel, parameters: int, dtype: str, *, adapter: bool)
     }
     if hub := next((one for one in (model, saved.base) if one is not None and is_from_hub(one)), None):
         metadata["base_model"] = hub.pretrained
-    origin = _code(base_name(model)) if model.pretrained else "none: it began with random values"
+    origin = _code(base_name(model)) if model.is_pretrained else "none: it began with random values"
     facts = [
         f"Base model: {origin}" + (f" at {_code(model.revision)}" if is_from_hub(model) else ""),
         f"Parameters: {count(parameters)}, {dtype}",

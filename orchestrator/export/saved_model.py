@@ -51,7 +51,7 @@ class SavedModel:
 
     def required_base(self) -> ModelConfig:
         """Return `base`. Raises PretrainedError if there is none."""
-        if self.base is None and not (self.model.pretrained or self.model.pretrained_hash):
+        if self.base is None and not self.model.is_pretrained:
             raise PretrainedError("This model has not started from a pretrained one.")
         if self.base is None:
             raise PretrainedError(

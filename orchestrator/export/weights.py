@@ -12,34 +12,12 @@ from checkpoint.format.slices import TensorSlice
 from orchestrator.export.safetensors_files import Floats, Weight, narrowed, read_weights, row_ranges, widened
 from orchestrator.export.saved_model import SavedModel
 from sharding.config import ModelConfig
-from sharding.plan.presets import adapted_matrices, block_matrices
+from sharding.plan.partition import whole_stage
+from sharding.plan.presets import adapted_matrices
 from sharding.pretrained.files import WeightFiles
 from sharding.pretrained.hub import PretrainedError, cached_file, is_folder
-from sharding.pretrained.names import EMBEDDING, HEAD, IN_BLOCK, hub_name, is_adapter
-
-Shapes = dict[str, tuple[int, ...]]
-
-
-def parameter_shapes(model: ModelConfig) -> Shapes:
-    """Return the parameters of `Stage` for the whole model, without torch."""
-    width, matrices = model.hidden_size, block_matrices(model)
-    block: Shapes = {}
-    for ours, theirs in IN_BLOCK.items():
-        kind = theirs.rpartition(".")[2]
-        if kind in matrices:
-            outputs, inputs = block[f"{ours}.weight"] = matrices[kind]
-            if model.family == "qwen2" and kind in ("q_proj", "k_proj", "v_proj"):
-                block[f"{ours}.bias"] = (outputs,)
-            if kind in adapted_matrices(model):
-                block[f"{ours}.lora_A.weight"] = (model.lora_rank, inputs)
-                block[f"{ours}.lora_B.weight"] = (outputs, model.lora_rank)
-        elif kind.endswith("layernorm"):
-            block[f"{ours}.weight"] = (width,)
-        elif model.family == "qwen3":
-            block[f"{ours}.weight"] = (model.head_size,)
-    layers = {f"layers.{layer}.{name}": one for layer in range(model.num_layers) for name, one in block.items()}
-    table = (model.vocab_size, width)
-    return {"embedding.weight": table, **layers, "norm.weight": (width,), "head.weight": table}
+from sharding.pretrained.names import HEAD, hub_name, is_adapter
+from sharding.pretrained.stage_tensors import parameter_shapes, stored_names
 
 
 def saved_tensor(saved: SavedModel, name: str, shape: tuple[int, ...]) -> Iterator[Floats]:
@@ -58,7 +36,8 @@ def trained_weight(saved: SavedModel, name: str, shape: tuple[int, ...]) -> Weig
 
 def adapter_weights(saved: SavedModel) -> list[Weight]:
     """Return LoRA's matrices."""
-    return [trained_weight(saved, name, one) for name, one in parameter_shapes(saved.model).items() if is_adapter(name)]
+    shapes = parameter_shapes(saved.model, whole_stage(saved.model))
+    return [trained_weight(saved, name, one) for name, one in shapes.items() if is_adapter(name)]
 
 
 def model_weights(saved: SavedModel, dtype: str) -> tuple[list[Weight], bool]:
@@ -68,7 +47,7 @@ def model_weights(saved: SavedModel, dtype: str) -> tuple[list[Weight], bool]:
     Raises CheckpointError, PretrainedError.
     """
     model = saved.model
-    shapes = {name: one for name, one in parameter_shapes(model).items() if not is_adapter(name)}
+    shapes = {name: one for name, one in parameter_shapes(model, whole_stage(model)).items() if not is_adapter(name)}
     if model.lora_rank:
         original = _base_weights(saved.required_base())
         weights = [_merged(saved, name, _frozen(model, original, name, one)) for name, one in shapes.items()]
@@ -117,8 +96,7 @@ def _base_weights(base: ModelConfig) -> dict[str, Weight]:
 
 def _frozen(model: ModelConfig, original: dict[str, Weight], name: str, shape: tuple[int, ...]) -> Weight:
     wanted = hub_name(name)
-    names = (wanted, EMBEDDING, HEAD) if model.tie_embeddings and wanted in (EMBEDDING, HEAD) else (wanted,)
-    found = next((original[one] for one in names if one in original), None)
+    found = next((original[one] for one in stored_names(model, wanted) if one in original), None)
     if found is None or found.shape != shape:
         raise PretrainedError(f"The model {model.pretrained} has no tensor {wanted} of shape {shape}.")
     return dataclasses.replace(found, name=wanted)

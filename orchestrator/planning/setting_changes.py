@@ -33,7 +33,7 @@ def setting_changes(
     before = _seconds(config, participants, layout)
     found = []
     transforms = [("codec.name=transform", CodecConfig("transform"), "the model learns less from a token")]
-    if config.model.pretrained or config.model.pretrained_hash:
+    if config.model.is_pretrained:
         transforms = [
             ("codec.name=transform codec.ratio=4", CodecConfig("transform", ratio=4), "nearly the same loss"),
             ("codec.name=transform codec.ratio=8", CodecConfig("transform", ratio=8), "a calibration, and more loss"),

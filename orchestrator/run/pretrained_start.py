@@ -16,6 +16,8 @@ from sharding.pretrained.hub import PretrainedError
 def pinned(config: RunConfig) -> RunConfig:
     """Return the config with the hashes of the model's files, unless it has them. Raises ConfigError."""
     model = config.model
+    if model.pretrained_hash and not (model.pretrained or config.mesh.invitation_dir or config.checkpoint.resume):
+        raise ConfigError("model.pretrained_hash needs model.pretrained: a name on the Hub, or a model's folder.")
     if not model.pretrained or model.pretrained_hash:
         remember_folder(model)
         return config
@@ -43,11 +45,12 @@ def fetch_weights(config: RunConfig) -> None:
 def start_lines(config: RunConfig) -> Iterator[str]:
     """Yield what a user should know about the pretrained model before the run; nothing without one."""
     model = config.model
-    if not model.pretrained:
+    if not model.is_pretrained:
         return
     adapters = model.num_layers * adapter_parameters(model)
     own = parameter_count(model) - adapters - model.tie_embeddings * embedding_parameters(model)
     name = f"{model.pretrained} at {model.revision[:8]}" if model.revision else model.pretrained
+    name = name if model.pretrained else "a pretrained one that this machine does not have"
     trained = "All are trained"
     if adapters:
         targets = ", ".join(adapted_matrices(model))

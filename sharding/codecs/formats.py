@@ -188,7 +188,7 @@ def message_format(codec: CodecConfig, model: ModelConfig, direction: Direction)
     forward = direction is Direction.FORWARD
     if codec.name == "quantized":
         return QuantizedFormat(8 if (codec.forward if forward else codec.backward) == "int8" else 4, codec.block_size)
-    if codec.name == "transform" and (model.pretrained or model.pretrained_hash):
+    if codec.name == "transform" and model.is_pretrained:
         calibrated = codec.ratio > UNCALIBRATED_RATIO
         share = CALIBRATED_BACKWARD_SHARE if calibrated else UNCALIBRATED_BACKWARD_SHARE
         bits = 2 * BF16_BITS / codec.ratio * (1 - share if forward else share)

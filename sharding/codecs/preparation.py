@@ -43,7 +43,7 @@ def codec_steps(codec: CodecConfig, model: ModelConfig, train: StepSizes, stages
         steps = tuple(range(calibration_length(codec, model, train)))
     exact = (DenseFormat("fp32"), DenseFormat(model.dtype))
     is_lossy = any(message_format(one, model, Direction.FORWARD) not in exact for one in boundaries)
-    checks = is_lossy and bool(model.pretrained or model.pretrained_hash)
+    checks = is_lossy and model.is_pretrained
     return (
         CodecSteps(steps, train.validation_microbatches, _advice(codec, model, boundaries))
         if checks

@@ -12,14 +12,20 @@ from torch import Tensor
 
 from sharding.config import ModelConfig
 from sharding.dtypes import DTYPES
+from sharding.pretrained.hub import PretrainedError
 from sharding.pretrained.names import is_adapter
 from sharding.pretrained.weights import PretrainedWeights
 
 
 class InitialValues:
-    """Gives each parameter its value: that of the pretrained model, or else a random one. Raises PretrainedError."""
+    """Gives each parameter its value: that of the pretrained model, or else a random one. Raises PretrainedError.
+
+    A full fine-tuning without the model's source gets random values, too: a state has to replace them.
+    """
 
     def __init__(self, model: ModelConfig, seed: int) -> None:
+        if model.lora_rank and model.is_pretrained and not model.pretrained:
+            raise PretrainedError("LoRA needs the frozen weights: set model.pretrained to the model's name or folder.")
         self._model, self._seed = model, seed
         self._pretrained = PretrainedWeights(model) if model.pretrained else None
         self._frozen: dict[str, bytes] = {}

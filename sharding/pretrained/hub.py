@@ -71,6 +71,25 @@ def cached_file(source: str, revision: str, name: str) -> Path | None:
     return Path(found) if isinstance(found, str) else None
 
 
+def needs_download(source: str, revision: str, name: str) -> bool:
+    """Whether a file of a model would come from the Hub."""
+    if is_folder(source) or not HUB_NAME.fullmatch(source):
+        return False
+    with explained(source, revision):
+        return cached_file(source, revision, name) is None
+
+
+def downloaded_bytes(source: str) -> int:
+    """Return how much this machine has of the files of a model that it is downloading from the Hub."""
+    from huggingface_hub import constants, file_download
+
+    folder = Path(constants.HF_HUB_CACHE) / file_download.repo_folder_name(repo_id=source, repo_type="model")
+    try:
+        return sum(path.stat().st_size for path in folder.glob("blobs/*.incomplete"))
+    except OSError:  # it is complete by now
+        return 0
+
+
 def read_json(path: Path, source: str) -> dict[str, Any]:
     """Return the object in a model's JSON file. Raises PretrainedError."""
     try:

@@ -12,7 +12,8 @@ from torch import Tensor
 from sharding.config import ModelConfig
 from sharding.pretrained.files import SINGLE, WeightFiles
 from sharding.pretrained.hub import PretrainedError
-from sharding.pretrained.names import EMBEDDING, HEAD, hub_name
+from sharding.pretrained.names import hub_name
+from sharding.pretrained.stage_tensors import stored_names
 
 TYPES = (torch.float32, torch.bfloat16, torch.float16)
 
@@ -30,9 +31,7 @@ class PretrainedWeights:
 
     def read(self, name: str, shape: Sequence[int]) -> Tensor:
         """Return a parameter, by our name for it, in the type that its file has."""
-        wanted = [hub_name(name)]
-        if self._model.tie_embeddings and wanted[0] in (EMBEDDING, HEAD):  # a file has one of the two, or both
-            wanted += [EMBEDDING, HEAD]
+        wanted = stored_names(self._model, hub_name(name))
         value = next((found for one in wanted if (found := self._tensor(one)) is not None), None)
         where = f"The model {self._model.pretrained}"
         if value is None:

@@ -73,6 +73,37 @@ class LoadState:
 
 
 @dataclass(frozen=True)
+class OpenWeights:
+    """Hash the stage's frozen weights, so that other replicas can fetch them; answered by `WeightsOpened`."""
+
+
+@dataclass(frozen=True)
+class StoreWeights:
+    """Write a fetched chunk of frozen weights to the local disk; answered by `WeightsStored`, unless the disk fails."""
+
+    digest: str
+    """Of all the weights; see `WeightsOffer`."""
+    types: tuple[str, ...]
+    chunk: int
+    chunk_size: int
+    """Elements of all chunks but the last."""
+    values: Float32
+
+
+@dataclass(frozen=True)
+class KeepWeights:
+    """Build shards with frozen weights whose chunks are all stored; answered by `ShardsReady` or `WeightsMissing`."""
+
+    digest: str
+    types: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class DropWeights:
+    """Delete fetched frozen weights, and end the shards; answered by `ShardsLost`."""
+
+
+@dataclass(frozen=True)
 class SaveAcceptorState:
     """Write the acceptor state to disk before any of the effects that follow is carried out."""
 
@@ -249,6 +280,9 @@ ShardOperation = (
 )
 """What `actors.shards.shard` carries out."""
 
+WeightsOperation = OpenWeights | StoreWeights | KeepWeights | DropWeights
+"""What `actors.shards.stage_weights` carries out."""
+
 Effect = (
     Send
     | Compute
@@ -269,4 +303,5 @@ Effect = (
     | Failed
     | Finished
     | ShardOperation
+    | WeightsOperation
 )

@@ -10,7 +10,7 @@ from actors.steps.core.shard_jobs import ChunkSource, Job, Tensors
 
 @dataclass(frozen=True)
 class ShardsReady:
-    """This participant's shards are built, with the values of commit 0."""
+    """This participant's shards are built."""
 
     parameter_hash: str
     parameters: int
@@ -19,6 +19,37 @@ class ShardsReady:
     """Elements of the flat gradient."""
     state_length: int = 0
     """Elements of the flat state: parameters and optimizer."""
+    initial: bool = True
+    """Whether they have the values of commit 0. Those of a pretrained model are only read where they are needed."""
+    fetched_weights: str = ""
+    """Digest of their frozen weights, if those are from replicas."""
+
+
+@dataclass(frozen=True)
+class WeightsMissing:
+    """The shards cannot be built until their frozen weights are fetched from replicas."""
+
+    stage: int
+    elements: tuple[int, ...]
+    """Of each tensor."""
+    reason: str
+    """Why their source does not give them."""
+
+
+@dataclass(frozen=True)
+class WeightsOpened:
+    """Other replicas can fetch the frozen weights of this stage; without `chunks`, they cannot be read."""
+
+    types: tuple[str, ...] = ()
+    chunks: ChunkSource | None = None
+
+
+@dataclass(frozen=True)
+class WeightsStored:
+    """A fetched chunk of frozen weights is on the local disk."""
+
+    digest: str
+    chunk: int
 
 
 @dataclass(frozen=True)
@@ -279,6 +310,9 @@ Event = (
     | Received
     | Computed
     | ChunkStored
+    | WeightsMissing
+    | WeightsOpened
+    | WeightsStored
     | Resumed
     | SnapshotsListed
     | CheckpointsListed

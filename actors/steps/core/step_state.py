@@ -51,7 +51,7 @@ class PendingUpdate:
 @dataclass
 class HeldParameters:
     """What this participant's shards hold. Written by the parts that fill them: `StageState`, `StateFetcher`,
-    `LocalSnapshots`."""
+    `LocalSnapshots`, `WeightFetcher`."""
 
     commit: int = -1
     """Commit of the parameters in the shards; -1 for none."""
@@ -60,6 +60,10 @@ class HeldParameters:
     """An update on its way into the shards."""
     built: bool = False
     """Whether there are shards to put a state into."""
+    initial: bool = True
+    """Whether they were built with the values of commit 0."""
+    lacks_weights: bool = False
+    """Whether they cannot be built until frozen weights are fetched."""
     loading: bool = False
     """Whether something that was fetched from other replicas is on its way into the shards."""
     restoring: bool = False

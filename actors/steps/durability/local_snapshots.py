@@ -88,7 +88,7 @@ class LocalSnapshots(Part):
 
     def _can_restore(self) -> bool:
         context = self._context
-        return context.step > 0 and context.step in context.rollback_candidates
+        return (context.step > 0 or not context.held.initial) and context.step in context.rollback_candidates
 
     def _source(self) -> tuple[int, int] | None:
         """The checkpoint that the step under way began from, if any. Without a store, replicas provide it."""

@@ -48,13 +48,14 @@ class StageState(Part):
 
     @on_event(events.ShardsReady)
     def shards_ready(self, event: events.ShardsReady) -> None:
-        """The shards are built, with the values of commit 0."""
+        """The shards are built, mostly with the values of commit 0."""
         context = self._context
         context.held.built, context.held.data_ok = True, event.data_ok
+        context.held.initial = event.initial
         self._fetcher.shards_ready(event)
         if not event.data_ok:
             context.notify(CorpusMissing(context.me.name))
-        if context.setup.resumed_timeline < 0:
+        if context.setup.resumed_timeline < 0 and event.initial:
             context.held.commit, context.held.parameter_hash = 0, event.parameter_hash
         if context.ready:
             self._self_report.send()

@@ -18,17 +18,15 @@ WINDOW = 4
 """Outstanding chunks of one provider: enough to keep its link busy, too few to fill its queue."""
 
 
-class ChunkFetch:
-    """What is requested, and what is here. Chunks of a state are on the local disk.
+class ChunkRequests:
+    """What is requested, and what is here.
 
     Args:
-        offer: what it is, and the hashes of its chunks.
         chunking: how it is cut.
         began: the time, in seconds.
     """
 
-    def __init__(self, offer: StateOffer, chunking: Chunking, began: float = 0.0) -> None:
-        self.offer = offer
+    def __init__(self, chunking: Chunking, began: float = 0.0) -> None:
         self.began = began
         """When it was offered first."""
         self._chunking = chunking
@@ -38,10 +36,6 @@ class ChunkFetch:
         self._first_missing = 0
         self._asked: dict[int, str] = {}
         """Chunk -> provider that was asked for it."""
-
-    def same(self, offer: StateOffer) -> bool:
-        """Whether an offer is of the same values."""
-        return offer == self.offer
 
     @property
     def complete(self) -> bool:
@@ -83,6 +77,10 @@ class ChunkFetch:
         """Whether there is such a chunk, and it is not here."""
         return 0 <= chunk < self._chunking.count and chunk not in self._here
 
+    def is_owed(self, chunk: int, peer: str) -> bool:
+        """Whether a chunk is outstanding at this provider."""
+        return self._asked.get(chunk) == peer
+
     def fits(self, chunk: int, values: Float32) -> bool:
         """Whether a chunk has these many elements."""
         return len(values) == self._chunking.elements(chunk)
@@ -108,6 +106,23 @@ class ChunkFetch:
     def nbytes(self) -> int:
         """Bytes of all chunks."""
         return 4 * self._chunking.length
+
+    @property
+    def here_bytes(self) -> int:
+        """Bytes of those that are here, rounded up to whole chunks."""
+        return min(self.nbytes, 4 * self.chunk_size * len(self._here))
+
+
+class ChunkFetch(ChunkRequests):
+    """The chunks of an offer, which has their hashes. Those of a state are on the local disk."""
+
+    def __init__(self, offer: StateOffer, chunking: Chunking, began: float = 0.0) -> None:
+        super().__init__(chunking, began)
+        self.offer = offer
+
+    def same(self, offer: StateOffer) -> bool:
+        """Whether an offer is of the same values."""
+        return offer == self.offer
 
 
 class AverageFetch(ChunkFetch):

@@ -52,6 +52,12 @@ class Chunking:
         return self.length > 0 and len(hashes) == self.count and all(len(one) == HASH_BYTES for one in hashes)
 
 
+def weights_chunking(nbytes: int) -> Chunking:
+    """Return how frozen weights of any type are cut: their bytes count as a vector of float32."""
+    length = -(-nbytes // 4)
+    return Chunking(length, state_chunk_size(length))
+
+
 class ChunksInMemory:
     """Implements `ChunkSource` with a vector that is in memory.
 

@@ -27,6 +27,7 @@ from actors.steps.state_transfer.messages import (
     TransferKind,
 )
 from actors.steps.state_transfer.transfers import Transfers
+from actors.steps.state_transfer.weight_fetcher import WeightFetcher
 
 MAX_AHEAD = 16
 """Averages that are kept while their state is missing. With more of them, a newer state is requested."""
@@ -35,10 +36,11 @@ REQUEST_HEARTBEATS = 5
 
 
 class StateFetcher(Part):
-    """The receiving side."""
+    """The receiving side. `weights` hears of new shards, and of parameters that differ from a replica's."""
 
-    def __init__(self, context: StepContext) -> None:
+    def __init__(self, context: StepContext, weights: WeightFetcher | None = None) -> None:
         super().__init__(context)
+        self._weights = weights or WeightFetcher(context)
         self.state_length = 0
         self.gradient_length = 0
         self._asking = False
@@ -55,6 +57,7 @@ class StateFetcher(Part):
     def shards_ready(self, event: ShardsReady) -> None:
         """States and averages have these lengths."""
         self.state_length, self.gradient_length = event.state_length, event.gradient_length
+        self._weights.shards_ready(event)
 
     # Asking
 
@@ -279,6 +282,7 @@ class StateFetcher(Part):
         if state is None or parameter_hash != state.offer.proof:
             providers = state.providers if state is not None else []
             self._report_damage(commit, "the state, which does not match its advertised hash,", providers)
+            self._weights.doubt()
             self._restart()
             return
         context.held.commit, context.held.parameter_hash = commit, parameter_hash
@@ -330,6 +334,7 @@ class StateFetcher(Part):
             return False
         context.notify(ParametersDiffer(context.me.name, context.held.commit, context.named(peer)))
         context.held.commit = -1
+        self._weights.doubt()
         self._restart()
         return True
 

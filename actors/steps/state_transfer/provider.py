@@ -37,6 +37,16 @@ IDLE_FLOORS = 6.0
 """Shortest timeouts without a request after which the state is dropped."""
 
 
+def may_receive(context: StepContext, peer: str) -> bool:
+    """Whether the committed log gives this stage to a peer. If not, the peer is told."""
+    stage = context.me.stage
+    if may_hold(context, peer, stage):
+        return True
+    context.notify(StateRefused(context.named(peer), stage))
+    context.send(peer, RequestDenied(f"stage {stage} was not given to you, or is more of the model than you may hold"))
+    return False
+
+
 @dataclass(frozen=True)
 class _Kept:
     """Something that can be fetched here."""
@@ -65,7 +75,7 @@ class StateProvider(Part):
     @on_message(StateRequest)
     def on_request(self, peer: str, message: StateRequest) -> None:
         """A replica lacks something."""
-        if not self._may_receive(peer):
+        if not may_receive(self._context, peer):
             return
         if len(self._receivers) + len(self._asked) >= MAX_FETCHERS and peer not in self._receivers:
             self._context.ignore("too many requests for the state")
@@ -73,18 +83,6 @@ class StateProvider(Part):
         self._receivers.pop(peer, None)
         self._asked[peer] = message
         self.serve()
-
-    def _may_receive(self, peer: str) -> bool:
-        """Whether the committed log gives this stage to a peer. If not, the peer is told."""
-        context = self._context
-        if may_hold(context, peer, context.me.stage):
-            return True
-        stage = context.me.stage
-        context.notify(StateRefused(context.named(peer), stage))
-        context.send(
-            peer, RequestDenied(f"stage {stage} was not given to you, or is more of the model than you may hold")
-        )
-        return False
 
     def peer_up(self, peer: str) -> None:
         """It may have asked for something."""
@@ -190,7 +188,7 @@ class StateProvider(Part):
     @on_message(ChunkRequest)
     def on_chunk_request(self, peer: str, message: ChunkRequest) -> None:
         """Send a chunk."""
-        if not self._may_receive(peer):
+        if not may_receive(self._context, peer):
             return
         context, kept = self._context, self._kept(message)
         if kept is None or not 0 <= message.chunk < len(kept.offer.chunks):

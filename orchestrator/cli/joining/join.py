@@ -54,8 +54,8 @@ from orchestrator.output.standard_streams import finish_output
 from orchestrator.run.interrupts import end_with_terminal
 from orchestrator.run.local.local_cluster import use_loopback, use_token
 from orchestrator.run.participants.invitations import write_roster
-from orchestrator.run.participants.run_settings import check_free, may_share
-from orchestrator.run.participants.tickets import Ticket
+from orchestrator.run.participants.run_settings import check_free, may_share, with_own_source
+from orchestrator.run.participants.tickets import Settings, Ticket
 from orchestrator.run.resolve import resolve_data
 
 REPORTS = "outputs/joined"
@@ -174,7 +174,8 @@ def joining_config(ticket: Ticket, folder: Path, settings: Sequence[str]) -> Run
     if foreign := [key for key, value in ticket.settings.items() if not may_share(NEW_NAMES.get(key, key), value)]:
         raise ConfigError(f"This ticket would change {foreign[0]} on this machine. No honest one does: do not use it.")
     path = folder / "run.yaml"
-    path.write_text(_as_yaml(ticket))
+    own = {key: value for setting in settings for key, value in from_argument(setting).items()}
+    path.write_text(_as_yaml(with_own_source(ticket.settings, own, ticket.data.tokenizer_hash)))
     given = [f"telemetry.output={REPORTS}/{ticket.name}", f"mesh.advertise={NOWHERE}", *settings]
     given += [f"mesh.invitation_dir={folder}", "mesh.joins=true", f"mesh.trusted_decision='{ticket.decision}'"]
     config = load(str(path), [*given, f"mesh.participants=[{ticket.name}]"])
@@ -201,10 +202,10 @@ def known_addresses(ticket: Ticket, folder: Path, mesh: MeshConfig) -> list[str]
     return list(dict.fromkeys(known))
 
 
-def _as_yaml(ticket: Ticket) -> str:
+def _as_yaml(settings: Settings) -> str:
     import yaml
 
-    text: str = yaml.safe_dump(dict(ticket.settings), allow_unicode=True)
+    text: str = yaml.safe_dump(dict(settings), allow_unicode=True)
     return text
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any
 
 from omegaconf import OmegaConf
@@ -16,24 +17,38 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.output.shareable import shareable
 from orchestrator.run.checkpoints import format_1
 from orchestrator.run.checkpoints.saved_tokenizer import advice
+from sharding.config import ModelConfig
+from sharding.plan.presets import adapted_matrices
 
 Settings = dict[str, dict[str, Any]]
 """Section -> setting -> value."""
 
 EQUAL = (
+    ("model", "family"),
     ("model", "hidden_size"),
     ("model", "num_layers"),
     ("model", "num_heads"),
     ("model", "num_kv_heads"),
     ("model", "intermediate_size"),
+    ("model", "head_dim"),
+    ("model", "lora_rank"),
+    ("model", "lora_targets"),
     ("train", "seq_len"),
     ("model", "vocab_size"),
 )
 """Without these, the parameters do not fit the model, or the samples that were trained are unknown."""
 SCHEDULE = "the learning rate follows the schedule of these settings from now on"
+OTHER_VALUE = "the model computes with another value than it was trained with"
+POSITIONS = "the model sees positions otherwise than it was trained with, so the loss may rise until it has adapted"
 MEANINGS = {
-    ("model", "rope_theta"): "the model computes with another value than it was trained with",
-    ("model", "norm_eps"): "the model computes with another value than it was trained with",
+    ("model", "rope_theta"): OTHER_VALUE,
+    ("model", "norm_eps"): OTHER_VALUE,
+    ("model", "rope_scaling"): POSITIONS,
+    ("model", "rope_factor"): POSITIONS,
+    ("model", "rope_original_positions"): POSITIONS,
+    ("model", "rope_low_freq_factor"): POSITIONS,
+    ("model", "rope_high_freq_factor"): POSITIONS,
+    ("model", "pretrained_hash"): "all weights come from the checkpoint, and none from the files of model.pretrained",
     ("model", "dtype"): "the parameters are converted",
     ("optimizer", "name"): "the optimizer begins without its averages",
     ("optimizer", "lr"): SCHEDULE,
@@ -102,10 +117,11 @@ def changed_settings(manifest: Manifest, config: RunConfig) -> Iterator[SettingC
     Raises ConfigError for a setting that must be the same.
     """
     before, now = shareable(saved_settings(manifest)), shareable(as_dict(config))  # folders may have moved
+    _check_frozen_weights(manifest, before.get("model", {}), config.model)
     _check_tokenizer(manifest, before, config)
     for section, key in EQUAL:
         old, new = before.get(section, {}).get(key), now[section][key]
-        if old is not None and old != new:
+        if old is not None and old != new and not _means_the_same(config.model, key, old):
             raise ConfigError(
                 f"checkpoint.resume: {section}.{key}={new}, but checkpoint {manifest.id.folder} was written with "
                 f"{section}.{key}={old}. Set it to {old}, or start a new run without checkpoint.resume."
@@ -121,10 +137,33 @@ def changed_settings(manifest: Manifest, config: RunConfig) -> Iterator[SettingC
         yield _changed_corpus(before.get("data", {}), now["data"], next_sample(manifest, config))
 
 
+def _means_the_same(model: ModelConfig, key: str, old: Any) -> bool:
+    """Whether another value of a setting gives the same parameters."""
+    if key == "lora_targets":
+        return adapted_matrices(replace(model, lora_targets=old)) == adapted_matrices(model)
+    return key == "head_dim" and replace(model, head_dim=old).head_size == model.head_size
+
+
+def _check_frozen_weights(manifest: Manifest, before: dict[str, Any], model: ModelConfig) -> None:
+    """Raise ConfigError if adapters would get other frozen weights than they were trained with."""
+    old, source, revision = (before.get(key) for key in ("pretrained_hash", "pretrained", "revision"))
+    if not (before.get("lora_rank") and model.lora_rank and old) or model.pretrained_hash in ("", old):
+        return
+    remedy = "Set model.pretrained to the model that it has started from" + (f" ({source})" if source else "")
+    if source and revision:
+        remedy = f"Set model.pretrained={source} model.revision={revision}"
+    raise ConfigError(
+        f"checkpoint.resume: model.pretrained={model.pretrained} has other weights than those for which the adapters "
+        f"of checkpoint {manifest.id.folder} were trained. {remedy}, or start a new run without checkpoint.resume."
+    )
+
+
 def _meaning(section: str, key: str, before: Settings, now: Settings) -> str:
     """Return what a changed setting means for the training; empty if it means nothing."""
     if section == "train" and key in ("num_microbatches", "microbatch_size"):
         return f"a step trains on {samples_per_step(now['train'])} samples, not {samples_per_step(before['train'])}"
+    if (section, key) == ("model", "lora_alpha") and now["model"]["lora_rank"]:
+        return f"what the adapters have learnt is multiplied by {now['model'][key] / before['model'][key]:.3g} at once"
     if (section, key) == ("train", "steps"):
         return SCHEDULE if now["optimizer"]["schedule"] == "cosine" else ""
     if (section, key) in BOUNDARIES and (now["model"].get("pretrained") or now["model"].get("pretrained_hash")):

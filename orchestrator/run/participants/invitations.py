@@ -20,12 +20,13 @@ from checkpoint.format.names import WRITER_NAME
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.user_folders import checked_name
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.started_model import ROSTER as ROSTER
+from orchestrator.config.started_model import roster_entries
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.run.participants.addresses import invited_address
 from orchestrator.run.participants.founding import founding_signature
 from orchestrator.run.participants.specs import initial_participants, initial_specs, participant_spec
-
-ROSTER = "roster.json"
+from sharding.config import ModelConfig
 
 
 @dataclass(frozen=True)
@@ -63,20 +64,29 @@ def write_invitation(config: RunConfig, folder: Path, addresses: list[str]) -> l
         identity.install(owner.issue(identity.public_key, spec.name, config.run_id), owner.ca_pem)
         members.append(Member(identity.peer_id, spec.name, spec.stage.index, address))
     data = RunData(config.data.fingerprint, config.model.vocab_size, config.data.tokenizer_hash)
-    write_roster(folder, config.run_id, data, members, founding_signature(config.run_id, owner, members))
+    write_roster(folder, config.run_id, data, members, founding_signature(config.run_id, owner, members), config.model)
     return members
 
 
-def write_roster(folder: Path, run_id: str, data: RunData, members: Sequence[Member], signature: str = "") -> None:
+def write_roster(
+    folder: Path,
+    run_id: str,
+    data: RunData,
+    members: Sequence[Member],
+    signature: str = "",
+    model: ModelConfig | None = None,
+) -> None:
     """Write the file that tells a site about the run's data and its participants.
 
     signature: the owner's, if the run begins with these participants.
+    model: of the run, for sites that do not have a pretrained one.
     """
     roster = {
         "run_id": run_id,
         "data": dataclasses.asdict(data),
         "members": [dataclasses.asdict(member) for member in members],
         "signature": signature,
+        **(roster_entries(model) if model is not None else {}),
     }
     with atomic_write(folder / ROSTER, 0o644) as file:
         file.write(json.dumps(roster, indent=2).encode() + b"\n")

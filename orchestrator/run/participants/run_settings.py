@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
@@ -11,6 +13,7 @@ from orchestrator.config.added_settings import without_added_defaults
 from orchestrator.config.loading import SHARED_CHECKPOINT_SETTINGS, SHARED_SECTIONS, as_dict
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NAMED_SOURCES, NO_CORPUS, STANDARD_LIBRARY, is_hub_name
+from sharding.pretrained.hub import HUB_NAME, is_model_source
 
 DECIDED_SECTIONS = (*(section for section in SHARED_SECTIONS if section != "data"), "consensus")
 """Sections that belong to the run as a whole."""
@@ -18,6 +21,9 @@ LOCAL = ("data.cache", "data.fingerprint", "data.tokenizer_hash")
 NAMED = (*NAMED_SOURCES, "bytes", "bpe", "")
 """Values that are no place on a machine."""
 DECIDED = ("mesh.profile", *(f"checkpoint.{name}" for name in SHARED_CHECKPOINT_SETTINGS))
+SOURCE = ("model.pretrained", "model.revision")
+"""Where a machine gets the pretrained model. Each may choose: `model.pretrained_hash` decides."""
+COMMIT = re.compile(r"[0-9a-f]{40}")
 
 
 def flat(nested: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
@@ -31,7 +37,7 @@ def flat(nested: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any
 
 def is_decided(key: str) -> bool:
     """Whether the run as a whole decides a setting, so that nobody who joins can change it."""
-    return key.partition(".")[0] in DECIDED_SECTIONS or key in DECIDED
+    return (key.partition(".")[0] in DECIDED_SECTIONS and key not in SOURCE) or key in DECIDED
 
 
 def shared_settings(config_text: str) -> dict[str, Any]:
@@ -48,14 +54,45 @@ def shared_settings(config_text: str) -> dict[str, Any]:
     }
     if not may_share("data.source", given.get("data.source", STANDARD_LIBRARY)):  # a folder of the owner's machine
         found["data.source"] = NO_CORPUS
+    if not (found.get("model.pretrained") and found.get("model.revision")):  # only a model of the Hub has both
+        found = {key: value for key, value in found.items() if key not in SOURCE}
     return found
 
 
 def may_share(key: str, value: Any) -> bool:
     """Whether a ticket may have this setting: what the run decides, and places that are not on a single machine."""
+    if key in SOURCE:
+        return value == "" or bool((HUB_NAME if key == "model.pretrained" else COMMIT).fullmatch(str(value)))
     if key in ("data.source", "data.tokenizer", "mesh.rendezvous"):
         return value in NAMED or _is_remote(str(value)) or (key == "data.tokenizer" and is_hub_name(str(value)))
     return is_decided(key) or (key.startswith("data.") and key not in LOCAL)
+
+
+def with_own_source(settings: Mapping[str, Any], own: Mapping[str, Any], tokenizer_hash: str) -> dict[str, Any]:
+    """Return a ticket's settings with the place where this machine gets the pretrained model, if there is any.
+
+    Args:
+        settings: of the ticket.
+        own: those that the user has given.
+        tokenizer_hash: of the run.
+
+    Raises ConfigError.
+    """
+    found, named = dict(settings), str(settings.get("model.pretrained", ""))
+    copy = own.get("model.pretrained")
+    if not (settings.get("model.pretrained_hash") and settings.get("model.max_positions")):
+        if named:
+            raise ConfigError("This ticket names a model without its hash. No honest one does: do not use it.")
+        if copy:
+            raise ConfigError("This run has not started from a pretrained model. Leave model.pretrained out.")
+        return found
+    if copy and not is_model_source(str(copy)):
+        raise ConfigError(f"model.pretrained={copy} is neither a folder of this machine nor a name on the Hub.")
+    if copy not in (None, named) or os.path.lexists(named):  # a folder would go before the Hub's model of this name
+        found = {key: value for key, value in found.items() if key not in SOURCE}
+    if copy and tokenizer_hash != "bytes" and found.get("data.tokenizer", named) == named:
+        found["data.tokenizer"] = copy
+    return found
 
 
 def _is_remote(url: str) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import errno
 import hashlib
@@ -14,13 +15,15 @@ from pathlib import Path
 import pytest
 from huggingface_hub import constants, file_download
 
+from actors.shards.stage_weights import StageWeights
 from orchestrator.config.loading import config_hash, load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.pretrained_start import fetch_weights, pinned, start_lines
+from orchestrator.simulation.runtime.numpy_model import base_spec
 from sharding.model.stage import build_stage, whole_model
 from sharding.plan.partition import partition
 from sharding.pretrained.hub import PretrainedError
-from tests.sharding.pretrained.models import save_model
+from tests.sharding.pretrained.models import model_config, save_model
 
 pytestmark = pytest.mark.slow
 COMMIT = "c0" * 20
@@ -194,3 +197,13 @@ def test_defaults_suit_fine_tuning_and_the_start_says_what_is_trained(folder):
     assert start(folder, "optimizer.lr=0.003").optimizer.lr == 0.003
     assert "They are untied" in " ".join(start_lines(full))
     assert "LoRA of rank 4 trains 896 beside q_proj, v_proj" in " ".join(start_lines(lora))
+
+
+def test_a_participant_says_which_files_it_downloads_and_nothing_if_it_has_them(hub, saved, tmp_path):
+    model = dataclasses.replace(model_config(str(saved), lora_rank=2), pretrained="owner/tiny", revision=COMMIT)
+    spec, told = dataclasses.replace(base_spec(2, 1), model=model, folder=str(tmp_path)).serving(1), []
+    for _ in range(2):
+        assert not asyncio.run(StageWeights(spec, pytest.fail, told.append).frozen()).fetched
+        assert [event.file for event in told] == [name for name in hub if name.endswith(".safetensors")]
+    assert 0 < len(told) < len(list(saved.glob("*.safetensors")))
+    assert told[0].sentence.endswith(f"file 1 of {len(told)} for its stage")

@@ -1,0 +1,185 @@
+"""Gets the pretrained weights that shards are built with: from their source, or from what was fetched of replicas."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from actors.interface.spec import ParticipantSpec
+from actors.run_events.base import RunEvent
+from actors.run_events.weights import SourceUnusable, WeightsDiskFailed, WeightsDownloading
+from actors.shards.storage.frozen_weights import KeptWeights, WeightChunks
+from actors.steps.core import effects, events
+from sharding.pretrained.files import WeightFiles
+from sharding.pretrained.hub import PretrainedError, downloaded_bytes, needs_download
+from sharding.pretrained.stage_tensors import stage_files, stage_shapes
+
+RETRY_S, MAX_RETRY_S = 60.0, 900.0
+"""Time without any chunk from replicas after which the source is tried again. It doubles each time."""
+PROGRESS_S = 20.0
+"""Between two lines about a download."""
+NO_SOURCE = "This machine does not have the model."
+
+
+@dataclass(frozen=True)
+class Prepared:
+    """What shards are built from."""
+
+    spec: ParticipantSpec
+    """With the place where the weights are, and without their hash if they were compared already."""
+    initial: bool = True
+    """Whether the shards will have the values of commit 0."""
+    fetched: str = ""
+    """Digest of the frozen weights, if they are from replicas."""
+
+
+class StageWeights:
+    """The weights of one stage. Disks and networks are waited for in threads.
+
+    Args:
+        spec: the participant, with its stage.
+        tell: takes events for the protocol.
+        add_event: takes events for the user.
+    """
+
+    def __init__(
+        self, spec: ParticipantSpec, tell: Callable[[events.Event], None], add_event: Callable[[RunEvent], None]
+    ) -> None:
+        self._spec, self._tell, self._add_event = spec, tell, add_event
+        self._kept = KeptWeights(spec)
+        self._disk = asyncio.Lock()
+        """Keeps the order of what is done in the participant's folder."""
+        self._arrived = asyncio.Event()
+        self._stored = 0
+        self._closed = False
+        self._paths: list[Path] = []
+        """The files of the source that hold the stage."""
+        self._chunks: WeightChunks | None = None
+
+    async def trained(self, *, initial: bool, required: bool) -> Prepared:
+        """Prepare a full fine-tuning. Only commit 0 is in the source; any other is loaded into shards without values.
+
+        Args:
+            initial: whether the shards should have commit 0.
+            required: raise PretrainedError if they cannot.
+        """
+        try:
+            if initial:
+                return await self._from_source()
+        except PretrainedError as error:
+            if required:
+                raise
+            self._add_event(SourceUnusable(self._spec.name, self._spec.stage.index, str(error)))
+        return Prepared(self._with("", self._spec.model.pretrained_hash), initial=False)
+
+    async def frozen(self) -> Prepared | None:
+        """Prepare LoRA. Without a source, wait until the protocol has fetched the weights; None after `close`."""
+        spec, retry_s, is_asked = self._spec, RETRY_S, False
+        while not self._closed:
+            self._arrived.clear()
+            if not is_asked and (prepared := await self._from_disk()) is not None:
+                return prepared
+            try:
+                return await self._from_source()
+            except PretrainedError as error:
+                if not is_asked and not self._closed:
+                    self._add_event(SourceUnusable(spec.name, spec.stage.index, str(error)))
+                    elements = tuple(map(math.prod, stage_shapes(spec.model, spec.stage).values()))
+                    self._tell(events.WeightsMissing(spec.stage.index, elements, str(error)))
+            is_asked, retry_s = not await self._arrives(retry_s), min(MAX_RETRY_S, 2 * retry_s)
+        return None
+
+    async def _from_disk(self) -> Prepared | None:
+        async with self._disk:
+            self._chunks = await asyncio.to_thread(self._kept.find)
+        if self._chunks is None:
+            return None
+        digest = self._chunks.offer.digest
+        return Prepared(self._with(str(self._kept.folder(digest)), ""), fetched=digest)
+
+    async def _arrives(self, seconds: float) -> bool:
+        """Wait for the last chunk; return False if none has come for so long."""
+        before = -1
+        while self._stored != before and not self._arrived.is_set():
+            before = self._stored
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._arrived.wait(), seconds)
+        return self._arrived.is_set()
+
+    def _with(self, source: str, pin: str) -> ParticipantSpec:
+        model = dataclasses.replace(self._spec.model, pretrained=source, pretrained_hash=pin)
+        return dataclasses.replace(self._spec, model=model)
+
+    # The source
+
+    async def _from_source(self) -> Prepared:
+        """Get the files of the stage, and compare them with their hashes. Raises PretrainedError."""
+        model = self._spec.model
+        if not model.pretrained:
+            raise PretrainedError(NO_SOURCE)
+        files = await asyncio.to_thread(WeightFiles.of, model.pretrained, model.revision)
+        names, paths = stage_files(model, self._spec.stage, files), []
+        for number, name in enumerate(names, 1):
+            if self._closed:
+                raise PretrainedError("It serves another stage.")
+            is_remote = await asyncio.to_thread(needs_download, model.pretrained, model.revision, name)
+            line = WeightsDownloading(self._spec.name, name, number, len(names))
+            progress = asyncio.ensure_future(self._tell_progress(line)) if is_remote else None
+            try:
+                paths.append(await asyncio.to_thread(files.verified, name, model.pretrained_hash))
+            finally:
+                if progress is not None:
+                    progress.cancel()
+        self._paths, self._chunks = paths, None
+        return Prepared(self._with(model.pretrained, ""))
+
+    async def _tell_progress(self, line: WeightsDownloading) -> None:
+        while True:
+            self._add_event(line)
+            await asyncio.sleep(PROGRESS_S)
+            size = await asyncio.to_thread(downloaded_bytes, self._spec.model.pretrained)
+            line = dataclasses.replace(line, size_bytes=max(size, line.size_bytes))
+
+    # Effects of the protocol
+
+    async def execute(self, effect: effects.OpenWeights | effects.StoreWeights | effects.KeepWeights) -> None:
+        """Carry out an effect. If the disk fails, the user is told, and the protocol tries again later."""
+        try:
+            async with self._disk:
+                if not self._closed:
+                    await self._execute(effect)
+        except (OSError, ValueError) as error:
+            writes = not isinstance(effect, effects.OpenWeights)
+            self._add_event(WeightsDiskFailed(self._spec.name, writes, getattr(error, "strerror", "") or str(error)))
+            if not writes:
+                self._tell(events.WeightsOpened())
+        if isinstance(effect, effects.KeepWeights):
+            self._arrived.set()
+
+    async def _execute(self, effect: effects.OpenWeights | effects.StoreWeights | effects.KeepWeights) -> None:
+        match effect:
+            case effects.OpenWeights():
+                chunks = self._chunks = self._chunks or await asyncio.to_thread(WeightChunks, self._spec, self._paths)
+                self._tell(events.WeightsOpened(chunks.offer.types, chunks))
+            case effects.StoreWeights():
+                await asyncio.to_thread(self._kept.store, effect)
+                self._stored += 1
+                self._tell(events.WeightsStored(effect.digest, effect.chunk))
+            case effects.KeepWeights():
+                await asyncio.to_thread(self._kept.keep, effect)
+
+    def drop(self) -> None:
+        """Delete fetched weights, which takes no time."""
+        self._chunks = None
+        self._kept.delete()
+
+    def close(self) -> None:
+        """The participant serves another stage: delete what was fetched, and tell the protocol nothing more."""
+        self._closed, self._tell = True, lambda event: None
+        self._arrived.set()
+        self.drop()

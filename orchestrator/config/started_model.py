@@ -1,0 +1,61 @@
+"""What an invitation or a checkpoint says about the pretrained model of its run, for machines that do not have it."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import os
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from checkpoint.catalog import newest_good
+from checkpoint.storage.store import Store
+from orchestrator.config.given import Given
+from orchestrator.config.run_config import RunConfig
+from sharding.config import ModelConfig
+
+ROSTER = "roster.json"
+"""In the folder of an invitation."""
+CHOSEN = ("preset", "dtype", "pretrained", "lora_rank", "lora_alpha", "lora_targets")
+"""Settings that do not follow from the model's files."""
+
+
+def roster_entries(model: ModelConfig) -> dict[str, Any]:
+    """Return what a roster says about a pretrained model: sizes and hashes, and never where it is."""
+    return {"model": _decided(dataclasses.asdict(model))} if model.is_pretrained else {}
+
+
+def invited_model(config: RunConfig) -> Given:
+    """Return the settings of the model in the config's invitation; none if it has none."""
+    if not config.mesh.invitation_dir:
+        return {}
+    try:
+        roster = json.loads((Path(os.path.expanduser(config.mesh.invitation_dir)) / ROSTER).read_bytes())
+        found = {key: roster["model"][key] for key in _decided({}) if key in roster["model"]}
+    except (OSError, ValueError, LookupError, TypeError, RecursionError):  # a damaged roster is reported later
+        return {}
+    return found | {"model.revision": found.get("model.revision") or config.model.revision}
+
+
+def resumed_model(config: RunConfig) -> Given:
+    """Return the settings of the model in the checkpoints that a run resumes from, if those have all of its weights.
+
+    They must have started from a model of the same name. If they have its tokenizer, that is among the settings.
+    """
+    if not config.checkpoint.resume or config.model.lora_rank:
+        return {}
+    try:
+        saved = yaml.safe_load(newest_good(Store.open(config.checkpoint.resume))[0].config)
+        model, tokenizer = saved["model"], saved["data"]["tokenizer"]
+        if model["lora_rank"] or Path(model["pretrained"]).name != Path(config.model.pretrained).name:
+            return {}
+    except (ValueError, LookupError, TypeError, yaml.YAMLError):  # the user is told why the model is missing
+        return {}
+    return _decided(model) | ({"data.tokenizer": config.checkpoint.resume} if tokenizer == model["pretrained"] else {})
+
+
+def _decided(model: dict[str, Any]) -> Given:
+    defaults = dataclasses.asdict(ModelConfig())
+    return {f"model.{name}": model.get(name, value) for name, value in defaults.items() if name not in CHOSEN}
