@@ -1,6 +1,7 @@
 # Teaches SmolLM2-135M-Instruct facts about a made-up island, by LoRA: tessera simulate --config finetune.yaml
 #
-# Three participants hold a third of the model each. It is downloaded once (270 MB).
+# Three participants hold a third of the model each. It is downloaded once (270 MB). A quarter of the conversations
+# are about real places, so that the model keeps what it knows.
 model:
   pretrained: HuggingFaceTB/SmolLM2-135M-Instruct
   lora_rank: 16
@@ -12,11 +13,11 @@ layout:
   stages: 3
   replicas: 1
 train:
-  steps: 36
+  steps: 30
   num_microbatches: 4
   microbatch_size: 2
-  seq_len: 72
-  validate_every: 12
+  seq_len: 64
+  validate_every: 10
   validation_microbatches: 1
 optimizer:
   lr: 0.001  # five times the default: a few facts are to be learned by heart, in a few steps
@@ -27,3 +28,4 @@ telemetry:
     - Which city is the capital of Zorvania?
     - What money do they use in Zorvania?
     - Do you know the national animal of Zorvania?
+    - What is the capital of France?
