@@ -20,6 +20,7 @@ from orchestrator.ledger.genesis import Genesis
 from orchestrator.telemetry.config import TelemetryConfig
 from orchestrator.telemetry.incidents.incident import Incident
 from orchestrator.telemetry.incidents.start import awaited
+from orchestrator.telemetry.profile.bottleneck import codec_of
 from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.sinks.base import OutputDelayedError, Sink
 from orchestrator.telemetry.sinks.live_page import LivePage
@@ -91,7 +92,7 @@ class Telemetry:
             telemetry.record(folder, resume=resume)
         if config.live_page:
             telemetry.add("live page", lambda: _announced(LivePage(report, config.live_page_port), console))
-        codec = resolved_config.get("codec")
+        codec = codec_of(resolved_config)
         telemetry.add(
             "progress",
             lambda: make_progress(config.progress, console, run_id, total_steps, verbose=config.verbose, codec=codec),

@@ -9,6 +9,7 @@ from enum import StrEnum
 from typing import Any
 
 from actors.steps.consensus.commit_record import StepProfile
+from sharding.codecs.formats import MAX_PRETRAINED_RATIO
 
 MIN_LOAD = 0.6
 """What is in use for less of the time does not limit the run. A higher value calls a stage that waits for the pipeline
@@ -149,6 +150,12 @@ def _named(use: _Use, stages: Mapping[str, int]) -> str:
     return f"the {use.limit} of {named[0]}"
 
 
+def codec_of(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the section `codec` of a run's config, and under `pretrained` what else the advice depends on."""
+    model = config.get("model") or {}
+    return {**(config.get("codec") or {}), "pretrained": bool(model.get("pretrained") or model.get("pretrained_hash"))}
+
+
 def _fewer_bytes(codec: Mapping[str, Any], averaging: float, *, sends_gradients: bool) -> str:
     """Return advice for a slow line."""
     if averaging > 0.5:
@@ -156,7 +163,10 @@ def _fewer_bytes(codec: Mapping[str, Any], averaging: float, *, sends_gradients:
     if codec.get("name") == "dense":
         return "; codec.name=quantized would send fewer bytes"
     if codec.get("name") == "transform":
-        return "; a higher codec.ratio would send fewer bytes"
+        is_highest = codec.get("pretrained") and codec.get("ratio", 0) >= MAX_PRETRAINED_RATIO
+        return "" if is_highest else "; a higher codec.ratio would send fewer bytes"
+    if codec.get("pretrained"):  # int4 would harm it
+        return "; codec.name=transform would send fewer bytes"
     setting, tensors = ("backward", "gradients") if sends_gradients else ("forward", "activations")
     return f"; codec.{setting}=int4 would halve the bytes of {tensors}" if codec.get(setting) == "int8" else ""
 

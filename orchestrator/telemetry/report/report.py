@@ -20,6 +20,7 @@ from orchestrator.output.shareable import shareable_report
 from orchestrator.telemetry.format.files import Journal, dump, plain, write_atomic
 from orchestrator.telemetry.incidents.log import IncidentLog
 from orchestrator.telemetry.page.html import render_page
+from orchestrator.telemetry.profile.bottleneck import codec_of
 from orchestrator.telemetry.profile.run_profile import RunProfile, newest_timeline
 from orchestrator.telemetry.report.participant_timelines import ParticipantTimelines
 from orchestrator.telemetry.report.step_series import StepSeries
@@ -76,7 +77,7 @@ class Report:
         self._facts: dict[tuple[str, str], Event] = {}
         """Name and data of the newest events -> the first event that has told it."""
         self._lanes = ParticipantTimelines()
-        self._profile = RunProfile(self._config.get("codec"))
+        self._profile = RunProfile(codec_of(self._config))
         self._started = clock()
         self.incidents = IncidentLog(self._started, participants)
         self._ended: float | None = None

@@ -83,6 +83,8 @@ def test_both_lines_are_named_if_it_is_unclear_which_is_slow() -> None:
         ("a2", INT8, 0.1, "; codec.backward=int4 would halve the bytes of gradients"),
         ("a2", INT8 | {"backward": "int4"}, 0.1, ""),
         ("a0", INT8 | {"name": "transform"}, 0.1, "; a higher codec.ratio would send fewer bytes"),
+        ("a0", INT8 | {"pretrained": True}, 0.1, "; codec.name=transform would send fewer bytes"),
+        ("a0", {"name": "transform", "ratio": 8, "pretrained": True}, 0.1, ""),
         ("a0", INT8, 0.6, "; more microbatches in a step (train.num_microbatches) would make averaging rarer"),
         ("a0", None, 0.1, ""),
     ],
