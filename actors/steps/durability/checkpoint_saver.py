@@ -348,7 +348,7 @@ class CheckpointSaver(Part):
         context, place = self._context, (message.timeline, message.commit)
         if message.failure and context.may_exist(place):
             self._failed_at[peer] = message.commit
-            if message.alone:
+            if message.alone or self._doubts_failure(peer, message.commit):
                 self._take_over()
                 self._advance()
                 return
@@ -369,6 +369,15 @@ class CheckpointSaver(Part):
             if self._now is not None and place >= self._now.place:
                 self.forget()
         context.everyone.checkpoints_changed()
+
+    def _doubts_failure(self, peer: str, commit: int) -> bool:
+        """If voters may lie, a checkpoint has failed only when all writers of a stage say so."""
+        context = self._context
+        if not context.view.tolerated or peer == context.me.peer_id:
+            return False
+        here = writers(context, (one.peer_id for one in context.view.members if one.peer_id in context.peers.reachable))
+        stage = [one for one in here if here[one] == here.get(peer) and has_store(context, one)]
+        return peer not in stage or any(self._failed_at.get(one, -1) < commit for one in stage)
 
     @on_event(events.CheckpointsListed)
     def listed(self, event: events.CheckpointsListed) -> None:

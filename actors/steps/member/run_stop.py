@@ -43,8 +43,8 @@ class RunStop(Part):
         """Whether a user has asked this participant."""
         self._since = math.inf
         """When the stop began here."""
-        self._askers: set[str] = set()
-        """Members that a user has asked."""
+        self._askers: dict[str, float] = {}
+        """Members that a user has asked -> when they last said so."""
         self._commit: int | None = None
         """The commit whose checkpoint this participant has ordered."""
         self._saved_in = -1
@@ -72,10 +72,10 @@ class RunStop(Part):
         context.timeouts.after(context.now, ("stop",), context.setup.heartbeat_s, "")
 
     def _announce(self) -> None:
-        """Tell all members. One that has not said whether it has a store may be too old for this message."""
+        """Tell all, also those that wait for a vote. One that has not said whether it has a store may be too old."""
         context, slot = self._context, self._context.decision.slot
         word = Stopping(slot, self._reason, save=self._saved_in == slot >= 0)
-        for peer in (member.peer_id for member in context.view.members if member.peer_id in context.peers.reachable):
+        for peer in sorted(context.peers.reachable):
             understands = peer == context.me.peer_id or peer in context.peers.stores
             context.send(peer, word if understands else DecisionRequest(slot))
 
@@ -86,7 +86,10 @@ class RunStop(Part):
         if is_guest(context, peer):
             context.ignore("a guest that wants to stop the run")
             return
-        self._askers.add(peer)
+        if not context.peers.stopping:  # one that too few have followed has ended alone
+            since, gone = context.now - context.setup.min_timeout_s, context.peers.gone
+            self._askers = {one: at for one, at in self._askers.items() if at >= since and one not in gone}
+        self._askers[peer] = context.now
         if len(self._askers) <= context.view.tolerated:
             return
         context.peers.stopping = frozenset(self._askers)
@@ -105,7 +108,7 @@ class RunStop(Part):
         if not self._is_asked or message.slot != context.decision.slot or peer != context.leader.peer_id:
             return
         self._commit = context.step
-        if message.lost_stages:
+        if message.lost_stages and (peer == context.me.peer_id or not context.view.tolerated):  # else it may be a lie
             self._end(f"no participant holds this commit of stage {', '.join(map(str, message.lost_stages[:64]))}")
         else:
             self._order()
@@ -131,7 +134,7 @@ class RunStop(Part):
         context.timeouts.after(context.now, ("stop",), setup.heartbeat_s, "")
         timeouts = (context.now - self._since) / setup.min_timeout_s
         if not self._is_asked:  # the others' Abort may be lost
-            if self._askers <= context.peers.gone.keys() or timeouts > LAST_SAVE_TIMEOUTS + 1:
+            if self._askers.keys() <= context.peers.gone.keys() or timeouts > LAST_SAVE_TIMEOUTS + 1:
                 context.fail(self._reason, stopped=True, tell=False)
             return
         unreachable = self._unreachable_stages()

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from actors.steps.core import effects, events
-from actors.steps.durability.messages import Stopping
+from actors.steps.durability.messages import CheckpointAnnounced, Halted, Stopping
 from orchestrator.simulation.faults import WorldFault
 from tests.actors.steps.worlds.guests import GuestWorld
 from tests.effort import by_effort
@@ -114,3 +115,53 @@ def test_a_guest_cannot_halt_the_run() -> None:
         run.give(run.named(name), events.Received(run.named("guest0").peer, Stopping(99, "I say so", save=True), ()))
     steps = len(run.decided)
     run.until(lambda: len(run.decided) > steps + 3, 60.0)
+
+
+def test_single_voters_that_were_asked_at_different_times_do_not_add_up_to_a_stop() -> None:
+    run = training(1, [3, 3], liars=1)
+    for name in ("s0r0", "s1r0"):
+        ask(run, name)
+        run.until(lambda name=name: name in run.failures, 15.0)
+        vanish(run, name)
+        steps = len(run.decided)
+        run.until(lambda steps=steps: len(run.decided) > steps + 2, 60.0)
+    assert run.failures.keys() == {"s0r0", "s1r0"}
+
+
+def test_a_participant_without_a_vote_waits_for_a_slow_checkpoint_too() -> None:
+    """Its driver would take its end for that of the run."""
+    held: list[tuple[str, Any]] = []
+
+    def meddle(name: str, effect: Any) -> list[Any]:
+        if isinstance(effect, effects.CommitCheckpoint) and run.now < slow_until:
+            held.append((name, effect))
+            return []
+        return [effect]
+
+    run = training(1, [1, 1], meddle=meddle)
+    run.arrive("new")
+    run.peers.review(at_once=True)
+    run.until(lambda: run.named("new").core.started)
+    slow_until = run.now + 30.0
+    ask(run)
+    run.run(30.0)
+    assert not run.named("new").core.is_voter
+    assert not run.failures
+    run.perform(run.named(held[0][0]), held[0][1])
+    end(run, 5.0)
+    assert run.store.complete == [last_commit(run)]
+
+
+@pytest.mark.parametrize("lie", ["the store has failed", "a stage is lost"])
+def test_a_liar_cannot_make_the_run_end_without_its_checkpoint(lie: str) -> None:
+    def meddle(name: str, effect: Any) -> list[Any]:
+        if isinstance(effect, effects.Send) and isinstance(word := effect.message, Halted):
+            failed = CheckpointAnnounced(0, run.named(name).core.step, lie)
+            told = [failed, word] if lie == "the store has failed" else [replace(word, lost_stages=(0,))]
+            return [replace(effect, message=one) for one in told]
+        return [effect]
+
+    run = training(1, [2, 2], liars=1, meddle=meddle)
+    ask(run)
+    end(run, 15.0)
+    assert run.store.complete == [last_commit(run)]
