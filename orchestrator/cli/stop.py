@@ -10,6 +10,7 @@ from typing import Any
 from rich.console import Console
 
 from actors.interface.status import MeshStatus, RunPhase
+from actors.run_events.run_end import RunStopping
 from orchestrator.config.loading import from_yaml
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.checkpoints.final_checkpoint import show_checkpoint
@@ -68,6 +69,8 @@ class _Watch:
     def __init__(self, connection: RunConnection) -> None:
         self._connection = connection
         self.newest: MeshStatus | None = None
+        self._saving: set[str] = set()
+        """Participants that were seen to stop with a last checkpoint."""
 
     def has_ended(self) -> bool:
         """Ask once. The run's driver may have ended the participants already."""
@@ -76,7 +79,19 @@ class _Watch:
             self.newest = self._connection.status()
         except ConfigError:
             return not self._connection.actors()
+        if self.newest.phase not in ENDED:
+            return False
+        statuses = self._connection.statuses()  # one that was cut off, or was restarting, ends before the others
+        for status in statuses:
+            if any(event.name == RunStopping.__name__ for event in status.events):
+                self._saving.add(status.observer)
+        savers = [status for status in statuses if status.observer in self._saving]
+        self.newest = max([self.newest, *savers], key=lambda status: (status.phase not in ENDED, _last_news(status)))
         return self.newest.phase in ENDED
+
+
+def _last_news(status: MeshStatus) -> float:
+    return status.events[-1].time if status.events else 0.0
 
 
 def _answers(calls: list[Any]) -> list[Any]:

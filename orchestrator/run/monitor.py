@@ -10,9 +10,12 @@ from typing import Any
 
 import ray
 
+from actors.interface.spec import MIN_TIMEOUT_S
 from actors.interface.status import MeshStatus, PollAnswer
 from actors.run_events.driver import ParticipantAnswers, ParticipantLost
+from actors.run_events.run_end import RunStopping
 from actors.steps.consensus.commit_record import CommitRecord
+from actors.steps.durability.checkpoint_saver import LAST_SAVE_TIMEOUTS
 from orchestrator.run.commit_order import COMMIT_GAP_S as COMMIT_GAP_S
 from orchestrator.run.commit_order import CommitOrder
 from orchestrator.run.driver_faults import DriverFaults
@@ -32,6 +35,8 @@ ALL_LOST_AFTER_S = 60.0
 """If no participant has answered for this long, the run fails here."""
 END_GRACE_S = 10.0
 """Once one participant reports the end of the run, the others have this long to report it."""
+SAVE_GRACE_S = (LAST_SAVE_TIMEOUTS + 1) * max(MIN_TIMEOUT_S.values())
+"""The same while others still write a last checkpoint. They give up earlier by themselves."""
 STRANDED_S = 5.0
 """Participants that want to leave end after this time without a quorum: nobody can let them go."""
 
@@ -54,6 +59,8 @@ class PolledParticipant:
     """Number of the newest event that was received."""
     last_slot: int = 0
     """Of the newest decision that was received."""
+    is_stopping: bool = False
+    """Whether its process has begun to stop with a last checkpoint."""
 
     def is_due(self, now: float) -> bool:
         """Whether to poll it again."""
@@ -121,7 +128,8 @@ class RunMonitor:
         if not phases & set(ENDED):
             return False
         self._ended_at = self._ended_at or time.monotonic()
-        if phases <= {*ENDED, *ABSENT} or time.monotonic() - self._ended_at > END_GRACE_S:
+        saves = any(one.is_stopping and one.phase not in (*ENDED, *ABSENT) for one in self._polled)
+        if phases <= {*ENDED, *ABSENT} or time.monotonic() - self._ended_at > (SAVE_GRACE_S if saves else END_GRACE_S):
             self._forward_commits(skip_gaps=True)
             return True
         return False
@@ -190,11 +198,13 @@ class RunMonitor:
             self._telemetry.decided(proven)
         for number, event in answer.events:
             participant.last_event = number
+            participant.is_stopping |= event.name == RunStopping.__name__
             self._telemetry.event(event)
         if answer.failure and answer.phase == "failed":
             raise RunFailedError(answer.failure, answer.damaged_checkpoint)
 
     def _mark_lost(self, participant: PolledParticipant, reason: str, *, died: bool = False) -> None:
+        participant.is_stopping &= not died
         if participant.phase not in ABSENT:
             participant.phase = "lost"
             name = participant.launched.spec.name

@@ -83,6 +83,10 @@ class RunConnection:
                 return status
         return None
 
+    def statuses(self) -> list[MeshStatus]:
+        """Return the status of each participant that answers in time."""
+        return list(self._ask_all("status", ANSWER_S).values())
+
     def processor_waits(self) -> dict[str, float]:
         """Return `MeshStatus.processor_waits`. Each participant knows only its own."""
         waits = self._ask_all("processor_wait", SHORT_ANSWER_S)

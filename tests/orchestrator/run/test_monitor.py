@@ -11,6 +11,7 @@ import ray.exceptions
 
 from actors.interface.status import Event, PollAnswer, VoteStatus
 from actors.run_events.base import RunEvent
+from actors.run_events.run_end import RunStopping
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.run import monitor
 from orchestrator.run.errors import RunFailedError
@@ -202,3 +203,12 @@ def test_the_checkpoint_that_a_run_could_not_begin_with_is_part_of_the_error(wat
     with pytest.raises(RunFailedError, match="a file is damaged") as error:
         watch(lambda now, step: PollAnswer("failed", "a file is damaged", damaged_checkpoint=(2, 39)))
     assert error.value.damaged_checkpoint == (2, 39)
+
+
+def test_a_participant_that_ends_early_does_not_cut_off_the_last_checkpoint_of_others(watch: Watch) -> None:
+    def saving(now: float, step: int) -> PollAnswer:
+        stopping, stopped = (1, Event.of(RunStopping("enough"), 0.0, "b")), (2, Event(0.0, "saved", "b", ""))
+        return PollAnswer("training", "", (), (stopping,)) if now < 90 else PollAnswer("stopped", "", (), (stopped,))
+
+    outcome, telemetry = watch(lambda now, step: answered("stopped"), saving)
+    assert (outcome, telemetry.events[-1]) == ("stopped", ("saved", "b"))
