@@ -19,6 +19,8 @@ _USER = re.compile(r"(?<=://)(?:[^\s/:]*:(?!\d+/)\S*|[^\s/]*)@")
 _QUERY = re.compile(r"(https?://[^\s?]*)\?[^\s'\"]*")
 REPORT_TEXTS = ("command", "events", "incidents", "totals")
 """Parts of a report that have sentences."""
+PROMPTS = "prompts"
+"""The setting of `telemetry` with texts for the model. They are no places, whatever they look like."""
 
 
 def shareable(settings: Any) -> Any:
@@ -34,11 +36,14 @@ def _setting(value: str) -> str:
 def shareable_report(report: Mapping[str, Any]) -> dict[str, Any]:
     """Return the content of a report without folders and credentials."""
     try:
-        arguments = [one.split("=", 1)[-1] if one[:1] != "/" else one for one in shlex.split(report["command"])]
+        words = shlex.split(report["command"])
     except ValueError:
-        arguments = []
+        words = []
+    arguments = [one.split("=", 1)[-1] if one[:1] != "/" else one for one in words]
     hide = _hider([*_texts(report["config"]), *arguments])
     hidden = {name: _map(report[name], hide) for name in REPORT_TEXTS if name in report}
+    if prompts := [one for one in words if one.startswith(f"telemetry.{PROMPTS}=")]:
+        hidden["command"] = shlex.join(one if one in prompts else hide(one) for one in words)
     return {**report, **hidden, "config": shareable(report["config"])}
 
 
@@ -49,10 +54,14 @@ def _hider(values: Iterable[str]) -> Callable[[str], str]:
     known = "".join(f"{re.escape(folder)}(?!\\w)|" for folder in sorted(folders, key=len, reverse=True))
     pattern = re.compile(rf"(?<![\w/.~*%)\]}}>-]){_LOCAL}((?:{known}~?/{_NAME})(?:/+{_NAME})*)")
 
+    def shortened(found: re.Match[str]) -> str:
+        has_no_folder = found[1].rfind("/") == 0 and found[1] != os.path.expanduser("~")  # as in </s>
+        return found[0] if has_no_folder else _short(found[1])
+
     def hide(text: str) -> str:
         if "/" not in text:
             return text
-        return pattern.sub(lambda found: _short(found[1]), _QUERY.sub(r"\1", _USER.sub("", text)))
+        return pattern.sub(shortened, _QUERY.sub(r"\1", _USER.sub("", text)))
 
     return hide
 
@@ -64,7 +73,7 @@ def _short(path: str) -> str:
 
 def _map(value: Any, change: Callable[[str], str]) -> Any:
     if isinstance(value, Mapping):
-        return {name: _map(one, change) for name, one in value.items()}
+        return {name: one if name == PROMPTS else _map(one, change) for name, one in value.items()}
     if isinstance(value, list | tuple):
         return [_map(one, change) for one in value]
     return change(value) if isinstance(value, str) else value

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from actors.interface.status import Event
-from orchestrator.config.loading import as_dict, load
+from orchestrator.config.loading import as_dict, from_yaml, load
 from orchestrator.output.shareable import shareable
 from orchestrator.run.participants.specs import initial_specs
 from orchestrator.telemetry.report.report import Report
@@ -53,3 +53,16 @@ def test_reports_and_manifests_name_no_folder(tmp_path: Path) -> None:
     written = json.loads((tmp_path / "report.json").read_text())
     assert written["totals"]["failure"] == "cannot write .../t0: '.../vote' is full, at 5 MB/s with stage-1/0"
     assert report.events()[0].detail == detail, "the terminal shows whole paths"
+
+
+def test_prompts_and_texts_that_name_no_folder_stay_as_they_are() -> None:
+    prompts = ["/no_think What is 1/2?", "What's in /etc/hosts and at https://example.org/?q=1"]
+    settings = ["run_id=run", "model.vocab_size=256", f"telemetry.prompts={json.dumps(prompts)}"]
+    config = load(None, [*settings, "data.cache=/srv/secret/cache"])
+    report = Report("run", shlex.join(["tessera", *settings, "data.cache=/srv/secret/cache"]), as_dict(config))
+    report.finish("failed", failure := "the chat template wants </think> before </s>, or /no_think")
+    written = report.to_dict()
+    assert written["totals"]["failure"] == failure
+    assert written["command"] == shlex.join(["tessera", *settings, "data.cache=.../cache"])
+    assert written["config"]["telemetry"]["prompts"] == prompts
+    assert from_yaml(initial_specs(config)[0].shareable_config_text).telemetry.prompts == prompts
