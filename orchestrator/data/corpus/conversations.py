@@ -59,8 +59,14 @@ class _BadRowError(Exception):
     """Says what is wrong with a row, as the rest of a sentence that begins with its place."""
 
 
+def field_name(name: Any) -> Any:
+    """Return a field's name as it is in FIELDS, if it differs only in letter case or in spaces around it."""
+    return plain if isinstance(name, str) and (plain := name.strip().lower()) in FIELDS else name
+
+
 def has_conversation(names: Mapping[str, Any] | list[str]) -> bool:
     """Whether a row or table with these fields has a shape of conversations."""
+    names = list(map(field_name, names))
     return any(name in names for name in _TURN_LISTS) or any(a in names and b in names for a, b in _PAIRS)
 
 
@@ -73,6 +79,7 @@ def conversation_in(row: Mapping[Any, Any], field: str, place: str) -> Conversat
     is_named = isinstance(named, list) and any(isinstance(turn, Mapping) for turn in named)
     if not (is_named or has_conversation(row)):
         return None
+    row = {field_name(name): value for name, value in row.items()} | dict(row)
     try:
         if None in row:  # where the reader of CSV puts cells without a column
             raise _BadRowError("has more cells than the table has columns; put texts with commas in quotes")
@@ -103,9 +110,11 @@ def _context_and_taught(row: Mapping[str, Any]) -> tuple[list[Turn], list[Turn]]
         raise _BadRowError(f"has nothing in '{next(name for name in _TURN_LISTS if name in row)}'; add its turns")
     question, answer = next((pair for pair in pairs if row[pair[1]] is not None), pairs[0])
     if question == "prompt":
-        return _side(row, question, "user"), _side(row, answer, "assistant")
+        prompt, completion = _side(row, question, "user"), _side(row, answer, "assistant")
+        is_question = [turn["role"] for turn in prompt] == ["user"]
+        return ([], [*_history(row), *prompt, *completion]) if is_question else (prompt, completion)
     asked = "\n\n".join(filter(None, (_text(row[question], f"'{question}'"), _first_text(row, _INPUTS))))
-    return [], [*_history(row), _turn("user", asked), _turn("assistant", _text(row[answer], f"'{answer}'"))]
+    return [], [*_history(row), _turn("user", asked), _cell(row, answer, "assistant")]
 
 
 def _side(row: Mapping[str, Any], name: str, role: str) -> list[Turn]:
@@ -113,11 +122,17 @@ def _side(row: Mapping[str, Any], name: str, role: str) -> list[Turn]:
     value = _parsed(row[name])
     if isinstance(value, list) and any(isinstance(one, Mapping) and ("role" in one or "from" in one) for one in value):
         return _turns(value, name)
-    return [_turn(role, _text(row[name], f"'{name}'"))]
+    return [_cell(row, name, role)]
+
+
+def _cell(row: Mapping[str, Any], name: str, role: str) -> Turn:
+    """Return the text of a field as a turn. An empty cell is no answer: it would teach the model to say nothing."""
+    text = _text(row[name], f"'{name}'")
+    return _turn(role, text) | {"weight": bool(text.strip())}
 
 
 def _history(row: Mapping[str, Any]) -> list[Turn]:
-    """Return the earlier questions and answers of a row in Alpaca's shape."""
+    """Return the earlier questions and answers of a row, as Alpaca's and ChatGLM's shapes have them."""
     pairs = _list(row.get("history") or [], "history")
     if not all(isinstance(pair, list | tuple) and len(pair) == 2 for pair in pairs):
         raise _BadRowError("has a 'history' that is no list of [question, answer]; repair it")

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Iterator, Mapping
 from typing import BinaryIO
 
-from orchestrator.data.corpus.conversations import FIELDS, Document, conversation_in, has_conversation
+from orchestrator.data.corpus.conversations import FIELDS, Document, conversation_in, field_name, has_conversation
 from orchestrator.data.corpus.text import as_utf8
 from orchestrator.data.errors import DataError
 
@@ -20,7 +20,7 @@ _ROWS_AT_ONCE = 1024
 def document_in(row: object, field: str, place: str) -> Document:
     """Return the text in a row's field, or else its conversation. Raises DataError when it has neither."""
     if isinstance(row, Mapping) and not isinstance(row.get(field), str):
-        if has_conversation(row) and all(cell == "" for cell in row.values()):  # an empty row of a table
+        if has_conversation(row) and _is_blank(row):
             return b""
         if (conversation := conversation_in(row, field, place)) is not None:
             return conversation
@@ -30,6 +30,12 @@ def document_in(row: object, field: str, place: str) -> Document:
                 "data.field, or for a conversation give it messages, prompt and completion, or instruction and output."
             )
     return text_in(row, field, place)
+
+
+def _is_blank(row: Mapping[object, object]) -> bool:
+    """Whether this is an empty row of a table, or a line of spaces in it."""
+    cells = [cell for cell in row.values() if cell is not None]
+    return bool(cells) and all(isinstance(cell, str) and not cell.strip() for cell in cells)
 
 
 def text_in(row: object, field: str, place: str) -> bytes:
@@ -129,7 +135,7 @@ def read_parquet(stream: BinaryIO, field: str, path: str) -> Iterator[Document]:
     names = table.schema_arrow.names
     if field not in names and not has_conversation(names):
         document_in(dict.fromkeys(names), field, path)
-    columns = [name for name in names if name == field or (name in FIELDS and has_conversation(names))]
+    columns = [name for name in names if name == field or (field_name(name) in FIELDS and has_conversation(names))]
     number = 0
     for batch in table.iter_batches(_ROWS_AT_ONCE, columns=columns):
         for row in batch.to_pylist():

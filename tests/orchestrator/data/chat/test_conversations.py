@@ -13,6 +13,7 @@ from actors.interface.counted_tokens import plain_ids
 from actors.steps.core.setup import TrainConfig
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.config import DataConfig
+from orchestrator.data.corpus.conversations import conversation_in
 from orchestrator.data.errors import DataError
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.run.resolve import resolve_data
@@ -41,6 +42,8 @@ SHAPES = {
         ]
     },
     "alpaca": lambda q, a: {"system": "Obey.", "instruction": "Now:", "input": q, "output": a},
+    "optional titles": lambda q, a: {"System": "Obey.", "instruction": "Now:", " Input": q, "output": a},
+    "titles": lambda q, a: {"SYSTEM": "Obey.", "Prompt ": f"Now:\n\n{q}", "Completion": a},
     "texts": lambda q, a: {"system": "Obey.", "prompt": f"Now:\n\n{q}", "completion": a},
     "lists": lambda q, a: {"prompt": messages(q, a)[:2], "completion": messages(q, a)[2:]},
 }
@@ -107,6 +110,19 @@ def test_the_start_says_what_is_cut_and_left_out(tmp_path):
     assert "no chat template" in said
     with pytest.raises(DataError, match=r"no conversation with an answer within train\.seq_len=8 tokens; raise it"):
         OpenTokens(data(tmp_path / "rows.jsonl"), TrainConfig(seq_len=8))()
+
+
+@pytest.mark.parametrize("shape", ["alpaca", "texts"])
+def test_a_row_whose_answer_is_an_empty_cell_is_left_out(shape, tmp_path):
+    path = write(tmp_path / "rows.csv", rows_of(shape, [*PAIRS, ("a", ""), ("b", " ")]))
+    path.write_bytes(path.read_bytes() + b"  \r\n")
+    found = OpenTokens(data(path), TRAIN)().description
+    assert (found.documents, found.conversations.unanswered) == (22, 2)
+
+
+def test_the_history_of_a_prompt_precedes_it():
+    found = conversation_in({"prompt": "c", "response": "d", "history": [["a", "b"]]}, "text", "")
+    assert [turn["content"] for turn in found.messages] == ["a", "b", "c", "d"] and found.answers == [1, 3]
 
 
 def test_rows_with_the_text_field_stay_text(tmp_path):
