@@ -78,7 +78,7 @@ def _say(line: str) -> None:
 def _load(options: argparse.Namespace) -> TextModel:
     source, folder = options.checkpoints, os.path.expanduser(options.checkpoints)
     has_config = any(os.path.isfile(os.path.join(folder, name)) for name in (CONFIG, f"adapter_{CONFIG}"))
-    is_mistyped_path = os.path.isdir(os.path.dirname(folder))
+    is_mistyped_path = os.path.isdir(os.path.dirname(folder) or ".")
     if has_config or (is_hub_name(source) and not is_mistyped_path):
         if options.commit is not None or options.base or options.before:
             raise ValueError(

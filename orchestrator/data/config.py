@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import difflib
 import os
 from dataclasses import dataclass
 from typing import Annotated
@@ -18,8 +19,9 @@ NAMED_SOURCES = (STANDARD_LIBRARY, NO_CORPUS, EXAMPLE_FACTS)
 
 
 def is_hub_name(tokenizer: str) -> bool:
-    """Whether a `data.tokenizer` has the form OWNER/MODEL and is no path. Without an owner, `byte` would be a model."""
-    return "/" in tokenizer and not os.path.lexists(os.path.expanduser(tokenizer)) and is_model_source(tokenizer)
+    """Whether a `data.tokenizer` has the form OWNER/MODEL or MODEL, and is neither a path nor like one of our own."""
+    is_own = "/" not in tokenizer and difflib.get_close_matches(tokenizer.lower(), ("bytes", "bpe"))
+    return not is_own and not os.path.lexists(os.path.expanduser(tokenizer)) and is_model_source(tokenizer)
 
 
 @dataclass(frozen=True)

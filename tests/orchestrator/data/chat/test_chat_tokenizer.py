@@ -6,10 +6,13 @@ import dataclasses
 import json
 import shutil
 
+import huggingface_hub
 import pytest
 
 from checkpoint.storage.store import Store
+from orchestrator.config.paths import with_absolute_paths
 from orchestrator.config.run_config import RunConfig
+from orchestrator.data.config import DataConfig
 from orchestrator.data.errors import DataError
 from orchestrator.data.tokens.chat_template import ChatTemplate
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
@@ -89,3 +92,20 @@ def test_the_store_has_all_that_transformers_needs(kind, config, tmp_path):
     assert theirs.apply_chat_template(QUESTION, add_generation_prompt=True).input_ids == loaded.prompt(QUESTION)
     assert (len(theirs), theirs.eos_token_id) == (trained.vocab_size, trained.separator)
     assert loaded.stop_ids == ((2, 4) if loaded.has_own_template else (trained.separator,))
+
+
+def test_a_name_on_the_hub_needs_no_owner(tmp_path, monkeypatch):
+    folder = model_folder(tmp_path / "cache" / "gpt2")
+
+    def download(model, name, revision):
+        if not (path := tmp_path / "cache" / model / name).exists():
+            raise huggingface_hub.errors.EntryNotFoundError(name)
+        return path
+
+    monkeypatch.setattr(huggingface_hub, "hf_hub_download", download)
+    monkeypatch.chdir(tmp_path)
+    named = with_absolute_paths(RunConfig(data=DataConfig(tokenizer="gpt2"))).data.tokenizer
+    assert read_tokenizer(named).identity() == read_tokenizer(folder).identity()
+    for mistyped in ("BPE", "byte", "tokenizer.json"):
+        with pytest.raises(DataError, match="is neither 'bytes' nor 'bpe'"):
+            read_tokenizer(mistyped)
