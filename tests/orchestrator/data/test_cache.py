@@ -227,13 +227,13 @@ def test_concurrent_builds_without_a_lock_are_safe(config: DataConfig, monkeypat
     monkeypatch.setattr("fcntl.flock", no_locks)
     done = builds(monkeypatch)
     barrier = threading.Barrier(6)
-    write = tokenised._write_ids
+    write = tokenised.write_ids
 
     def together(*arguments: object) -> object:
         barrier.wait(timeout=240)
         return write(*arguments)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(tokenised, "_write_ids", together)
+    monkeypatch.setattr(tokenised, "write_ids", together)
     opened: list[str] = []
     threads = [
         threading.Thread(target=lambda: opened.append(open_tokenised(config).record.fingerprint)) for _ in range(6)
