@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from typing import ClassVar
 
 from actors.run_events.base import RunEvent, Severity
+from checkpoint.compat.moved import moved_name
 
 
 @dataclass(frozen=True)
@@ -72,9 +74,6 @@ class AcceptorStateNotSaved(RunEvent):
         return f"{self.participant} does not vote until it can save its votes: {self.reason}. Free disk space there"
 
 
-AcceptorStateStale = AcceptorStateNotSaved
-
-
 @dataclass(frozen=True)
 class AcceptorStateSaved(RunEvent):
     """The disk takes the acceptor state again."""
@@ -129,3 +128,6 @@ class ReportNotWritten(RunEvent):
     def sentence(self) -> str:
         """Name the error."""
         return f"the report cannot be written: {self.reason}"
+
+
+__getattr__ = partial(moved_name, __name__)

@@ -1,4 +1,4 @@
-"""Keeps the modules and names importable that the manual of release 0275dc1 gave to users, with a warning.
+"""Keeps the modules and names importable that earlier releases gave to users, with a warning.
 
 The table is here because `checkpoint` imports no other package of the project.
 """
@@ -29,6 +29,7 @@ MODULES = {
 }
 """Old module -> the module that has its names. Those of `orchestrator` also run with `python -m`."""
 NAMES = {
+    "actors.run_events.storage.AcceptorStateStale": "actors.run_events.storage.AcceptorStateNotSaved",
     "checkpoint.catalogue.Found": "checkpoint.catalog.CatalogEntry",
     "checkpoint.catalogue.State": "checkpoint.catalog.CheckpointState",
     "checkpoint.catalogue.catalogue": "checkpoint.catalog.catalog",
@@ -41,6 +42,7 @@ NAMES = {
     "orchestrator.config.as_dict": "orchestrator.config.loading.as_dict",
     "orchestrator.config.as_yaml": "orchestrator.config.loading.as_yaml",
     "orchestrator.config.load": "orchestrator.config.loading.load",
+    "orchestrator.telemetry.report.report.validates_only": "orchestrator.telemetry.report.totals.validates_only",
 }
 """Old name -> new name, where `MODULES` does not say it."""
 

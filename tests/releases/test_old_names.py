@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import yaml
 
+from actors.steps.core.step_state import HeldParameters
 from checkpoint.compat.moved import MODULES, NAMES
 from checkpoint.format.slices import TensorSlice
 from checkpoint.reader import Reader
@@ -110,3 +111,8 @@ def test_every_old_name_and_entry_point_leads_somewhere(monkeypatch, capsys) -> 
             with pytest.warns(FutureWarning, match=new), pytest.raises(SystemExit, match="0"):
                 runpy.run_module(old, run_name="__main__")
             assert "--seeds" in capsys.readouterr().out
+
+
+def test_held_parameters_take_their_released_arguments_by_position() -> None:
+    held = HeldParameters(3, "hash", None, True, True, False, False)
+    assert (held.loading, held.restoring, held.data_ok) == (True, False, False)

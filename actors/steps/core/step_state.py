@@ -60,16 +60,16 @@ class HeldParameters:
     """An update on its way into the shards."""
     built: bool = False
     """Whether there are shards to put a state into."""
-    initial: bool = True
-    """Whether they were built with the values of commit 0."""
-    lacks_weights: bool = False
-    """Whether they cannot be built until frozen weights are fetched."""
     loading: bool = False
     """Whether something that was fetched from other replicas is on its way into the shards."""
     restoring: bool = False
     """Whether a state is on its way from the local disk or the checkpoint store into the shards."""
     data_ok: bool = False
     """Whether this participant has the run's corpus and tokenizer."""
+    initial: bool = True
+    """Whether the shards were built with the values of commit 0."""
+    lacks_weights: bool = False
+    """Whether they cannot be built until frozen weights are fetched."""
 
 
 @dataclass

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import time
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ from actors.run_events.membership import MemberDied, MemberJoined, MemberLeft
 from actors.run_events.participant import PeerUnreachable
 from actors.run_events.planning import RolledBack, ViewChanged
 from actors.steps.consensus.commit_record import CommitRecord
+from checkpoint.compat.moved import moved_name
 from orchestrator.compat.setting_names import with_old_names
 from orchestrator.installation.versions import versions
 from orchestrator.output.shareable import shareable_report
@@ -25,7 +27,6 @@ from orchestrator.telemetry.profile.run_profile import RunProfile, newest_timeli
 from orchestrator.telemetry.report.participant_timelines import ParticipantTimelines
 from orchestrator.telemetry.report.step_series import StepSeries
 from orchestrator.telemetry.report.totals import totals
-from orchestrator.telemetry.report.totals import validates_only as validates_only
 
 SCHEMA = "tessera.report/1"
 MAX_EVENTS = 10_000
@@ -209,3 +210,6 @@ class Report:
         document = self.to_dict()
         write_atomic(Path(folder) / "report.json", dump(document | {"config": with_old_names(document["config"])}))
         write_atomic(Path(folder) / "report.html", render_page(document))
+
+
+__getattr__ = partial(moved_name, __name__)
