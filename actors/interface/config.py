@@ -17,8 +17,9 @@ class MeshConfig:
     profile: Literal["local", "lan", "wan"] = "local"
     """Network between participants; it sets all timeouts, and the default of codec.name. Over the internet: wan."""
     listen: str = AUTO
-    """Host that participants bind, or host:port for a single one. `auto`: the address of their Ray node; with an
-    invitation all IPv4 interfaces (all interfaces if the invitation has an IPv6 address), at the port in it."""
+    """Host that participants bind, or host:port for a single one. `auto`: the address of their Ray node; in a
+    simulation 127.0.0.1, and after `tessera ticket` also the machine's address; with an invitation all IPv4 interfaces
+    (all interfaces if the invitation has an IPv6 address), at the port in it."""
     advertise: str = AUTO
     """Host to which other participants connect, or host:port for a single one. `auto`: the address in the invitation;
     without one the bound address, or that of the Ray node if all interfaces are bound. `none`: they cannot connect to
