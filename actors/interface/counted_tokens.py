@@ -68,14 +68,9 @@ class StepSamples:
 
     def sample(self, step: int, index: int, purpose: Purpose) -> Int32:
         """Return a microbatch, shape [B, T + 1]."""
-        train, batch = self._train, self._steps.batch_of(step) + self._skipped
         if purpose is Purpose.TRAIN:
-            return self._source.microbatch(batch, index)
-        index %= train.validation_microbatches  # a check has each one twice
-        if getattr(self._source, "holds_out", True):
-            return self._source.validation(index)
-        later, index = divmod(index, train.num_microbatches)  # then it takes samples that follow the calibration's
-        return self._source.microbatch(batch + len(self._steps.calibrating) + later, index)
+            return self._source.microbatch(self._steps.batch_of(step) + self._skipped, index)
+        return self._source.validation(index % self._train.validation_microbatches)  # a check has each one twice
 
     def counted(self, step: int, purpose: Purpose) -> int:
         """Return the number of labels of a step, or of a validation, that count; at least 1."""

@@ -84,7 +84,6 @@ class CorpusTokens:
         self._begin = begin
         self.description = description
         self.every_token_counts = isinstance(windows, Windows)
-        self.holds_out = bool(windows.validation)
 
     @property
     def fingerprint(self) -> str:
