@@ -19,6 +19,7 @@ from actors.steps.consensus.commit_record import Traffic
 from actors.steps.core import events
 from actors.steps.core.shard_jobs import Payload
 from actors.transport.base import Transport
+from actors.transport.link_table import keeps_link
 from actors.transport.wire.values import Array, Peer
 
 log = logging.getLogger("tessera.peers")
@@ -124,7 +125,7 @@ class PeerLinks:
         peers = {m.peer_id: Peer(m.peer_id, m.name, m.address) for m in self._gossip.view.members if m.takes_part}
         before, self._peers = self._peers, peers
         on_standby = self._transport.set_members(peers)
-        replaced = {peer for peer, old in before.items() if peer not in peers or not peers[peer].keeps_link_of(old)}
+        replaced = {peer for peer, old in before.items() if peer not in peers or not keeps_link(old, peers[peer])}
         for peer_id in sorted(self._up & (replaced | (peers.keys() - before.keys()))):
             self.down(peer_id, "its address has changed" if peer_id in peers else "it is not in the view any more")
         for peer_id in on_standby:

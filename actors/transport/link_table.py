@@ -6,10 +6,20 @@ import asyncio
 import math
 from collections.abc import Callable, Mapping
 
+from actors.transport.connections.address import on_loopback
 from actors.transport.connections.profile import LinkProfile
 from actors.transport.links.link import PeerLink
 from actors.transport.overlay.routes import Overlay
 from actors.transport.wire.values import Peer
+
+
+def keeps_link(before: Peer | None, now: Peer) -> bool:
+    """Whether a link to `before` is still good: nothing has changed, or it now listens beyond loopback, too."""
+    if before is None or (before.peer_id, before.name) != (now.peer_id, now.name):
+        return False
+    if now.address == before.address:
+        return True
+    return bool(now.address) and on_loopback(before.address) and not on_loopback(now.address)
 
 
 class LinkTable:
@@ -51,7 +61,7 @@ class LinkTable:
         """See `base.Transport.set_members`. A changed address replaces the link, unless it was on loopback."""
         self.members = dict(members)
         for peer_id, link in list(self.links.items()):
-            if peer_id in members and members[peer_id].keeps_link_of(link.peer):
+            if peer_id in members and keeps_link(link.peer, members[peer_id]):
                 link.peer = members[peer_id]
             else:
                 self._close(self.links.pop(peer_id), "the peer is not a member")

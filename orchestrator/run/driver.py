@@ -239,7 +239,8 @@ def _train_once(
     faults = DriverFaults(fault_schedule(config), initial_participants(config), FaultLog(fault_folder(report.folder)))
     first, renewal = config.checkpoint.first_commit, PeriodicRenewal(config)
     is_told_to_leave = (Path(config.mesh.invitation_dir) / LEAVE).exists if config.mesh.joins else lambda: False
-    monitor = RunMonitor(started, first, telemetry, faults, churn, check_commit, renewal, is_told_to_leave)
+    grace_s = last_checkpoint_limit_s(config)
+    monitor = RunMonitor(started, first, telemetry, faults, churn, check_commit, renewal, is_told_to_leave, grace_s)
     try:
         outcome = monitor.wait_for_end()
     except KeyboardInterrupt as interrupt:

@@ -80,6 +80,7 @@ class RunMonitor:
         check_commit: called with each commit; may raise RunFailedError.
         renew: called about once a second with a MeshActor that answers.
         is_told_to_leave: whether a user has asked this site to leave, by another command.
+        save_grace_s: `SAVE_GRACE_S` for this run's stages.
     """
 
     def __init__(
@@ -92,8 +93,9 @@ class RunMonitor:
         check_commit: Callable[[CommitRecord], None] = lambda record: None,
         renew: Callable[[Any], None] = lambda actor: None,
         is_told_to_leave: Callable[[], bool] = lambda: False,
+        save_grace_s: float = SAVE_GRACE_S,
     ) -> None:
-        self._renew, self._is_told_to_leave = renew, is_told_to_leave
+        self._renew, self._is_told_to_leave, self._save_grace_s = renew, is_told_to_leave, save_grace_s
         self._started, self._telemetry = started, telemetry
         self._faults, self._churn, self._check_commit = faults, churn, check_commit
         self._polled: list[PolledParticipant] = []
@@ -129,7 +131,8 @@ class RunMonitor:
             return False
         self._ended_at = self._ended_at or time.monotonic()
         saves = any(one.is_stopping and one.phase not in (*ENDED, *ABSENT) for one in self._polled)
-        if phases <= {*ENDED, *ABSENT} or time.monotonic() - self._ended_at > (SAVE_GRACE_S if saves else END_GRACE_S):
+        grace_s = self._save_grace_s if saves else END_GRACE_S
+        if phases <= {*ENDED, *ABSENT} or time.monotonic() - self._ended_at > grace_s:
             self._forward_commits(skip_gaps=True)
             return True
         return False

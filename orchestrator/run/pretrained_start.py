@@ -55,7 +55,7 @@ def start_lines(config: RunConfig) -> Iterator[str]:
     if adapters:
         targets = ", ".join(adapted_matrices(model))
         trained = f"They are frozen; LoRA of rank {model.lora_rank} trains {count(adapters)} beside {targets}"
-    yield f"Model: {name}, {count(own)} parameters. {trained}, at a rate of {config.optimizer.lr:g}."
+    yield f"Starting from {name}, {count(own)} parameters. {trained}, at a rate of {config.optimizer.lr:g}."
     if model.tie_embeddings and not adapters:
         yield (
             "Its embedding and its head are tied. They are untied and trained apart, so the result has "

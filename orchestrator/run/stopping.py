@@ -9,9 +9,10 @@ from collections.abc import Callable
 from rich.console import Console
 from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 
-from actors.interface.spec import MIN_TIMEOUT_S
-from actors.steps.durability.checkpoint_saver import LAST_SAVE_TIMEOUTS
+from actors.interface.spec import MIN_TIMEOUT_S, stage_bytes
+from actors.steps.durability.checkpoint_saver import last_save_s
 from orchestrator.config.run_config import RunConfig
+from sharding.plan.partition import partition
 
 LINE_INTERVAL_S = 15.0
 """Time between two lines about the wait, where there is no terminal."""
@@ -19,7 +20,9 @@ LINE_INTERVAL_S = 15.0
 
 def last_checkpoint_limit_s(config: RunConfig) -> float:
     """Return how long participants may take to stop: one timeout more than they wait for their last checkpoint."""
-    return (LAST_SAVE_TIMEOUTS + 1) * MIN_TIMEOUT_S[config.mesh.profile]
+    model, layout, timeout_s = config.model, config.layout, MIN_TIMEOUT_S[config.mesh.profile]
+    stages = partition(model, layout.stages, layout.layers_per_stage) if model.vocab_size else ()
+    return last_save_s(timeout_s, [stage_bytes(model, stage) for stage in stages]) + timeout_s
 
 
 def wait_for_stop(config: RunConfig, has_ended: Callable[[], bool], limit_s: float, console: Console) -> bool:

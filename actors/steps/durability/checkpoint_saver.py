@@ -35,12 +35,20 @@ from actors.steps.durability.checkpoint_progress import CheckpointProgress
 from actors.steps.durability.messages import CheckpointAnnounced, PartWritten, StageComplete
 
 LAST_SAVE_TIMEOUTS = 30.0
-"""The run waits for its last checkpoint for this many minimum timeouts."""
+"""The run waits for its last checkpoint for at least this many minimum timeouts."""
+LAST_SAVE_BYTES_PER_S = 1e6
+"""It waits longer for a large stage: a second for so many bytes of its memory, of which 60 % are saved. That
+suffices for one replica with an uplink of 5 Mbit/s."""
 MAX_EARLY = 256
 MAX_REASON = 400
 """Characters of a reason that is sent to others."""
 MAX_NAMED = 3
 """Replicas that a warning names."""
+
+
+def last_save_s(min_timeout_s: float, stage_bytes: Iterable[int]) -> float:
+    """Return how long a run waits for its last checkpoint. See `StepSetup` for the arguments."""
+    return max(LAST_SAVE_TIMEOUTS * min_timeout_s, max(stage_bytes, default=0) / LAST_SAVE_BYTES_PER_S)
 
 
 class CheckpointSaver(Part):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from actors.run_events.planning import MembersReadmitted, NoMicrobatchDone
 from actors.steps.consensus.decision import Decision, MemberReport
 from actors.steps.consensus.messages import Promise
-from actors.steps.durability.checkpoint_saver import LAST_SAVE_TIMEOUTS, CheckpointSaver
+from actors.steps.durability.checkpoint_saver import CheckpointSaver, last_save_s
 from actors.steps.durability.messages import Halted
 from actors.steps.leadership.leader_phase import LeaderPhase, Phase
 from actors.steps.leadership.led_slot import LedSlot, PauseReason
@@ -113,7 +113,8 @@ class WorkPhase(Phase):
     def _last_is_saved(self) -> bool:
         """Whether the run's last checkpoint is complete, or was awaited for long enough."""
         context = self._context
-        left = context.times.decided_at + LAST_SAVE_TIMEOUTS * context.setup.min_timeout_s - context.now
+        limit_s = last_save_s(context.setup.min_timeout_s, context.setup.stage_bytes)
+        left = context.times.decided_at + limit_s - context.now
         if self._checkpoint_saver.settled or left <= 0 or context.step <= context.setup.first_commit:
             return True
         context.timeouts.after(context.now, ("saving",), left, "")

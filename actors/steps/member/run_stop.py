@@ -18,7 +18,7 @@ from actors.steps.core.events import SaveAndStop
 from actors.steps.core.part import Part, on_event, on_message, on_timer
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import has_store, is_guest, others_have_store
-from actors.steps.durability.checkpoint_saver import LAST_SAVE_TIMEOUTS, CheckpointSaver
+from actors.steps.durability.checkpoint_saver import CheckpointSaver, last_save_s
 from actors.steps.durability.messages import Halted, Stopping
 from actors.steps.leadership.leader import Leader
 
@@ -133,8 +133,9 @@ class RunStop(Part):
         context, setup = self._context, self._context.setup
         context.timeouts.after(context.now, ("stop",), setup.heartbeat_s, "")
         timeouts = (context.now - self._since) / setup.min_timeout_s
+        limit = last_save_s(setup.min_timeout_s, setup.stage_bytes) / setup.min_timeout_s
         if not self._is_asked:  # the others' Abort may be lost
-            if self._askers.keys() <= context.peers.gone.keys() or timeouts > LAST_SAVE_TIMEOUTS + 1:
+            if self._askers.keys() <= context.peers.gone.keys() or timeouts > limit + 1:
                 context.fail(self._reason, stopped=True, tell=False)
             return
         unreachable = self._unreachable_stages()
@@ -142,8 +143,8 @@ class RunStop(Part):
             self._whole_at = context.now
         if context.now - self._whole_at >= MISSING_HEARTBEATS * setup.heartbeat_s:
             self._end(f"no replica of stage {', '.join(map(str, unreachable))} with a store can be reached")
-        elif timeouts > LAST_SAVE_TIMEOUTS:
-            self._end(f"it was not complete within {LAST_SAVE_TIMEOUTS * setup.min_timeout_s:.0f} s")
+        elif timeouts > limit:
+            self._end(f"it was not complete within {limit * setup.min_timeout_s:.0f} s")
         elif timeouts > 1 and not context.peers.stopping:
             self._end("too few voters were asked to stop the run")
         else:

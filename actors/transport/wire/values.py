@@ -9,7 +9,6 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from actors.transport.connections.address import on_loopback
 from actors.transport.wire.schema import TrafficClass
 
 Array = npt.NDArray[Any]
@@ -42,14 +41,6 @@ class Peer:
     name: str
     address: str
     """Where it listens, `host:port`."""
-
-    def keeps_link_of(self, before: Peer | None) -> bool:
-        """Whether a link to `before` is still good: nothing has changed, or it now listens beyond loopback, too."""
-        if before is None or (before.peer_id, before.name) != (self.peer_id, self.name):
-            return False
-        if self.address == before.address:
-            return True
-        return bool(self.address) and on_loopback(before.address) and not on_loopback(self.address)
 
 
 class Path(StrEnum):

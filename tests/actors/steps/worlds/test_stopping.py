@@ -87,11 +87,15 @@ def test_a_run_without_a_stage_ends_promptly_and_says_why_it_is_not_saved() -> N
     assert run.sentences()[-1].endswith("cannot be written: no replica of stage 1 with a store can be reached")
 
 
-def test_a_store_that_hangs_does_not_keep_the_run_for_ever() -> None:
-    run = training(1, [1, 1], 1, meddle=lambda name, effect: [] if isinstance(effect, effects.SavePart) else [effect])
+@pytest.mark.parametrize(("stage_bytes", "limit_s"), [((), 300), ((10**6, 5 * 10**8), 500)], ids=["small", "large"])
+def test_a_store_that_hangs_does_not_keep_the_run_for_ever(stage_bytes: tuple[int, ...], limit_s: int) -> None:
+    def meddle(name: str, effect: Any) -> list[Any]:
+        return [] if isinstance(effect, effects.SavePart) else [effect]
+
+    run = training(1, [1, 1], 1, meddle=meddle, stage_bytes=stage_bytes)
     ask(run)
-    end(run, 310.0)
-    assert any(text.endswith("it was not complete within 300 s") for text in run.sentences())
+    end(run, limit_s + 10.0)
+    assert any(text.endswith(f"it was not complete within {limit_s} s") for text in run.sentences())
 
 
 def test_a_run_without_a_store_ends_at_once() -> None:
