@@ -23,7 +23,7 @@ FULL_WIDTH_RATIO = 6
 """Up to this ratio, `transform` sends all channels. Above it, it sends fewer, with the same bits for each."""
 UNCALIBRATED_RATIO, MAX_PRETRAINED_RATIO = 4, 8
 """With pretrained weights, `transform` needs a calibration above the first ratio, and cannot exceed the second."""
-UNCALIBRATED_BACKWARD_SHARE, CALIBRATED_BACKWARD_SHARE = 0.3, 0.22
+UNCALIBRATED_BACKWARD_SHARE, CALIBRATED_BACKWARD_SHARE = 0.3, 0.17
 """Their gradients need fewer bits than those of a new model, as a few tokens and directions have most of their size."""
 SHORTEST_CENTERED = 64
 """Tokens. In shorter sequences, the mean and the size of each channel would take more bits than they save."""
