@@ -40,6 +40,7 @@ def options(command: argparse.ArgumentParser) -> None:
     """Add the options of `bench finetune`."""
     names = [name for figures in PARTS for name in figures]
     command.add_argument("--only", nargs="+", choices=names, default=names, metavar="FIGURE", help=", ".join(names))
+    command.set_defaults(repeats=2)  # a third pair would take the whole benchmark above an hour of one core
 
 
 def run(given: argparse.Namespace) -> dict[str, float]:

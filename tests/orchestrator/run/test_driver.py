@@ -137,7 +137,7 @@ def raises(error: BaseException) -> Callable[[], str]:
         (lambda: "finished", 0, "finished", ""),
         (lambda: "stopped", 130, "stopped", "stopped by a user"),
         (raises(RunFailedError("stage 1 is lost")), 1, "failed", "stage 1 is lost"),
-        (raises(RunFailedError("no room in [/bold]")), 1, "failed", "no room in [.../bold]"),
+        (raises(RunFailedError("no room in [/bold]")), 1, "failed", "no room in [/bold]"),
         (raises(PORT_TAKEN), 1, "failed", "A participant failed: OSError: port 7000 is taken"),
         (raises(ray.exceptions.RayError("no\nmemory")), 1, "failed", "Ray failed: RayError: no"),
         (raises(KeyboardInterrupt()), 130, "stopped", "the driver was interrupted"),
