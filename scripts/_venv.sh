@@ -17,7 +17,7 @@ ensure_venv() { # ensure_venv EXTRA
         _install --constraint scripts/constraints.txt --editable ".${1:+[$1]}"
         echo "$wanted" >>"$stamp"
         # Compiles what every process of a run imports, before several of them do it at the same time.
-        (DS_ACCELERATOR=cpu .venv/bin/python -c 'import ray, torch, deepspeed' >/dev/null 2>&1 &)
+        (DS_ACCELERATOR=cpu .venv/bin/python -c 'import ray, torch, deepspeed, torch.distributed.checkpoint' >/dev/null 2>&1 &)
     fi
     export PATH="$PWD/.venv/bin:$PATH"
 }

@@ -9,15 +9,15 @@ emulate:
   down_mbps: 80
   delay_ms: 20
 train:
-  steps: 64
+  steps: 36
   num_microbatches: 4
   microbatch_size: 8
   seq_len: 128
-  validate_every: 20
+  validate_every: 18
 optimizer:
   lr: 0.003
-  warmup_steps: 8
+  warmup_steps: 4
 checkpoint:
   keep_model: true  # in outputs/models/; the last lines of the run say where
 telemetry:
-  prompts: ["    def __init__(self, "]  # the trained model continues it
+  prompts: ["def ", "class ", "return self.", "# The "]  # the trained model continues them

@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from rich.console import Console
-from rich.padding import Padding
 from rich.text import Text
 
 from orchestrator.config.run_config import RunConfig
@@ -17,9 +16,8 @@ from orchestrator.output.shareable import shareable
 if TYPE_CHECKING:
     from orchestrator.export.generation import TextModel
 
-TEXT_TOKENS, ANSWER_TOKENS = 120, 48
+TEXT_TOKENS, ANSWER_TOKENS = 80, 48
 """At most, after a prompt and in a chat."""
-MAX_LINES = 5
 COMMAND_VARIABLE = "TESSERA_COMMAND"
 """How the user's shell starts Tessera, if not by `tessera`. `scripts/quickstart` sets it."""
 
@@ -49,23 +47,29 @@ def _show_texts(url: str, prompts: Sequence[str], is_pretrained: bool, console: 
         before = _texts(load_model(url, trained=False), prompts) if is_pretrained else []
         model = load_model(url)
         after = _texts(model, prompts)
-    console.print()
+    is_compared = bool(before) or model.is_chat
+    console.print("" if is_compared else "\nThe model writes:")
     for number, prompt in enumerate(prompts):
-        if before or model.is_chat:
+        if is_compared:
             console.print(Text(prompt, "bold"), soft_wrap=True)
             for label, texts, style in (("before: ", before, "dim"), ("after:  ", after, "green")):
                 if texts:
-                    console.print(Text(f"  {label}{' '.join(texts[number].split())}", style), soft_wrap=True)
+                    console.print(Text(f"  {label}{_one_line(texts[number])}", style), soft_wrap=True)
         else:
-            lines = (prompt + after[number]).splitlines()[:MAX_LINES]
-            console.print("The model writes:" if not number else "")
-            console.print(Padding(Text("\n".join(line.rstrip() for line in lines), "green"), (0, 2), expand=False))
+            console.print(Text(f"  {_one_line(prompt + after[number])}", "green"), soft_wrap=True)
     console.print()
+
+
+def _one_line(text: str) -> str:
+    return " ".join(text.split())
 
 
 def _texts(model: TextModel, prompts: Sequence[str]) -> list[str]:
     """Return what follows each prompt. Answers are greedy; a small model would repeat itself in a greedy text."""
     from sharding.model.sampling import GREEDY, Sampling
 
-    tokens, sampling = (ANSWER_TOKENS, GREEDY) if model.is_chat else (TEXT_TOKENS, Sampling(seed=0))
-    return ["".join(model.stream(prompt, max_tokens=tokens, sampling=sampling)) for prompt in prompts]
+    def text(seed: int, prompt: str) -> str:
+        tokens, sampling = (ANSWER_TOKENS, GREEDY) if model.is_chat else (TEXT_TOKENS, Sampling(seed=seed))
+        return "".join(model.stream(prompt, max_tokens=tokens, sampling=sampling))
+
+    return [text(seed, prompt) for seed, prompt in enumerate(prompts)]
