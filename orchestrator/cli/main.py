@@ -128,5 +128,6 @@ def _write_run_configs(folder: Path, console: Console) -> int:
     for path in write_run_configs(folder):
         how = "train" if path.name == "cluster.yaml" else "simulate"
         command = f"tessera {how} --config {shlex.quote(str(path))}"
-        console.print(f"Wrote {path}. Train with it: {command}", markup=False, highlight=False, soft_wrap=True)
+        use = f"Train with it: {command}" if path.suffix == ".yaml" else "It is a copy of the data of finetune.yaml"
+        console.print(f"Wrote {path}. {use}", markup=False, highlight=False, soft_wrap=True)
     return 0

@@ -7,6 +7,7 @@ import pytest
 import torch
 
 from sharding.config import OptimizerConfig
+from sharding.engine import audit
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.local_config import LocalConfig
 from sharding.model.stage import whole_model
@@ -97,6 +98,14 @@ def test_the_state_of_lora_has_only_adapters_and_moves_to_other_devices(tmp_path
         assert other.parameter_hash() == engine.parameter_hash()
     tolerance = 2e-2 if "dtype" in local else 1e-6
     assert train(others, batches()) == pytest.approx(train(plain, batches()), rel=tolerance)
+
+
+def test_a_stage_never_constructs_the_parameters_of_another(tmp_path):
+    model = model_config(save_model(tmp_path, "smollm2"), **LORA)
+    for stage in partition(model, 2):
+        audit.reset()
+        StageEngine(EngineSpec(model, stage, ADAMW, 0, 4, LocalConfig(device="cpu")))
+        assert audit.constructed_elements() == stage_parameters(model, stage)
 
 
 def test_the_hash_of_a_stage_covers_its_frozen_weights(tmp_path):
