@@ -57,6 +57,14 @@ def test_losses_are_compared_only_within_the_same_data(tmp_path: Path) -> None:
     assert newest_good(store)[0].id.commit == 20
 
 
+def test_a_hard_batch_of_a_fine_tuning_is_no_divergence(tmp_path: Path) -> None:
+    store = Store.open(str(tmp_path))
+    for commit, loss in {10: 0.01, 20: 2.5, 30: 9.0}.items():
+        saved = save(store, CheckpointId(0, commit), loss=loss)
+        store.put(saved.id.manifest, dataclasses.replace(saved, data_position={"fine_tuning": True}).to_bytes())
+    assert [one.state for one in catalog(store)] == [DIVERGED, GOOD, GOOD]
+
+
 def test_checkpoints_of_a_diverged_training_do_not_replace_the_good_ones(tmp_path: Path) -> None:
     store = Store.open(str(tmp_path))
     save_all(store, {10: 2.0, 20: 2.0, 30: 9.0, 40: 9.0, 50: 9.0})
