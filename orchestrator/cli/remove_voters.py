@@ -39,7 +39,7 @@ def remove_voters(
 
     Raises ConfigError if a participant is unknown or still reachable, or without the owner's key.
     """
-    with connect(run_id, address) as connection:
+    with connect(run_id, address, as_owner=True) as connection:
         import ray
 
         status = connection.status()

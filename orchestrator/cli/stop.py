@@ -32,7 +32,7 @@ def stop_run(run_id: str, address: str, console: Console) -> int:
 
     Raises ConfigError if the run has no participant on this cluster, or only some with tickets.
     """
-    with connect(run_id, address) as connection:
+    with connect(run_id, address, as_owner=True) as connection:
         import ray
 
         run_id, actors = connection.run_id, connection.actors()

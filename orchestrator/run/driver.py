@@ -386,7 +386,8 @@ def _write_note(config: RunConfig, cluster: LocalCluster | None) -> Path:
     """Leave the note from which `tessera status` finds the run's Ray cluster."""
     address = cluster.address if cluster else ray.get_runtime_context().gcs_address
     token = cluster.token if cluster else os.environ.get("RAY_AUTH_TOKEN", "")
-    return ActiveRun(run_id=config.run_id, address=address, token=token, driver=os.getpid()).write(claim_name(config))
+    is_guest = bool(config.mesh.trusted_decision)
+    return ActiveRun(config.run_id, address, token, os.getpid(), is_guest).write(claim_name(config))
 
 
 def _delete_files(config: RunConfig, note: Path) -> None:

@@ -22,18 +22,19 @@ SHORT_ANSWER_S = 1.0
 
 
 @contextlib.contextmanager
-def connect(run_id: str, address: str, via: str = "") -> Iterator[RunConnection]:
+def connect(run_id: str, address: str, via: str = "", *, as_owner: bool = False) -> Iterator[RunConnection]:
     """Connect to the Ray cluster of a run.
 
     Args:
         run_id: empty for the newest run of this machine.
         address: of the Ray cluster; empty to look it up by the run id.
         via: name of the only participant to ask; empty for any.
+        as_owner: for a command that guests cannot give; see `find_run`.
 
     Raises ConfigError if the run is not found or the cluster refuses the connection.
     """
     source = "--address" if address else "from this machine's list of runs"
-    address, run_id = find_run(run_id, address)
+    address, run_id = find_run(run_id, address, as_owner=as_owner)
     import ray  # Ray reads its token when it is imported, and find_run may set one
 
     from orchestrator.run.cluster.connection import connect_to_ray

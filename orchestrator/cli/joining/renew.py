@@ -19,7 +19,7 @@ def renew(run_id: str, address: str, owner: str, console: Console) -> int:
 
     Raises ConfigError without the owner's key, or if no participant answers.
     """
-    with connect(run_id, address) as connection:
+    with connect(run_id, address, as_owner=True) as connection:
         import ray
 
         from orchestrator.run.participants.renewals import credentials_of, send_renewals

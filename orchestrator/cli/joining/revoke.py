@@ -25,7 +25,7 @@ def revoke(run_id: str, names: Sequence[str], address: str, owner: str, console:
 
     Raises ConfigError without the owner's key, if no participant answers, or if the run keeps no more revocations.
     """
-    with connect(run_id, address) as connection:
+    with connect(run_id, address, as_owner=True) as connection:
         import ray
 
         before = connection.status()

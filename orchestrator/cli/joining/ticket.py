@@ -44,7 +44,7 @@ def print_ticket(run_id: str, address: str, owner: str, days: int, machines: int
     """
     if not (1 <= machines <= MAX_MACHINES and 1 <= days <= DAYS):
         raise ConfigError(f"--machines has to be from 1 to {MAX_MACHINES}, and --days from 1 to {DAYS}.")
-    with connect(run_id, address) as connection:
+    with connect(run_id, address, as_owner=True) as connection:
         status = connection.status()
         found = _issuer(connection.run_id, owner, delegate)
         config_text = _config_text(connection)

@@ -26,6 +26,8 @@ class ActiveRun:
     """For that cluster; empty if it needs none."""
     driver: int
     """Process id of the driver."""
+    is_guest: bool = False
+    """Whether its participant has joined with a ticket."""
 
     def write(self, name: str = "") -> Path:
         """Write the note, readable by this user only; return its path.
@@ -55,12 +57,13 @@ class ActiveRun:
         socket.create_connection(split_address(self.address), timeout=3.0).close()
 
 
-def find_run(run_id: str, address: str) -> tuple[str, str]:
+def find_run(run_id: str, address: str, *, as_owner: bool = False) -> tuple[str, str]:
     """Return the Ray address and the id of a run, completed from the notes; use the token that its note names.
 
     Args:
         run_id: empty for the newest run.
         address: of its Ray cluster; empty to take it from the note.
+        as_owner: if this machine also has guests of that run, take a site that has started it.
 
     Raises ConfigError if no address is given and no reachable run has a note.
     """
@@ -70,6 +73,8 @@ def find_run(run_id: str, address: str) -> tuple[str, str]:
     if not runs:
         what = f"Run {run_id} is not active on this machine" if run_id else "No run is active on this machine"
         raise ConfigError(f"{what}. Use --address to name its Ray cluster.")
+    if as_owner:
+        runs = sorted((run for run in runs if run.run_id == runs[0].run_id), key=lambda run: bool(run.is_guest))
     if runs[0].token:
         use_token(runs[0].token)
     if is_loopback(split_address(runs[0].address)[0]):

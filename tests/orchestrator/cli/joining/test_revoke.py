@@ -27,7 +27,7 @@ def test_participants_get_signed_revocations(
     connection = SimpleNamespace(run_id=RUN, status=lambda: status, actors=lambda: {"a": actor, "b": actor})
 
     @contextlib.contextmanager
-    def connect(run_id: str, address: str) -> Iterator[SimpleNamespace]:
+    def connect(run_id: str, address: str, *, as_owner: bool) -> Iterator[SimpleNamespace]:
         yield connection
 
     monkeypatch.setattr(revoke, "connect", connect)

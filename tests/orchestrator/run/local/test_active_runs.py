@@ -36,6 +36,14 @@ def write(run_id: str, address: str, written_at: float) -> Path:
     return path
 
 
+def test_the_owner_finds_its_own_site_although_a_guest_of_this_machine_has_joined_later(address: str) -> None:
+    write("otter", address, 1)
+    write("other", address, 2)
+    ActiveRun("otter", address, "token of the guest", 2, is_guest=True).write("otter@guest")
+    assert find_run("", "") == (address, "otter") and os.environ["RAY_AUTH_TOKEN"] == "token of the guest"
+    assert find_run("", "", as_owner=True) == (address, "otter") and os.environ["RAY_AUTH_TOKEN"] == "token of otter"
+
+
 def test_the_newest_run_is_found_with_its_token(address: str) -> None:
     for number, run_id in enumerate(("first", "last", "middle")):
         write(run_id, address, 100.0 * (number if run_id != "last" else 9))
