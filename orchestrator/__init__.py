@@ -1,1 +1,7 @@
-"""The user's side: command line, config, data, launching, telemetry, simulation, benchmarks."""
+"""The user's side: command line, config, data, launching, telemetry, simulation."""
+
+import sys
+
+from orchestrator.compat.lab import LabImporter
+
+sys.meta_path.insert(0, LabImporter())  # first: a leftover __pycache__ would make the old folder a package

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.testbed.netlab.lab import inside
 from orchestrator.cli.main import main
-from orchestrator.testbed.netlab.lab import inside
 from tests.docs.pages import ROOT
 from tests.ports import free_ports
 

@@ -7,12 +7,12 @@ from functools import cache
 import pytest
 
 from actors.interface.fault_schedule import StepPhase, parse
-from orchestrator.benchmarks.fault_grid import Cell, cells
+from benchmarks.fault_grid import Cell, cells
+from benchmarks.testbed.cluster import PHASES
 from orchestrator.simulation.runtime.faults import RuntimeSchedule
 from orchestrator.simulation.runtime.numpy_model import CountingTokens, Reference, reference
 from orchestrator.simulation.runtime.world import RuntimeWorld
 from orchestrator.simulation.trace import Trace
-from orchestrator.testbed.cluster import PHASES
 from tests.effort import by_effort
 from tests.integration.helpers import assert_trained, spec, voters
 

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.testbed.netlab.homes import introduce, participants
-from orchestrator.testbed.netlab.lab import unavailable
-from orchestrator.testbed.netlab.nat import DOUBLE, FULL_CONE, PORT_RESTRICTED, SYMMETRIC, change_address
-from orchestrator.testbed.netlab.router import SiteConfig
+from benchmarks.testbed.netlab.homes import introduce, participants
+from benchmarks.testbed.netlab.lab import unavailable
+from benchmarks.testbed.netlab.nat import DOUBLE, FULL_CONE, PORT_RESTRICTED, SYMMETRIC, change_address
+from benchmarks.testbed.netlab.router import SiteConfig
 
 WHY_NOT = unavailable(nat=True)
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(WHY_NOT is not None, reason=f"netlab: {WHY_NOT}")]

@@ -14,9 +14,9 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.testbed.netlab.lab import inside, lab, unavailable
+from benchmarks.testbed.netlab.router import SiteConfig
 from orchestrator.cli.main import main
-from orchestrator.testbed.netlab.lab import inside, lab, unavailable
-from orchestrator.testbed.netlab.router import SiteConfig
 from tests.docs.pages import ROOT, blocks, tessera_arguments, write_texts
 
 WHY_NOT = unavailable()

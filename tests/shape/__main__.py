@@ -28,8 +28,8 @@ def sizes(modules: Mapping[str, Module]) -> Table:
 def main() -> None:
     """Entry point."""
     parser = argparse.ArgumentParser(prog="scripts/shape", description=__doc__)
-    parser.add_argument("--tests", action="store_true", help="include the tests")
-    modules = load(packages=(*PACKAGES, "tests") if parser.parse_args().tests else PACKAGES)
+    parser.add_argument("--tests", action="store_true", help="include tests and benchmarks")
+    modules = load(packages=(*PACKAGES, "benchmarks", "tests") if parser.parse_args().tests else PACKAGES)
     console = Console(highlight=False, soft_wrap=True)
     console.print(sizes(modules))
     files, functions = measures.file_sizes(modules.values()), measures.function_sizes(modules.values())

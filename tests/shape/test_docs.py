@@ -14,7 +14,7 @@ from tests.shape.modules import PACKAGES, ROOT, load
 PAGES = [*sorted(ROOT.glob("*.md")), *sorted((ROOT / "docs").rglob("*.md"))]
 LINK = re.compile(r"\]\((?!https?:)([^)#]*)(?:#([^)]*))?\)")
 CODE = re.compile(r"`([^`\n]+)`")
-SOURCE = re.compile(r"(?:actors|checkpoint|orchestrator|sharding|tests|docs|scripts)/[\w./*-]*")
+SOURCE = re.compile(r"(?:actors|benchmarks|checkpoint|orchestrator|sharding|tests|docs|scripts)/[\w./*-]*")
 FILE = re.compile(r"[\w./-]+\.py")
 """Also a path within a folder that the text has named."""
 CLASS = re.compile(r"[A-Z][a-z]+(?:[A-Z][a-z]+)+")
@@ -30,13 +30,13 @@ def anchors(page: Path) -> set[str]:
 @cache
 def files() -> tuple[str, ...]:
     """Paths of all Python files, tests included."""
-    return tuple(str(module.path) for module in load(packages=(*PACKAGES, "tests")).values())
+    return tuple(str(module.path) for module in load(packages=(*PACKAGES, "benchmarks", "tests")).values())
 
 
 @cache
 def classes() -> set[str]:
     """Names of all classes of the project."""
-    trees = (module.tree for module in load().values())
+    trees = (module.tree for module in load(packages=(*PACKAGES, "benchmarks")).values())
     return {node.name for tree in trees for node in ast.walk(tree) if isinstance(node, ast.ClassDef)}
 
 

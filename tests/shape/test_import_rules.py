@@ -50,6 +50,11 @@ def test_packages_import_only_what_they_may(package: str) -> None:
         assert not {name.split(".")[0] for name in module.imports()} & FORBIDDEN[package], module.name
 
 
+def test_the_product_imports_no_benchmark_test_bed_or_test() -> None:
+    for module in modules().values():
+        assert not {name.split(".")[0] for name in module.imports()} & {"benchmarks", "tests"}, module.name
+
+
 def test_there_is_no_import_cycle_between_files_or_folders() -> None:
     """Type-checking and local imports count, too."""
     assert cycles(file_graph(modules())) == []

@@ -16,8 +16,8 @@ from typing import Any
 import psutil
 import pytest
 
+from benchmarks.testbed.cluster import BenchCluster
 from orchestrator.run.local.local_cluster import LocalCluster, use_token
-from orchestrator.testbed.cluster import BenchCluster
 from tests.system.fork_server import ADDRESS, FORKED, fork_server
 from tests.system.ray_watch import failing_without, ray_servers
 

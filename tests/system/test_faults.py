@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from actors.interface.fault_schedule import parse
-from orchestrator.benchmarks.fault_grid import find_cell_problems
-from orchestrator.testbed.verify import find_problems, relative_error
+from benchmarks.fault_grid import find_cell_problems
+from benchmarks.testbed.verify import find_problems, relative_error
 from tests.system.conftest import HANGS_S, Cluster
 from tests.system.runs import EXACT, event_fields
 

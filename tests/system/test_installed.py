@@ -9,6 +9,7 @@ import subprocess
 import sys
 import sysconfig
 import venv
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -16,7 +17,7 @@ import pytest
 from orchestrator.installation.import_path import PACKAGES
 from tests.system.conftest import ROOT, SMALL
 
-SOURCES = ("pyproject.toml", "README.md", "LICENSE", "cluster_configs", *PACKAGES)
+SOURCES = ("pyproject.toml", "README.md", "LICENSE", "cluster_configs", "benchmarks", *PACKAGES)
 BUILD = "import sys; from setuptools import build_meta; build_meta.build_wheel(sys.argv[1])"
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("no_forks")]
@@ -54,6 +55,8 @@ def install_wheel(folder: Path) -> Path:
 
 def test_an_installed_wheel_trains_in_a_folder_that_has_a_package_called_actors(tmp_path: Path) -> None:
     tessera = install_wheel(tmp_path) / "tessera"
+    with zipfile.ZipFile(next(tmp_path.glob("*.whl"))) as wheel:
+        assert not [name for name in wheel.namelist() if "bench" in name or "testbed" in name]
     folder = tmp_path / "my project"
     (folder / "actors").mkdir(parents=True)
     (folder / "actors" / "__init__.py").write_text("raise RuntimeError('this is a package of the user')\n")

@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
+from benchmarks.testbed.verify import relative_error
 from checkpoint.catalog import newest_good
 from checkpoint.format.part_index import PartIndex
 from checkpoint.load import load_index
 from checkpoint.storage.store import Store
-from orchestrator.testbed.verify import relative_error
 from tests.system.conftest import HANGS_S, Cluster
 from tests.system.runs import EXACT, event_fields, good
 

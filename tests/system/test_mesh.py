@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from orchestrator.testbed.mesh_lab import LabMember, MeshLab, pause, resume
+from benchmarks.testbed.mesh_lab import LabMember, MeshLab, pause, resume
 
 pytestmark = pytest.mark.system
 TIMEOUT_S = 60.0

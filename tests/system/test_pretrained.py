@@ -8,7 +8,7 @@ import random
 
 import pytest
 
-from orchestrator.benchmarks.finetune.peer import losses_of
+from benchmarks.finetune.peer import losses_of
 from orchestrator.config.loading import load
 from orchestrator.run.resolve import resolve_config
 from tests.effort import by_effort

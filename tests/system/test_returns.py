@@ -18,8 +18,8 @@ from typing import Any
 import psutil
 import pytest
 
-from orchestrator.testbed.cluster import BenchCluster
-from orchestrator.testbed.verify import find_problems
+from benchmarks.testbed.cluster import BenchCluster
+from benchmarks.testbed.verify import find_problems
 from tests.system.conftest import HANGS_S, Cluster, committed, wait_for
 from tests.system.runs import EXACT, details, event_fields, good
 

@@ -8,8 +8,8 @@ import pytest
 
 from actors.participant.event_log import EventLog
 from actors.participant.recent_records import MAX_RECORD_BYTES, MIN_RECORDS
-from orchestrator.benchmarks.soak.command import reachable_bytes
-from orchestrator.benchmarks.soak.recorded_run import RecordedRun
+from benchmarks.soak.command import reachable_bytes
+from benchmarks.soak.recorded_run import RecordedRun
 from tests.actors.steps.support.builders import commit_record
 
 

@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 
 from actors.transport.gossip.speed_test import SpeedTests
+from benchmarks.testbed.netlab.lab import ROOT, inside, lab, unavailable
+from benchmarks.testbed.netlab.nat import PORT_RESTRICTED, SYMMETRIC, mapping_ports
 from orchestrator.doctor.finding import Level
 from orchestrator.doctor.path import Observation, check_path
 from orchestrator.doctor.speed import PathSpeed, check_speed
-from orchestrator.testbed.netlab.lab import ROOT, inside, lab, unavailable
-from orchestrator.testbed.netlab.nat import PORT_RESTRICTED, SYMMETRIC, mapping_ports
 from tests.actors.transport.helpers import RUN
 from tests.integration.test_homes import sites
 from tests.orchestrator.cli.joining.test_failures import ticket

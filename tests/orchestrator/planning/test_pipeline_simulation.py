@@ -7,7 +7,7 @@ import pytest
 from actors.steps.core.setup import ScheduleName, TrainConfig
 from actors.steps.core.shard_jobs import JobKind
 from actors.steps.pipeline.schedules import GPIPE, ONE_F_ONE_B, ZERO_BUBBLE, PipelineSchedule, schedule_of
-from orchestrator.benchmarks.plan.published import SCHEDULE as PIPEDREAM
+from benchmarks.plan.published import SCHEDULE as PIPEDREAM
 from orchestrator.planning.steps.connections import HomeConnection, SharedDownlink, SharedUplink, TransferredMessage
 from orchestrator.planning.steps.pipeline_simulation import (
     BoundaryBytes,

@@ -7,7 +7,7 @@ from itertools import chain, combinations
 
 import pytest
 
-from orchestrator.benchmarks.plan.exhaustive import layout_gap
+from benchmarks.plan.exhaustive import layout_gap
 from orchestrator.planning.layouts import placement
 from orchestrator.planning.layouts.placement import Placement, PlacementSearch, StageCost
 from orchestrator.planning.machines.participant import PlannedParticipant

@@ -7,7 +7,7 @@ from collections import Counter
 import pytest
 
 from actors.steps.pipeline.schedules import ONE_F_ONE_B
-from orchestrator.benchmarks.plan.published import DENSE, SUBSPACE
+from benchmarks.plan.published import DENSE, SUBSPACE
 from orchestrator.planning.steps import planned_step
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.steps.pipeline_simulation import BoundaryBytes, StageReplica

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from actors.interface.status import Event
 from actors.steps.consensus.commit_record import StepProfile
-from orchestrator.benchmarks.soak.command import reachable_bytes
+from benchmarks.soak.command import reachable_bytes
 from orchestrator.telemetry.format.files import Journal, read_journal
 from orchestrator.telemetry.format.ranges import Ranges
 from orchestrator.telemetry.page.charts import WIDTH

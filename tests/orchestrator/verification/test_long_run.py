@@ -9,7 +9,7 @@ import shutil
 import pytest
 
 from actors.steps.consensus.decision import Decision
-from orchestrator.benchmarks.soak.command import reachable_bytes
+from benchmarks.soak.command import reachable_bytes
 from orchestrator.cli.main import main
 from orchestrator.ledger.ledger_file import Ledger
 from orchestrator.telemetry.report import thinned_series

@@ -5,9 +5,9 @@ from __future__ import annotations
 import torch
 import transformers
 
-from orchestrator.benchmarks.finetune.peer import their_model as their_model
-from orchestrator.benchmarks.finetune.peer import train
-from orchestrator.benchmarks.finetune.peer import trainable as trainable
+from benchmarks.finetune.peer import their_model as their_model
+from benchmarks.finetune.peer import train
+from benchmarks.finetune.peer import trainable as trainable
 from sharding.config import ModelConfig
 from sharding.pretrained.families import model_settings
 from sharding.pretrained.files import WeightFiles

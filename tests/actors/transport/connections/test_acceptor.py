@@ -12,7 +12,7 @@ from actors.transport.connections import acceptor
 from actors.transport.connections.address import split_address
 from actors.transport.connections.connection import Connection
 from actors.transport.security.identity import Owner
-from orchestrator.benchmarks.hostile.connects import client_hello
+from benchmarks.hostile.connects import client_hello
 from tests.actors.transport.helpers import start
 from tests.actors.transport.virtual import passes, virtually
 

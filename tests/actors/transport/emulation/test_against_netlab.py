@@ -19,8 +19,8 @@ import pytest
 from actors.transport.emulation.shaping import OVERHEAD
 from actors.transport.security.identity import Owner
 from actors.transport.wire.values import Peer
-from orchestrator.testbed.netlab.lab import ROOT, inside, lab, unavailable
-from orchestrator.testbed.netlab.router import SiteConfig
+from benchmarks.testbed.netlab.lab import ROOT, inside, lab, unavailable
+from benchmarks.testbed.netlab.router import SiteConfig
 from tests.actors.transport.helpers import figure, invite
 
 WHY_NOT = unavailable()

@@ -1,0 +1,35 @@
+"""The options of `scripts/bench codecs`. Does not import torch before the study begins, for the sake of the others."""
+
+from __future__ import annotations
+
+import argparse
+import math
+import os
+from pathlib import Path
+
+from checkpoint.compat.moved import warn
+from orchestrator.installation.import_path import ROOT
+
+
+def options(parser: argparse.ArgumentParser) -> None:
+    """Add the options of this benchmark."""
+    size = parser.add_mutually_exclusive_group()
+    size.add_argument("--short", action="store_true", help="a small model and few tokens, for about 15 minutes")
+    size.add_argument("--search", action="store_true", help="a small model and one seed, to compare many codecs")
+    parser.add_argument("--codec", action="append", metavar="NAME", help="compare only this one; may be repeated")
+    parser.add_argument("--folder", type=Path, default=Path("outputs/bench-codecs"), help="of the finished trainings")
+    parser.add_argument("--docs", type=Path, metavar="FILE", help="update the results in this page")
+    parser.add_argument("--minutes", type=float, default=math.inf, help="stop then; the same command continues")
+    parser.add_argument("--threads", type=int, default=len(os.sched_getaffinity(0)), help="torch threads")
+
+
+def run(given: argparse.Namespace) -> dict[str, float]:
+    """Run the benchmark."""
+    from benchmarks.codecs.study import FULL, SEARCH, SHORT, compare
+
+    size = SHORT if given.short else SEARCH if given.search else FULL
+    folder = given.folder
+    if folder.resolve() == ROOT / "docs" / "data":
+        warn("docs/data", "benchmarks/data", stacklevel=2)
+        folder = ROOT / "benchmarks" / "data"
+    return compare(size, given.codec or [], folder, given.threads, given.docs, given.minutes)

@@ -1,0 +1,242 @@
+"""What a rank of a benchmark does: each function builds something, and returns what one round does."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import psutil
+import torch
+
+from benchmarks.devices.activations import encoded, random_activation
+from benchmarks.devices.rank_settings import RankSettings
+from sharding.codecs.base import Array
+from sharding.config import DENSE, OptimizerConfig
+from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.measurement.device import peak_memory as peak_memory_of
+from sharding.measurement.device import synchronize
+from sharding.model.stage import build_stage
+from sharding.plan.flops import BACKWARD_COST, forward_flops
+from sharding.plan.partition import StageSpec, partition
+
+Round = Callable[[], dict[str, Any]]
+STEPS = 100
+
+
+def build_engine(settings: RankSettings, rank: int) -> StageEngine:
+    """Return the engine of one rank."""
+    return StageEngine(
+        EngineSpec(
+            model=settings.model,
+            stage=served_stage(settings),
+            optimizer=OptimizerConfig(warmup_steps=0),
+            seed=1,
+            total_steps=STEPS,
+            local=settings.local,
+            rank=rank,
+            rendezvous=settings.rendezvous,
+            codec=DENSE,
+        )
+    )
+
+
+def served_stage(settings: RankSettings) -> StageSpec:
+    """Return the middle stage."""
+    return partition(settings.model, settings.stages)[settings.stages // 2]
+
+
+class EngineDriver:
+    """Computes microbatches of random values, and updates the engine's parameters.
+
+    Args:
+        engine: of this rank.
+        settings: size of the microbatches.
+    """
+
+    def __init__(self, engine: StageEngine, settings: RankSettings) -> None:
+        self.engine, self._stage, self._step = engine, served_stage(settings), 0
+        x = random_activation(settings)
+        self._input, self._gradient = encoded(x, settings), encoded(x * 1e-4, settings)
+        self._ids = np.zeros(x.shape[:2], np.int32)
+
+    def run(self, index: int = 0) -> None:
+        """Compute one microbatch, forward and backward."""
+        key = (self._step, index)
+        if self._stage.head:
+            self.engine.loss(key, self._ids if self._stage.embedding else self._input, self._ids, 1.0)
+        else:
+            self.engine.forward(key, self._input, keep=True)
+            self.engine.backward(key, self._gradient)
+        self.engine.finish_weight_gradients(key)
+
+    def run_together(self, count: int) -> None:
+        """Compute the forward passes of some microbatches, and then their backward passes, as 1F1B does."""
+        if self._stage.head:
+            for index in range(count):
+                self.run(index)
+            return
+        for index in range(count):
+            self.keep(index)
+        for index in range(count):
+            self.engine.backward((self._step, index), self._gradient)
+            self.engine.finish_weight_gradients((self._step, index))
+
+    def keep(self, index: int) -> None:
+        """Compute only forward, and keep the activations."""
+        self.engine.forward((self._step, index), self._input, keep=True)
+
+    def update(self) -> None:
+        """Update the parameters with the gradients of this step."""
+        average: Array = self.engine.export_gradient()
+        self.engine.apply(average, 1.0, self._step)
+        self._step += 1
+
+
+def held_bytes(settings: RankSettings, rank: int) -> Round:
+    """Return the bytes of the parameters and the optimizer state that the rank holds on its device between steps."""
+    engine = build_engine(settings, rank)
+    batches = EngineDriver(engine, settings)
+
+    def run() -> dict[str, Any]:
+        batches.run()
+        batches.update()
+        held: list[Any] = list(engine._engine.module.parameters())
+        held += [one.ds_tensor for one in held if hasattr(one, "ds_tensor")]  # its part with ZeRO 3
+        optimizer = getattr(engine._optimizer, "optimizer", engine._optimizer)
+        held += [master for group in optimizer.param_groups for master in group["params"]]
+        held += [value for state in optimizer.state.values() for value in state.values()]
+        storages = [
+            one.untyped_storage() for one in held if isinstance(one, torch.Tensor) and one.device.type == engine.device
+        ]
+        return {"bytes": sum({storage.data_ptr(): storage.nbytes() for storage in storages}.values())}
+
+    return run
+
+
+def kept_activations(settings: RankSettings, rank: int) -> Round:
+    """Return the bytes that the process takes for each further microbatch between its forward and backward pass."""
+    batches = EngineDriver(build_engine(settings, rank), settings)
+    batches.run()
+    count = 8
+
+    def run() -> dict[str, Any]:
+        batches.keep(0)
+        before = own_memory()
+        for index in range(count):
+            batches.keep(index + 1)
+        grown = own_memory() - before
+        batches.engine.discard()
+        return {"bytes": grown / count}
+
+    return run
+
+
+def microbatch_speed(settings: RankSettings, rank: int) -> Round:
+    """Return the tokens a second of a microbatch, all ranks together."""
+    batches = EngineDriver(build_engine(settings, rank), settings)
+    batches.run()
+
+    def run() -> dict[str, Any]:
+        batches.engine.discard()
+        began = time.perf_counter()
+        batches.run()
+        return {"tokens_per_s": settings.batch * settings.tokens / (time.perf_counter() - began)}
+
+    return run
+
+
+def stage_speed(settings: RankSettings, rank: int) -> Round:
+    """Return tokens a second, MFU and peak memory of a stage's microbatches, without updates."""
+    if not settings.fused_attention:
+        torch.backends.cuda.enable_flash_sdp(False)
+        torch.backends.cuda.enable_mem_efficient_sdp(False)
+        torch.backends.cuda.enable_cudnn_sdp(False)
+    engine = build_engine(settings, rank)
+    batches, peak = EngineDriver(engine, settings), engine.peak_flops()
+    flops = (1 + BACKWARD_COST) * settings.batch * forward_flops(settings.model, engine.spec.stage, settings.tokens)
+    batches.run()
+    count = 8 if settings.local.device == "cuda" else 1
+
+    def run() -> dict[str, Any]:
+        engine.discard()
+        synchronize(engine.device)
+        began = time.perf_counter()
+        for index in range(count):
+            batches.run(index)
+        synchronize(engine.device)
+        seconds = (time.perf_counter() - began) / count
+        return {
+            "tokens_per_s": settings.batch * settings.tokens / seconds,
+            "mfu": flops / seconds / peak,
+            "peak_memory_gb": engine.peak_memory() / 1e9,
+        }
+
+    return run
+
+
+def difference_to_fp32(settings: RankSettings, rank: int) -> Round:
+    """Return the norm of the difference between the gradients in the model's type and in fp32, over that in fp32."""
+    gradients = []
+    for dtype in (settings.model.dtype, "fp32"):
+        given = replace(settings, model=replace(settings.model, dtype=dtype))
+        batches = EngineDriver(build_engine(given, rank), given)
+        batches.run()
+        gradients.append(batches.engine.export_gradient())
+    own, exact = gradients
+    error = float(np.linalg.norm(own - exact) / np.linalg.norm(exact))
+    return lambda: {"error": error}
+
+
+def peak_memory(settings: RankSettings, rank: int) -> Round:
+    """Return the most memory that two steps take, less what the process has after its imports."""
+    from sharding.engine.process_group import import_deepspeed
+
+    import_deepspeed("cpu")
+    torch.set_num_threads(settings.local.threads)
+    torch.mm(torch.ones(64, 64), torch.ones(64, 64))
+    after_imports = psutil.Process().memory_info().rss
+
+    def run() -> dict[str, Any]:
+        batches = EngineDriver(build_engine(settings, rank), settings)
+        for _ in range(2):
+            batches.run_together(settings.in_flight)
+            batches.update()
+        return {"bytes": peak_memory_of("cpu") - after_imports}
+
+    return run
+
+
+def own_memory() -> int:
+    """Return the bytes that only this process has (USS)."""
+    return int(psutil.Process().memory_full_info().uss)
+
+
+def shard_overhead(settings: RankSettings, rank: int) -> Round:
+    """Return the processor time of a ShardActor's microbatch over that of the same stage in plain torch."""
+    from benchmarks.devices.plain_stage import PlainStage, ShardCalls
+
+    shard = ShardCalls(settings)
+    plain = PlainStage(build_stage(settings.model, served_stage(settings), 1, shard.device), settings)
+    for one in (shard, plain):
+        one.run()
+
+    def run() -> dict[str, Any]:
+        seconds = []
+        for one in (plain, shard):
+            began = time.perf_counter() if settings.local.device == "cuda" else time.process_time()
+            one.run()
+            ended = time.perf_counter() if settings.local.device == "cuda" else time.process_time()
+            seconds.append(ended - began)
+        return {"ratio": seconds[1] / seconds[0]}
+
+    return run
+
+
+def updated_parameters(settings: RankSettings, rank: int) -> Round:
+    """Return the file with parameters after some updates of each optimizer, which do not depend on matrix products."""
+    from benchmarks.devices.equal_bits import write_updates
+
+    return lambda: {"file": write_updates(settings.rendezvous)}

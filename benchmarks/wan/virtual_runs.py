@@ -1,0 +1,75 @@
+"""The same runs in virtual time, with the real protocols: whatever else the machine does, but without codec times.
+
+A token of the simulated model has as many bytes on a link as one of the config's model. Its gradients are small, so
+averaging takes almost no time.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Sequence
+from statistics import fmean
+from typing import Self
+
+from actors.interface.overrides import settings_of
+from benchmarks.testbed.virtual_steps import STEPS, virtual_steps
+from benchmarks.wan.wan_run import WanRun
+from orchestrator.config.loading import load
+from orchestrator.config.run_config import RunConfig
+from orchestrator.planning.steps.connections import HomeConnection
+from orchestrator.simulation.network import Quality
+from orchestrator.simulation.runtime.numpy_model import base_spec
+from orchestrator.simulation.runtime.world import RuntimeWorld
+from sharding.codecs.formats import Direction, boundary_bytes_per_token
+from sharding.config import CodecConfig, ModelConfig
+
+
+class VirtualRuns:
+    """Makes runs in virtual time."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        """Do nothing: nothing is left of a run."""
+
+    def measure(self, settings: Sequence[str]) -> WanRun:
+        """Make a run."""
+        return virtual_run(load(None, settings))
+
+    def figures(self) -> dict[str, float]:
+        """Return nothing: the load of the machine does not matter."""
+        return {}
+
+
+def both_ways(codec: CodecConfig, model: ModelConfig) -> float:
+    """Return the bytes that a token sends over a boundary, both directions together."""
+    return sum(boundary_bytes_per_token(codec, model, way) for way in Direction)
+
+
+def virtual_run(config: RunConfig, seed: int = 1) -> WanRun:
+    """Simulate a run with the devices and connections that a config emulates."""
+    train, emulate, layout = config.train, config.emulate, config.layout
+    sizes = {name: getattr(train, name) for name in ("num_microbatches", "microbatch_size", "seq_len", "max_in_flight")}
+    quiet = {"steps": STEPS, "validate_every": 0, "local_snapshot_interval": 0}
+    spec = base_spec(layout.stages, layout.replicas, schedule=train.schedule, **sizes, **quiet)
+    tokens, token_bytes = train.microbatch_size * train.seq_len, both_ways(config.codec, config.model)
+    if emulate.up_mbps or emulate.overrides:
+        width = 2 * round(token_bytes / 16)  # it sends fp32, in both directions
+        spec = dataclasses.replace(spec, model=dataclasses.replace(spec.model, hidden_size=width))
+    spec = dataclasses.replace(spec, optimizer=dataclasses.replace(spec.optimizer, lr=0.0))
+    delay_s = emulate.delay_ms / 1e3
+    compute_s = tokens / emulate.tokens_per_s
+    with RuntimeWorld(seed, [layout.replicas] * layout.stages, spec, Quality(delay_s, 0.0), compute_s) as world:
+        for home in world.homes.values():
+            own = settings_of(emulate, "", home.spec.stage.index, home.spec.replica)
+            world.speeds[home.name] = own.tokens_per_s / emulate.tokens_per_s
+            line = HomeConnection.of_mbps(own.up_mbps, own.down_mbps, 0)
+            up = line.up if own.up_mbps else 0.0
+            if own.down_mbps:
+                world.network.limit_downlink(home.peer, line.down)
+            for other in world.homes:
+                world.network.set_pair(home.peer, other, Quality(delay_s, 0.0, up_bytes_per_s=up))
+        steps = virtual_steps(world)
+    waited = fmean(profile.link for record in steps.records for profile in record.profiles.values())
+    return WanRun(steps.seconds, token_bytes, tokens * train.num_microbatches, waited)

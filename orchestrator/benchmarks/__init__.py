@@ -1,1 +1,0 @@
-"""Benchmarks, run with `scripts/bench NAME`. They print figures and check no thresholds."""
