@@ -118,6 +118,33 @@ class OptimizerConfig:
     """Final learning rate of the cosine schedule, relative to the peak."""
 
 
+AVERAGING_BITS = (32, 16, 8, 4)
+
+
+@dataclass(frozen=True)
+class AveragingConfig:
+    """How often the replicas of a stage average, and how exactly."""
+
+    interval: Annotated[int, Interval(ge=1, le=1_000)] = 1
+    """Steps of a round. 1: replicas average their gradients in every step. Above 1, each takes so many steps on its
+    own microbatches, and then they average their weights (DiLoCo): far fewer bytes, for a slightly higher loss."""
+    bits: Annotated[int, Interval(ge=4, le=32)] = 32
+    """Bits of each value that replicas send each other: 32, 16, 8 or 4."""
+    outer_lr: Annotated[float, Interval(gt=0, le=10)] = 0.7
+    """With an interval above 1: learning rate of the Nesterov step that ends a round. Rounds that are shorter than the
+    interval are nearer to the plain mean of the weights, which has rate 1 and no momentum."""
+    outer_momentum: Annotated[float, Interval(ge=0, lt=1)] = 0.6
+    """Momentum of that step."""
+    growth: Annotated[float, Interval(ge=0, le=1_000)] = 0.125
+    """Keeps rounds short while the loss falls fast: a round has at most one step, and this share of the steps before
+    it. 0: rounds have the full interval from the first step."""
+
+    @property
+    def has_local_steps(self) -> bool:
+        """Whether replicas update their weights on their own, also in rounds of a single step."""
+        return self.interval > 1
+
+
 @dataclass(frozen=True)
 class CodecOverride:
     """Values for one boundary between two stages that replace the common ones."""

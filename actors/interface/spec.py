@@ -16,7 +16,7 @@ from actors.steps.pipeline.schedules import schedule_of
 from actors.transport.emulation.config import EmulateConfig
 from checkpoint.config import CheckpointConfig
 from sharding.codecs.preparation import calibration_values, codec_steps
-from sharding.config import CodecConfig, LayoutConfig, ModelConfig, OptimizerConfig
+from sharding.config import AveragingConfig, CodecConfig, LayoutConfig, ModelConfig, OptimizerConfig
 from sharding.local_config import LocalConfig
 from sharding.plan.codec_steps import CodecSteps
 from sharding.plan.lr_schedule import learning_rate
@@ -93,6 +93,7 @@ class ParticipantSpec:
     """(name, stage, replica) of all participants, for faults that name several."""
     shareable_config_text: str = ""
     """`config_text` without the user's folders and credentials, for checkpoints."""
+    averaging: AveragingConfig = field(default_factory=AveragingConfig)
 
     @property
     def actor_name(self) -> str:
@@ -124,6 +125,7 @@ def step_setup(spec: ParticipantSpec) -> StepSetup:
         stages=spec.layout.stages,
         steps=steps.total(train.steps),
         codec_steps=steps,
+        averaging=spec.averaging,
         calibration_lengths=tuple(calibration_values(spec.codec, spec.model, stage) for stage in stages),
         num_microbatches=train.num_microbatches,
         tokens_per_microbatch=train.microbatch_size * train.seq_len,

@@ -84,6 +84,8 @@ class ShardActor:
                 rendezvous=self._rendezvous,
                 codec=spec.codec,
                 codec_steps=spec.codec_steps,
+                averaging=spec.averaging,
+                num_microbatches=spec.train.num_microbatches,
             )
         )
         self._shard, self._stopwatch = Shard(spec, self._rank, engine), engine.stopwatch

@@ -22,6 +22,7 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.scenarios import churn
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
 from sharding.codecs.preparation import used_codecs
+from sharding.config import AVERAGING_BITS
 from sharding.plan.partition import partition, share
 from sharding.plan.presets import check_model
 
@@ -63,6 +64,8 @@ def check(config: RunConfig) -> None:
         raise ConfigError("train.on_stage_lost=rollback needs checkpoints. Set checkpoint.url.")
     if not REFERENCE.fullmatch(config.mesh.trusted_decision):
         raise ConfigError("mesh.trusted_decision is not `slot:digest`. Leave it out: `tessera join` sets it.")
+    if config.averaging.bits not in AVERAGING_BITS:
+        raise ConfigError(f"averaging.bits={config.averaging.bits} must be 32, 16, 8 or 4.")
     check_local(config)
     _check_codec_overrides(config)
     _check_message_size(config)

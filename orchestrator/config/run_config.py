@@ -15,9 +15,10 @@ from checkpoint.config import CheckpointConfig
 from orchestrator.data.config import DataConfig
 from orchestrator.telemetry.config import TelemetryConfig
 from sharding.codecs.preparation import codec_steps
-from sharding.config import CodecConfig, LayoutConfig, ModelConfig, OptimizerConfig
+from sharding.config import AveragingConfig, CodecConfig, LayoutConfig, ModelConfig, OptimizerConfig
 from sharding.local_config import LocalConfig
 from sharding.plan.codec_steps import CodecSteps
+from sharding.plan.rounds import Rounds
 
 
 class ConfigError(ValueError):
@@ -59,6 +60,7 @@ class RunConfig:
     local: LocalConfig = field(default_factory=LocalConfig)
     consensus: ConsensusConfig = field(default_factory=ConsensusConfig)
     codec: CodecConfig = field(default_factory=CodecConfig)
+    averaging: AveragingConfig = field(default_factory=AveragingConfig)
     mesh: MeshConfig = field(default_factory=MeshConfig)
     limits: LimitsConfig = field(default_factory=LimitsConfig)
     emulate: EmulateConfig = field(default_factory=EmulateConfig)
@@ -79,3 +81,8 @@ class RunConfig:
     def total_steps(self) -> int:
         """train.steps, and those that calibrate the codec: the number of the run's last commit."""
         return self.codec_steps.total(self.train.steps)
+
+    @property
+    def rounds(self) -> Rounds:
+        """How the steps are divided into rounds of local steps."""
+        return Rounds(self.averaging, self.total_steps, self.codec_steps)

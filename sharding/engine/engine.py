@@ -27,7 +27,7 @@ from torch import Tensor
 
 from sharding.codecs.base import Array, Arrays, Known
 from sharding.codecs.shared_memory import share_memory
-from sharding.config import DENSE, CodecConfig, ModelConfig, OptimizerConfig
+from sharding.config import DENSE, AveragingConfig, CodecConfig, ModelConfig, OptimizerConfig
 from sharding.engine import audit
 from sharding.engine.accumulator import Accumulator
 from sharding.engine.broadcast import from_first_rank
@@ -74,6 +74,9 @@ class EngineSpec:
     """How tensors travel to and from other stages."""
     codec_steps: CodecSteps = field(default_factory=CodecSteps)
     """Those that calibrate come on top of `total_steps`."""
+    averaging: AveragingConfig = field(default_factory=AveragingConfig)
+    num_microbatches: int = 1
+    """Of a step, at all replicas together. Only local steps need it."""
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,9 @@ from typing import Annotated
 from annotated_types import Interval, Unit
 
 from actors.steps.core.arrays import SMALLEST
+from sharding.config import AveragingConfig
 from sharding.plan.codec_steps import CodecSteps
+from sharding.plan.rounds import Rounds
 
 
 class LostStagePolicy(StrEnum):
@@ -92,6 +94,12 @@ class StepSetup:
     """Those of `steps` that calibrate the codec, or check it."""
     calibration_lengths: tuple[int, ...] = ()
     """Elements that each stage averages in a step that calibrates."""
+    averaging: AveragingConfig = field(default_factory=AveragingConfig)
+
+    @property
+    def rounds(self) -> Rounds:
+        """How the steps are divided into rounds of local steps."""
+        return Rounds(self.averaging, self.steps, self.codec_steps)
 
     @property
     def most_validations(self) -> int:

@@ -116,6 +116,7 @@ def participant_spec(
         emulate=settings_of(config.emulate, name, part.index, replica),
         profile=config.mesh.profile,
         codec=config.codec,
+        averaging=config.averaging,
         address=address or cluster_address(config.mesh),
         folder=folder,
         config_hash=config_hash(config),

@@ -205,7 +205,7 @@ def test_with_a_fingerprint_sites_may_have_their_data_anywhere(setting: str) -> 
 
 
 def test_the_shared_sections_are_those_that_decide_the_parameters() -> None:
-    assert SHARED_SECTIONS == ("model", "optimizer", "train", "layout", "codec", "data")
+    assert SHARED_SECTIONS == ("model", "optimizer", "train", "layout", "codec", "averaging", "data")
 
 
 def test_a_config_written_as_yaml_reads_back_equal(tmp_path: Path) -> None:
