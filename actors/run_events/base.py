@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from enum import StrEnum
-from typing import Any, ClassVar
+from typing import Any, ClassVar, TypeVar, dataclass_transform
 
 
 class Severity(StrEnum):
@@ -23,20 +24,39 @@ class Severity(StrEnum):
 class RunEvent:
     """Something that a user of the run should know.
 
-    A subclass names its kind, declares its fields, and writes its sentence from them. Reports, benchmarks and tests
-    read kind and fields; only the event log asks for the sentence.
+    A subclass gets its kind from `@event`, and declares its fields and a `template`. If its wording depends on the
+    values, it overrides `sentence` instead. Reports, benchmarks and tests read kind and fields; only the event log
+    asks for the sentence.
     """
 
     kind: ClassVar[str]
     """Under which reports and tests find it."""
     severity: ClassVar[Severity] = Severity.DETAIL
     """Events that are part of a larger incident, such as a restart, are details."""
+    template: ClassVar[str]
+    """The sentence, for `str.format` with the fields. A tuple is written with commas between its items."""
 
     @property
     def sentence(self) -> str:
         """What happened, in one plain English sentence."""
-        raise NotImplementedError
+        values = vars(self)
+        lists = {name: ", ".join(map(str, items)) for name, items in values.items() if isinstance(items, tuple | list)}
+        return self.template.format_map(values | lists)
 
     def fields(self) -> dict[str, Any]:
         """Return the typed fields as plain values, for JSON."""
         return asdict(self)
+
+
+E = TypeVar("E", bound=RunEvent)
+
+
+@dataclass_transform(frozen_default=True)
+def event(kind: str, severity: Severity = Severity.DETAIL) -> Callable[[type[E]], type[E]]:
+    """Make a subclass of `RunEvent` a frozen dataclass of this kind and severity."""
+
+    def define(cls: type[E]) -> type[E]:
+        cls.kind, cls.severity = kind, severity
+        return dataclass(frozen=True)(cls)
+
+    return define

@@ -2,21 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import ClassVar
-
-from actors.run_events.base import RunEvent, Severity
+from actors.run_events.base import RunEvent, Severity, event
 
 HARMFUL = 0.01
 """A codec that raises the loss by a larger share gets a warning."""
 
 
-@dataclass(frozen=True)
+@event("codec", Severity.INFO)
 class CodecChecked(RunEvent):
     """The same microbatches were computed with the codec and without it, before the next update."""
 
-    kind: ClassVar[str] = "codec"
-    severity: ClassVar[Severity] = Severity.INFO
     step: int
     loss: float
     dense_loss: float
@@ -31,11 +26,10 @@ class CodecChecked(RunEvent):
         return f"the loss is {self.loss:.4f} with the codec and {self.dense_loss:.4f} without it ({self.excess:+.2%})"
 
 
-@dataclass(frozen=True)
+@event("codec", Severity.WARNING)
 class CodecHarms(CodecChecked):
     """The same, and the codec raises the loss too much."""
 
-    severity: ClassVar[Severity] = Severity.WARNING
     advice: str = ""
     """Settings of a more accurate codec."""
 

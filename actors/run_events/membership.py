@@ -2,20 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import ClassVar
-
-from actors.run_events.base import RunEvent, Severity
+from actors.run_events.base import RunEvent, Severity, event
 
 MAX_NAMES = 8
 """Names that a sentence lists."""
 
 
-@dataclass(frozen=True)
+@event("joined")
 class MemberJoined(RunEvent):
     """A member came into this participant's view, for the first time or again."""
 
-    kind: ClassVar[str] = "joined"
     name: str
     peer_id: str
     incarnation: int
@@ -24,60 +20,42 @@ class MemberJoined(RunEvent):
 
     @property
     def sentence(self) -> str:
-        """Who joined."""
         return f"{self.name} is back with incarnation {self.incarnation}" if self.returned else f"{self.name} joined"
 
 
-@dataclass(frozen=True)
+@event("left")
 class MemberLeft(RunEvent):
     """A member announced that it leaves."""
 
-    kind: ClassVar[str] = "left"
     name: str
     peer_id: str
-
-    @property
-    def sentence(self) -> str:
-        """Who left."""
-        return f"{self.name} left"
+    template = "{name} left"
 
 
-@dataclass(frozen=True)
+@event("revoked")
 class InvitationRevoked(RunEvent):
     """The run's owner has taken an invitation back."""
 
-    kind: ClassVar[str] = "revoked"
     name: str
-
-    @property
-    def sentence(self) -> str:
-        """Who may not take part."""
-        return f"{self.name} may not take part any more: the run's owner has revoked its invitation"
+    template = "{name} may not take part any more: the run's owner has revoked its invitation"
 
 
-@dataclass(frozen=True)
+@event("refused", Severity.ERROR)
 class RevocationRefused(RunEvent):
     """The run keeps no more revocations."""
 
-    kind: ClassVar[str] = "refused"
-    severity: ClassVar[Severity] = Severity.ERROR
     name: str
     limit: int
-
-    @property
-    def sentence(self) -> str:
-        """Who may still take part, and the remedy."""
-        return (
-            f"{self.name} is not revoked: a run keeps at most {self.limit:,} revocations. "
-            "Resume it from a checkpoint, with new tickets"
-        )
+    template = (
+        "{name} is not revoked: a run keeps at most {limit:,} revocations. Resume it from a checkpoint, with new "
+        "tickets"
+    )
 
 
-@dataclass(frozen=True)
+@event("dead")
 class MemberDied(RunEvent):
     """A member was declared dead."""
 
-    kind: ClassVar[str] = "dead"
     name: str
     peer_id: str
     incarnation: int
@@ -88,31 +66,23 @@ class MemberDied(RunEvent):
 
     @property
     def sentence(self) -> str:
-        """Who died, why, and who says so."""
         why = "its machine refuses connections" if self.refused else "it does not answer"
         return f"{self.name} is dead: {why} (declared by {self.declared_by}, incarnation {self.incarnation})"
 
 
-@dataclass(frozen=True)
+@event("doubted", Severity.WARNING)
 class MemberDoubted(RunEvent):
     """A member has repeatedly declared others dead that were not."""
 
-    kind: ClassVar[str] = "doubted"
-    severity: ClassVar[Severity] = Severity.WARNING
     accuser: str
     peer_id: str
-
-    @property
-    def sentence(self) -> str:
-        """Who was wrong, and what follows."""
-        return f"{self.accuser} has declared members dead that were not; what it says about others is checked first"
+    template = "{accuser} has declared members dead that were not; what it says about others is checked first"
 
 
-@dataclass(frozen=True)
+@event("refuted")
 class FailureRefuted(RunEvent):
     """Another member suspected this participant or declared it dead, and it refuted that."""
 
-    kind: ClassVar[str] = "refuted"
     reported_by: str
     """Name of the other member."""
     declared_dead: bool
@@ -120,46 +90,33 @@ class FailureRefuted(RunEvent):
 
     @property
     def sentence(self) -> str:
-        """Who was wrong about this participant."""
         claim = "declared this participant dead" if self.declared_dead else "suspected this participant"
         return f"{self.reported_by} {claim}, which refuted it"
 
 
-@dataclass(frozen=True)
+@event("incarnation")
 class IncarnationRaised(RunEvent):
     """Other members remembered an incarnation of this identity that its process did not know."""
 
-    kind: ClassVar[str] = "incarnation"
     known: int
     """The incarnation that they remembered."""
-
-    @property
-    def sentence(self) -> str:
-        """Why the incarnation jumped."""
-        return f"other members know incarnation {self.known} of this participant, so it continues above that"
+    template = "other members know incarnation {known} of this participant, so it continues above that"
 
 
-@dataclass(frozen=True)
+@event("hint")
 class MemberProbed(RunEvent):
     """Another part of the participant reported a possible failure, so the member is probed at once."""
 
-    kind: ClassVar[str] = "hint"
     name: str
     peer_id: str
     reason: str
-
-    @property
-    def sentence(self) -> str:
-        """Who is probed, and why."""
-        return f"{self.name} is probed at once: {self.reason}"
+    template = "{name} is probed at once: {reason}"
 
 
-@dataclass(frozen=True)
+@event("partition", Severity.WARNING)
 class PartitionDetected(RunEvent):
     """Many members stopped answering at the same time: the network is probably partitioned."""
 
-    kind: ClassVar[str] = "partition"
-    severity: ClassVar[Severity] = Severity.WARNING
     silent: tuple[str, ...]
     """Names of the members that do not answer."""
     reachable: int
@@ -167,7 +124,6 @@ class PartitionDetected(RunEvent):
 
     @property
     def sentence(self) -> str:
-        """How many are on which side."""
         names = ", ".join(self.silent[:MAX_NAMES]) + (", ..." if len(self.silent) > MAX_NAMES else "")
         total = len(self.silent) + self.reachable
         return (
@@ -176,38 +132,26 @@ class PartitionDetected(RunEvent):
         )
 
 
-@dataclass(frozen=True)
+@event("healed", Severity.INFO)
 class PartitionHealed(RunEvent):
     """All members behind a partition are back in the view."""
 
-    kind: ClassVar[str] = "healed"
-    severity: ClassVar[Severity] = Severity.INFO
     seconds: float
     """Since the partition was detected."""
-
-    @property
-    def sentence(self) -> str:
-        """How long it took."""
-        return f"all members are back {self.seconds:.0f} s after the partition was detected"
+    template = "all members are back {seconds:.0f} s after the partition was detected"
 
 
-@dataclass(frozen=True)
+@event("view-split", Severity.WARNING)
 class ViewDiverged(RunEvent):
     """The view of another member stays different from this participant's, in spite of push-pulls."""
 
-    kind: ClassVar[str] = "view-split"
-    severity: ClassVar[Severity] = Severity.WARNING
     name: str
     peer_id: str
     seconds: float
     """Since the difference was first seen."""
     their_hash: str
     our_hash: str
-
-    @property
-    def sentence(self) -> str:
-        """Whose view differs, and what to do."""
-        return (
-            f"the view of {self.name} has differed for {self.seconds:.0f} s (hash {self.their_hash} there, "
-            f"{self.our_hash} here); compare `tessera status` of both"
-        )
+    template = (
+        "the view of {name} has differed for {seconds:.0f} s (hash {their_hash} there, {our_hash} here); compare "
+        "`tessera status` of both"
+    )

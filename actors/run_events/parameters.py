@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import ClassVar
-
-from actors.run_events.base import RunEvent, Severity
+from actors.run_events.base import RunEvent, Severity, event
 
 
-@dataclass(frozen=True)
+@event("fetched")
 class StateFetched(RunEvent):
     """A participant has fetched its stage's state from replicas."""
 
-    kind: ClassVar[str] = "fetched"
     participant: str
     commit: int
     size_bytes: int
@@ -23,16 +19,14 @@ class StateFetched(RunEvent):
 
     @property
     def sentence(self) -> str:
-        """Give size, sources and time."""
         what = f"the state of commit {self.commit}, {self.size_bytes / 1e6:.1f} MB"
         return f"{self.participant} has {what}, from {', '.join(self.providers)} in {self.seconds:.2f} s"
 
 
-@dataclass(frozen=True)
+@event("donates")
 class StateProvided(RunEvent):
     """A replica offers its stage's state to participants that are behind."""
 
-    kind: ClassVar[str] = "donates"
     participant: str
     commit: int
     receivers: tuple[str, ...]
@@ -40,67 +34,43 @@ class StateProvided(RunEvent):
 
     @property
     def sentence(self) -> str:
-        """Name the receivers."""
         return f"{self.participant} provides commit {self.commit} to {', '.join(self.receivers) or 'no one'}"
 
 
-@dataclass(frozen=True)
+@event("disk", Severity.WARNING)
 class StateNotProvided(RunEvent):
     """A replica cannot write its stage's state to its disk, from which others would fetch it."""
 
-    kind: ClassVar[str] = "disk"
-    severity: ClassVar[Severity] = Severity.WARNING
     participant: str
     commit: int
     reason: str
-
-    @property
-    def sentence(self) -> str:
-        """Name the error."""
-        return f"{self.participant} cannot provide commit {self.commit} to others: {self.reason}"
+    template = "{participant} cannot provide commit {commit} to others: {reason}"
 
 
-@dataclass(frozen=True)
+@event("disk", Severity.WARNING)
 class StateNotStored(RunEvent):
     """A participant cannot write the state that it fetches to its disk."""
 
-    kind: ClassVar[str] = "disk"
-    severity: ClassVar[Severity] = Severity.WARNING
     participant: str
     commit: int
     reason: str
-
-    @property
-    def sentence(self) -> str:
-        """Name the error and the remedy."""
-        return (
-            f"{self.participant} cannot store commit {self.commit}, which it fetches: {self.reason}. Free disk space; "
-            "it tries again"
-        )
+    template = "{participant} cannot store commit {commit}, which it fetches: {reason}. Free disk space; it tries again"
 
 
-@dataclass(frozen=True)
+@event("refused", Severity.WARNING)
 class StateRefused(RunEvent):
     """A participant asked for the state of a stage that it may not have."""
 
-    kind: ClassVar[str] = "refused"
-    severity: ClassVar[Severity] = Severity.WARNING
     peer: str
     """Name and stage."""
     stage: int
-
-    @property
-    def sentence(self) -> str:
-        """Name the participant and the stage."""
-        return f"{self.peer} asked for stage {self.stage}, which was not assigned to it or exceeds its share"
+    template = "{peer} asked for stage {stage}, which was not assigned to it or exceeds its share"
 
 
-@dataclass(frozen=True)
+@event("damaged", Severity.WARNING)
 class TransferDamaged(RunEvent):
     """Something that was fetched from replicas is damaged, and is fetched again."""
 
-    kind: ClassVar[str] = "damaged"
-    severity: ClassVar[Severity] = Severity.WARNING
     commit: int
     what: str
     providers: tuple[str, ...]
@@ -108,24 +78,20 @@ class TransferDamaged(RunEvent):
 
     @property
     def sentence(self) -> str:
-        """Say what is damaged, and who sent it."""
         providers = ", ".join(self.providers) or "no one"
         return f"commit {self.commit}: {self.what} from {providers} is damaged, and is fetched again"
 
 
-@dataclass(frozen=True)
+@event("outrun", Severity.WARNING)
 class FetchOutrun(RunEvent):
     """The run commits steps faster than a participant can fetch their averages."""
 
-    kind: ClassVar[str] = "outrun"
-    severity: ClassVar[Severity] = Severity.WARNING
     participant: str
     steps: int
     average_bytes: int
 
     @property
     def sentence(self) -> str:
-        """Say why it does not work yet, and what helps."""
         return (
             f"{self.participant} is {self.steps} steps behind and begins again: it has to fetch "
             f"{self.average_bytes / 1e6:.1f} MB for each step, which takes most of a step, or longer. It needs "
@@ -133,51 +99,32 @@ class FetchOutrun(RunEvent):
         )
 
 
-@dataclass(frozen=True)
+@event("damaged", Severity.WARNING)
 class ParametersDiffer(RunEvent):
     """A replica holds other parameters than the rest of its stage, and fetches the right ones."""
 
-    kind: ClassVar[str] = "damaged"
-    severity: ClassVar[Severity] = Severity.WARNING
     participant: str
     commit: int
     peer: str
     """Name and stage."""
-
-    @property
-    def sentence(self) -> str:
-        """Name both replicas."""
-        return f"{self.participant} holds other parameters of commit {self.commit} than {self.peer}"
+    template = "{participant} holds other parameters of commit {commit} than {peer}"
 
 
-@dataclass(frozen=True)
+@event("restored")
 class SnapshotRestored(RunEvent):
     """A participant has loaded its stage's state from its disk or the checkpoint store."""
 
-    kind: ClassVar[str] = "restored"
     participant: str
     commit: int
-
-    @property
-    def sentence(self) -> str:
-        """Name the commit."""
-        return f"{self.participant} has restored commit {self.commit} of its stage"
+    template = "{participant} has restored commit {commit} of its stage"
 
 
-@dataclass(frozen=True)
+@event("damaged", Severity.WARNING)
 class CheckpointNotLoaded(RunEvent):
     """A participant cannot load a checkpoint."""
 
-    kind: ClassVar[str] = "damaged"
-    severity: ClassVar[Severity] = Severity.WARNING
     participant: str
     stage: int
     commit: int
     reason: str
-
-    @property
-    def sentence(self) -> str:
-        """Give the reason."""
-        return (
-            f"{self.participant} (stage {self.stage}) cannot load the checkpoint of commit {self.commit}: {self.reason}"
-        )
+    template = "{participant} (stage {stage}) cannot load the checkpoint of commit {commit}: {reason}"

@@ -2,43 +2,29 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import ClassVar
-
-from actors.run_events.base import RunEvent, Severity
+from actors.run_events.base import RunEvent, Severity, event
 
 
-@dataclass(frozen=True)
+@event("restart")
 class ProcessRestarted(RunEvent):
     """A new process of a participant that was in the run before."""
 
-    kind: ClassVar[str] = "restart"
     participant: str
-
-    @property
-    def sentence(self) -> str:
-        """Name the participant."""
-        return f"{self.participant} has restarted and joins the run again"
+    template = "{participant} has restarted and joins the run again"
 
 
-@dataclass(frozen=True)
+@event("joining")
 class StageRequested(RunEvent):
     """A participant without a stage joins the run."""
 
-    kind: ClassVar[str] = "joining"
     participant: str
-
-    @property
-    def sentence(self) -> str:
-        """Name the participant."""
-        return f"{self.participant} joins the run and asks for a stage"
+    template = "{participant} joins the run and asks for a stage"
 
 
-@dataclass(frozen=True)
+@event("serves")
 class StageServed(RunEvent):
     """A participant begins to serve a stage that the run has given it."""
 
-    kind: ClassVar[str] = "serves"
     participant: str
     stage: int
     first_layer: int
@@ -47,289 +33,191 @@ class StageServed(RunEvent):
 
     @property
     def sentence(self) -> str:
-        """Name the stage and its layers."""
         return f"{self.participant} serves stage {self.stage} (layers {self.first_layer} to {self.last_layer - 1})"
 
 
-@dataclass(frozen=True)
+@event("data", Severity.WARNING)
 class CorpusUnreadable(RunEvent):
     """A participant cannot read the run's corpus: it serves its stage, but originates no microbatches."""
 
-    kind: ClassVar[str] = "data"
-    severity: ClassVar[Severity] = Severity.WARNING
     participant: str
     reason: str
-
-    @property
-    def sentence(self) -> str:
-        """Name the error."""
-        return f"{self.participant} cannot read the corpus: {self.reason}"
+    template = "{participant} cannot read the corpus: {reason}"
 
 
-@dataclass(frozen=True)
+@event("rendezvous", Severity.WARNING)
 class RendezvousUnusable(RunEvent):
     """A participant cannot read or write the file with the run's addresses."""
 
-    kind: ClassVar[str] = "rendezvous"
-    severity: ClassVar[Severity] = Severity.WARNING
     participant: str
     reason: str
 
     @property
     def sentence(self) -> str:
-        """Name the error."""
         return f"{self.participant} cannot use the file of addresses (mesh.rendezvous): {self.reason.rstrip('.')}"
 
 
-@dataclass(frozen=True)
+@event("address")
 class AddressChanged(RunEvent):
     """Others see a participant at another address than before."""
 
-    kind: ClassVar[str] = "address"
     participant: str
     address: str
-
-    @property
-    def sentence(self) -> str:
-        """Name the address."""
-        return f"{self.participant} has a new address: {self.address}"
+    template = "{participant} has a new address: {address}"
 
 
-@dataclass(frozen=True)
+@event("lan", Severity.WARNING)
 class LanUnusable(RunEvent):
     """A participant cannot use multicast DNS."""
 
-    kind: ClassVar[str] = "lan"
-    severity: ClassVar[Severity] = Severity.WARNING
     participant: str
     reason: str
 
     @property
     def sentence(self) -> str:
-        """Name the error."""
         needs = "mesh.lan_discovery needs IPv4 and `pip install 'tessera-train[lan]'`"
         return f"{self.participant} cannot search its local network: {self.reason}. {needs}"
 
 
-@dataclass(frozen=True)
+@event("refused", Severity.WARNING)
 class MessageRefused(RunEvent):
     """A message or a connection was refused, and changed nothing."""
 
-    kind: ClassVar[str] = "refused"
-    severity: ClassVar[Severity] = Severity.WARNING
     reason: str
     """Under which it is counted."""
     detail: str
-
-    @property
-    def sentence(self) -> str:
-        """Give the reason and what exactly was wrong."""
-        return f"{self.reason}: {self.detail}"
+    template = "{reason}: {detail}"
 
 
-@dataclass(frozen=True)
+@event("unsent", Severity.WARNING)
 class MessageDropped(RunEvent):
     """A message was not sent, although its link is up. The protocol repeats what matters."""
 
-    kind: ClassVar[str] = "unsent"
-    severity: ClassVar[Severity] = Severity.WARNING
     receiver: str
     count: int
     """Messages for it that were dropped since its link formed."""
     reason: str
-
-    @property
-    def sentence(self) -> str:
-        """Name the peer and the limit."""
-        return f"a message for {self.receiver} was dropped ({self.count:,} so far): {self.reason}"
+    template = "a message for {receiver} was dropped ({count:,} so far): {reason}"
 
 
-@dataclass(frozen=True)
+@event("slowed", Severity.WARNING)
 class PeerSlowed(RunEvent):
     """A peer sends so many messages that it floods this participant, or has a fault."""
 
-    kind: ClassVar[str] = "slowed"
-    severity: ClassVar[Severity] = Severity.WARNING
     sender: str
     messages_per_s: int
     """Messages that are handled in a second."""
-
-    @property
-    def sentence(self) -> str:
-        """Name the peer."""
-        return f"{self.sender} sends more than {self.messages_per_s:,} messages a second, so they are read more slowly"
+    template = "{sender} sends more than {messages_per_s:,} messages a second, so they are read more slowly"
 
 
-@dataclass(frozen=True)
+@event("broken", Severity.WARNING)
 class StateInDoubt(RunEvent):
     """An error has interrupted a participant while it changed its state. Its process restarts from what is on disk."""
 
-    kind: ClassVar[str] = "broken"
-    severity: ClassVar[Severity] = Severity.WARNING
     participant: str
     handled: str
     """What it handled: a message and its sender, or an event of its own."""
     error: str
-
-    @property
-    def sentence(self) -> str:
-        """Name the message, its sender and the error."""
-        return f"{self.participant} restarts, because it could not handle {self.handled}: {self.error}"
+    template = "{participant} restarts, because it could not handle {handled}: {error}"
 
 
-@dataclass(frozen=True)
+@event("data", Severity.WARNING)
 class CorpusDiffers(RunEvent):
     """A participant has another corpus, tokenizer or division into samples than the run."""
 
-    kind: ClassVar[str] = "data"
-    severity: ClassVar[Severity] = Severity.WARNING
     participant: str
     fingerprint: str
     """Of its data."""
     expected: str
     """Of the run's data."""
-
-    @property
-    def sentence(self) -> str:
-        """Name both fingerprints."""
-        return f"{self.participant} has data with the fingerprint {self.fingerprint}, but the run's is {self.expected}"
+    template = "{participant} has data with the fingerprint {fingerprint}, but the run's is {expected}"
 
 
-@dataclass(frozen=True)
+@event("data", Severity.INFO)
 class CorpusMissing(RunEvent):
     """A participant does not have the run's corpus, for whatever reason."""
 
-    kind: ClassVar[str] = "data"
-    severity: ClassVar[Severity] = Severity.INFO
     participant: str
-
-    @property
-    def sentence(self) -> str:
-        """Say what it does not do."""
-        return f"{self.participant} does not have the run's corpus: it computes, but originates no microbatches"
+    template = "{participant} does not have the run's corpus: it computes, but originates no microbatches"
 
 
-@dataclass(frozen=True)
+@event("shards")
 class StateDropped(RunEvent):
     """A participant's shards, and the state in them, are gone. Others are being built."""
 
-    kind: ClassVar[str] = "shards"
     participant: str
     reason: str
     planned: bool = False
     """The run has given the participant another stage, or returned to an earlier commit."""
-
-    @property
-    def sentence(self) -> str:
-        """Give the reason."""
-        return self.reason
+    template = "{reason}"
 
 
-@dataclass(frozen=True)
+@event("slow", Severity.WARNING)
 class ShardsSlow(RunEvent):
     """Shards do not answer in time, but hold the only state of their stage, so they are not restarted."""
 
-    kind: ClassVar[str] = "slow"
-    severity: ClassVar[Severity] = Severity.WARNING
     participant: str
     waited: str
     """What was awaited and how long."""
-
-    @property
-    def sentence(self) -> str:
-        """Say what was awaited."""
-        return f"{self.waited}; no other replica holds this stage, so its shards get more time"
+    template = "{waited}; no other replica holds this stage, so its shards get more time"
 
 
-@dataclass(frozen=True)
+@event("lost")
 class PeerUnreachable(RunEvent):
     """A participant is held dead, or has left without a notice."""
 
-    kind: ClassVar[str] = "lost"
     peer: str
     """Name and stage."""
     reason: str
-
-    @property
-    def sentence(self) -> str:
-        """Name the peer and the reason."""
-        return f"{self.peer}: {self.reason}"
+    template = "{peer}: {reason}"
 
 
-@dataclass(frozen=True)
+@event("leaving")
 class LeaveAnnounced(RunEvent):
     """A participant asks the others to let it leave."""
 
-    kind: ClassVar[str] = "leaving"
     participant: str
     reason: str
-
-    @property
-    def sentence(self) -> str:
-        """Give the reason."""
-        return f"{self.participant} wants to leave: {self.reason}"
+    template = "{participant} wants to leave: {reason}"
 
 
-@dataclass(frozen=True)
+@event("denied")
 class JoinDenied(RunEvent):
     """A member has denied this participant a stage or a state."""
 
-    kind: ClassVar[str] = "denied"
     member: str
     """Name and stage."""
     reason: str
-
-    @property
-    def sentence(self) -> str:
-        """Give the reason."""
-        return f"{self.member} says: {self.reason}"
+    template = "{member} says: {reason}"
 
 
-@dataclass(frozen=True)
+@event("room", Severity.WARNING)
 class RoomAwaited(RunEvent):
     """The machine of a participant has no room for its shards: another program has taken it."""
 
-    kind: ClassVar[str] = "room"
-    severity: ClassVar[Severity] = Severity.WARNING
     participant: str
     needs: str
     """CPUs and GPUs of its shards."""
     timeout_s: float
-
-    @property
-    def sentence(self) -> str:
-        """Say what is missing, and for how long it is awaited."""
-        return f"{self.participant} waits up to {self.timeout_s:g} s until its machine has {self.needs} free"
+    template = "{participant} waits up to {timeout_s:g} s until its machine has {needs} free"
 
 
-@dataclass(frozen=True)
+@event("lost", Severity.WARNING)
 class ParticipantEnded(RunEvent):
     """The run has ended for one participant, and the others continue."""
 
-    kind: ClassVar[str] = "lost"
-    severity: ClassVar[Severity] = Severity.WARNING
     participant: str
     reason: str
-
-    @property
-    def sentence(self) -> str:
-        """Name the participant, and give its reason."""
-        return f"the run continues without {self.participant}, which has ended: {self.reason}"
+    template = "the run continues without {participant}, which has ended: {reason}"
 
 
-@dataclass(frozen=True)
+@event("refused", Severity.WARNING)
 class ClaimRefused(RunEvent):
     """A participant says something that it cannot know, or that cannot be true."""
 
-    kind: ClassVar[str] = "refused"
-    severity: ClassVar[Severity] = Severity.WARNING
     participant: str
     """Name and stage."""
     message: str
     """Class of the message."""
     reason: str
-
-    @property
-    def sentence(self) -> str:
-        """Name the participant, and say what is wrong."""
-        return f"a message of {self.participant} is ignored ({self.message}): {self.reason}"
+    template = "a message of {participant} is ignored ({message}): {reason}"

@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import ClassVar
-
-from actors.run_events.base import RunEvent, Severity
+from actors.run_events.base import RunEvent, Severity, event
 
 
-@dataclass(frozen=True)
+@event("weights", Severity.INFO)
 class WeightsDownloading(RunEvent):
     """A participant downloads a file of the pretrained model."""
 
-    kind: ClassVar[str] = "weights"
-    severity: ClassVar[Severity] = Severity.INFO
     participant: str
     file: str
     number: int
@@ -24,33 +19,27 @@ class WeightsDownloading(RunEvent):
 
     @property
     def sentence(self) -> str:
-        """Say how far it is."""
         so_far = f": {self.size_bytes / 1e6:,.0f} MB so far" if self.size_bytes else ""
         return f"{self.participant} downloads {self.file}, file {self.number} of {self.files} for its stage{so_far}"
 
 
-@dataclass(frozen=True)
+@event("weights", Severity.INFO)
 class SourceUnusable(RunEvent):
     """A participant cannot get its stage from `model.pretrained`."""
 
-    kind: ClassVar[str] = "weights"
-    severity: ClassVar[Severity] = Severity.INFO
     participant: str
     stage: int
     reason: str
 
     @property
     def sentence(self) -> str:
-        """Say what it does instead, and why."""
         return f"{self.participant} asks replicas for the weights of stage {self.stage}. {self.reason.rstrip('.')}"
 
 
-@dataclass(frozen=True)
+@event("weights", Severity.INFO)
 class WeightsFetching(RunEvent):
     """A participant has a part of its stage's frozen weights, or all."""
 
-    kind: ClassVar[str] = "weights"
-    severity: ClassVar[Severity] = Severity.INFO
     participant: str
     here_bytes: int
     size_bytes: int
@@ -61,52 +50,37 @@ class WeightsFetching(RunEvent):
 
     @property
     def sentence(self) -> str:
-        """Give progress, size, sources and time."""
         part = "" if self.here_bytes == self.size_bytes else f"{100 * self.here_bytes // self.size_bytes} % of "
         what = f"{part}the frozen weights of its stage, {self.size_bytes / 1e6:,.1f} MB"
         return f"{self.participant} has {what}, from {', '.join(self.providers)} in {self.seconds:.0f} s"
 
 
-@dataclass(frozen=True)
+@event("weights", Severity.WARNING)
 class WeightsAwaited(RunEvent):
     """No replica offers the frozen weights that a participant lacks."""
 
-    kind: ClassVar[str] = "weights"
-    severity: ClassVar[Severity] = Severity.WARNING
     participant: str
     stage: int
-
-    @property
-    def sentence(self) -> str:
-        """Say what would help."""
-        return (
-            f"{self.participant} waits for a replica of stage {self.stage} that has its frozen weights. If none "
-            "returns, start it again with model.pretrained=FOLDER, a copy of the model"
-        )
+    template = (
+        "{participant} waits for a replica of stage {stage} that has its frozen weights. If none returns, start it "
+        "again with model.pretrained=FOLDER, a copy of the model"
+    )
 
 
-@dataclass(frozen=True)
+@event("weights", Severity.WARNING)
 class WeightsOverdue(RunEvent):
     """Replicas have offered frozen weights, and do not send them."""
 
-    kind: ClassVar[str] = "weights"
-    severity: ClassVar[Severity] = Severity.WARNING
     participant: str
     providers: tuple[str, ...]
     """Names."""
-
-    @property
-    def sentence(self) -> str:
-        """Name the providers."""
-        return f"{self.participant} gets no frozen weights from {', '.join(self.providers)}, and asks again"
+    template = "{participant} gets no frozen weights from {providers}, and asks again"
 
 
-@dataclass(frozen=True)
+@event("damaged", Severity.WARNING)
 class WeightsDamaged(RunEvent):
     """Frozen weights from replicas are wrong."""
 
-    kind: ClassVar[str] = "damaged"
-    severity: ClassVar[Severity] = Severity.WARNING
     participant: str
     what: str
     providers: tuple[str, ...]
@@ -114,24 +88,20 @@ class WeightsDamaged(RunEvent):
 
     @property
     def sentence(self) -> str:
-        """Name the providers."""
         origin = f" from {', '.join(self.providers)}" if self.providers else ""
         return f"{self.participant} drops frozen weights{origin}, and fetches them again: {self.what}"
 
 
-@dataclass(frozen=True)
+@event("disk", Severity.WARNING)
 class WeightsDiskFailed(RunEvent):
     """A participant cannot write the frozen weights that it fetches, or cannot read them for others."""
 
-    kind: ClassVar[str] = "disk"
-    severity: ClassVar[Severity] = Severity.WARNING
     participant: str
     writes: bool
     reason: str
 
     @property
     def sentence(self) -> str:
-        """Name the error and the remedy."""
         if self.writes:
             return f"{self.participant} cannot store frozen weights: {self.reason}. Free disk space; it tries again"
         return f"{self.participant} cannot provide its frozen weights to others: {self.reason}"
