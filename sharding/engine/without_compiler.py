@@ -1,7 +1,8 @@
 """Keeps torch's compiler out of processes that do not use it. Importing it takes 1.3 s of processor time.
 
 torch's optimizers import it at their first call, only to tell it to leave them alone. A module of DeepSpeed compiles a
-function while it is imported, which is never called here. If another version does so elsewhere, only time is lost.
+function while it is imported, which is never called here. On a GPU, its engine registers passes for that compiler. If
+another version does so elsewhere, only time is lost.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ def keep_compiler_out() -> None:
             function.__dict__.setdefault("__dynamo_disable", function)
     with mock.patch.object(torch, "compile", _as_it_is), contextlib.suppress(ImportError):
         importlib.import_module(COMPILES)
+    vars(importlib.import_module("deepspeed.runtime.engine"))["is_deepcompile_supported"] = lambda: False
 
 
 def _as_it_is(function: Callable[..., Any] | None = None, **options: Any) -> Any:

@@ -1,0 +1,457 @@
+"""A pretended GPU, on which the CUDA path of torch and DeepSpeed runs without a card.
+
+Values stay in the machine's memory, and some storages are said to be on `cuda:0`. As on a card, mixed operands,
+`.numpy()` of such a tensor and a host tensor in a call of NCCL are errors, and memory runs out. Copies and waits are
+counted. It cannot show kernels, races between streams, NCCL itself or speed.
+
+    gpu = pretend()  # in a process of its own, before DeepSpeed is imported
+    with gpu.counting() as counts:
+        engine.apply(...)
+    counts.copied_bytes, counts.waits, counts.peak_bytes
+
+A `TorchFunctionMode` sees Python's calls, which name devices. A `TorchDispatchMode` sees every operator, also those of
+a backward pass. Both are private parts of torch in places.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import weakref
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass, field
+from types import FrameType, SimpleNamespace
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.overrides import TorchFunctionMode
+from torch.utils._python_dispatch import TorchDispatchMode
+
+DEVICE = torch.device("cuda", 0)
+SIZED_BY_VALUES = {"_local_scalar_dense", "nonzero", "bincount", "masked_select", "equal", "_unique2", "unique_dim"}
+"""Operators for whose result the host has to wait."""
+INDEXING = {"index", "index_put", "index_put_", "_index_put_impl_"}
+"""They take indices from the host, too."""
+PRODUCTS = {"mm", "addmm", "addmm_", "bmm", "_int_mm"}
+
+
+@dataclass(frozen=True)
+class Card:
+    """What torch says about the GPU."""
+
+    name: str = "Pretended GPU"
+    capability: tuple[int, int] = (8, 9)
+    memory_bytes: int = 24 << 30
+    visible: int = 1
+    """Number of cards that the process sees. Ray shows a shard one."""
+
+
+@dataclass
+class Counts:
+    """What has happened on the GPU."""
+
+    to_device_bytes: int = 0
+    to_host_bytes: int = 0
+    pageable_bytes: int = 0
+    """Those of the copied bytes whose place in the host was not pinned."""
+    waits: int = 0
+    """Times that the host has waited for the device. A copy without `non_blocking` is one."""
+    operations: int = 0
+    """Operators that are not views: roughly, launches of kernels."""
+    unfused_attention: int = 0
+    """Calls of attention for which CUDA has no fused kernel."""
+    peak_bytes: int = 0
+    product_flops: Counter[torch.dtype] = field(default_factory=Counter)
+    """Of matrix products, by the type of their factors."""
+    waits_at: Counter[str] = field(default_factory=Counter)
+    """By the line of the project that caused them."""
+    bytes_at: Counter[str] = field(default_factory=Counter)
+    """The same of copied bytes."""
+
+    @property
+    def copied_bytes(self) -> int:
+        """Bytes that have crossed the bus in either direction."""
+        return self.to_device_bytes + self.to_host_bytes
+
+
+class PretendedGpu:
+    """Knows which memory is on the device or pinned, and counts."""
+
+    def __init__(self, card: Card) -> None:
+        self.card = card
+        self.used_bytes = self.peak_bytes = 0
+        self.backend = "gloo"
+        """What the process group was asked to be. It is always gloo."""
+        self._counting: list[Counts] = []
+        self._registered: dict[int, int] = {}
+
+    @contextmanager
+    def counting(self) -> Iterator[Counts]:
+        """Count what all threads do inside this context."""
+        counts = Counts(peak_bytes=self.used_bytes)
+        self._counting = [*self._counting, counts]
+        try:
+            yield counts
+        finally:
+            self._counting = [one for one in self._counting if one is not counts]
+
+    def holds(self, tensor: Tensor) -> bool:
+        """Whether a tensor is on the device."""
+        return hasattr(_storage(tensor), "on_device")
+
+    def is_pinned(self, tensor: Tensor) -> bool:
+        """Whether a tensor is in pinned memory of the host."""
+        storage = _storage(tensor)
+        with torch._C.DisableTorchFunction():
+            address = tensor.data_ptr()
+        return hasattr(storage, "pinned") or any(0 <= address - at < size for at, size in self._registered.items())
+
+    def allocate(self, tensor: Tensor) -> None:
+        """Say from now on that a tensor is on the device. Raises torch.OutOfMemoryError if it has no room."""
+        storage = _storage(tensor)
+        if hasattr(storage, "on_device") or storage.device.type == "meta":
+            return
+        size = storage.nbytes()
+        if self.used_bytes + size > self.card.memory_bytes:
+            raise torch.OutOfMemoryError(f"CUDA out of memory. Tried to allocate {size} bytes.")
+        storage.on_device = True
+        weakref.finalize(storage, self._use, -size).atexit = False
+        self._use(size)
+
+    def _use(self, size: int) -> None:
+        self.used_bytes += size
+        self.peak_bytes = max(self.peak_bytes, self.used_bytes)
+        for counts in self._counting:
+            counts.peak_bytes = max(counts.peak_bytes, self.used_bytes)
+
+    def register(self, address: int, size: int, flags: int = 0) -> int:
+        """Stand in for `cudaHostRegister`."""
+        self._registered[address] = size
+        return 0
+
+    def unregister(self, address: int) -> int:
+        """Stand in for `cudaHostUnregister`."""
+        del self._registered[address]
+        return 0
+
+    def wait(self, *_: object) -> None:
+        """Count a wait of the host for the device."""
+        for counts in self._counting:
+            counts.waits += 1
+            counts.waits_at[_caller()] += 1
+
+    def copy(self, size: int, *, to_device: bool, pinned: bool = False, non_blocking: bool = False) -> None:
+        """Count a copy between host and device. One into pageable memory always waits."""
+        for counts in self._counting:
+            counts.to_device_bytes += size * to_device
+            counts.to_host_bytes += size * (not to_device)
+            counts.pageable_bytes += size * (not pinned)
+            counts.bytes_at[_caller()] += size
+        if not (non_blocking and (pinned or to_device)):
+            self.wait()
+
+    def launch(self, name: str, operands: list[Tensor]) -> None:
+        """Count an operator."""
+        for counts in self._counting:
+            counts.operations += 1
+            if name in PRODUCTS:
+                a, b = operands[-2:]
+                counts.product_flops[a.dtype] += 2 * a.numel() * b.shape[-1]
+
+    def attend(self, query: Tensor, *, masked: bool, grouped: bool) -> None:
+        """Count a call of attention. Only flash attention takes grouped queries, and the other kernel no old bf16."""
+        is_recent = self.card.capability >= (8, 0)
+        has_flash = is_recent and query.dtype is not torch.float32 and not masked
+        is_fused = has_flash or (not grouped and (is_recent or query.dtype is not torch.bfloat16))
+        for counts in self._counting:
+            counts.unfused_attention += not is_fused
+
+
+def _storage(tensor: Tensor) -> Any:
+    with torch._C.DisableTorchFunction():
+        return tensor.untyped_storage()
+
+
+def _tensors(values: Iterable[object]) -> Iterator[Tensor]:
+    for value in values:
+        if isinstance(value, Tensor):
+            yield value
+        elif isinstance(value, list | tuple):
+            yield from _tensors(value)
+
+
+def _caller() -> str:
+    """Return the innermost line of the packages that use a device."""
+    frame: FrameType | None = sys._getframe()
+    while frame is not None:
+        file = frame.f_code.co_filename
+        if ("/sharding/" in file or "/actors/" in file) and "/tests/" not in file:
+            return f"{os.path.basename(file)}:{frame.f_lineno}"
+        frame = frame.f_back
+    return "elsewhere"
+
+
+def _is_cuda(device: Any) -> bool:
+    return isinstance(device, int) or torch.device(device).type == "cuda"
+
+
+class _Target(threading.local):
+    """Where the results of the current call belong. Operators are always told the CPU, so they cannot know."""
+
+    on_device = False
+    is_named = False
+    """The call names a device. Otherwise `on_device` counts only for operators without operands."""
+
+    @contextmanager
+    def set(self, on_device: bool, *, is_named: bool) -> Iterator[None]:
+        before = self.on_device, self.is_named
+        self.on_device, self.is_named = on_device, is_named
+        try:
+            yield
+        finally:
+            self.on_device, self.is_named = before
+
+
+class _Operators(TorchDispatchMode):
+    """Puts results where their operands are, and refuses what CUDA refuses."""
+
+    def __init__(self, gpu: PretendedGpu, target: _Target) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self._gpu, self._target = gpu, target
+
+    @classmethod
+    def _should_skip_dynamo(cls) -> bool:
+        return False  # else torch imports its compiler
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        gpu, kwargs, name = self._gpu, kwargs or {}, func._opname
+        operands = list(_tensors((*args, *kwargs.values())))
+        places = [gpu.holds(one) for one in operands]
+        if func.namespace == "c10d":
+            self._collective(name, operands, places)
+            return func(*args, **kwargs)
+        if self._target.is_named or not operands or name == "lift_fresh":
+            on_device = self._target.on_device
+        elif name == "copy_" and places[0] != places[1]:
+            host, non_blocking = operands[places[0]], bool(args[2:] and args[2])
+            gpu.copy(operands[0].nbytes, to_device=places[0], pinned=gpu.is_pinned(host), non_blocking=non_blocking)
+            return func(*args, **kwargs)
+        elif on_device := any(places):
+            self._check(name, operands, places)
+            if name in ("div", "div_") and _is_number(args[1], gpu) and args[0].is_floating_point() and not kwargs:
+                func = getattr(torch.ops.aten, name.replace("div", "mul")).Tensor  # as CUDA: by the reciprocal
+                args = (args[0], 1 / float(args[1]))
+        result = func(*args, **kwargs)
+        if on_device:
+            if not func.is_view:
+                gpu.launch(name, operands)
+            for tensor in _tensors((result,)):
+                gpu.allocate(tensor)
+        return result
+
+    def _check(self, name: str, operands: list[Tensor], places: list[bool]) -> None:
+        gpu = self._gpu
+        on_host = [one for one, there in zip(operands, places, strict=True) if not there and one.dim() and one.numel()]
+        if name in INDEXING and places[0]:
+            for indices in on_host:
+                gpu.copy(indices.nbytes, to_device=True)
+        elif on_host or (name.endswith("_") and not places[0] and operands[0].numel()):
+            raise RuntimeError(f"Expected all tensors to be on the same device, but found cuda:0 and cpu ({name})")
+        if name in SIZED_BY_VALUES or (name in INDEXING and any(one.dtype is torch.bool for one in operands[1:])):
+            gpu.wait()
+        if name == "_int_mm":
+            (rows, inner), columns = operands[0].shape, operands[1].shape[1]
+            if rows <= 16 or inner % 8 or columns % 8 or not (operands[0].stride(1) == operands[1].stride(0) == 1):
+                raise RuntimeError("_int_mm needs over 16 rows, other sizes in eights, and b in column-major order")
+        elif name in PRODUCTS and not operands[-1].is_floating_point():
+            raise RuntimeError(f"{name} is not implemented for {operands[-1].dtype} on CUDA")
+
+    def _collective(self, name: str, operands: list[Tensor], places: list[bool]) -> None:
+        if self._gpu.backend == "nccl" and not all(places) and name != "barrier":
+            raise RuntimeError(f"No backend type associated with device type cpu ({name})")
+        if "nccl" not in self._gpu.backend:  # gloo works on copies in the host
+            for tensor in (one for one, there in zip(operands, places, strict=True) if there):
+                self._gpu.copy(tensor.nbytes, to_device=False, pinned=True)
+                self._gpu.copy(tensor.nbytes, to_device=True, pinned=True)
+
+
+def _is_number(value: Any, gpu: PretendedGpu) -> bool:
+    return (not isinstance(value, Tensor) or not (value.dim() or gpu.holds(value))) and float(value) != 0
+
+
+class _Calls(TorchFunctionMode):
+    """Answers questions about a tensor's device, and carries out the calls that name one."""
+
+    def __init__(self, gpu: PretendedGpu, target: _Target) -> None:
+        super().__init__()
+        self._gpu, self._target = gpu, target
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        gpu, kwargs, name = self._gpu, dict(kwargs or {}), getattr(func, "__name__", "")
+        match name:
+            case "__get__":
+                answers = {"device": DEVICE, "is_cuda": True, "is_cpu": False}
+                asked = getattr(func.__self__, "__name__", "")
+                return answers[asked] if asked in answers and gpu.holds(args[0]) else func(*args)
+            case "device" | "_parse_to" | "__set__":
+                return func(*args, **kwargs)
+            case "record_stream":
+                return None
+            case "is_pinned":
+                return gpu.is_pinned(args[0])
+            case "pin_memory":
+                return self._pinned(args[0].clone())
+            case "numpy" | "__array__" if gpu.holds(args[0]):
+                raise TypeError("can't convert cuda:0 device type tensor to numpy. Use Tensor.cpu() first.")
+            case "tolist" if gpu.holds(args[0]):
+                gpu.copy(args[0].nbytes, to_device=False)
+            case "cpu" | "cuda":
+                return self._to(args[0], name, non_blocking=kwargs.get("non_blocking", False))
+            case "to":
+                return self._to(*args, **kwargs)
+            case "scaled_dot_product_attention" if gpu.holds(args[0]):
+                mask = args[3] if args[3:] else kwargs.get("attn_mask")
+                gpu.attend(args[0], masked=mask is not None, grouped=kwargs.get("enable_gqa", False))
+        pins, device = kwargs.pop("pin_memory", False), kwargs.get("device")
+        if device is None:
+            on_device = any(map(gpu.holds, _tensors((*args, *kwargs.values()))))
+        elif name == "as_tensor":
+            return self._to(func(*args, **kwargs | {"device": None}), device)
+        elif on_device := _is_cuda(device):
+            kwargs["device"] = "cpu"
+        with self._target.set(on_device, is_named=device is not None):
+            result = func(*args, **kwargs)
+        if on_device and name in ("tensor", "new_tensor"):
+            gpu.copy(result.nbytes, to_device=True)
+        return self._pinned(result) if pins else result
+
+    def _pinned(self, tensor: Tensor) -> Tensor:
+        if self._gpu.holds(tensor):
+            raise RuntimeError("only dense CPU tensors can be pinned")
+        _storage(tensor).pinned = True
+        return tensor
+
+    def _to(self, tensor: Tensor, *args: Any, copy: bool = False, **kwargs: Any) -> Tensor:
+        gpu = self._gpu
+        if args and isinstance(args[0], Tensor):
+            args = (DEVICE if gpu.holds(args[0]) else "cpu", args[0].dtype, *args[1:])
+        device, dtype, non_blocking, _ = torch._C._nn._parse_to(*args, **kwargs)
+        if device is not None and device.type == "meta":
+            return tensor.to(*args, **kwargs)
+        on_device = gpu.holds(tensor) if device is None else _is_cuda(device)
+        moves = on_device != gpu.holds(tensor)
+        with self._target.set(on_device, is_named=True):
+            result = tensor.to(dtype or tensor.dtype, copy=copy or moves)
+        if moves:
+            if non_blocking and not on_device:
+                self._pinned(result)
+            pinned = gpu.is_pinned(tensor if on_device else result)
+            gpu.copy(result.nbytes, to_device=on_device, pinned=pinned, non_blocking=non_blocking)
+        return result
+
+
+def pretend(card: Card = Card()) -> PretendedGpu:
+    """Give this process a pretended GPU for the rest of its life, also the threads that it starts later.
+
+    Raises RuntimeError if DeepSpeed has been imported: it keeps the accelerator that it has found first.
+    """
+    if "deepspeed" in sys.modules:
+        raise RuntimeError("a GPU must be pretended before DeepSpeed is imported; use a new process")
+    from sharding.measurement.device import MATRIX
+
+    MATRIX["cuda"] = 64  # the processor has to compute this product
+    os.environ["DS_ACCELERATOR"] = "cuda"
+    gpu, target = PretendedGpu(card), _Target()
+    _replace_cuda(gpu)
+    _replace_nccl(gpu)
+    _watch_all_code(lambda: _Operators(gpu, target), lambda: _Calls(gpu, target))
+    return gpu
+
+
+def _replace_cuda(gpu: PretendedGpu) -> None:
+    def select(device: Any) -> None:
+        if (device if isinstance(device, int) else torch.device(device).index or 0) >= gpu.card.visible:
+            raise RuntimeError("CUDA error: invalid device ordinal")
+
+    def properties(*_: object) -> SimpleNamespace:
+        major, minor = gpu.card.capability
+        return SimpleNamespace(name=gpu.card.name, total_memory=gpu.card.memory_bytes, major=major, minor=minor)
+
+    class Finished(nullcontext[None]):
+        """A stream or an event. All work is done at once."""
+
+        def __init__(self, *args: object, **kwargs: object) -> None:
+            super().__init__()
+
+        def __getattr__(self, name: str) -> Callable[..., object]:
+            answers = {"synchronize": gpu.wait, "record_event": Finished}
+            return answers.get(name, lambda *args, **kwargs: 1)
+
+    runtime = SimpleNamespace(
+        cudaHostRegister=gpu.register, cudaHostUnregister=gpu.unregister, cudaError=SimpleNamespace(success=0)
+    )
+    answers: dict[str, Callable[[], object]] = {
+        "is_available": lambda: gpu.card.visible > 0,
+        "device_count": lambda: gpu.card.visible,
+        "current_device": lambda: 0,
+        "get_device_name": lambda: gpu.card.name,
+        "get_device_capability": lambda: gpu.card.capability,
+        "get_device_properties": properties,
+        "is_bf16_supported": lambda: True,
+        "is_current_stream_capturing": lambda: False,
+        "mem_get_info": lambda: (gpu.card.memory_bytes - gpu.used_bytes, gpu.card.memory_bytes),
+        "memory_stats": dict,
+        "reset_peak_memory_stats": lambda: setattr(gpu, "peak_bytes", gpu.used_bytes),
+        "synchronize": gpu.wait,
+        "cudart": lambda: runtime,
+        **dict.fromkeys(("init", "empty_cache"), lambda: None),
+        **dict.fromkeys(("memory_allocated", "memory_reserved"), lambda: gpu.used_bytes),
+        **dict.fromkeys(("max_memory_allocated", "max_memory_reserved"), lambda: gpu.peak_bytes),
+    }
+    for name, answer in answers.items():
+        setattr(torch.cuda, name, lambda *args, _answer=answer, **kwargs: _answer())
+    streams = ("Stream", "Event", "stream", "current_stream", "default_stream")
+    vars(torch.cuda).update(dict.fromkeys(streams, Finished), set_device=select)
+    vars(torch.cuda.nvtx).update(dict.fromkeys(("range_push", "range_pop"), lambda *args: 0))
+
+
+def _replace_nccl(gpu: PretendedGpu) -> None:
+    start = dist.init_process_group
+
+    def start_gloo(backend: str, **options: Any) -> None:
+        gpu.backend = backend
+        start("gloo", **options | {"device_id": None})
+
+    vars(dist).update(
+        init_process_group=start_gloo, get_backend=lambda group=None: gpu.backend, is_nccl_available=lambda: True
+    )
+
+
+def _watch_all_code(operators: Callable[[], _Operators], calls: Callable[[], _Calls]) -> None:
+    """Enter the modes here and in new threads. torch leaves `calls` for a backward pass and for saving tensors."""
+
+    def watched(function: Callable[..., Any]) -> Callable[..., Any]:
+        def call(*args: Any, **kwargs: Any) -> Any:
+            with nullcontext() if torch._C._len_torch_function_stack() else calls():
+                return function(*args, **kwargs)
+
+        return call
+
+    hooks: Any = torch.autograd.graph.saved_tensors_hooks
+    threads: Any = threading.Thread
+    make_hooks, run_thread = hooks.__init__, threads._bootstrap_inner
+
+    def run_watched(thread: threading.Thread) -> None:
+        with operators(), calls():
+            run_thread(thread)
+
+    hooks.__init__ = lambda self, pack, unpack: make_hooks(self, watched(pack), watched(unpack))
+    threads._bootstrap_inner = run_watched
+    vars(torch.autograd)["_engine_run_backward"] = watched(vars(torch.autograd)["_engine_run_backward"])
+    operators().__enter__()  # type: ignore[no-untyped-call]
+    calls().__enter__()  # type: ignore[no-untyped-call]
