@@ -2,7 +2,7 @@
 
     scripts/mutants --seed 1 --count 200
 
-See docs/testing.md.
+See benchmarks/README.md.
 """
 
 from __future__ import annotations

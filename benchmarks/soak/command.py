@@ -1,4 +1,12 @@
-"""Whether the cost of a step grows with the age of a run: scripts/bench soak. docs/performance.md has the method."""
+"""Whether the cost of a step grows with the age of a run: scripts/bench soak.
+
+The run is made up: a step a second, a validation every 10 steps, a checkpoint's event every 100, an outage every 500.
+The participant keeps records, decisions and events, and answers a poll at each step. The driver orders the commits,
+prints progress lines, and writes journals and the report. The control is a driver that also reports every step.
+
+Memory is the size of the Python objects that these classes reach; in that of the process, libraries would hide growth.
+Time is the processor time of the last 100 steps of a young and an old run, measured in turn, with a report every 10.
+"""
 
 from __future__ import annotations
 
