@@ -5,22 +5,22 @@ from __future__ import annotations
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
+from actors.interface.config import MeshConfig
 from actors.interface.fault_schedule import Fault
 from actors.interface.listen_address import ListenAddress
 from actors.interface.report_sink import ReportSinkOpener
 from actors.interface.shard_needs import ShardNeeds
 from actors.interface.token_source import TokenSourceOpener
 from actors.limits.config import LimitsConfig
-from actors.steps.core.setup import ConsensusConfig, LostStagePolicy, StepSetup, TrainConfig
+from actors.steps.core.setup import StepSections, StepSetup
 from actors.steps.pipeline.schedules import schedule_of
 from actors.transport.emulation.config import EmulateConfig
-from checkpoint.config import CheckpointConfig
 from sharding.codecs.preparation import calibration_values, codec_steps
-from sharding.config import AveragingConfig, CodecConfig, LayoutConfig, ModelConfig, OptimizerConfig
-from sharding.local_config import LocalConfig
+from sharding.config import ModelConfig
 from sharding.plan.codec_steps import CodecSteps
 from sharding.plan.lr_schedule import learning_rate
 from sharding.plan.partition import StageSpec, partition, share, stage_parameters, trained_parameters
+from sharding.sections import Alias, accepts_aliases
 
 NAMESPACE = "tessera"
 """Ray namespace of all actors."""
@@ -34,8 +34,24 @@ BYTES_PER_FROZEN = 4
 """A frozen parameter has nothing but its value."""
 
 
-@dataclass(frozen=True)
-class ParticipantSpec:
+@dataclass(frozen=True, kw_only=True)
+class ParticipantSections(StepSections):
+    """The sections that a participant can read."""
+
+    mesh: MeshConfig = field(default_factory=MeshConfig)
+    limits: LimitsConfig = field(default_factory=LimitsConfig)
+    emulate: EmulateConfig = field(default_factory=EmulateConfig)
+    """With the overrides for this participant applied."""
+
+
+@accepts_aliases(
+    "run_id name replica stage model optimizer layout train emulate profile folder config_hash fingerprint tokens "
+    "local codec address sink relay_mbps relay_gb_per_day preemption_notice preemption_url rendezvous lan_discovery "
+    "trusted_decision limits spare consensus checkpoint config_text needs faults faults_folder places "
+    "shareable_config_text averaging"
+)
+@dataclass(frozen=True, kw_only=True)
+class ParticipantSpec(ParticipantSections):
     """One participant of a run."""
 
     run_id: str
@@ -44,43 +60,17 @@ class ParticipantSpec:
     """Index among the replicas of its stage, for display, emulation and faults."""
     stage: StageSpec
     """`unassigned_stage` for a participant that joins and gets its stage from the run."""
-    model: ModelConfig
-    optimizer: OptimizerConfig
-    layout: LayoutConfig
-    train: TrainConfig
-    emulate: EmulateConfig
-    """The overrides for this participant are already applied."""
-    profile: str
     folder: str
     """Folder of its key, certificate and state, on its machine. Empty: one that Tessera makes."""
     config_hash: str
     fingerprint: str
     """Hash of the run's documents, tokens and samples."""
     tokens: TokenSourceOpener
-    local: LocalConfig = field(default_factory=LocalConfig)
-    """The devices of this participant; the overrides for it are already applied."""
-    codec: CodecConfig = field(default_factory=CodecConfig)
-    """Of the boundaries between stages."""
     address: ListenAddress = field(default_factory=ListenAddress)
     sink: ReportSinkOpener | None = None
     """Opens the run's report, which a participant writes if no driver does."""
-    relay_mbps: float = 1000.0
-    """What it relays for others."""
-    relay_gb_per_day: float = 10_000.0
-    preemption_notice: str = "none"
-    """The cloud whose spot instance this machine is: aws, gcp, azure or none."""
-    preemption_url: str = ""
-    rendezvous: str = ""
-    """URL of the folder with the run's addresses; empty for none."""
-    lan_discovery: bool = False
-    trusted_decision: str = ""
-    """Of its ticket; see `StepSetup`."""
-    limits: LimitsConfig = field(default_factory=LimitsConfig)
-    """What the owner of its machine lets it use."""
     spare: bool = False
     """It keeps the state of a stage up to date, and computes only if it is needed."""
-    consensus: ConsensusConfig = field(default_factory=ConsensusConfig)
-    checkpoint: CheckpointConfig = field(default_factory=CheckpointConfig)
     config_text: str = ""
     """The run's config as YAML, for tickets."""
     needs: ShardNeeds = field(default_factory=ShardNeeds)
@@ -93,7 +83,15 @@ class ParticipantSpec:
     """(name, stage, replica) of all participants, for faults that name several."""
     shareable_config_text: str = ""
     """`config_text` without the user's folders and credentials, for checkpoints."""
-    averaging: AveragingConfig = field(default_factory=AveragingConfig)
+
+    profile = Alias[str]("mesh.profile")
+    relay_mbps = Alias[float]("mesh.relay_mbps")
+    relay_gb_per_day = Alias[float]("mesh.relay_gb_per_day")
+    preemption_notice = Alias[str]("mesh.preemption_notice")
+    preemption_url = Alias[str]("mesh.preemption_url")
+    rendezvous = Alias[str]("mesh.rendezvous")
+    lan_discovery = Alias[bool]("mesh.lan_discovery")
+    trusted_decision = Alias[str]("mesh.trusted_decision")
 
     @property
     def actor_name(self) -> str:
@@ -122,32 +120,21 @@ def step_setup(spec: ParticipantSpec) -> StepSetup:
     train, optimizer, steps = spec.train, spec.optimizer, spec.codec_steps
     stages = partition(spec.model, spec.layout.stages, spec.layout.layers_per_stage)
     return StepSetup(
-        stages=spec.layout.stages,
+        **StepSections.taken_from(spec),
         steps=steps.total(train.steps),
         codec_steps=steps,
-        averaging=spec.averaging,
         calibration_lengths=tuple(calibration_values(spec.codec, spec.model, stage) for stage in stages),
-        num_microbatches=train.num_microbatches,
         tokens_per_microbatch=train.microbatch_size * train.seq_len,
         max_in_flight=schedule_of(train).in_flight(spec.layout.stages),
-        schedule=train.schedule,
-        validate_every=train.validate_every,
-        validation_microbatches=train.validation_microbatches,
-        max_grad_norm=optimizer.max_grad_norm,
         learning_rate=lambda step: (
             0.0 if steps.calibrates(step) else learning_rate(optimizer, steps.updates_before(step), train.steps)
         ),
         config_hash=spec.config_hash,
-        liars=spec.consensus.liars,
         run_id=spec.run_id,
         trusted_decision=spec.trusted_decision,
         min_timeout_s=MIN_TIMEOUT_S[spec.profile],
         shares=tuple(share(spec.model, stage) for stage in stages),
-        max_share=spec.layout.max_model_share,
         stage_bytes=tuple(stage_bytes(spec.model, stage) for stage in stages),
-        rebalance=spec.layout.rebalance,
-        snapshot_interval=train.local_snapshot_interval,
-        on_stage_lost=LostStagePolicy(train.on_stage_lost),
         checkpoint_interval=spec.checkpoint.interval if spec.checkpoint.url else 0,
         first_commit=spec.checkpoint.first_commit,
         first_timeline=spec.checkpoint.first_timeline,

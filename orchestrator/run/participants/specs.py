@@ -8,7 +8,7 @@ from actors.interface.fault_schedule import Fault, parse_all
 from actors.interface.listen_address import ListenAddress
 from actors.interface.overrides import settings_of
 from actors.interface.shard_needs import MIN_CPUS, ShardNeeds
-from actors.interface.spec import ParticipantSpec
+from actors.interface.spec import ParticipantSections, ParticipantSpec
 from orchestrator.config.loading import as_yaml, config_hash
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.samples.source import FirstSample, tokens_opener
@@ -103,20 +103,13 @@ def participant_spec(
     part = unassigned_stage(stages) if stage is None else partition(config.model, stages, layers)[stage]
     local = settings_of(config.local, name, part.index, replica)
     gpus = 0.0 if local.device == "cpu" else config.ray.gpus_per_shard
+    emulate = settings_of(config.emulate, name, part.index, replica)
     return ParticipantSpec(
+        **ParticipantSections.taken_from(config, local=local, emulate=emulate),
         run_id=config.run_id,
         name=name,
         replica=replica,
         stage=part,
-        model=config.model,
-        optimizer=config.optimizer,
-        layout=config.layout,
-        local=local,
-        train=config.train,
-        emulate=settings_of(config.emulate, name, part.index, replica),
-        profile=config.mesh.profile,
-        codec=config.codec,
-        averaging=config.averaging,
         address=address or cluster_address(config.mesh),
         folder=folder,
         config_hash=config_hash(config),
@@ -125,16 +118,6 @@ def participant_spec(
             config.data, config.train, FirstSample(config.checkpoint.first_commit, config.checkpoint.first_sample)
         ),
         needs=ShardNeeds(local.world_size, config.ray.cpus_per_shard or MIN_CPUS, gpus),
-        consensus=config.consensus,
-        checkpoint=config.checkpoint,
         config_text=as_yaml(config),
         shareable_config_text=as_yaml(config, for_sharing=True),
-        relay_mbps=config.mesh.relay_mbps,
-        relay_gb_per_day=config.mesh.relay_gb_per_day,
-        preemption_notice=config.mesh.preemption_notice,
-        preemption_url=config.mesh.preemption_url,
-        rendezvous=config.mesh.rendezvous,
-        lan_discovery=config.mesh.lan_discovery,
-        trusted_decision=config.mesh.trusted_decision,
-        limits=config.limits,
     )

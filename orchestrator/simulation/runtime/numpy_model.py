@@ -22,7 +22,6 @@ from actors.interface.spec import ParticipantSpec
 from actors.interface.token_source import TokenSource
 from actors.steps.core.setup import TrainConfig
 from actors.steps.core.shard_jobs import Purpose
-from actors.transport.emulation.config import EmulateConfig
 from sharding.config import DENSE, LayoutConfig, ModelConfig, OptimizerConfig
 from sharding.plan.lr_schedule import learning_rate
 from sharding.plan.partition import StageSpec, unassigned_stage, whole_stage
@@ -232,8 +231,6 @@ def base_spec(stages: int, replicas: int, **train: Any) -> ParticipantSpec:
         optimizer=OptimizerConfig("sgd", lr=0.2, momentum=0.9, max_grad_norm=0.0, schedule="constant", warmup_steps=2),
         layout=LayoutConfig(stages=stages, replicas=replicas, max_model_share=1.0),
         train=TrainConfig(**values),
-        emulate=EmulateConfig(),
-        profile="local",
         folder="",
         config_hash="same",
         fingerprint=FINGERPRINT,

@@ -1,0 +1,67 @@
+"""The `train` section of the run config."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Annotated
+
+from annotated_types import Interval, Unit
+
+
+class LostStagePolicy(StrEnum):
+    """What happens when all replicas of a stage are lost."""
+
+    WAIT = "wait"
+    """The run pauses until it can return to the newest commit of which every stage has a snapshot."""
+    SPARE = "spare"
+    """A spare replica continues. If there is none, as with `wait`."""
+    ROLLBACK = "rollback"
+    """The run returns to the newest checkpoint."""
+    STOP = "stop"
+    """The run ends."""
+
+
+class ScheduleName(StrEnum):
+    """In which order stages compute; `actors/steps/pipeline/schedules.py` defines them."""
+
+    ZERO_BUBBLE = "zero-bubble"
+    """Weight gradients are computed while a stage would wait."""
+    ONE_F_ONE_B = "1f1b"
+    """Backward passes go first."""
+    GPIPE = "gpipe"
+    """Forward passes go first, which takes the most memory."""
+
+
+@dataclass(frozen=True)
+class TrainConfig:
+    """Size and number of the steps."""
+
+    steps: Annotated[int, Interval(ge=0, le=1_000_000_000)] = 100
+    """Optimizer updates of the whole model."""
+    num_microbatches: Annotated[int, Interval(ge=1, le=100_000)] = 16
+    """Microbatches of one step."""
+    microbatch_size: Annotated[int, Interval(ge=1, le=100_000)] = 8
+    """Sequences of one microbatch, B."""
+    seq_len: Annotated[int, Interval(ge=2, le=10_000_000), Unit("tokens")] = 128
+    """Tokens of one sequence, T."""
+    seed: Annotated[int, Interval(ge=-(10**18), le=10**18)] = 0
+    """Seeds the initial values and the order of the data."""
+    max_in_flight: Annotated[int, Interval(ge=0, le=100_000)] = 0
+    """Microbatches that one origin keeps in flight; bounds what each stage stashes. 0: twice the number of stages."""
+    schedule: ScheduleName = ScheduleName.ONE_F_ONE_B
+    """Order in which stages compute. `1f1b` computes backward passes first; `gpipe` computes forward passes first, and
+    needs memory for all microbatches. `zero-bubble` fills waiting time with weight gradients."""
+    validate_every: Annotated[int, Interval(ge=0, le=1_000_000_000), Unit("steps")] = 25
+    """Validate before every n-th step, and after the last one. 0: never."""
+    validation_microbatches: Annotated[int, Interval(ge=1, le=100_000)] = 8
+    """Held-out microbatches of one validation."""
+    local_snapshot_interval: Annotated[int, Interval(ge=0, le=1_000_000_000), Unit("commits")] = 10
+    """Commits between two snapshots that each participant writes to its disk. It keeps the newest three. 0: none."""
+    on_stage_lost: LostStagePolicy = LostStagePolicy.WAIT
+    """When all replicas of a stage are lost: `wait` until the run can return to a commit of which every stage has a
+    snapshot; `spare` for the same, with layout.spares spare replicas a stage; `rollback` to the newest checkpoint;
+    `stop` to end the run."""
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "on_stage_lost", LostStagePolicy(self.on_stage_lost))  # a program may pass its text
