@@ -1,9 +1,13 @@
 """All-reduce between the replicas of a stage: reduce-scatter, then all-gather, in chunks.
 
-The flat gradient is cut into chunks; chunk k belongs to replica k mod R. Every replica sends its values of a chunk to
-the chunk's owner. The owner adds them in the order of peer ids, so that all replicas get the same bits, and sends the
+The flat gradient is cut into chunks; each has an owner (`ownership.py`). Every replica sends its values of a chunk to
+the owner. The owner adds them in the order of peer ids, so that all replicas get the same bits, and sends the
 sum to the others. Each replica sends and receives 2 (R-1)/R times the vector; no all-reduce moves less (Patarasuk &
 Yuan 2009). The two halves of different chunks overlap on the link.
+
+With a rounded format, the owner adds the decoded values to its own and rounds the sum. All replicas, the owner too,
+decode these bytes. Two replicas swap their rounded chunks instead, and both add them: as many bytes, but one hop and
+one rounding.
 
 Chunks are begun in order, and only a window of them is under way. So what waits for a slow link does not grow with the
 stage. The sums that return move the window on: there are no acknowledgements.
@@ -16,11 +20,14 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cached_property
 
 import numpy as np
 
+from actors.steps.averaging.formats import AverageFormat, Chunk, ExactFormat
 from actors.steps.averaging.messages import AllReducePhase
-from actors.steps.core.arrays import Float32, average_digest, chunk_size, digest
+from actors.steps.averaging.ownership import owner_of
+from actors.steps.core.arrays import Float32, average_digest, digest
 from actors.steps.schema.signed_sum import SignedSum
 
 WINDOW, MAX_WINDOW = 32, 4096
@@ -34,7 +41,7 @@ class SliceOut:
     to: str
     phase: AllReducePhase
     chunk: int
-    values: Float32
+    values: Chunk
 
 
 class AllReduce:
@@ -43,17 +50,35 @@ class AllReduce:
     Args:
         group: identities of the stage's replicas, in the order that all of them use.
         me: own identity, one of `group`.
-        values: own flat gradient, shape [N]; read only.
+        values: own flat gradient, shape [N].
+        in_place: the average is written over `values`, which otherwise are only read.
+        format_: of the chunks; by default exact.
+        key: of the rounding; another one in each step, so that errors do not repeat.
+        weights: of the replicas' shares; by default equal.
+        signed: each chunk needs an owner that signs its sum, so two replicas do not swap.
     """
 
-    def __init__(self, group: Sequence[str], me: str, values: Float32) -> None:
+    def __init__(
+        self,
+        group: Sequence[str],
+        me: str,
+        values: Float32,
+        *,
+        in_place: bool = False,
+        format_: AverageFormat | None = None,
+        key: int = 0,
+        weights: tuple[int, ...] = (),
+        signed: bool = False,
+    ) -> None:
         self._group = tuple(group)
         self._me = me
         self._values = values
-        self._size = chunk_size(len(values), len(self._group))
-        self.chunks = math.ceil(len(values) / self._size)
+        self._format = format_ or ExactFormat(len(values), len(self._group))
+        self._key, self._weights = (key, self._group.index(me)), weights
+        self._swaps = self._format.rounds and len(self._group) == 2 and not signed
+        self.chunks = self._format.count
         """Number of chunks."""
-        self.average: Float32 = np.empty_like(values)
+        self.average: Float32 = values if in_place else np.empty_like(values)
         """The result; complete when `complete` is true."""
         self.spoilt_by = ""
         """A replica whose values are not finite, although those of this one are: the average is of no use."""
@@ -61,7 +86,8 @@ class AllReduce:
         """Chunks whose own values were handed out."""
         self._window = min(MAX_WINDOW, WINDOW * len(self._group))
         self._begun_by_others = 0
-        self._parts: dict[int, dict[str, Float32]] = {}
+        self._parts: dict[int, dict[str, Chunk]] = {}
+        self._codes: dict[int, Chunk] = {}
         self._digests: dict[int, bytes] = {}
         self._squares: dict[int, float] = {}
 
@@ -82,28 +108,26 @@ class AllReduce:
         stop = self.chunks if stop is None else min(stop, self.chunks)
         self.begun = max(self.begun, stop)
         for chunk in range(first, stop):
-            owner = self._owner(chunk)
-            if owner == self._me:
-                out += self._add(chunk, self._me, self._values[self._span(chunk)])
-            else:
-                out.append(SliceOut(owner, AllReducePhase.SCATTER, chunk, self._values[self._span(chunk)]))
+            own = self._values[self._format.span(chunk)]
+            if receivers := [peer for peer in self._adders(chunk) if peer != self._me]:
+                own = self._format.encode(chunk, own, self._key)
+                out.append(SliceOut(receivers[0], AllReducePhase.SCATTER, chunk, own))
+            if self._me in self._adders(chunk):
+                out += self._add(chunk, self._me, own)
         return out
 
-    def receive(self, sender: str, phase: AllReducePhase, chunk: int, values: Float32) -> list[SliceOut]:
+    def receive(self, sender: str, phase: AllReducePhase, chunk: int, values: Chunk) -> list[SliceOut]:
         """Take a slice from another replica; return the slices that follow from it. A slice that does not fit changes
         nothing."""
         if sender not in self._group or not 0 <= chunk < self.chunks or chunk in self._digests:
             return []
-        span = self._span(chunk)
-        if values.shape != self._values[span].shape:
+        if sender == self._me or not self._format.fits(chunk, values):
             return []
-        if phase is AllReducePhase.SCATTER and self._owner(chunk) == self._me:
+        if phase is AllReducePhase.SCATTER and self._me in self._adders(chunk):
             self._begun_by_others = max(self._begun_by_others, chunk + 1)
             return self._add(chunk, sender, values)
-        if phase is AllReducePhase.GATHER and self._owner(chunk) == sender:
-            self._finish(chunk, values)
-            if self._is_spoilt(chunk):
-                self.spoilt_by = sender
+        if phase is AllReducePhase.GATHER and self._adders(chunk) == (sender,) and not self._finish(chunk, values):
+            self.spoilt_by = sender
         return []
 
     @property
@@ -115,6 +139,11 @@ class AllReduce:
     def hashes(self) -> tuple[bytes, ...]:
         """Hash of each chunk of the complete average."""
         return tuple(self._digests[chunk] for chunk in range(self.chunks))
+
+    @property
+    def codes(self) -> tuple[Chunk, ...]:
+        """The bytes of each chunk of the complete average, if it is rounded."""
+        return tuple(self._codes[chunk] for chunk in sorted(self._codes))
 
     @property
     def digest(self) -> str:
@@ -138,46 +167,58 @@ class AllReduce:
         for chunk in range(self.begun):
             if chunk in self._digests:
                 continue
-            if self._owner(chunk) == self._me:
+            if self._me in self._adders(chunk):
                 awaited |= set(self._group) - set(self._parts.get(chunk, {}))
             else:
-                awaited.add(self._owner(chunk))
+                awaited.update(self._adders(chunk))
         return sorted(awaited)
 
-    def _owner(self, chunk: int) -> str:
-        return self._group[chunk % len(self._group)]
+    def _adders(self, chunk: int) -> tuple[str, ...]:
+        return self._group if self._swaps else (owner_of(chunk, self._group, self._weights),)
 
-    def _span(self, chunk: int) -> slice:
-        return slice(chunk * self._size, (chunk + 1) * self._size)
-
-    def _add(self, chunk: int, sender: str, values: Float32) -> list[SliceOut]:
+    def _add(self, chunk: int, sender: str, values: Chunk) -> list[SliceOut]:
         parts = self._parts.setdefault(chunk, {})
         parts.setdefault(sender, values)
         if len(parts) < len(self._group):
             return []
-        total = parts[self._group[0]].copy()
-        with np.errstate(over="ignore", invalid="ignore"):  # a sum that is not finite is noticed below
-            for peer in self._group[1:]:
-                total += parts[peer]
         del self._parts[chunk]
-        self._finish(chunk, total)
-        if self._is_spoilt(chunk):
-            others = [peer for peer in self._group if peer != self._me]
-            self.spoilt_by = max(others, key=lambda peer: _largest(parts[peer]))
+        with np.errstate(over="ignore", invalid="ignore"):  # a sum that is not finite is noticed below
+            result = self._sum(chunk, parts)
+        others = [peer for peer in self._group if peer != self._me]
+        if not self._finish(chunk, result):
+            self.spoilt_by = max(others, key=lambda peer: _largest(self._format.values(chunk, parts[peer])))
             return []
-        result = self.average[self._span(chunk)]
-        return [SliceOut(peer, AllReducePhase.GATHER, chunk, result) for peer in self._group if peer != self._me]
+        result = self._codes.get(chunk, self.average[self._format.span(chunk)])
+        return [] if self._swaps else [SliceOut(peer, AllReducePhase.GATHER, chunk, result) for peer in others]
 
-    def _is_spoilt(self, chunk: int) -> bool:
-        """Whether a sum is not finite because of others. If the run has diverged, the own gradient is not either."""
-        return not math.isfinite(self._squares[chunk]) and bool(np.isfinite(self._values).all())
+    def _sum(self, chunk: int, parts: dict[str, Chunk]) -> Chunk:
+        """Return the sum of all replicas' parts of a chunk, as it travels."""
+        format_ = self._format
+        if self._swaps:
+            return format_.add(chunk, [parts[peer] for peer in self._group])
+        terms = (parts[peer] if peer == self._me else format_.values(chunk, parts[peer]) for peer in self._group)
+        total = next(terms) + next(terms) if len(self._group) > 1 else next(terms)
+        for term in terms:
+            total += term
+        return format_.encode(chunk, total, self._key)
 
-    def _finish(self, chunk: int, values: Float32) -> None:
-        span = self._span(chunk)
-        self.average[span] = values
-        self._digests[chunk] = digest(self.average[span])
-        wide = self.average[span].astype(np.float64)
-        self._squares[chunk] = float(np.dot(wide, wide))
+    def _finish(self, chunk: int, result: Chunk) -> bool:
+        """Take the sum of a chunk. Return False if it is not finite because of others."""
+        values = self._format.values(chunk, result)
+        with np.errstate(invalid="ignore"):
+            wide = values.astype(np.float64)
+            self._squares[chunk] = float(np.dot(wide, wide))
+        spoilt = not math.isfinite(self._squares[chunk]) and self._is_finite
+        self.average[self._format.span(chunk)] = values
+        self._digests[chunk] = digest(result)
+        if self._format.rounds:
+            self._codes[chunk] = result
+        return not spoilt
+
+    @cached_property
+    def _is_finite(self) -> bool:
+        """Whether the own gradient is; if the run has diverged, it is not. Only finite sums have replaced any of it."""
+        return math.isfinite(self._values.min()) and math.isfinite(self._values.max())
 
 
 def _largest(values: Float32) -> float:

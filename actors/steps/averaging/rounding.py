@@ -1,0 +1,152 @@
+"""Rounds blocks of 64 values to 16, 8 or 4 bits a value. The same bytes decode to the same bits on every machine.
+
+With 16 bits, the values are bfloat16. With fewer, a block gets random signs and a Hadamard rotation, which makes its
+values nearly normal; they are rounded to the levels of Lloyd and Max, and the block's scale removes the bias (Vargaftik
+et al., EDEN, arXiv 2108.08842). The bytes are the seed of the signs, a bfloat16 scale for each block, and the codes.
+
+Levels are integers, so the sums that undo the rotation are exact; one multiplication by the scale follows. A block of
+zeros stays zero. A block with a value that is not finite decodes to none that is. Any bytes of the right length decode.
+
+Legend: B blocks, M values of a block. Blocks are columns while they are rotated, which numpy does fastest.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from functools import cache
+
+import numpy as np
+import numpy.typing as npt
+from blake3 import blake3
+
+from actors.steps.core.arrays import Float32
+from sharding.codecs.coefficients.normal_levels import normal_levels
+from sharding.codecs.coefficients.table_size import ROW as BLOCK
+
+Bytes = npt.NDArray[np.uint8]
+Signs = npt.NDArray[np.int8]
+
+SEED_BYTES = 8
+GROUP = 2064
+"""Blocks that are computed together. They fit into a processor's cache; a power of two would transpose slowly."""
+PARTS = 8
+"""Of a group, for look-ups in tables: their large temporary arrays would be fresh memory each time."""
+LEVEL_UNIT = 4096
+"""A level of one standard deviation, as an integer. The sum of 64 levels stays below 2^24."""
+GRID, REACH = 512, 8
+"""Codes are looked up in steps of 1/512 standard deviations. No value of a block is above 8 of them."""
+SMALLEST_SCALE = 2.0**-110
+"""Smaller scales count as 0, because processors can be set to treat subnormal numbers differently."""
+
+
+def encoded_size(blocks: int, bits: int) -> int:
+    """Return the bytes of so many blocks."""
+    return blocks * BLOCK * bits // 8 + (0 if bits == 16 else SEED_BYTES + 2 * blocks)
+
+
+def encode(x_BM: Float32, bits: int, key: object) -> Bytes:
+    """Return the bytes of blocks. The errors under different keys are independent; a key is used by its `repr`."""
+    if bits == 16:
+        return _to_bfloat16(x_BM.reshape(-1))
+    data = np.empty(encoded_size(len(x_BM), bits), np.uint8)
+    data[:SEED_BYTES] = np.frombuffer(blake3(repr(key).encode()).digest(length=SEED_BYTES), np.uint8)
+    with np.errstate(all="ignore"):  # blocks that are zero or not finite get their scales at the end
+        for blocks, signs_MB, scales, codes in _groups(data, len(x_BM), bits):
+            y_MB = x_BM[blocks].T.copy()
+            largest_B = np.maximum(y_MB.max(0), -y_MB.min(0))
+            y_MB /= largest_B  # so that no square overflows or vanishes
+            y_MB *= signs_MB
+            _rotate(y_MB)
+            scales[:] = _to_bfloat16(np.where(largest_B == 0, 0, largest_B * (_round(y_MB, bits, codes) / BLOCK)))
+    return data
+
+
+def decode(data: Bytes, bits: int, out_BM: Float32) -> None:
+    """Write the blocks that bytes of `encoded_size` stand for."""
+    if bits == 16:
+        out_BM[:] = _from_bfloat16(data).reshape(-1, BLOCK)
+        return
+    with np.errstate(all="ignore"):  # the caller finds what is not finite
+        for blocks, signs_MB, scales, codes in _groups(data, len(out_BM), bits):
+            y_MB, levels = np.empty(signs_MB.shape, np.float32), _levels_of_bytes(bits)
+            for part, rows in zip(codes.reshape(PARTS, -1), y_MB.reshape(PARTS, -1), strict=True):
+                levels.take(part, mode="wrap", out=rows.view(levels.dtype))
+            _rotate(y_MB)
+            scales_B = _from_bfloat16(scales)
+            scales_B[np.abs(scales_B) < SMALLEST_SCALE] = 0
+            y_MB *= signs_MB
+            y_MB *= scales_B
+            out_BM[blocks] = y_MB.T
+
+
+def _round(y_MB: Float32, bits: int, codes: Bytes) -> Float32:
+    """Write the codes of rotated blocks. Return the factors with which their levels have no bias."""
+    code_of, level_of = _grid(bits)
+    squares_B = np.einsum("mb,mb->b", y_MB, y_MB)
+    steps_B, products_B = GRID / np.sqrt(squares_B / BLOCK), np.zeros_like(squares_B)
+    for part, rows in zip(codes.reshape(PARTS, -1), y_MB.reshape(PARTS, -1, len(squares_B)), strict=True):
+        places = (rows * steps_B + GRID * REACH).astype(np.intp)
+        products_B += np.einsum("mb,mb->b", rows, level_of.take(places, mode="clip"))
+        found = code_of.take(places.reshape(-1), mode="clip")
+        part[:] = found if bits == 8 else found.view("<u2") | found.view("<u2") >> 4
+    factors_B: Float32 = squares_B / products_B
+    return factors_B
+
+
+def _groups(data: Bytes, blocks: int, bits: int) -> Iterator[tuple[slice, Signs, Bytes, Bytes]]:
+    """Yield for each group its blocks, its signs [M, B], and the parts of `data` with its scales and its codes."""
+    stream, width = blake3(data[:SEED_BYTES].tobytes()), BLOCK * bits // 8
+    scales, codes = data[SEED_BYTES:], data[SEED_BYTES + 2 * blocks :]
+    for first in range(0, blocks, GROUP):
+        stop = min(blocks, first + GROUP)
+        random = np.frombuffer(stream.digest(length=(stop - first) * BLOCK // 8, seek=first * BLOCK // 8), np.uint8)
+        signs_MB = 1 - 2 * np.unpackbits(random).view(np.int8).reshape(BLOCK, -1)
+        yield slice(first, stop), signs_MB, scales[2 * first : 2 * stop], codes[width * first : width * stop]
+
+
+def _rotate(x_MB: Float32) -> None:
+    """Multiply each column by the Hadamard matrix of 1 and -1. After six passes, the result is back in its place."""
+    other_MB, half = np.empty_like(x_MB), x_MB.size // 2
+    while half >= x_MB.shape[1]:
+        pairs, results = x_MB.reshape(-1, 2, half), other_MB.reshape(-1, 2, half)
+        np.add(pairs[:, 0], pairs[:, 1], out=results[:, 0])
+        np.subtract(pairs[:, 0], pairs[:, 1], out=results[:, 1])
+        x_MB, other_MB, half = other_MB, x_MB, half // 2
+
+
+def _to_bfloat16(values: Float32) -> Bytes:
+    """Round to the nearest, and to the even one of two."""
+    words = values.view(np.uint32)
+    rounded = words >> 16
+    rounded &= 1
+    rounded += 0x7FFF
+    rounded += words
+    rounded >>= 16
+    halves = rounded.astype("<u2")
+    halves[np.isnan(values)] = 0x7FC0  # the carry would turn some of them into numbers
+    return halves.view(np.uint8)
+
+
+def _from_bfloat16(data: Bytes) -> Float32:
+    words = data.view("<u2").astype(np.uint32)
+    words <<= 16
+    return words.view(np.float32)
+
+
+def _levels(bits: int) -> Float32:
+    return np.rint(LEVEL_UNIT * np.array(normal_levels(bits).levels)).astype(np.float32)
+
+
+@cache
+def _grid(bits: int) -> tuple[Bytes, Float32]:
+    """Return code and level of each step of the grid."""
+    middles = (np.arange(2 * GRID * REACH) + 0.5) / GRID - REACH
+    codes = np.searchsorted(normal_levels(bits).thresholds, middles)
+    return codes.astype(np.uint8), _levels(bits)[codes]
+
+
+@cache
+def _levels_of_bytes(bits: int) -> Float32:
+    """Return the levels of the one or two codes in each byte, as one item."""
+    levels, each = _levels(bits), np.arange(256)
+    return levels if bits == 8 else np.stack((levels[each & 15], levels[each >> 4]), -1).view(np.uint64).reshape(-1)

@@ -1,0 +1,64 @@
+"""What stands where in the flat vector that the replicas of a stage average. Does not import torch."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from sharding.codecs.coefficients.table_size import learned_sums
+from sharding.codecs.formats import Direction, TransformFormat, message_format
+from sharding.config import DENSE, CodecConfig, ModelConfig
+from sharding.plan.partition import StageSpec
+from sharding.plan.presets import adapted_matrices, block_matrices
+
+Rows = tuple[int, int]
+"""A number of rows, and the values of each."""
+
+
+@dataclass(frozen=True)
+class GradientLayout:
+    """The trained parameters in the order of the module, and then the sums from which the codecs learn."""
+
+    tensors: tuple[Rows, ...] = ()
+    """Each is one row, but for embedding and head: their rows differ in size as their tokens do in frequency."""
+    sums: int = 0
+
+    @property
+    def parameters(self) -> int:
+        """Values before the sums."""
+        return sum(rows * width for rows, width in self.tensors)
+
+    @property
+    def length(self) -> int:
+        """Values of the vector."""
+        return self.parameters + self.sums
+
+    def of_length(self, length: int) -> GradientLayout:
+        """Return this layout if it has that length; else that of a single tensor, as simulated stages have it."""
+        return self if length == self.length else GradientLayout(((1, length),))
+
+
+def gradient_layout(model: ModelConfig, stage: StageSpec, codec: CodecConfig = DENSE) -> GradientLayout:
+    """Return the layout of a stage's vector."""
+    vocabulary = (model.vocab_size, model.hidden_size)
+    tensors = [(1, size) for size in _block_sizes(model)] * len(stage.layers)
+    if not model.lora_rank:
+        tensors = [vocabulary] * stage.embedding + tensors + [(1, model.hidden_size), vocabulary] * stage.head
+    ends = [stage.index - 1] * (not stage.embedding) + [stage.index] * (not stage.head)
+    formats = [message_format(codec.at(end), model, way) for end in ends for way in Direction]
+    sums = sum(sum(learned_sums(model.vocab_size, one.kept)) for one in formats if isinstance(one, TransformFormat))
+    return GradientLayout(tuple(tensors), sums)
+
+
+def _block_sizes(model: ModelConfig) -> list[int]:
+    """Return the number of values of each trained tensor of a decoder block."""
+    matrices = block_matrices(model)
+    if model.lora_rank:
+        return [model.lora_rank * side for name in adapted_matrices(model) for side in reversed(matrices[name])]
+    sizes = [model.hidden_size]
+    for name, (outputs, inputs) in matrices.items():
+        sizes.append(outputs * inputs)
+        if model.family == "qwen2" and name in ("q_proj", "k_proj", "v_proj"):
+            sizes.append(outputs)
+        if name == "o_proj":
+            sizes += [model.head_size] * 2 * (model.family == "qwen3") + [model.hidden_size]
+    return sizes
