@@ -5,6 +5,7 @@ processors, libraries and numbers of threads. Here the factors are rounded first
 every sum of their products exactly. Then no addition rounds, and the order does not matter (Ozaki et al., Numerical
 Algorithms 59, 2012, split factors like this). The factors keep 19 to 22 binary digits, relative to the largest element
 of their row or column; float32 has 24, and other implementations of Muon compute with the 8 digits of bfloat16.
+A GPU gets the same sums faster from products of bytes, see `sliced_products`.
 """
 
 from __future__ import annotations
@@ -14,6 +15,8 @@ import math
 import numpy as np
 import torch
 from torch import Tensor
+
+from sharding.optimizers.sliced_products import MAX_TERMS, multiplies_bytes, sliced_product
 
 COEFFICIENTS = (3.4445, -4.7750, 2.0315)
 """Of the Newton-Schulz iteration, as `torch.optim.Muon` has them."""
@@ -29,8 +32,18 @@ FEW_COLUMNS = 32
 
 def exact_product(a: Tensor, b: Tensor) -> Tensor:
     """Return a @ b, float64 matrices, after rounding the rows of a and the columns of b."""
+    return _product_of_rows(a, b.T)
+
+
+def _product_of_rows(a: Tensor, b: Tensor) -> Tensor:
+    """Return the exact a @ b.T. With `b is a`, it takes less work."""
     digits = _digits(a)
-    return _rounded(a, digits, 1) @ _rounded(b, digits, 0)
+    if a.shape[1] > MAX_TERMS or not multiplies_bytes(a.device):
+        left = _rounded(a, digits, 1)
+        return left @ (left if b is a else _rounded(b, digits, 1)).T
+    whole_a, unit_a = _multiples(a, digits, 1)
+    whole_b, unit_b = (whole_a, unit_a) if b is a else _multiples(b, digits, 1)
+    return sliced_product(whole_a, whole_b).mul_(unit_a).mul_(unit_b.T)
 
 
 def precise_product(a: Tensor, b: Tensor) -> Tensor:
@@ -79,14 +92,17 @@ def _digits(a: Tensor) -> int:
 
 
 def _rounded(matrix: Tensor, digits: int, dimension: int) -> Tensor:
-    """Return the matrix with elements that are whole multiples of one power of two along a dimension.
+    """Return the matrix with elements that are whole multiples of one power of two along a dimension."""
+    whole, unit = _multiples(matrix, digits, dimension)
+    return whole.mul_(unit)
 
-    The multiples are at most 2^digits.
-    """
+
+def _multiples(matrix: Tensor, digits: int, dimension: int) -> tuple[Tensor, Tensor]:
+    """Return these multiples, at most 2^digits, and the powers of two; NaN where an element is not finite."""
     largest = matrix.abs().amax(dimension, keepdim=True)
-    power = torch.where(largest > 0, largest / torch.frexp(largest).mantissa, 1.0)
+    power = torch.where(largest == 0, 1.0, largest / torch.frexp(largest).mantissa)
     unit = power * 2.0**-digits
-    return (matrix / unit).round_().mul_(unit)
+    return (matrix / unit).round_(), unit
 
 
 def orthogonalized(matrix: Tensor) -> Tensor:
@@ -99,11 +115,12 @@ def orthogonalized(matrix: Tensor) -> Tensor:
         return orthogonalized(matrix.T).T
     a, b, c = COEFFICIENTS
     x = matrix.double()
-    gram = exact_product(x, x.T)
+    gram = _product_of_rows(x, x)
     norm = max(math.sqrt(math.fsum(gram.diagonal().tolist())), SMALLEST_NORM)
-    x, gram = x / norm, gram / (norm * norm)
+    # CUDA would multiply by the reciprocal of a Python number, which rounds twice.
+    x, gram = x / x.new_full((), norm), gram / x.new_full((), norm * norm)
     for iteration in range(ITERATIONS):
         if iteration:
-            gram = exact_product(x, x.T)
-        x = x * a + exact_product(gram * b + exact_product(gram, gram) * c, x)
-    return x
+            gram = _product_of_rows(x, x)
+        x = x * a + exact_product(gram * b + _product_of_rows(gram, gram) * c, x)
+    return x.add_(0.0)  # the sign of a zero may depend on how it was summed
