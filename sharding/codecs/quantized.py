@@ -12,7 +12,7 @@ from torch import Tensor
 from sharding.codecs.base import NOTHING, Array, Arrays, Known, check_arrays
 from sharding.codecs.coefficients.fixed_random import fixed_dither
 from sharding.codecs.formats import QuantizedFormat
-from sharding.codecs.shared_memory import share_memory
+from sharding.codecs.shared_memory import on_device
 
 MARGIN = 1 + 2**-7
 """Ranges are this much wider than the values, so that their rounding and that of the offset cannot push a code out of
@@ -65,7 +65,7 @@ class QuantizedCodec:
     def decode(self, arrays: Arrays, device: str = "cpu", known: Known = NOTHING) -> Tensor:
         """Return the tensor, computed on `device`. Raises ValueError when this codec cannot have made the arrays."""
         check_arrays(self.format, arrays)
-        codes, ranges, offsets = (share_memory(array).to(device) for array in arrays)
+        codes, ranges, offsets = (on_device(array, device) for array in arrays)
         if self.format.bits == 4:
             codes = torch.cat((codes & 15, codes >> 4), dim=-1)
         range_RN1 = ranges.view(torch.bfloat16).float().unsqueeze(-1)

@@ -23,6 +23,14 @@ def share_memory(array: Array) -> Tensor:
     return torch.from_numpy(np.asarray(_Writable(array)))
 
 
+def on_device(array: Array, device: str) -> Tensor:
+    """Return an array's values on a device, without waiting for its earlier work. Do not write to the tensor.
+
+    The array must not be pinned: CUDA has read other memory when this returns.
+    """
+    return share_memory(array).to(device, non_blocking=True)
+
+
 class _Writable:
     """Presents a read-only array's memory as writable, and keeps the array alive."""
 

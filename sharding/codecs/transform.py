@@ -24,7 +24,7 @@ from sharding.codecs.coefficients.prediction import Prediction
 from sharding.codecs.coefficients.rotated_quantizer import decode_rotated, encode_rotated
 from sharding.codecs.coefficients.table_size import LISTED
 from sharding.codecs.formats import TransformFormat
-from sharding.codecs.shared_memory import share_memory
+from sharding.codecs.shared_memory import on_device
 
 SMALLEST_SHARE = 1e-3
 """Of the mean variance. Smaller coefficients have one bit anyway, so their size does not matter to the others."""
@@ -121,10 +121,10 @@ class TransformCodec:
         Some tokens have far larger activations than the others (Sun et al., arXiv 2402.17762). Without a gain for each
         token, they would be clipped and make the others less accurate.
         """
-        scale_B11 = share_memory(arrays[-1]).to(device).view(torch.bfloat16).float().unsqueeze(-1)
+        scale_B11 = on_device(arrays[-1], device).view(torch.bfloat16).float().unsqueeze(-1)
         if not self.format.by_channel:
             return scale_B11
-        return scale_B11 * from_logarithm(share_memory(arrays[-2]).to(device)).unsqueeze(-1)
+        return scale_B11 * from_logarithm(on_device(arrays[-2], device)).unsqueeze(-1)
 
     def _coefficients(self, arrays: Arrays, device: str, ids: Tensor | None) -> Tensor:
         check_arrays(self.format, arrays, () if ids is None else (len(ids), ids.shape[1] + 1, self.format.width))
@@ -133,7 +133,7 @@ class TransformCodec:
         return self._unpacked[1].to(device)
 
     def _unpack(self, arrays: Arrays, device: str) -> Tensor:
-        parts = [share_memory(array).to(device) for array in arrays[:-1]]
+        parts = [on_device(array, device) for array in arrays[:-1]]
         if not self.format.by_channel:
             return decode_rotated(*parts)
         return decode_matrix(parts[0], parts[1], parts[2].shape[1]).mT

@@ -22,6 +22,9 @@ from sharding.parallel.slices import SlicedWeight, whole_tensor
 from sharding.plan.presets import adapted_matrices
 from sharding.plan.tensor_split import kv_heads_of
 
+MAX_FLASH_HEAD = 192
+"""Flash attention has a backward pass for heads up to this size on all cards."""
+
 
 class RMSNorm(nn.Module):
     """x / rms(x) * weight, computed in fp32 for every type of x (Zhang & Sennrich, arXiv 1910.07467)."""
@@ -96,6 +99,8 @@ class Attention(nn.Module):
         if self._kv_head_of is not None:
             k_BKTH, v_BKTH = (torch.stack([x[:, head] for head in self._kv_head_of], 1) for x in (k_BKTH, v_BKTH))
         visible = x_BTD.new_ones(tokens, first + tokens, dtype=torch.bool).tril(first) if first and tokens > 1 else None
+        if k_BKTH.shape[1] != self.num_heads and not _fuses_groups(q_BNTH, masked=visible is not None):
+            k_BKTH, v_BKTH = (_repeated(x, self.num_heads) for x in (k_BKTH, v_BKTH))
         mixed_BNTH = functional.scaled_dot_product_attention(
             q_BNTH, k_BKTH, v_BKTH, visible, is_causal=not first, enable_gqa=k_BKTH.shape[1] != self.num_heads
         )
@@ -108,6 +113,22 @@ class Attention(nn.Module):
         if norm is not None:
             x_BTNH = norm(x_BTNH)
         return x_BTNH.transpose(1, 2)
+
+
+def _fuses_groups(q_BNTH: Tensor, *, masked: bool) -> bool:
+    """Whether a fused kernel takes fewer key/value heads than query heads. Without one, T x T scores would be kept.
+
+    On CUDA only flash attention does. The memory-efficient kernel takes all other cases, with equally many heads.
+    """
+    if not q_BNTH.is_cuda:
+        return True
+    is_plain = q_BNTH.dtype is not torch.float32 and not masked and q_BNTH.shape[-1] <= MAX_FLASH_HEAD
+    return is_plain and torch.cuda.get_device_capability(q_BNTH.device) >= (8, 0)
+
+
+def _repeated(x_BKTH: Tensor, heads: int) -> Tensor:
+    """Return [B, N, T, H], with each key/value head once for each of its query heads."""
+    return x_BKTH.unsqueeze(2).expand(-1, -1, heads // x_BKTH.shape[1], -1, -1).flatten(1, 2)
 
 
 class FeedForward(nn.Module):

@@ -27,7 +27,7 @@ def encode_matrix(x_RNM: Tensor, planes: int) -> tuple[Tensor, Tensor]:
     relative = (x_RNM / from_logarithm(sizes_RN1).clamp_(min=TINY)).flatten(0, 1).contiguous()
     bits_RN = allocate_bits(sizes_RN1.squeeze(-1).long(), planes)
     all_planes = pack(to_codes(relative, bits_RN.flatten())).flatten(0, 1)
-    sent_RPW = torch.unflatten(all_planes.index_select(0, _sent_planes(bits_RN)), 0, (len(x_RNM), -1))
+    sent_RPW = torch.unflatten(all_planes.index_select(0, _sent_planes(bits_RN, planes)), 0, (len(x_RNM), -1))
     return sizes_RN1.squeeze(-1), pad(sent_RPW, (0, 0, 0, planes - sent_RPW.shape[1]))
 
 
@@ -35,7 +35,8 @@ def decode_matrix(sizes_RN: Tensor, planes_RPW: Tensor, columns: int) -> Tensor:
     """Return the values [R, N, M] with M = `columns`, fp32."""
     bits_RN = allocate_bits(sizes_RN.long(), planes_RPW.shape[1])
     sent = planes_RPW[:, : MOST_BITS * sizes_RN.shape[1]].flatten(0, 1)
-    all_planes = sent.new_zeros(8 * sizes_RN.numel(), sent.shape[1]).index_copy_(0, _sent_planes(bits_RN), sent)
+    places = _sent_planes(bits_RN, planes_RPW.shape[1])
+    all_planes = sent.new_zeros(8 * sizes_RN.numel(), sent.shape[1]).index_copy_(0, places, sent)
     relative = from_codes(unpack(torch.unflatten(all_planes, 0, (-1, 8)), columns), bits_RN.flatten())
     return relative.view(*sizes_RN.shape, columns) * from_logarithm(sizes_RN).unsqueeze(-1)
 
@@ -56,6 +57,7 @@ def from_logarithm(steps: Tensor) -> Tensor:
     return torch.exp2((steps.float() - ONE) / STEPS_PER_BIT).masked_fill_(steps == 0, 0)
 
 
-def _sent_planes(bits_RN: Tensor) -> Tensor:
+def _sent_planes(bits_RN: Tensor, planes: int) -> Tensor:
     """Return which planes are sent. They are counted over all sequences, with eight for each row."""
-    return (torch.arange(8, device=bits_RN.device) < bits_RN.unsqueeze(-1)).flatten().nonzero().flatten()
+    is_sent = (torch.arange(8, device=bits_RN.device) < bits_RN.unsqueeze(-1)).flatten()
+    return is_sent.nonzero_static(size=len(bits_RN) * min(planes, MOST_BITS * bits_RN.shape[1])).flatten()

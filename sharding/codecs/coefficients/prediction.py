@@ -55,7 +55,8 @@ class Prediction:
             ids: [B, T + 1]. Each token is predicted from its place and the next one.
         """
         z_NK, (before_N, after_N) = z_BTK.flatten(0, 1), self._rows_of(ids)
-        counts_V = torch.bincount(torch.cat((before_N, after_N)), minlength=2 * self._ids).float()
+        rows = torch.cat((before_N, after_N))
+        counts_V = z_NK.new_zeros(2 * self._ids).index_add_(0, rows, z_NK.new_ones(len(rows)))  # bincount would wait
         errors_VK = z_NK.new_zeros(self._table_VK.shape).index_add_(0, before_N, z_NK).index_add_(0, after_N, z_NK)
         return torch.cat((counts_V, errors_VK.flatten(), (z_NK.T @ z_NK).flatten()))
 

@@ -87,9 +87,10 @@ def test_a_training_has_the_losses_of_the_cpu(case, request):
     assert expected[-1] < expected[0] - 0.01
     assert first.losses == pytest.approx(expected, abs=1e-5 if case.startswith("zero0 dense") else 0.05)
     assert all(other.hashes == first.hashes for other in others)
+    assert not any(counts.unfused_attention for counts in first.counts.values())
 
 
-@pytest.mark.parametrize(("codec", "most_waits"), [("int8", 20), ("transform", 105)])
+@pytest.mark.parametrize(("codec", "most_waits"), [("int8", 14), ("transform", 30)])
 def test_a_middle_stage_copies_and_waits_little(codec, most_waits):
     (training,) = on_gpus(train, Setting(codec=CODECS[codec], stages=3))
     forward, backward, update = (training.counts[name] for name in ("forward", "backward", "update"))
