@@ -12,8 +12,8 @@ EXACT = 1 << 53
 """Floats below it that have no fraction are encoded as integers: a field for floats may hold either."""
 
 
-_FIELDS: dict[type[Any], tuple[str, ...]] = {}
-"""Dataclass -> names of its fields: `fields` takes longer than all the rest."""
+_FIELDS: dict[type[Any], tuple[tuple[str, ...], dict[str, Any]]] = {}
+"""Dataclass -> names of its first fields, and defaults of `ADDED` ones: `fields` takes longer than all the rest."""
 
 
 def digest(value: object) -> bytes:
@@ -32,11 +32,14 @@ def _plain(value: Any) -> Any:
     if isinstance(value, float):
         return int(value) if abs(value) < EXACT and value.is_integer() else float(value)
     if is_dataclass(value):
-        return [_plain(getattr(value, name)) for name in _names(kind)]
+        names, defaults = _fields(kind)
+        added = [(name, _plain(one)) for name, default in defaults.items() if (one := getattr(value, name)) != default]
+        return [_plain(getattr(value, name)) for name in names] + added
     return value
 
 
-def _names(kind: type[Any]) -> tuple[str, ...]:
+def _fields(kind: type[Any]) -> tuple[tuple[str, ...], dict[str, Any]]:
     if kind not in _FIELDS:
-        _FIELDS[kind] = tuple(field.name for field in fields(kind))
+        defaults = {field.name: field.default for field in fields(kind) if field.metadata.get("omit_default")}
+        _FIELDS[kind] = tuple(field.name for field in fields(kind) if field.name not in defaults), defaults
     return _FIELDS[kind]

@@ -1,7 +1,7 @@
 """Strict converters between Python values and plain msgpack values, built from type annotations.
 
 Each field gets its converter when the message is registered. Recursive types are refused then, so the annotation bounds
-the depth of a value.
+the depth of a value. A field with the metadata `omit_default` is left out while it has its default.
 """
 
 from __future__ import annotations
@@ -183,17 +183,25 @@ def _record(cls: type[Any], parents: tuple[type[Any], ...]) -> Converter:
     hints = typing.get_type_hints(cls)
     inners = {f.name: converter_for(hints[f.name], (*parents, cls)) for f in fields(cls)}
     required = {f.name for f in fields(cls) if f.default is MISSING and f.default_factory is MISSING}
+    omitted = {f.name: f.default for f in fields(cls) if f.metadata.get("omit_default")}
+    if MISSING in omitted.values():
+        raise TypeError(f"{cls.__name__}: a field that is left out needs a plain default")
+    usual = inners.keys() - omitted.keys()
 
     def pack(value: Any, budget: Budget) -> dict[str, Any]:
         if type(value) is not cls:
             raise _bad(cls.__name__, value)
-        return {name: _named(inner.pack, name, getattr(value, name), budget) for name, inner in inners.items()}
+        return {
+            name: _named(inner.pack, name, getattr(value, name), budget)
+            for name, inner in inners.items()
+            if name in usual or getattr(value, name) != omitted[name]
+        }
 
     def unpack(value: Any, budget: Budget) -> Any:
         if type(value) is not dict:
             raise _bad("map", value)
-        if value.keys() != inners.keys() and not (budget.other_version and value.keys() >= required):
-            wrong = sorted(str(key)[:40] for key in value.keys() ^ inners.keys())
+        if not (usual <= value.keys() <= inners.keys() or (budget.other_version and value.keys() >= required)):
+            wrong = sorted(str(key)[:40] for key in (value.keys() ^ usual) - omitted.keys())
             raise WireError("bad-field", f"{cls.__name__} has missing or unknown fields: {', '.join(wrong[:5])}")
         return cls(
             **{name: _named(inner.unpack, name, value[name], budget) for name, inner in inners.items() if name in value}
