@@ -212,7 +212,7 @@ class AllReduce:
         self.average[self._format.span(chunk)] = values
         self._digests[chunk] = digest(result)
         if self._format.rounds:
-            self._codes[chunk] = result
+            self._codes[chunk] = result.copy()  # a link is not read while too many of its messages are kept
         return not spoilt
 
     @cached_property

@@ -1,0 +1,1 @@
+"""What averaging between replicas costs, in time and in loss."""
