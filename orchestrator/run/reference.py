@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from typing import Protocol
 
 import torch
 
@@ -24,6 +25,7 @@ from sharding.config import DENSE, CodecConfig, ModelConfig, OptimizerConfig
 from sharding.model.loss import mean_cross_entropy
 from sharding.model.stage import Stage, whole_model
 from sharding.optimizers.builder import build_whole_optimizer, set_learning_rate
+from sharding.optimizers.master_weights import MasterWeights
 from sharding.plan.codec_steps import CodecSteps, Coding
 from sharding.plan.lr_schedule import learning_rate
 from sharding.plan.partition import partition
@@ -93,39 +95,99 @@ def train_whole_model(
     steps: those that calibrate or check the codecs in the model.
     expect: gets the labels of each microbatch before its forward pass, and how it crosses the boundaries.
     """
-    first, updates = resumed or (0, build_whole_optimizer(dict(whole.named_parameters()), optimizer))
+    first, updates = resumed or (0, None)
     steps = steps or CodecSteps()
+    learner = _WholeModel(whole, optimizer, updates, begin_step, expect)
+    train_steps(learner, optimizer, train, tokens, on_step, steps, first)
+
+
+class Learner(Protocol):
+    """What `train_steps` trains."""
+
+    def begin_step(self, step: int) -> range:
+        """Prepare a step. Return the steps whose validations take place before it: those of a round that it begins."""
+
+    def logits(self, inputs: torch.Tensor, labels: torch.Tensor, coding: Coding, index: int | None) -> torch.Tensor:
+        """Run the forward pass of a training microbatch of the step, or with the index None of a held-out one."""
+
+    def update(self, lr: float | None) -> float:
+        """End the step, with None one that calibrates. Return the norm of the gradient."""
+
+
+class _WholeModel:
+    """One copy of the model, which gets the gradients of all microbatches."""
+
+    def __init__(
+        self,
+        whole: Stage,
+        optimizer: OptimizerConfig,
+        updates: torch.optim.Optimizer | None,
+        begin_step: Callable[[int], None],
+        expect: Callable[[torch.Tensor, Coding], None],
+    ) -> None:
+        self._whole, self._begin_step, self._expect = whole, begin_step, expect
+        self._masters = MasterWeights(whole.named_parameters())
+        self._updates = updates or build_whole_optimizer(self._masters.by_name, optimizer)
+        self._clip = optimizer.max_grad_norm or float("inf")
+
+    def begin_step(self, step: int) -> range:
+        self._begin_step(step)
+        return range(step, step + 1)
+
+    def logits(self, inputs: torch.Tensor, labels: torch.Tensor, coding: Coding, index: int | None) -> torch.Tensor:
+        self._expect(labels, coding)
+        logits: torch.Tensor = self._whole(inputs)
+        return logits
+
+    def update(self, lr: float | None) -> float:
+        norm = 0.0
+        if lr is not None:
+            norm = float(torch.nn.utils.clip_grad_norm_(self._masters.by_name.values(), self._clip, foreach=False))
+            set_learning_rate(self._updates, lr)
+            self._updates.step()
+            self._masters.publish()
+        self._updates.zero_grad()
+        return norm
+
+
+def train_steps(
+    learner: Learner,
+    optimizer: OptimizerConfig,
+    train: TrainConfig,
+    tokens: TokenSource,
+    on_step: Callable[[ReferenceStep], None],
+    steps: CodecSteps,
+    first: int = 0,
+) -> None:
+    """Give a learner the microbatches of each step from `first` on, and call `on_step` after each and at the end."""
     samples, last = StepSamples(tokens, train, steps), steps.total(train.steps)
 
     def losses(step: int, purpose: Purpose, count: int) -> Iterator[torch.Tensor]:
+        trains = purpose is Purpose.TRAIN
         for index in range(count):
             sample = samples.sample(step, index, purpose)
             inputs, labels = (torch.from_numpy(ids).long() for ids in (plain_ids(sample[:, :-1]), sample[:, 1:]))
-            expect(labels, steps.coding(step, -1 if purpose is Purpose.TRAIN else index))
-            yield mean_cross_entropy(whole(inputs), labels) * samples.scale(step, purpose)
+            coding = steps.coding(step, -1 if trains else index)
+            logits = learner.logits(inputs, labels, coding, index if trains else None)
+            yield mean_cross_entropy(logits, labels) * samples.scale(step, purpose)
 
     for step in range(first, last + 1):
         began = time.perf_counter()
-        begin_step(step)
-        closing, every, half = step == last, train.validate_every, train.validation_microbatches
+        closing, half = step == last, train.validation_microbatches
+        validates = any(steps.validates(one, train.validate_every, closing=closing) for one in learner.begin_step(step))
         with torch.no_grad():
-            count = steps.validations(step, every, half, closing=closing)
+            count = 2 * steps.compared if steps.checks(step) else half * validates
             held_out = [one.item() for one in losses(step, Purpose.VALIDATE, count)]
         coded, dense = sum(held_out[:half]) / half, sum(held_out[half:]) / half
-        validation = coded if steps.validates(step, every, closing=closing) else None
         check = codec_checked(step, coded, dense, steps.advice) if steps.checks(step) else None
-        loss, norm, lr = None, None, 0.0
+        loss, norm, lr = None, None, None
         if not closing:
-            loss, norm = _accumulate(losses(step, Purpose.TRAIN, train.num_microbatches), train.num_microbatches), 0.0
-            if not steps.calibrates(step):
-                clip = optimizer.max_grad_norm if optimizer.max_grad_norm > 0 else float("inf")
-                norm = float(torch.nn.utils.clip_grad_norm_(whole.parameters(), clip, foreach=False))
-                lr = learning_rate(optimizer, steps.updates_before(step), train.steps)
-                set_learning_rate(updates, lr)
-                updates.step()
-            updates.zero_grad()
+            loss = _accumulate(losses(step, Purpose.TRAIN, train.num_microbatches), train.num_microbatches)
+            lr = None if steps.calibrates(step) else learning_rate(optimizer, steps.updates_before(step), train.steps)
+            norm = learner.update(lr)
         count = 0 if closing else train.num_microbatches * train.microbatch_size * train.seq_len
-        on_step(ReferenceStep(step, loss, norm, lr, count, time.perf_counter() - began, validation, check))
+        seconds = time.perf_counter() - began
+        on_step(ReferenceStep(step, loss, norm, lr or 0.0, count, seconds, coded if validates else None, check))
 
 
 def _accumulate(losses: Iterator[torch.Tensor], count: int) -> float:

@@ -10,13 +10,14 @@ the ranks that keep it as soon as it is computed, so no rank ever has the gradie
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
 from sharding.engine.rank_parts import RankParts
+from sharding.optimizers.reproducible import chunks
 from sharding.parallel.local_ranks import LocalRanks
 from sharding.parallel.slices import ParameterSlice
 
@@ -64,6 +65,21 @@ class Accumulator:
         """
         return self._exported.all_gather(average)
 
-    def clear(self) -> None:
-        """Set the sum to zero."""
-        self._sum.zero_()
+    @property
+    def parts(self) -> RankParts:
+        """How the vector of whole parameters is divided among the ranks."""
+        return self._exported
+
+    def norm(self, part: Tensor) -> float:
+        """Return the norm of the vector of which `part` is this rank's part. A collective call."""
+        squares = torch.zeros((), dtype=torch.float64, device=part.device)
+        for (chunk,) in chunks(part):
+            squares += torch.linalg.vector_norm(chunk).double().square()
+        if self._ranks.world_size > 1:
+            dist.all_reduce(squares)
+        return float(squares.sqrt())
+
+    def clear(self, names: Iterable[str] | None = None) -> None:
+        """Set the sum to zero: that of these parameters, or all of it."""
+        for place in [slice(None)] if names is None else (self._held.common(name)[0] for name in names):
+            self._sum[place].zero_()

@@ -8,6 +8,8 @@ several microbatches in flight; gradients would be wrong, in part without an err
 2. At a commit, one backward pass of zeros makes the engine allocate gradients at an accumulation boundary.
 3. `safe_set_full_grad` writes the averaged gradients, and `engine.step()` updates the parameters.
 
+With local steps, `inner_step` does that with the replica's own gradient, and a commit is `apply_round`.
+
 Legend: B batch, T tokens, D hidden size.
 """
 
@@ -18,6 +20,7 @@ import math
 import warnings
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +34,7 @@ from sharding.config import DENSE, AveragingConfig, CodecConfig, ModelConfig, Op
 from sharding.engine import audit
 from sharding.engine.accumulator import Accumulator
 from sharding.engine.broadcast import from_first_rank
+from sharding.engine.common_state import CommonState
 from sharding.engine.host_stash import HostStash
 from sharding.engine.named_state import NamedState, SliceAddress, StateSlice
 from sharding.engine.process_group import import_deepspeed, join_group
@@ -47,6 +51,7 @@ from sharding.parallel.weight_gradients import WeightGradients
 from sharding.plan.codec_steps import CodecSteps, Coding
 from sharding.plan.lr_schedule import learning_rate
 from sharding.plan.partition import StageSpec, trained_parameters
+from sharding.plan.rounds import outer_rule, stage_clip_factor
 from sharding.zero.deepspeed_config import deepspeed_config
 from sharding.zero.disk_memory import keep_on_disk
 from sharding.zero.heap import trim_heap
@@ -167,6 +172,10 @@ class StageEngine:
         self._activations: dict[Key, Microbatch] = {}
         self._stash = HostStash(stage, self.device)
         self._counted: set[Key] = set()
+        self._stepped = 0
+        """So many of them have gone into inner steps."""
+        local_steps = spec.averaging.has_local_steps
+        self._common = CommonState(self._named, shapes, self._accumulator.parts, self.device) if local_steps else None
 
     def _tensor_weights(self) -> tuple[float, ...]:
         """Return the share of each tensor parallel rank: as configured, or by the measured speed of unlike GPUs."""
@@ -202,6 +211,8 @@ class StageEngine:
         KeyError without a `forward` that kept its activations.
         """
         microbatch, after = self._activations.pop(key), self._codecs.after.using(self.spec.codec_steps.coding(key[0]))
+        if not microbatch.y.requires_grad:  # an inner step has changed the weights since its forward pass
+            microbatch = replace(microbatch, y=self._engine.module(microbatch.x))
         with self.stopwatch.during(Activity.CODEC):
             g_BTD = after.decode_gradient(gradient, microbatch.y, microbatch.sent, microbatch.known)
         return self._differentiate(key, microbatch, g_BTD, gradient)
@@ -313,28 +324,33 @@ class StageEngine:
                 self._codecs.calibrate(sums, finish=not steps.calibrates(step + 1))
             self.discard()
             return
-        rate = learning_rate(self.spec.optimizer, steps.updates_before(step), self.spec.total_steps)
-        set_learning_rate(self._optimizer, rate)
+        flat = share_memory(average).to(self.device)
         with self.stopwatch.during(Activity.OPTIMIZER):
-            self._open_boundary()
-            self._set_gradients(share_memory(average).to(self.device), clip_factor)
-            trim_heap(self._trained_count)
-            self._engine.step()
-        self.discard()
+            self._update(flat, clip_factor, step)
+            self._learn(flat)
+        self._clear()
         trim_heap(self._trained_count)
 
-    def _set_gradients(self, average: Tensor, clip_factor: float) -> None:
-        for name, gradient in self._accumulator.all_gather(average):
-            if name in self._codecs:
-                self._codecs.take(name, gradient)
-            elif name in self._matrices:
-                self._matrices.take(name, gradient * clip_factor)
-            else:
-                self._set_gradient(name, gradient * clip_factor)
+    def _update(self, flat: Tensor, factor: float, step: int) -> None:
+        """Let the optimizer take a step with `factor` times a flat gradient, of which `flat` is this rank's part."""
+        updates = self.spec.codec_steps.updates_before(step)
+        set_learning_rate(self._optimizer, learning_rate(self.spec.optimizer, updates, self.spec.total_steps))
+        self._open_boundary()
+        for name in self._parameters:
+            take = self._matrices.take if name in self._matrices else self._set_gradient
+            take(name, self._accumulator.parts.whole(flat, name) * factor)
         for name, update in self._matrices.compute():
             self._set_gradient(name, update)
+        trim_heap(self._trained_count)
+        self._engine.step()
+
+    def _learn(self, average: Tensor) -> None:
+        """Give the codecs their sums, which follow the parameters in the flat gradient."""
+        for name in self._codecs.slices:
+            self._codecs.take(name, self._accumulator.parts.whole(average, name, self.device).to(self.device))
 
     def _set_gradient(self, name: str, whole: Tensor) -> None:
+        self._named.complete_moments(name, whole)
         self._utils.safe_set_full_grad(self._parameters[name], self._slices[name].of(whole).contiguous())
 
     def _open_boundary(self) -> None:
@@ -348,28 +364,92 @@ class StageEngine:
             self._engine.backward((y * 0.0).sum())
 
     def discard(self) -> None:
-        """Clear kept activations and accumulated gradients; the parameters stay."""
+        """Clear kept activations and accumulated gradients. A collective call.
+
+        After an inner step, return to the start weights, and forget the moments: that work is in them, too.
+        """
+        if self._common is not None and self._stepped:
+            self._common.restore()
+            self._named.forget_moments()
+        self._clear()
+
+    def _clear(self) -> None:
         self._activations.clear()
         self._counted.clear()
+        self._stepped = 0
         self._weights.clear()
         self._accumulator.clear()
         self._calibration = None
 
-    # The whole state by tensor name
+    # One round of local steps
 
-    def state_inventory(self) -> tuple[StateSlice, ...]:
+    def inner_step(self, step: int) -> float | None:
+        """Update this replica's weights with the mean gradient of what it has counted since its last inner step.
+
+        Returns the norm of that gradient before clipping; None if it has counted nothing. A collective call.
+        """
+        spec, fresh = self.spec, len(self._counted) - self._stepped
+        assert self._common is not None
+        if not fresh:
+            return None
+        self._weights.finish()
+        with self.stopwatch.during(Activity.OPTIMIZER):
+            self._activations = {key: replace(one, y=one.y.detach()) for key, one in self._activations.items()}
+            flat, scale = self._accumulator.export(), spec.num_microbatches / fresh
+            norm = self._accumulator.norm(flat) * scale
+            self._named.set_step_count(spec.codec_steps.updates_before(step))
+            self._update(flat, scale * stage_clip_factor(norm, spec.optimizer.max_grad_norm, spec.stage.stages), step)
+            self._accumulator.clear(self._parameters)  # the sums of the codecs are those of the whole round
+        self._stepped += fresh
+        return norm
+
+    def export_round(self, step: int, length: int) -> Array:
+        """Return what takes the place of `export_gradient` in the round of `length` steps that `step` begins.
+
+        That is (start weights - own weights) times this replica's share of the round's microbatches. What is counted
+        but in no inner step yet gets one first. More work and another export may follow. A collective call.
+        """
+        assert self._common is not None
+        self.inner_step(step + length - 1)
+        flat = self._accumulator.export().cpu()
+        self._common.write_difference(flat, len(self._counted) / (self.spec.num_microbatches * length))
+        array: Array = flat.numpy()
+        return array
+
+    def apply_round(self, average: Array, step: int, length: int, learn: bool = True) -> None:
+        """Take the outer step with this rank's part of the sum of the replicas' exports, then clear the round.
+
+        learn: whether the codecs learn from their sums. A microbatch that was computed twice has met other weights the
+            second time, so that the two sides of a boundary may have counted different messages.
+        """
+        assert self._common is not None
+        flat, updates = share_memory(average), self.spec.codec_steps.updates_before(step + length)
+        with self.stopwatch.during(Activity.OPTIMIZER):
+            self._common.step(flat, *outer_rule(self.spec.averaging, length), updates)
+            if learn:
+                self._learn(flat)
+        self._clear()
+        trim_heap(self._trained_count)
+
+    # The whole state by tensor name. It is the same on all replicas, so with local steps it has no inner moments,
+    # unless `moments` asks for those of this replica.
+
+    def state_inventory(self, *, moments: bool = False) -> tuple[StateSlice, ...]:
         """Return the slices that `named_state` yields, in its order, without values."""
-        return (*self._named.inventory(), *self._codecs.inventory())
+        trained = self._named.inventory() if self._common is None else self._common.inventory(moments=moments)
+        return (*trained, *self._codecs.inventory())
 
-    def named_state(self, names: Collection[str] | None = None) -> Iterator[tuple[StateSlice, Tensor]]:
+    def named_state(
+        self, names: Collection[str] | None = None, *, moments: bool = False
+    ) -> Iterator[tuple[StateSlice, Tensor]]:
         """Yield the state's tensors, all or those in `names`, one at a time, fp32 on the CPU. A collective call.
 
         They may share the engine's memory: do not write to them, and copy them before the next update.
         """
-        yield from self._named.export(names)
+        yield from self._named.export(names) if self._common is None else self._common.export(names, moments=moments)
         yield from (one for one in self._codecs.export() if names is None or one[0].name in names)
 
-    def load_named_state(self, tensors: Iterable[tuple[SliceAddress, Tensor]] | None) -> None:
+    def load_named_state(self, tensors: Iterable[tuple[SliceAddress, Tensor]] | None, *, moments: bool = False) -> None:
         """Replace the state by one from any layout, and `discard` the current step. A collective call.
 
         With several ranks, rank 0 passes the tensors in the order of `state_inventory`, and the others pass None. A
@@ -380,8 +460,16 @@ class StageEngine:
         """
         self.discard()
         if self.spec.local.world_size > 1:
-            tensors = from_first_rank(self.state_inventory(), tensors, self.device)
-        self._named.load(self._codecs.load(tensors or ()))
+            tensors = from_first_rank(self.state_inventory(moments=moments), tensors, self.device)
+        if self._common is None:
+            self._named.load(self._codecs.load(tensors or ()))
+        else:
+            self._common.load(self._codecs.load(tensors or ()), moments=moments)
+
+    @property
+    def checkpoint_state(self) -> CheckpointState:
+        """The state as checkpoints have it."""
+        return CheckpointState(self)
 
     # Device
 
@@ -405,8 +493,12 @@ class StageEngine:
         return dict(self._shapes)
 
     def full_parameters(self) -> Iterable[tuple[str, Tensor]]:
-        """Yield every trained parameter in fp32 (master weights), one at a time, by name. A collective call."""
-        return ((name, self._named.full_tensor(name)) for name in sorted(self._parameters))
+        """Yield every trained parameter in fp32 (master weights), one at a time, by name. A collective call.
+
+        With local steps, they are those with which the round began.
+        """
+        whole = self._named.full_tensor if self._common is None else self._common.weights
+        return ((name, whole(name)) for name in sorted(self._parameters))
 
     def parameter_hash(self) -> str:
         """Return a hash of all parameters in fp32. It does not depend on the layout."""
@@ -415,6 +507,18 @@ class StageEngine:
             digest.update(name.encode())
             digest.update(value.numpy().data)
         return digest.hexdigest()
+
+
+class CheckpointState:
+    """An engine's state with its inner moments, so that a run with one replica a stage resumes exactly.
+
+    Parts that several replicas write have the moments of each of them, which estimate the same.
+    """
+
+    def __init__(self, engine: StageEngine) -> None:
+        self.state_inventory = partial(engine.state_inventory, moments=True)
+        self.named_state = partial(engine.named_state, moments=True)
+        self.load_named_state = partial(engine.load_named_state, moments=True)
 
 
 def _device(device: str) -> str:

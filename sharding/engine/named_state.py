@@ -20,10 +20,12 @@ from sharding.config import OptimizerConfig
 from sharding.engine.zero_fragments import Fragment, find_fragments
 from sharding.optimizers.builder import state_kinds
 from sharding.optimizers.matrix_updates import MatrixUpdates
+from sharding.optimizers.outer import UNKNOWN, fill_unknown, second_moment_from
 from sharding.parallel.slices import ParameterSlice
 
 MODEL = "model"
 STEP = "step"
+SECOND_MOMENT = "exp_avg_sq"
 
 
 @dataclass(frozen=True)
@@ -85,6 +87,9 @@ class NamedState:
         self._inner = getattr(optimizer, "optimizer", optimizer)
         self._matrices = matrices or MatrixUpdates({}, 0.0)
         self._kinds = {name: state_kinds(config, name, one.shape) for name, one in slices.items()}
+        self._beta2 = config.beta2
+        self._unknown: set[str] = set()
+        """Parameters whose second moment has `UNKNOWN` elements."""
         self._fragments = find_fragments(parameters, optimizer)
         self._partitioned = any(
             fragment.count < math.prod(self._slices[name].shape) for name, fragment in self._fragments.items()
@@ -94,25 +99,25 @@ class NamedState:
             dist.all_reduce(flag)
             self._partitioned = bool(flag.item())
 
-    def inventory(self) -> tuple[StateSlice, ...]:
-        """Return the slices that `export` yields, in its order, without values."""
-        slices = []
-        for parameter, held in self._slices.items():
-            kinds = self._kinds[parameter]
+    def entries(self) -> Iterator[tuple[StateSlice, str, str]]:
+        """Yield each slice of the state with its kind and the name of its parameter."""
+        for name, held in self._slices.items():
+            kinds = self._kinds[name]
             for kind in (MODEL, *kinds, *((STEP,) if _counts_steps(kinds) else ())):
                 full = () if kind == STEP else held.shape
-                slices.append(StateSlice(tensor_name(kind, parameter), "float32", full, (0,) * len(full), full))
-        return tuple(slices)
+                yield StateSlice(tensor_name(kind, name), "float32", full, (0,) * len(full), full), kind, name
+
+    def inventory(self) -> tuple[StateSlice, ...]:
+        """Return the slices that `export` yields, in its order, without values."""
+        return tuple(one for one, _, _ in self.entries())
 
     def export(self, names: Collection[str] | None = None) -> Iterator[tuple[StateSlice, Tensor]]:
         """Yield the tensors in `names`, or all, one at a time, fp32 on the CPU. A collective call.
 
         The values may share the engine's memory: do not write to them, and copy them before the next update.
         """
-        kinds = {tensor_name(kind, name): (kind, name) for name in self._slices for kind in (MODEL, *self._kinds[name])}
-        for one in self.inventory():
+        for one, kind, name in self.entries():
             if names is None or one.name in names:
-                kind, name = kinds.get(one.name, (STEP, ""))
                 yield one, torch.tensor(self._step_count()) if kind == STEP else self.full_tensor(name, kind)
 
     def full_tensor(self, name: str, kind: str = MODEL) -> Tensor:
@@ -139,16 +144,17 @@ class NamedState:
         return whole.cpu()
 
     @torch.no_grad()
-    def load(self, tensors: Iterable[tuple[SliceAddress, Tensor]]) -> None:
+    def load(self, tensors: Iterable[tuple[SliceAddress, Tensor]], *, moments: bool = True) -> float | None:
         """Replace the state by `tensors`, in any order. Each is released before the next one is requested.
+
+        Without `moments`, they have parameters and step counts only. Returns the step count, if the state has one.
 
         Raises ValueError when a tensor is missing, unknown, duplicate or of another shape, and when step counts
         differ. The state is then partly replaced.
         """
-        missing = {one.name: one for one in self.inventory()}
-        kinds = {
-            tensor_name(kind, name): (kind, name) for name in self._slices for kind in (MODEL, *self._kinds[name], STEP)
-        }
+        missing = {one.name: one for one, kind, _ in self.entries() if moments or kind in (MODEL, STEP)}
+        kinds = {one.name: (kind, name) for one, kind, name in self.entries()}
+        self._unknown.clear()
         steps: set[float] = set()
         for given, values in tensors:
             expected = missing.pop(given.name, None)
@@ -167,9 +173,30 @@ class NamedState:
         if len(steps) > 1:
             raise ValueError(f"the optimizer's step counts differ: {', '.join(map(str, sorted(steps)))}.")
         for count in steps:
-            for name in self._fragments:
-                if _counts_steps(self._kinds[name]):
-                    self._optimizer_state(name)[STEP] = torch.tensor(count)
+            self.set_step_count(count)
+        return next(iter(steps), None)
+
+    def set_step_count(self, count: float) -> None:
+        """Set how many updates the optimizer has behind it."""
+        for name in self._fragments:
+            if _counts_steps(self._kinds[name]):
+                self._optimizer_state(name)[STEP] = torch.tensor(float(count))
+
+    @torch.no_grad()
+    def forget_moments(self) -> None:
+        """Set the optimizer's averages to zero, and its second moments to `UNKNOWN`."""
+        for one, kind, name in self.entries():
+            if kind not in (MODEL, STEP):
+                self._put(name, kind, torch.full(one.shape, UNKNOWN if kind == SECOND_MOMENT else 0.0))
+
+    @torch.no_grad()
+    def complete_moments(self, name: str, gradient: Tensor) -> None:
+        """Estimate what is `UNKNOWN` of a second moment. Call it with the whole gradient before each update."""
+        if name in self._unknown and (fragment := self._fragments.get(name)) is not None:
+            state = self._optimizer_state(name)
+            estimate = self._slices[name].of(second_moment_from(gradient, self._beta2, float(state[STEP])))
+            fill_unknown(fragment.of_master(state[SECOND_MOMENT]), fragment.of_parameter(estimate))
+        self._unknown.discard(name)
 
     @torch.no_grad()
     def load_parameters(self, value: Callable[[str, tuple[int, ...]], Tensor]) -> None:
@@ -197,6 +224,8 @@ class NamedState:
         if kind != MODEL and name in self._matrices:
             self._matrices.set_momentum(name, values)
             return
+        if kind == SECOND_MOMENT and values.signbit().any():
+            self._unknown.add(name)
         fragment, values = self._fragments.get(name), self._slices[name].of(values)
         if fragment is not None:
             target = fragment.master if kind == MODEL else self._optimizer_state(name)[kind]

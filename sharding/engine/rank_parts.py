@@ -64,16 +64,22 @@ class RankParts:
 
     def all_gather(self, part: Tensor) -> Iterator[tuple[str, Tensor]]:
         """Yield each parameter in full, given this rank's part of the vector. A collective call."""
-        for name, shape in self._shapes.items():
-            if self._world_size == 1:
-                yield name, part[self.common(name)[0]].view(shape)
-                continue
-            full = torch.empty(math.prod(shape), dtype=part.dtype, device=part.device)
-            for rank in range(self._world_size):
-                of_part, of_parameter = self.common(name, rank)
-                piece = full[of_parameter]
-                if len(piece):
-                    if rank == self._rank:
-                        piece.copy_(part[of_part])
-                    dist.broadcast(piece, group=self._processes, group_src=rank)
-            yield name, full.view(shape)
+        return ((name, self.whole(part, name)) for name in self._shapes)
+
+    def whole(self, part: Tensor, name: str, device: str | None = None) -> Tensor:
+        """Return one parameter in full; with one rank, a view of `part`. A collective call.
+
+        device: that several ranks send from, and that has their result; by default that of `part`.
+        """
+        shape = self._shapes[name]
+        if self._world_size == 1:
+            return part[self.common(name)[0]].view(shape)
+        full = torch.empty(math.prod(shape), dtype=part.dtype, device=device or part.device)
+        for rank in range(self._world_size):
+            of_part, of_parameter = self.common(name, rank)
+            piece = full[of_parameter]
+            if len(piece):
+                if rank == self._rank:
+                    piece.copy_(part[of_part])
+                dist.broadcast(piece, group=self._processes, group_src=rank)
+        return full.view(shape)

@@ -62,11 +62,11 @@ class ReproducibleOptimizer(torch.optim.Optimizer):
                     if kind not in state:
                         state[kind] = self.allocate(parameter)
                 factors = rule.factors(group, state)
-                for values in _chunks(parameter, parameter.grad, *(state[kind] for kind in rule.kinds)):
+                for values in chunks(parameter, parameter.grad, *(state[kind] for kind in rule.kinds)):
                     rule.update(*values, *factors)
 
 
-def _chunks(*tensors: Tensor) -> Iterator[list[Tensor]]:
+def chunks(*tensors: Tensor) -> Iterator[list[Tensor]]:
     """Yield views of the same elements of all tensors."""
     flat = [tensor.view(-1) for tensor in tensors]
     size = CHUNK.get(flat[0].device.type, CHUNK["cuda"])

@@ -47,6 +47,11 @@ def describe(error: Exception) -> str:
     return str(error) or type(error).__name__
 
 
+def checkpoint_state(engine: Any) -> Any:
+    """Return what reads and writes an engine's state as checkpoints have it: itself, unless it has more for them."""
+    return getattr(engine, "checkpoint_state", engine)
+
+
 class PartSaver:
     """Writes each part in its own thread. The engine's lock is never held while the store works.
 
@@ -56,7 +61,7 @@ class PartSaver:
     """
 
     def __init__(self, engine: Any, lock: threading.Lock) -> None:
-        self._engine, self._lock = engine, lock
+        self._engine, self._lock = checkpoint_state(engine), lock
         self._tensors: dict[Key, LiveTensors] = {}
         """Parts that are being written."""
         self._results: dict[Key, bytes | CheckpointError] = {}
@@ -89,6 +94,12 @@ class PartSaver:
             self._finish(key, tensors, result)
 
         threading.Thread(target=work, name="checkpoint", daemon=True).start()
+
+    def contribute(self, part: int, parts: int) -> None:
+        """Take part, on a rank that does not write, while the ranks put the tensors of a part together."""
+        names = {piece.name for piece in part_of(self._engine.state_inventory(), part, parts)}
+        for _ in self._engine.named_state(names):
+            pass
 
     def _drive(self, key: Key, tensors: LiveTensors, steps: Generator[bool, None, PartReceipt]) -> PartReceipt:
         while self._tensors.get(key) is tensors:
@@ -128,7 +139,7 @@ def finalize_parts(engine: Any, place: Place, stage: int, receipts: Sequence[byt
     """Complete a stage whose parts are all written; return its receipt. Raises CheckpointError."""
     url, timeline, commit = place
     parts = [PartReceipt.from_json(json.loads(one)) for one in receipts]
-    inventory = engine.state_inventory()
+    inventory = checkpoint_state(engine).state_inventory()
     return encode(finalize_stage(Store.open(url, PATIENT), CheckpointId(timeline, commit), stage, parts, inventory))
 
 
@@ -143,6 +154,7 @@ def load_checkpoint(engine: Any, place: Place, stage: int, stages: int, *, reads
         reads: whether this rank reads the files; the other ranks get the tensors from it.
     """
     url, timeline, commit = place
+    engine = checkpoint_state(engine)
 
     def tensors() -> Iterator[tuple[Any, Any]]:
         """Fail inside the iterator, where the engine passes an error on to the other ranks."""

@@ -87,3 +87,11 @@ def test_two_ranks_take_the_state_and_the_average_of_one_and_get_equal_bits(
     zero: int, donated: str, both: list[dict[str, Any]]
 ) -> None:
     assert [rank["received"][zero] for rank in both] == [donated, ""]
+
+
+@pytest.mark.parametrize("case", [0, 1], ids=["zero-3", "tensor-parallel"])
+def test_local_steps_of_two_ranks_equal_the_reference(case: int, both: list[dict[str, Any]]) -> None:
+    found = both[0]["local steps"][case]
+    assert found["error"] < 1e-5
+    assert [len(hashes) for hashes in found["hashes"]] == [1, 1]
+    assert found["hashes"] == both[1]["local steps"][case]["hashes"]

@@ -20,6 +20,7 @@ from tests.sharding.support.engines import TINY
 from tests.sharding.support.moves import Place, read, receive, write
 from tests.sharding.support.pipeline import STEPS, Pipeline, optimizer, reference
 from tests.sharding.support.ranks import end_rank
+from tests.sharding.support.replicas import Replicas, inner
 
 CROSSED = ((0, 3), (1, 2), (2, 0), (3, 1))
 
@@ -49,6 +50,15 @@ def updated(zero: int, place: Place) -> list[float]:
     return [float(value) for name, whole in engine.full_parameters() if "norm" in name for value in whole]
 
 
+def local_steps(replicas: Replicas) -> dict[str, Any]:
+    """Train two replicas a stage and compare them with the reference; then let one load the other's state."""
+    error = replicas.train().error()
+    for a, b in (stage.values() for stage in replicas.stages):
+        state = [(one, values.clone()) for one, values in a.named_state()]
+        b.load_named_state(None if replicas.rank else state)
+    return {"error": error, "hashes": replicas.hashes()}
+
+
 def main(rank: int, world_size: int, meeting: str, folder: Path) -> None:
     """Run everything and print the results."""
     place = Place(rank, LocalConfig(data_parallel=world_size, device="cpu"), meeting)
@@ -61,6 +71,10 @@ def main(rank: int, world_size: int, meeting: str, folder: Path) -> None:
     out["two to two"] = [read(zero, zero, "fp32", "adamw", place, folder / "two-adamw") for zero in range(4)]
     out["one to two"] = [read(*pair, "bf16", "adamw", place, folder / "one-bf16") for pair in CROSSED]
     out["received"] = [receive(zero, place, folder / "donated") for zero in range(4)]
+    out["local steps"] = [
+        local_steps(Replicas(inner("adamw"), place=place, zero_stage=3)),
+        local_steps(Replicas(inner("muon"), place=place, data_parallel=1, tensor_parallel=2)),
+    ]
     end_rank(out)
 
 

@@ -1,0 +1,218 @@
+"""Local steps in one process with plain torch: every replica of every stage, and the route of each microbatch."""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+from torch.nn.utils import get_total_norm, parameters_to_vector
+
+from sharding.codecs.base import Known
+from sharding.codecs.boundary import build_boundaries
+from sharding.codecs.whole_model import Crossing
+from sharding.config import AveragingConfig, CodecConfig, ModelConfig, OptimizerConfig
+from sharding.model.stage import Stage, build_stage
+from sharding.optimizers.builder import build_whole_optimizer, set_learning_rate, state_kinds
+from sharding.optimizers.master_weights import MasterWeights
+from sharding.optimizers.outer import outer_step, second_moment_from
+from sharding.plan.codec_steps import CodecSteps, Coding
+from sharding.plan.partition import StageSpec
+from sharding.plan.rounds import Rounds, outer_rule, stage_clip_factor
+
+Route = tuple[str, ...]
+"""The replica of each stage that counts a microbatch."""
+
+
+@dataclass(frozen=True)
+class RoundRoutes:
+    """Who has computed what in one round."""
+
+    first: int
+    """The step that begins it."""
+    routes: Sequence[Sequence[Route]]
+    """Of each microbatch of each of its steps."""
+
+    @property
+    def steps(self) -> range:
+        """The steps of the round."""
+        return range(self.first, self.first + len(self.routes))
+
+
+def regular_routes(rounds: Rounds, stages: int, replicas: int, microbatches: int) -> Iterator[RoundRoutes]:
+    """Yield rounds in which the microbatches of the run go to the replicas in turn, to the same one in every stage."""
+    for steps in rounds.starting_at(0):
+        numbers = (range(step * microbatches, (step + 1) * microbatches) for step in steps)
+        yield RoundRoutes(steps.start, [[(str(one % replicas),) * stages for one in step] for step in numbers])
+
+
+class _Replica:
+    """A copy of a stage with its inner optimizer. Frozen weights are shared."""
+
+    def __init__(self, stage: Stage, optimizer: OptimizerConfig, weights: Tensor) -> None:
+        self.stage = copy.deepcopy(stage, {id(one): one for one in stage.parameters() if not one.requires_grad})
+        self._config, self._masters = optimizer, MasterWeights(self.stage.named_parameters())
+        self._parameters = list(self._masters.by_name.values())
+        self._updates = build_whole_optimizer(self._masters.by_name, optimizer)
+        self.load(weights)
+
+    @torch.no_grad()
+    def load(self, weights: Tensor) -> None:
+        for one, values in zip(self._parameters, weights.split([p.numel() for p in self._parameters]), strict=True):
+            one.copy_(values.view_as(one))
+        self._masters.publish()
+
+    @torch.no_grad()
+    def weights(self) -> Tensor:
+        return parameters_to_vector(self._parameters)
+
+    def inner_step(self, lr: float, count: int, scale: float, stages: int) -> float:
+        """Update with `scale` times the gradient, after `count` updates of the run. Return its norm."""
+        gradients = [one.grad for one in self._parameters if one.grad is not None]
+        norm = float(get_total_norm(gradients)) * scale
+        factor = scale * stage_clip_factor(norm, self._config.max_grad_norm, stages)
+        for name, one in self._masters.by_name.items():
+            assert one.grad is not None
+            one.grad *= factor
+            if "exp_avg_sq" in state_kinds(self._config, name, one.shape):
+                state = self._updates.state[one]
+                if not state:
+                    state["exp_avg_sq"] = second_moment_from(one.grad, self._config.beta2, count)
+                state["step"] = count
+        set_learning_rate(self._updates, lr)
+        self._updates.step()
+        self._masters.publish()
+        self.drop_gradients()
+        return norm
+
+    def drop_gradients(self) -> None:
+        self._updates.zero_grad()
+
+
+class _ReplicatedStage:
+    """The replicas of a stage by name, and what they have in common. A new name is a replica that has joined."""
+
+    def __init__(self, stage: Stage, optimizer: OptimizerConfig) -> None:
+        self._stage, self._optimizer = stage, optimizer
+        trained = {name: one.detach() for name, one in stage.named_parameters() if one.requires_grad}
+        self.shapes = {name: tuple(one.shape) for name, one in trained.items()}
+        self.start = parameters_to_vector(trained.values()).float()
+        self.velocity = torch.zeros_like(self.start)
+        self.replicas: dict[str, _Replica] = {}
+
+    def replica(self, name: str) -> _Replica:
+        if name not in self.replicas:
+            self.replicas[name] = _Replica(self._stage, self._optimizer, self.start)
+        return self.replicas[name]
+
+
+class ReplicatedModel:
+    """A `Learner` that takes local steps along given routes.
+
+    Args:
+        model: needs a vocabulary size.
+        stages: of the pipeline.
+        optimizer: of the inner steps.
+        averaging: of the outer steps.
+        rounds: all rounds of the run, in order. Those of a calibration may be left out.
+        seed: of the initial values.
+        codec: between the stages.
+        steps: those that calibrate it.
+    """
+
+    def __init__(
+        self,
+        model: ModelConfig,
+        stages: Sequence[StageSpec],
+        optimizer: OptimizerConfig,
+        averaging: AveragingConfig,
+        rounds: Iterable[RoundRoutes],
+        seed: int,
+        codec: CodecConfig,
+        steps: CodecSteps,
+        *,
+        activation_checkpointing: bool = False,
+    ) -> None:
+        self._averaging, self._codec_steps, self._rounds = averaging, steps, iter(rounds)
+        modules = [build_stage(model, stage, seed) for stage in stages]
+        for module in modules:
+            module.activation_checkpointing = activation_checkpointing
+        self._stages = [_ReplicatedStage(module, optimizer) for module in modules]
+        self._crossings = [Crossing(boundary) for boundary in build_boundaries(codec, model, len(stages))]
+        self._round, self._step = next(self._rounds), 0
+
+    def begin_step(self, step: int) -> range:
+        """Return the steps of the round that the step begins: only then do the replicas have the same weights."""
+        self._step = step
+        while step >= self._round.steps.stop and (later := next(self._rounds, None)):
+            self._round = later
+        if step not in self._round.steps:
+            return range(step, step + 1)
+        return self._round.steps if step == self._round.first else range(0)
+
+    def logits(self, inputs: Tensor, labels: Tensor, coding: Coding, index: int | None) -> Tensor:
+        """Run a microbatch along its route."""
+        trains = index is not None and not self._codec_steps.calibrates(self._step)
+        route = self._routes[index or 0] if trains else self._round.routes[0][0]
+        x, known = inputs, Known.of(labels)
+        for stage, name, crossing in zip(self._stages, route, (*self._crossings, None), strict=True):
+            x = stage.replica(name).stage(x)
+            if crossing is not None:
+                crossing.coding = coding
+                x = crossing(x, known)
+        return x
+
+    @property
+    def _routes(self) -> Sequence[Route]:
+        return self._round.routes[self._step - self._round.first]
+
+    def update(self, lr: float | None) -> float:
+        """Take the inner steps, and the outer one at the end of a round. Return a norm over the stages' mean norms."""
+        if lr is None:
+            self._end_calibrating_step()
+            return 0.0
+        count, squares = self._codec_steps.updates_before(self._step), 0.0
+        for number, stage in enumerate(self._stages):
+            for name, counted in Counter(route[number] for route in self._routes).items():
+                scale = len(self._routes) / counted
+                squares += stage.replica(name).inner_step(lr, count, scale, len(self._stages)) ** 2 / scale
+        if self._step == self._round.steps[-1]:
+            self._end_round()
+        return math.sqrt(squares)
+
+    def _end_calibrating_step(self) -> None:
+        for stage in self._stages:
+            for replica in stage.replicas.values():
+                replica.drop_gradients()
+        for crossing in self._crossings:
+            if crossing.boundary.calibration is not None and not self._codec_steps.calibrates(self._step + 1):
+                crossing.boundary.calibration.finish()
+
+    def _end_round(self) -> None:
+        routes = [route for step in self._round.routes for route in step]
+        lr, momentum = outer_rule(self._averaging, len(self._round.steps))
+        for number, stage in enumerate(self._stages):
+            counted = sorted(Counter(route[number] for route in routes).items())
+            shares = [(stage.start - stage.replica(name).weights()) * (count / len(routes)) for name, count in counted]
+            outer_step(stage.start, stage.velocity, self._sum(shares, stage), lr, momentum)
+            for replica in stage.replicas.values():
+                replica.load(stage.start)
+        for crossing in self._crossings:
+            crossing.finish_step()
+
+    def weights(self) -> dict[str, Tensor]:
+        """Return the trained parameters after the last round."""
+        return {
+            name: values.view(shape)
+            for stage in self._stages
+            for (name, shape), values in zip(
+                stage.shapes.items(), stage.start.split([*map(math.prod, stage.shapes.values())]), strict=True
+            )
+        }
+
+    def _sum(self, shares: Sequence[Tensor], stage: _ReplicatedStage) -> Tensor:
+        return sum(shares[1:], shares[0])

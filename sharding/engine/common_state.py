@@ -1,0 +1,116 @@
+"""What the replicas of a stage have in common while they take local steps: start weights and outer momentum.
+
+Both are fp32 in the host's memory, and divided among the local ranks as the flat gradient is. Hashes, snapshots and
+joiners get them in the place of the weights and moments that the engine trains, also in the middle of a round.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import replace
+
+import torch
+from torch import Tensor
+
+from sharding.engine.named_state import MODEL, STEP, NamedState, SliceAddress, StateSlice, tensor_name
+from sharding.engine.rank_parts import RankParts
+from sharding.optimizers.outer import outer_step
+
+OUTER_MOMENTUM = "outer_momentum"
+
+
+class CommonState:
+    """With several ranks, all of them must make the same calls.
+
+    Args:
+        own: the weights and the inner optimizer's state of this replica. It begins without moments.
+        shapes: of the trained parameters, with which the flat gradient begins.
+        parts: of the flat gradient.
+        device: that the ranks send from.
+    """
+
+    def __init__(self, own: NamedState, shapes: Mapping[str, tuple[int, ...]], parts: RankParts, device: str) -> None:
+        self._own, self._shapes, self._parts, self._device = own, dict(shapes), parts, device
+        length = sum(here.stop - here.start for here, _ in map(parts.common, shapes))
+        self._start, self._velocity = torch.empty(length), torch.zeros(length)
+        self._updates = 0.0
+        """Of the run, before this round: the optimizer's step count in a state, whoever writes it."""
+        self._take_own_weights()
+        own.forget_moments()
+
+    def write_difference(self, flat: Tensor, share: float) -> None:
+        """Write `share` times (start weights - own weights) into this rank's part of a flat gradient, on the CPU."""
+        for name in self._shapes:
+            here, there = self._parts.common(name)
+            torch.sub(self._start[here], self._own.full_tensor(name).reshape(-1)[there], out=flat[here]).mul_(share)
+
+    def step(self, average: Tensor, lr: float, momentum: float, updates: int) -> None:
+        """Take the outer step with this rank's part of the average; the run then has had so many `updates`."""
+        outer_step(self._start, self._velocity, average[: len(self._start)], lr, momentum)
+        self._updates = float(updates)
+        self.restore()
+
+    def restore(self) -> None:
+        """Give the replica the start weights."""
+        self._own.load_parameters(lambda name, _: self.weights(name))
+
+    def weights(self, name: str) -> Tensor:
+        """Return the start weights of a parameter, on the CPU. Do not write to them."""
+        return self._whole(self._start, name)
+
+    def _whole(self, part: Tensor, name: str) -> Tensor:
+        return self._parts.whole(part, name, self._device).cpu()
+
+    def _take_own_weights(self) -> None:
+        for name in self._shapes:
+            self._keep(self._start, name, self._own.full_tensor(name))
+
+    def _keep(self, part: Tensor, name: str, whole: Tensor) -> None:
+        here, there = self._parts.common(name)
+        part[here] = whole.reshape(-1)[there]
+
+    # By tensor name, as in `NamedState`. With `moments`, those of this replica's inner optimizer are a part of it.
+
+    def _entries(self, moments: bool) -> Iterator[tuple[StateSlice, str, str]]:
+        for one, kind, name in self._own.entries():
+            if moments or kind in (MODEL, STEP):
+                yield one, kind, name
+            if kind == MODEL:
+                yield replace(one, name=tensor_name(OUTER_MOMENTUM, name)), OUTER_MOMENTUM, name
+
+    def inventory(self, *, moments: bool) -> tuple[StateSlice, ...]:
+        """Return the slices that `export` yields, in its order, without values."""
+        return tuple(one for one, _, _ in self._entries(moments))
+
+    def export(self, names: Collection[str] | None, *, moments: bool) -> Iterator[tuple[StateSlice, Tensor]]:
+        """Yield the tensors in `names`, or all. Do not write to them, and copy them before they change."""
+        parts = {MODEL: self._start, OUTER_MOMENTUM: self._velocity}
+        for one, kind, name in self._entries(moments):
+            if names is not None and one.name not in names:
+                continue
+            if kind in parts:
+                yield one, self._whole(parts[kind], name)
+            else:
+                yield one, torch.tensor(self._updates) if kind == STEP else self._own.full_tensor(name, kind)
+
+    def load(self, tensors: Iterable[tuple[SliceAddress, Tensor]], *, moments: bool) -> None:
+        """Replace the state, and the replica's own by it. Raises ValueError like `NamedState.load`."""
+        missing = {tensor_name(OUTER_MOMENTUM, name): name for name in self._shapes}
+
+        def others() -> Iterator[tuple[SliceAddress, Tensor]]:
+            for address, values in tensors:
+                name = missing.pop(address.name, None)
+                if name is None:
+                    yield address, values
+                elif tuple(values.shape) != self._shapes[name]:
+                    raise ValueError(f"tensor {address.name!r} has shape {tuple(values.shape)}, which does not fit.")
+                else:
+                    self._keep(self._velocity, name, values)
+
+        count = self._own.load(others(), moments=moments)
+        if missing:
+            raise ValueError(f"the state lacks {len(missing)} tensors, the first is {next(iter(missing))!r}.")
+        if not moments or count == 0:  # the zeros of an optimizer that is new in this run are no moments either
+            self._own.forget_moments()
+        self._updates = count or 0.0
+        self._take_own_weights()
