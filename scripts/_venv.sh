@@ -4,7 +4,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 unset PYTHONDONTWRITEBYTECODE # otherwise every process of a run compiles its imports again
 
 ensure_venv() { # ensure_venv EXTRA
-    local python="${PYTHON:-python3}" stamp wanted
+    local python="${PYTHON:-python3}" stamp wanted build
     if ! "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))'; then
         echo "Tessera needs Python 3.11 or newer; set PYTHON to one (this is $("$python" --version 2>&1))." >&2
         exit 1
@@ -12,6 +12,10 @@ ensure_venv() { # ensure_venv EXTRA
     [ -x .venv/bin/python ] || "$python" -m venv .venv
     wanted="$(cat pyproject.toml scripts/constraints.txt | cksum) $1"
     stamp=".venv/tessera-installed"
+    build="$(torch_build)"
+    if [ -n "$build" ] && ! grep -qxF "torch $build" "$stamp" 2>/dev/null && _install_torch "$build"; then
+        echo "torch $build" >>"$stamp"
+    fi
     if ! grep -qxF "$wanted" "$stamp" 2>/dev/null; then
         echo "Installing into .venv (a minute or more the first time) ..."
         _install --constraint scripts/constraints.txt --editable ".${1:+[$1]}"
@@ -22,17 +26,56 @@ ensure_venv() { # ensure_venv EXTRA
     export PATH="$PWD/.venv/bin:$PATH"
 }
 
-_install() { # with uv, which needs a quarter of pip's time, or else with pip
-    local pip=(.venv/bin/python -m pip --disable-pip-version-check) settings
-    if "${pip[@]}" install --quiet --no-compile uv; then
-        settings="$("${pip[@]}" config list)" # uv does not read them by itself
-        UV_DEFAULT_INDEX="${UV_DEFAULT_INDEX:-$(_setting index-url)}" \
-            UV_INDEX="${UV_INDEX:-$(_setting extra-index-url)}" UV_INDEX_STRATEGY=unsafe-best-match \
-            UV_FIND_LINKS="${UV_FIND_LINKS:-$(_setting find-links | tr ' ' ',')}" \
-            .venv/bin/uv pip install --quiet --python .venv "$@" && return
+torch_build() { # prints the CUDA build of torch that fits the driver and all cards; nothing without a card
+    local cards build
+    [ -z "${UV_TORCH_BACKEND:-}" ] || return 0 # the user has chosen
+    cards="$(PATH="$PATH:/usr/lib/wsl/lib" nvidia-smi --query-gpu=driver_version,compute_cap --format=csv,noheader \
+        2>/dev/null)" || return 0
+    # CUDA 13 needs driver 580 and capability 7.5. The build for 12.6 has older cards, but none from capability 10 on.
+    build="$(LC_ALL=C awk -F', *' '
+        $2 + 0 > 0 { driver = $1 + 0; if (!oldest || $2 + 0 < oldest) oldest = $2 + 0; if ($2 + 0 > newest) newest = $2 + 0 }
+        END {
+            if (!oldest) exit
+            if (driver >= 580 && oldest >= 7.5) print "cu130"
+            else if (driver >= 525 && oldest >= 5 && newest < 10) print "cu126"
+            else if (driver >= 570 && oldest >= 7.5) print "cu128"
+            else print "none"
+        }' <<<"$cards")"
+    if [ "$build" = none ]; then
+        echo "No build of torch fits these cards (driver, capability: ${cards//$'\n'/; })." \
+            "Install NVIDIA's driver 580 or newer, or train with local.device=cpu." >&2
+    else
+        echo "$build"
     fi
+}
+
+_install_torch() { # _install_torch BUILD; a torch that computes on the card stays
+    local same=(--constraint scripts/constraints.txt torch)
+    .venv/bin/python -c 'import torch; x = torch.ones(8, 8, device="cuda"); (x @ x).sum().item()' 2>/dev/null && return
+    echo "Installing torch for this GPU ($1, some gigabytes) ..."
+    _uv --torch-backend "$1" --reinstall-package torch "${same[@]}" && return
+    _pip --index-url "https://download.pytorch.org/whl/$1" --force-reinstall "${same[@]}" && return
+    echo "The build $1 of torch cannot be installed. \`tessera doctor\` says whether the default one works." >&2
+    return 1
+}
+
+_install() { # with uv, which needs a quarter of pip's time, or else with pip
+    _uv "$@" || _pip "$@"
+}
+
+_uv() {
+    local pip=(.venv/bin/python -m pip --disable-pip-version-check) settings
+    "${pip[@]}" install --quiet --no-compile uv || return
+    settings="$("${pip[@]}" config list)" # uv does not read them by itself
+    UV_DEFAULT_INDEX="${UV_DEFAULT_INDEX:-$(_setting index-url)}" \
+        UV_INDEX="${UV_INDEX:-$(_setting extra-index-url)}" UV_INDEX_STRATEGY=unsafe-best-match \
+        UV_FIND_LINKS="${UV_FIND_LINKS:-$(_setting find-links | tr ' ' ',')}" \
+        .venv/bin/uv pip install --quiet --python .venv "$@"
+}
+
+_pip() {
     echo "uv cannot install it. Trying pip ..." >&2
-    "${pip[@]}" install --quiet --no-compile "$@"
+    .venv/bin/python -m pip --disable-pip-version-check install --quiet --no-compile "$@"
 }
 
 _setting() { # the first value of one of pip's settings, which `pip config list` shows as section.name='value'

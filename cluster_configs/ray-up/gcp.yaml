@@ -35,9 +35,9 @@ available_node_types:
           type: PERSISTENT
           initializeParams:
             diskSizeGb: 200
-            # It has Docker and the NVIDIA driver. For the names of newer ones:
+            # It has Docker and the NVIDIA driver; torch needs 580 or newer. For the names of newer images:
             # gcloud compute images list --project deeplearning-platform-release --no-standard-images
-            sourceImage: projects/deeplearning-platform-release/global/images/family/common-cu128-ubuntu-2204-nvidia-570
+            sourceImage: projects/deeplearning-platform-release/global/images/family/common-cu129-ubuntu-2204-nvidia-580
   gpu:
     resources: {CPU: 4, GPU: 1}
     # One for each participant: layout.stages x layout.replicas. Workers that are added later do not join a run.
