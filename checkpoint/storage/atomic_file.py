@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import fcntl
 import os
 import tempfile
 from collections.abc import Iterator
@@ -46,11 +48,26 @@ def fsync_folder(folder: Path | str) -> None:
 def fsync_handle(handle: int, folder: Path | str) -> None:
     """Make an open file or folder durable, if the file system of `folder` can. Raises OSError for any other error."""
     try:
-        os.fsync(handle)
+        if not _full_fsync(handle):
+            os.fsync(handle)
     except OSError as error:
         if not is_unsupported(error):
             raise
         warn_unsupported("fsync", str(folder))
+
+
+def _full_fsync(handle: int) -> bool:
+    """Return whether macOS has emptied the disk's own cache, which its fsync does not. Network shares cannot."""
+    command = getattr(fcntl, "F_FULLFSYNC", None)
+    if command is None:
+        return False
+    try:
+        fcntl.fcntl(handle, command)
+    except OSError as error:
+        if is_unsupported(error) or error.errno == errno.ENOTTY:
+            return False
+        raise
+    return True
 
 
 def _set_mode(path: str, mode: int) -> None:

@@ -1,7 +1,8 @@
-"""Retries of failed store operations, with exponential backoff."""
+"""Retries of failed store operations, with exponential backoff and jitter."""
 
 from __future__ import annotations
 
+import random
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -16,15 +17,18 @@ class RetryPolicy:
     initial_wait_s: float = 0.2
     """Seconds to wait after the first failure."""
     max_wait_s: float = 5.0
-    """Maximum wait in seconds."""
+    """Maximum wait in seconds, before the jitter."""
     sleep: Callable[[float], None] = time.sleep
     """Replaced by tests."""
+    jitter: float = 0.25
+    """Each wait is longer or shorter by up to this share, so that all who failed together do not retry together."""
 
     def wait(self, failures: int) -> bool:
         """Wait after the given number of failures; return False, without waiting, when there is no attempt left."""
         if failures >= self.max_attempts:
             return False
-        self.sleep(min(self.max_wait_s, self.initial_wait_s * 2 ** (failures - 1)))
+        wait_s = min(self.max_wait_s, self.initial_wait_s * 2 ** (failures - 1))
+        self.sleep(wait_s * random.uniform(1 - self.jitter, 1 + self.jitter))
         return True
 
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -119,3 +121,19 @@ def test_a_disk_error_is_not_taken_for_a_missing_operation(tmp_path: Path, monke
     with pytest.raises(OSError, match="broken"), atomic_write(tmp_path / "file") as file:
         file.write(b"x")
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(("error", "calls"), [(0, ["full"]), (errno.ENOTSUP, ["full", "fsync"]), (errno.EIO, None)])
+def test_a_mac_empties_the_cache_of_its_disk(tmp_path, monkeypatch, error, calls):
+    made = []
+
+    def full(handle, command):
+        made.append("full" if command == 51 else command)
+        if error:
+            raise OSError(error, os.strerror(error))
+
+    monkeypatch.setattr(atomic_file, "fcntl", SimpleNamespace(F_FULLFSYNC=51, fcntl=full))
+    monkeypatch.setattr(atomic_file.os, "fsync", lambda handle: made.append("fsync"))
+    with pytest.raises(OSError, match="Input/output") if calls is None else contextlib.nullcontext():
+        fsync_folder(tmp_path)
+    assert made == (calls or ["full"])

@@ -63,7 +63,9 @@ def empty() -> None:
 
 def opened(fs: Moody, waits: list[float] | None = None, attempts: int = 5) -> Store:
     """Return a store that records its waits."""
-    return Store(fs, "/store", RetryPolicy(max_attempts=attempts, sleep=(waits if waits is not None else []).append))
+    return Store(
+        fs, "/store", RetryPolicy(max_attempts=attempts, jitter=0.0, sleep=(waits if waits is not None else []).append)
+    )
 
 
 DO = {
@@ -109,7 +111,7 @@ def test_permanent_errors_are_reported_without_retries(error: Exception) -> None
 
 def test_no_wait_exceeds_the_maximum() -> None:
     waits: list[float] = []
-    retry = RetryPolicy(max_attempts=9, sleep=waits.append)
+    retry = RetryPolicy(max_attempts=9, jitter=0.0, sleep=waits.append)
     assert [retry.wait(failures) for failures in range(1, 10)] == [True] * 8 + [False]
     assert waits == [0.2, 0.4, 0.8, 1.6, 3.2, 5.0, 5.0, 5.0]
     assert (RetryPolicy().max_attempts, RetryPolicy().initial_wait_s, RetryPolicy().max_wait_s) == (5, 0.2, 5.0)

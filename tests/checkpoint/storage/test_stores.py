@@ -66,4 +66,5 @@ def test_waits_double_up_to_the_last_attempt() -> None:
     waits: list[float] = []
     retry = RetryPolicy(max_attempts=6, initial_wait_s=1.0, max_wait_s=5.0, sleep=waits.append)
     assert [retry.wait(failures) for failures in range(1, 7)] == [True] * 5 + [False]
-    assert waits == [1.0, 2.0, 4.0, 5.0, 5.0]
+    assert waits == pytest.approx([1.0, 2.0, 4.0, 5.0, 5.0], rel=retry.jitter)
+    assert waits[-1] != waits[-2], "participants that fail together do not retry together"
