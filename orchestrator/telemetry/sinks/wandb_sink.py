@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import logging
 import math
 import os
 import queue
+import secrets
 import threading
 from collections.abc import Mapping
 from pathlib import Path
@@ -24,12 +26,15 @@ CLOSE_S = 10.0
 INIT_S = 20
 MAX_QUEUED_STEPS = 10_000
 """Steps beyond this are dropped; their number is logged at the end."""
+IDS = ".wandb-ids"
+"""Beside the folders of runs. It has wandb's id of the last training in each checkpoint folder."""
 
 
 class WandbSink:
     """Logs commits to wandb from a daemon thread behind a bounded queue. Its files go to `<folder>/wandb`.
 
-    Online mode takes the key from `wandb login` or WANDB_API_KEY, and never asks for it.
+    Online mode takes the key from `wandb login` or WANDB_API_KEY, and never asks for it. A run that resumes in its
+    checkpoint folder, or joins again, continues the curves.
     """
 
     def __init__(self, mode: str, project: str, run_id: str, folder: Path, config: Mapping[str, Any]) -> None:
@@ -37,6 +42,8 @@ class WandbSink:
             raise ValueError(f"telemetry.wandb={mode} must be one of {', '.join(MODES)}.")
         os.environ.setdefault("WANDB_ERROR_REPORTING", "false")  # its reports go to its makers, also when it is offline
         self._folder = folder
+        training = str(config.get("checkpoint", {}).get("url") or run_id).rstrip("/")
+        self._id_file = folder.parent / IDS / hashlib.sha256(training.encode()).hexdigest()[:32]
         self._arguments: dict[str, Any] = {
             "mode": mode,
             "project": project,
@@ -81,8 +88,11 @@ class WandbSink:
 
     def _work(self) -> None:
         try:
-            run = self._start()
+            first = self._next() if self._id_file.exists() else None
+            run = self._start(continues=first is not None and first["step"] > 0)
             run.define_metric("*", step_metric="step")  # after a rollback, steps repeat
+            if first is not None:
+                run.log(first)
             while (waiting := self._next()) is not None:
                 run.log(waiting)
             run.finish(exit_code=self._exit_code)
@@ -90,7 +100,7 @@ class WandbSink:
             log.warning("wandb is disabled: %s: %s", type(error).__name__, error)
             _remove_exit_hook()
 
-    def _start(self) -> Any:
+    def _start(self, *, continues: bool) -> Any:
         import wandb
 
         settings = wandb.Settings(
@@ -103,7 +113,14 @@ class WandbSink:
             save_code=False,
         )
         self._folder.mkdir(parents=True, exist_ok=True)
-        return wandb.init(**self._arguments, dir=str(self._folder), settings=settings, reinit="create_new")
+        id_ = (continues and self._id_file.read_text()) or secrets.token_hex(8)
+        with contextlib.suppress(OSError):  # the next run then begins new curves
+            self._id_file.parent.mkdir(exist_ok=True)
+            self._id_file.write_text(id_)
+        again = {"resume": "allow", "allow_val_change": True} if self._arguments["mode"] == "online" else {}
+        return wandb.init(
+            **self._arguments, **again, id=id_, dir=str(self._folder), settings=settings, reinit="create_new"
+        )
 
     def _next(self) -> dict[str, Any] | None:
         """Return the next step to log; None once the run has ended and the queue is empty."""

@@ -1,0 +1,30 @@
+"""Which runs share their curves in wandb, which is replaced here."""
+
+from __future__ import annotations
+
+import sys
+from unittest import mock
+
+from orchestrator.telemetry.sinks import wandb_sink
+
+
+def test_a_resumed_run_continues_its_curves_and_a_new_training_does_not(tmp_path, monkeypatch):
+    wandb = mock.Mock()
+    monkeypatch.setitem(sys.modules, "wandb", wandb)
+    monkeypatch.setattr(wandb_sink, "values", lambda step: {"step": step})
+
+    def id_of(run_id, url, first_step):
+        wandb.reset_mock()
+        sink = wandb_sink.WandbSink("online", "tessera", run_id, tmp_path / run_id, {"checkpoint": {"url": url}})
+        sink.commit(first_step)
+        sink.commit(first_step + 1)
+        sink.close()
+        assert [call.args[0]["step"] for call in wandb.init.return_value.log.mock_calls] == [first_step, first_step + 1]
+        assert wandb.init.call_args.kwargs["resume"] == "allow"
+        return wandb.init.call_args.kwargs["id"]
+
+    first = id_of("a", "/models/one", 0)
+    assert id_of("b", "/models/one/", 20) == first
+    assert id_of("c", "/models/branch", 20) != first
+    assert id_of("d", "/models/one", 0) != first, "the folder was emptied"
+    assert id_of("guest", "", 7) == id_of("guest", "", 30)
