@@ -3,11 +3,33 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Annotated, Literal
 
 from annotated_types import Interval, Unit
 
 from actors.interface.listen_address import AUTO
+
+
+@dataclass(frozen=True)
+class RunMode:
+    """What a driver is to its run: the launcher of all of it, one of its invited sites, or a guest with a ticket."""
+
+    is_whole: bool
+    """It makes the run's keys and starts all first participants, so no other site has to agree with its choices."""
+    is_guest: bool
+    """It joins a run that is under way, and only ever leaves it."""
+    folder: Path
+    """With other sites: has the roster, and the keys of this site's participants."""
+
+    @property
+    def has_other_sites(self) -> bool:
+        """Whether the run has begun, or may begin, with participants of other drivers."""
+        return not self.is_whole
+
+    def ends_run(self, *, failed: bool) -> bool:
+        """Whether the run ends for all with this driver. If one of several sites fails, the others may go on."""
+        return not self.is_guest and (self.is_whole or not failed)
 
 
 @dataclass(frozen=True)
@@ -52,3 +74,8 @@ class MeshConfig:
     machine back."""
     preemption_url: str = ""
     """Address of the metadata service, where it is not the usual one."""
+
+    @property
+    def mode(self) -> RunMode:
+        """What the driver of these settings is to its run."""
+        return RunMode(not self.invitation_dir, self.joins, Path(self.invitation_dir))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-OWN_PACKAGES = ("actors", "checkpoint", "orchestrator", "sharding")
+OWN_PACKAGES = ("actors", "checkpoint", "orchestrator", "sharding", "tessera")
 
 
 class CannotStartError(RuntimeError):
@@ -46,3 +46,12 @@ def reason(error: BaseException) -> str:
     cause = innermost_cause(error)
     name, text = type(cause).__name__, _message(cause)
     return text if is_explained(cause) or text == name else f"{name}: {text}"
+
+
+def problem(error: Exception) -> str | None:
+    """Return what is wrong with settings, files or Ray; None for a bug, which needs its traceback."""
+    if type(error).__module__.startswith("ray."):  # importing Ray here would make every command slow
+        return f"Ray failed: {reason(error)}"
+    if isinstance(error, OSError):
+        return f"{error.filename}: {error.strerror}" if error.filename and error.strerror else reason(error)
+    return str(error) if isinstance(error, ValueError) else None

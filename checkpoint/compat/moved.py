@@ -23,6 +23,7 @@ MODULES = {
     "checkpoint.slices": "checkpoint.format.slices",
     "checkpoint.store": "checkpoint.storage.store",
     "checkpoint.writer": "checkpoint.part_writer",
+    "orchestrator.cli.reference": "orchestrator.run.reference_driver",
     "orchestrator.simulation.elastic_seeds": "orchestrator.simulation.elastic.seeds",
     "orchestrator.simulation.membership_seeds": "orchestrator.simulation.membership.seeds",
     "orchestrator.simulation.step_seeds": "orchestrator.simulation.steps.seeds",

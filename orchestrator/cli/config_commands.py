@@ -46,7 +46,7 @@ def run_config_command(options: argparse.Namespace, command_line: str, console: 
     if starts_cluster:
         use_token()
     if options.command == "reference":
-        from orchestrator.cli.reference import run_reference_command
+        from orchestrator.run.reference_driver import run_reference_command
 
         return run_reference_command(config, command_line, console)
     if options.command == "simulate":

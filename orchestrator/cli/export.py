@@ -5,14 +5,12 @@ from __future__ import annotations
 import argparse
 import signal
 import sys
-from pathlib import Path
 
 from rich.console import Console
 from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeRemainingColumn
 
-from checkpoint.storage.urls import local_path
 from orchestrator.export.export import export_model
-from orchestrator.export.new_folder import ExportError, check_folder
+from orchestrator.export.new_folder import check_folder, local_folder
 from orchestrator.export.saved_model import SavedModel, with_saved_model
 from orchestrator.export.text_stream import without_control_codes
 from orchestrator.telemetry.format.text import count, size
@@ -20,9 +18,7 @@ from orchestrator.telemetry.format.text import count, size
 
 def export_command(options: argparse.Namespace, console: Console) -> int:
     """Export, and say how to load the result. Raises ValueError."""
-    if not (path := local_path(options.folder)):
-        raise ExportError(f"{options.folder!r} is no folder of this machine. Export to one, and upload it.")
-    folder = Path(path)
+    folder = local_folder(options.folder)
     check_folder(folder, overwrite=options.overwrite)
 
     def say(line: str) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from rich.console import Console
 
-from actors.interface.errors import reason
+from actors.interface.errors import problem
 from orchestrator.cli.arguments import argument_parser, parse_arguments
 from orchestrator.cli.completion import complete, shell_script
 from orchestrator.output.standard_streams import standard_console
@@ -36,21 +36,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
             options = parse_arguments(given)
             return _run(options, shlex.join(["tessera", *given]), console)
         except Exception as error:
-            if (problem := _problem(error)) is None:
+            if (sentence := problem(error)) is None:
                 raise
-            sys.stderr.write(f"tessera: {problem}\n")
+            sys.stderr.write(f"tessera: {sentence}\n")
             return 2
         except KeyboardInterrupt:
             return 130
-
-
-def _problem(error: Exception) -> str | None:
-    """Return what is wrong with settings, files or Ray; None for a bug, which needs its traceback."""
-    if type(error).__module__.startswith("ray."):  # importing Ray here would make every command slow
-        return f"Ray failed: {reason(error)}"
-    if isinstance(error, OSError):
-        return f"{error.filename}: {error.strerror}" if error.filename and error.strerror else reason(error)
-    return str(error) if isinstance(error, ValueError) else None
 
 
 def _run(options: argparse.Namespace, command_line: str, console: Console) -> int:

@@ -52,7 +52,7 @@ def stop_run(run_id: str, address: str, console: Console) -> int:
         for actor in connection.actors().values():
             with contextlib.suppress(ray.exceptions.RayError):
                 ray.kill(actor, no_restart=True)
-    if config and not config.mesh.invitation_dir:  # so that the next command can continue in its store
+    if config and config.mesh.mode.is_whole:  # so that the next command can continue in its store
         _wait_while(lambda: is_under_way(run_id))
     console.print(f"Run {run_id} has stopped", highlight=False)
     if config:

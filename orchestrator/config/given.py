@@ -19,10 +19,15 @@ Given: TypeAlias = dict[str, Any]
 
 def from_file(path: str) -> Given:
     """Return the settings in a YAML file. Raises ConfigError."""
+    return from_mapping(read_config_file(path), f"The config file {path}")
+
+
+def from_mapping(nested: Mapping[str, Any], source: str = "The config") -> Given:
+    """Return the settings in nested sections. Raises ConfigError."""
     given: Given = {}
-    for key, value in _flat(read_config_file(path)):
+    for key, value in _flat(nested):
         if key in given:  # as `train.steps` and in the section `train`
-            raise ConfigError(f"The config file {path} has {key} twice.")
+            raise ConfigError(f"{source} has {key} twice.")
         given[key] = value
     return given
 

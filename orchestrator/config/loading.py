@@ -5,14 +5,14 @@ from __future__ import annotations
 import dataclasses
 import json
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import yaml
 
 from orchestrator.config.added_settings import without_added_defaults
 from orchestrator.config.checks import check
-from orchestrator.config.given import Given, from_argument, from_file
+from orchestrator.config.given import Given, from_argument, from_file, from_mapping
 from orchestrator.config.old_settings import OldSettings
 from orchestrator.config.pretrained import with_pretrained
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -30,15 +30,21 @@ def load(
     path: str | None = None,
     overrides: Sequence[str] = (),
     resumes_format_1: Callable[[RunConfig], bool] = lambda config: False,
+    *,
+    layers: Sequence[Mapping[str, Any]] = (),
+    warn: Callable[[str], object] | None = None,
 ) -> RunConfig:
     """Return the checked config of a run. Raises ConfigError.
 
-    Later sources override earlier ones: defaults, the preset or the pretrained model, the YAML file, `overrides`
-    (`train.steps=20`). The default of `codec.name` depends on the network and the model. It is `dense` with old
-    names of settings, which cause one warning on standard error, and if `resumes_format_1` says so of the checkpoint.
+    Later sources override earlier ones: defaults, the preset or the pretrained model, the YAML file, `layers` of nested
+    settings, `overrides` (`train.steps=20`). The default of `codec.name` depends on the network and the model. It is
+    `dense` if `resumes_format_1` says so of the checkpoint, and with old names of settings. These cause one line for
+    `warn`, by default on standard error.
     """
     old = OldSettings()
     given = old.renamed({} if path is None else from_file(path), f"The config file {path}")
+    for layer in layers:
+        given |= old.renamed(from_mapping(layer), "The config")
     arguments = {key: value for override in overrides for key, value in from_argument(override).items()}
     given = old.with_new_values(given | old.renamed(arguments, "The command line"))
     try:
@@ -50,7 +56,7 @@ def load(
             origin = "such a config" if old.is_old else "a checkpoint of format 1"
             old.imply(f"codec.name=dense, because {origin} is from before codecs")
     finally:  # an error has the new names, which the warning explains
-        sys.stderr.write(old.warning())
+        (warn or sys.stderr.write)(old.warning())
     check(config)
     return config
 

@@ -21,7 +21,7 @@ TIMEOUT_S = 5.0
 
 def other_addresses(config: RunConfig) -> list[str]:
     """Return the addresses of the participants at other sites, if the config has an invitation. Raises ConfigError."""
-    if not config.mesh.invitation_dir:
+    if config.mesh.mode.is_whole:
         return []
     here = config.mesh.participants
     return [member.address for member in read_invitation(config)[1] if member.name not in here]

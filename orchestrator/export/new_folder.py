@@ -11,6 +11,7 @@ from pathlib import Path
 
 from checkpoint.storage.atomic_file import fsync_folder, fsync_handle
 from checkpoint.storage.file_lock import FileLock
+from checkpoint.storage.urls import local_path
 from orchestrator.telemetry.format.text import size
 
 UNFINISHED = ".tessera-unfinished"
@@ -34,6 +35,13 @@ MODEL_FILES = (
 
 class ExportError(ValueError):
     """A model cannot be exported. The message is one sentence for the user."""
+
+
+def local_folder(place: str) -> Path:
+    """Return the folder that a path or a URL names. Raises ExportError."""
+    if not (path := local_path(place)):
+        raise ExportError(f"{place!r} is no folder of this machine. Export to one, and upload it.")
+    return Path(path)
 
 
 def check_folder(folder: Path, *, overwrite: bool) -> None:

@@ -23,26 +23,27 @@ from orchestrator.telemetry.format.files import dump, plain
 
 
 def show_plan(config: RunConfig, participants: str, tokens: float, *, as_json: bool, console: Console) -> int:
-    """Print the plan of a run and return the exit code. Raises ConfigError.
+    """Print the result of `make_plan`, as text or as JSON, and return the exit code. Raises ConfigError."""
+    plan = make_plan(config, participants, tokens)
+    if as_json:
+        sys.stdout.write(dump(plain(plan_json(plan))))
+    else:
+        console.print(render_plan(plan), highlight=False)
+    return 0
 
-    Args:
-        config: of the run.
-        participants: path of a participants file; empty for the participants that the config starts.
-        tokens: that the run should train; 0 for those of the config.
-        as_json: print JSON.
-        console: for the text.
+
+def make_plan(config: RunConfig, participants: str, tokens: float) -> RunPlan:
+    """Return the plan of a run. Raises ConfigError.
+
+    participants: path of a participants file; empty for the participants that the config starts.
+    tokens: that the run should train; 0 for those of the config.
     """
     if not 0 <= tokens < math.inf:
         raise ConfigError(f"--tokens {tokens:g} must be a number above 0, such as 1e9.")
     costs = StageCosts(config)
     speed = partial(costs.mean_flops_per_s, config.layout.stages)
     listed = read_participants(participants, speed) if participants else None
-    plan = plan_run(config, listed, tokens, partial(measured_flops, costs.model, config.train.seq_len))
-    if as_json:
-        sys.stdout.write(dump(plain(plan_json(plan))))
-    else:
-        console.print(render_plan(plan), highlight=False)
-    return 0
+    return plan_run(config, listed, tokens, partial(measured_flops, costs.model, config.train.seq_len))
 
 
 def plan_json(plan: RunPlan) -> dict[str, Any]:

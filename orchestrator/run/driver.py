@@ -9,7 +9,7 @@ import contextlib
 import dataclasses
 import functools
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import ray
@@ -19,6 +19,7 @@ from actors.faults.log import FaultLog
 from actors.interface.errors import CannotStartError, StoreUnusableError, innermost_cause, is_explained, reason
 from actors.limits.allowance import LEAVE
 from actors.participant.storage.state_dir import delete_owner
+from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import StoreNotShared
 from actors.run_events.driver import CheckpointSkipped, StartedByJob
 from actors.steps.consensus.commit_record import CommitRecord
@@ -34,7 +35,7 @@ from orchestrator.run.checkpoints.store_claim import claimed_store
 from orchestrator.run.cluster.connection import ClusterUnreachableError, connect_to_ray
 from orchestrator.run.cluster.shard_resources import share_cluster
 from orchestrator.run.driver_faults import DriverFaults
-from orchestrator.run.errors import RunFailedError, TerminatedError
+from orchestrator.run.errors import RunFailedError, StopRequestedError, TerminatedError
 from orchestrator.run.interrupts import (
     INTERRUPTED,
     ignore_sigterm,
@@ -59,6 +60,7 @@ from orchestrator.run.participants.renewals import PeriodicRenewal
 from orchestrator.run.participants.report import (
     LIBRARY_LOG,
     ReportOpener,
+    Watch,
     check_not_finished,
     check_report_folder,
     open_telemetry,
@@ -71,7 +73,6 @@ from orchestrator.run.resolve import resolve_config
 from orchestrator.run.scheduled_churn import ScheduledChurn
 from orchestrator.run.stopping import last_checkpoint_limit_s, wait_for_stop
 from orchestrator.run.trying_out import show_model_in_use
-from orchestrator.telemetry.telemetry import Telemetry
 
 EXIT_CODES = {"finished": 0, "failed": 1, "stopped": 130}
 STOP_REASON = "stopped by the run's owner"
@@ -79,7 +80,7 @@ CLEAN_UP_S = 2.0
 """Of the time that `ray job stop` grants, what the driver needs to end the participants and write the report."""
 
 
-def run(config: RunConfig, command_line: str, *, local: bool, console: Console) -> int:
+def run(config: RunConfig, command_line: str, *, local: bool, console: Console, watch: Watch | None = None) -> int:
     """Train and return the exit code.
 
     Args:
@@ -87,250 +88,240 @@ def run(config: RunConfig, command_line: str, *, local: bool, console: Console) 
         command_line: for the report.
         local: start a local Ray cluster instead of connecting to one.
         console: for progress and the final lines.
+        watch: called once the run has its telemetry.
 
     Raises ValueError for a config that cannot be used, or if the run is already under way.
     """
     say = functools.partial(console.print, highlight=False, markup=False, soft_wrap=True)
     config = with_store(resolve_config(config, console), say)
-    resolved = resolve_checkpoint(config)  # reports a checkpoint that cannot be resumed before anything is started
-    config = dataclasses.replace(config, codec=resolved.codec)  # with the steps that calibrate, for the run's length
-    if local and not config.mesh.invitation_dir and (config.model.lora_rank or resolved.checkpoint.resumed is None):
+    news: list[RunEvent] = []
+    start = resolve_checkpoint(config, news.append)
+    config = dataclasses.replace(config, codec=start.codec)  # with the steps that calibrate, for the run's length
+    if local and config.mesh.mode.is_whole and (config.model.lora_rank or start.checkpoint.resumed is None):
         fetch_weights(config)
     folder = report_folder(config)
-    with claimed_run(config, folder), claimed_store(resolved, say):
+    with claimed_run(config, folder), claimed_store(start, say):
         check_not_finished(config, folder)
         check_report_folder(folder)
         write_in_background(console)
         with others_write_to(folder / LIBRARY_LOG) as terminal:
-            code = _run(config, folder, command_line, terminal if local else None, console)
+            driver = Driver(config, folder, command_line, console)
+            if watch is not None:
+                watch(config, folder, driver.telemetry)
+            code = driver.run(start, news, terminal if local else None)
         if code == EXIT_CODES["finished"]:
             (folder / LIBRARY_LOG).unlink(missing_ok=True)
         return code
 
 
-def _run(config: RunConfig, folder: Path, command_line: str, terminal: int | None, console: Console) -> int:
-    """Train; start a local Ray cluster if it gets the handle of a `terminal` for its last words."""
-    telemetry = open_telemetry(
-        config, folder, command_line, console, participants=first_participants(config), record=False
-    )
-    outcome, failure = "failed", ""
-    started: list[LaunchedParticipant] = []
-    cluster: LocalCluster | None = None
-    note: Path | None = None
-    try:
-        with sigterm_raises():
-            telemetry.phase("starting Ray")
-            cluster = None if terminal is None else _start_cluster(config, terminal)
-            _connect(config, cluster)
-            install_sigterm_handler()
-            check_unused(config)
-            telemetry.record(folder, resume=config.mesh.joins)
-            note = _write_note(config, cluster)
-            if job := submission_id():
-                telemetry.report(StartedByJob(job, ray.get_runtime_context().get_job_id()))
-            config = share_cluster(config, participants_here(config), telemetry.report, own=cluster is not None)
-            outcome = _train(config, ReportOpener(config, command_line, str(folder)), telemetry, started, console)
-            failure = "stopped by a user" if outcome == "stopped" else ""
-    except KeyboardInterrupt:
-        INTERRUPTED.set()
-        outcome, failure = "stopped", "the driver was interrupted"
-    except (RunIdTakenError, ClusterUnreachableError):  # nothing of this run exists, so it has no report
-        telemetry.detach()
-        raise
-    except (RunFailedError, ConfigError, CannotStartError) as error:
-        failure = str(error)
-    except ray.exceptions.RayTaskError as error:
-        failure = reason(error) if is_explained(error) else f"A participant failed: {reason(error)}"
-    except ray.exceptions.RayError as error:
-        failure = f"Ray failed: {reason(error)}"
-    except OSError as error:  # the disk is full, or a folder cannot be written
-        failure = str(error)
-    except Exception as error:  # a bug, which the report names, too
-        failure = reason(error)
-        raise
-    finally:
-        with ignored_interrupts():
-            _end_for_guests(config, started, outcome, failure)
-            _end_participants(started, quick=outcome == "stopped")
-            if note is not None:  # the run id was free on this cluster, so its files are those of this run
-                _delete_files(config, note)
-            ray.shutdown()
-            if cluster is not None:
-                if outcome == "failed":
-                    with contextlib.suppress(OSError):
-                        cluster.save_errors(folder / LIBRARY_LOG)
-                cluster.close()
-            telemetry.record(folder, resume=config.mesh.joins)
-            telemetry.finish(outcome, failure)
-    return _show_end(config, folder, (outcome, failure), telemetry, console)
+class Driver:
+    """Drives one run, whose id, report folder and store this process has claimed."""
 
+    def __init__(self, config: RunConfig, folder: Path, command_line: str, console: Console) -> None:
+        self._config, self._mode = config, config.mesh.mode
+        self._folder, self._command_line, self._console = folder, command_line, console
+        self._say = functools.partial(console.print, highlight=False, markup=False, soft_wrap=True)
+        self._started: list[LaunchedParticipant] = []
+        self.telemetry = open_telemetry(
+            config, folder, command_line, console, participants=first_participants(config), record=False
+        )
 
-def _show_end(config: RunConfig, folder: Path, end: tuple[str, str], telemetry: Telemetry, console: Console) -> int:
-    """Print how the run ended, and where its report and its checkpoint are; return the exit code."""
-    outcome, failure = end
-    if not telemetry.outcome_shown:
-        console.print(f"{outcome}: {failure}" if failure else outcome, highlight=False, markup=False, soft_wrap=True)
-    if outcome == "failed" and (log := folder / LIBRARY_LOG).exists() and log.stat().st_size:
-        console.print(f"Log of Ray and the participants: {log}", highlight=False, markup=False, soft_wrap=True)
-    is_complete = show_report(telemetry, folder, console)
-    is_kept = show_checkpoint(
-        config, telemetry.events(), finished=outcome == "finished", console=console, last_commit=telemetry.last_commit
-    )
-    if outcome == "finished":
-        if is_kept and has_store(config, telemetry.events()):
-            show_model_in_use(config, console)
-        return EXIT_CODES["finished" if is_complete and is_kept else "failed"]
-    return EXIT_CODES[outcome]
+    def run(self, start: RunConfig, news: Sequence[RunEvent], terminal: int | None) -> int:
+        """Train and return the exit code.
 
-
-def _train(
-    config: RunConfig,
-    report: ReportOpener,
-    telemetry: Telemetry,
-    started: list[LaunchedParticipant],
-    console: Console,
-) -> str:
-    """Launch and monitor the participants; return `finished` or `stopped`.
-
-    If the checkpoint to resume from turns out to be damaged, start again from the one before it. If the
-    machines do not share the folder that `checkpoint.keep_model` has chosen, start again without a store.
-    Raises RunFailedError.
-    """
-    skip: frozenset[CheckpointId] = frozenset()
-    unusable: RunFailedError | None = None
-    while True:
+        Args:
+            start: the config with the exact checkpoint to begin with.
+            news: about the choice of that checkpoint.
+            terminal: None to connect to a Ray cluster; else a local one is started, and writes its last words there.
+        """
+        config, folder, telemetry = self._config, self._folder, self.telemetry
+        outcome, failure = "failed", ""
+        cluster: LocalCluster | None = None
+        note: Path | None = None
         try:
-            resolved = resolve_checkpoint(config, telemetry.report, skip)
-        except ConfigError as error:
-            raise unusable or error from None  # there is no checkpoint before it
-        is_chosen = config.checkpoint.resumed is not None  # a user who names a checkpoint gets it, whatever its loss
-        check = _ignore_commit if is_chosen else _loss_check(resolved)
-        try:
-            report = dataclasses.replace(report, config=resolved)
-            return _train_once(resolved, report, telemetry, started, console, check)
-        except RunFailedError as error:
-            if error.damaged_checkpoint is None or is_chosen:
-                raise
-            damaged = CheckpointId(*error.damaged_checkpoint)
-            telemetry.report(CheckpointSkipped(damaged.folder, f"{error}. Trying the checkpoint before it."))
-            skip, unusable = skip | {damaged}, error
-        except ray.exceptions.RayTaskError as error:
-            settings = config.checkpoint
-            is_optional = settings.keep_model and settings.url not in ("", settings.resume)
-            if not (is_optional and isinstance(innermost_cause(error), StoreUnusableError)):
-                raise
-            telemetry.report(StoreNotShared(settings.url))
-            config = dataclasses.replace(config, checkpoint=dataclasses.replace(settings, url=""))
-        _end_participants(started, quick=False)
-        started.clear()
-
-
-def _train_once(
-    config: RunConfig,
-    report: ReportOpener,
-    telemetry: Telemetry,
-    started: list[LaunchedParticipant],
-    console: Console,
-    check_commit: Callable[[CommitRecord], None],
-) -> str:
-    if (genesis := launch(config, report, telemetry.phase, started)) is not None:
-        telemetry.begin(genesis)
-    churn = ScheduledChurn(config, report, started, churn_schedule(config))
-    faults = DriverFaults(fault_schedule(config), initial_participants(config), FaultLog(fault_folder(report.folder)))
-    first, renewal = config.checkpoint.first_commit, PeriodicRenewal(config)
-    is_told_to_leave = (Path(config.mesh.invitation_dir) / LEAVE).exists if config.mesh.joins else lambda: False
-    grace_s = last_checkpoint_limit_s(config)
-    monitor = RunMonitor(started, first, telemetry, faults, churn, check_commit, renewal, is_told_to_leave, grace_s)
-    try:
-        outcome = monitor.wait_for_end()
-    except KeyboardInterrupt as interrupt:
-        INTERRUPTED.set()
-        if config.mesh.joins:
-            _leave(started, monitor, console)
-            return "stopped"
-        if not isinstance(interrupt, TerminatedError) and _wants_to_detach(telemetry, console):
+            with sigterm_raises():
+                telemetry.phase("starting Ray")
+                cluster = None if terminal is None else _start_cluster(config, terminal)
+                _connect(config, cluster)
+                install_sigterm_handler()
+                check_unused(config)
+                telemetry.record(folder, resume=self._mode.is_guest)
+                note = _write_note(config, cluster)
+                if job := submission_id():
+                    telemetry.report(StartedByJob(job, ray.get_runtime_context().get_job_id()))
+                start = share_cluster(start, participants_here(config), telemetry.report, own=cluster is not None)
+                for event in news:
+                    telemetry.report(event)
+                outcome = self._train(start)
+                failure = "stopped by a user" if outcome == "stopped" else ""
+        except StopRequestedError:
+            outcome, failure = "stopped", "stopped by the program that has started it"
+        except KeyboardInterrupt:
+            INTERRUPTED.set()
+            outcome, failure = "stopped", "the driver was interrupted"
+        except (RunIdTakenError, ClusterUnreachableError):  # nothing of this run exists, so it has no report
             telemetry.detach()
-            console.print(
-                f"Run {config.run_id} continues. Stop it with `tessera stop {config.run_id}`.", highlight=False
-            )
-            _detach(config, telemetry, console, 0)
-        _stop(config, started, monitor, telemetry, console, is_terminated=isinstance(interrupt, TerminatedError))
-        raise
-    if outcome == "finished":
-        faults.check_complete()
-        churn.check_complete()
-    return outcome
+            raise
+        except (RunFailedError, ConfigError, CannotStartError) as error:
+            failure = str(error)
+        except ray.exceptions.RayTaskError as error:
+            failure = reason(error) if is_explained(error) else f"A participant failed: {reason(error)}"
+        except ray.exceptions.RayError as error:
+            failure = f"Ray failed: {reason(error)}"
+        except OSError as error:  # the disk is full, or a folder cannot be written
+            failure = str(error)
+        except Exception as error:  # a bug, which the report names, too
+            failure = reason(error)
+            raise
+        finally:
+            with ignored_interrupts():
+                self._end_for_guests(outcome, failure)
+                _end_participants(self._started, quick=outcome == "stopped")
+                if note is not None:  # the run id was free on this cluster, so its files are those of this run
+                    _delete_files(config, note)
+                ray.shutdown()
+                if cluster is not None:
+                    if outcome == "failed":
+                        with contextlib.suppress(OSError):
+                            cluster.save_errors(folder / LIBRARY_LOG)
+                    cluster.close()
+                telemetry.record(folder, resume=self._mode.is_guest)
+                telemetry.finish(outcome, failure)
+        return self._show_end(outcome, failure)
+
+    def _show_end(self, outcome: str, failure: str) -> int:
+        """Print how the run ended, and where its report and its checkpoint are; return the exit code."""
+        config, telemetry, console, finished = self._config, self.telemetry, self._console, outcome == "finished"
+        if not telemetry.outcome_shown:
+            self._say(f"{outcome}: {failure}" if failure else outcome)
+        if outcome == "failed" and (log := self._folder / LIBRARY_LOG).exists() and log.stat().st_size:
+            self._say(f"Log of Ray and the participants: {log}")
+        is_complete, events = show_report(telemetry, self._folder, console), telemetry.events()
+        is_kept = show_checkpoint(config, events, finished=finished, console=console, last_commit=telemetry.last_commit)
+        if finished and is_kept and has_store(config, events) and not console.quiet:
+            show_model_in_use(config, console)
+        return EXIT_CODES["failed" if finished and not (is_complete and is_kept) else outcome]
+
+    def _train(self, start: RunConfig) -> str:
+        """Launch and monitor the participants; return `finished` or `stopped`. Raises RunFailedError.
+
+        If the checkpoint to resume from turns out to be damaged, start again from the one before it. If the
+        machines do not share the folder that `checkpoint.keep_model` has chosen, start again without a store.
+        """
+        asked = self._config.checkpoint
+        is_chosen = asked.resumed is not None  # a user who names a checkpoint gets it, whatever its loss
+        skip: frozenset[CheckpointId] = frozenset()
+        unusable: RunFailedError | None = None
+        while True:
+            try:
+                return self._train_once(start, _loss_check(start, None if is_chosen else resumed_loss(start)))
+            except RunFailedError as error:
+                if error.damaged_checkpoint is None or is_chosen:
+                    raise
+                damaged = CheckpointId(*error.damaged_checkpoint)
+                self.telemetry.report(CheckpointSkipped(damaged.folder, f"{error}. Trying the checkpoint before it."))
+                skip, unusable = skip | {damaged}, error
+            except ray.exceptions.RayTaskError as error:
+                is_optional = asked.keep_model and asked.url not in ("", asked.resume)
+                if not (is_optional and isinstance(innermost_cause(error), StoreUnusableError)):
+                    raise
+                self.telemetry.report(StoreNotShared(asked.url))
+                asked = dataclasses.replace(asked, url="")
+            _end_participants(self._started, quick=False)
+            self._started.clear()
+            try:
+                start = resolve_checkpoint(dataclasses.replace(start, checkpoint=asked), self.telemetry.report, skip)
+            except ConfigError as error:
+                raise unusable or error from None  # there is no checkpoint before it
+
+    def _train_once(self, config: RunConfig, check_commit: Callable[[CommitRecord], None]) -> str:
+        telemetry, started = self.telemetry, self._started
+        report = ReportOpener(config, self._command_line, str(self._folder))
+        if (genesis := launch(config, report, telemetry.phase, started)) is not None:
+            telemetry.begin(genesis)
+        churn = ScheduledChurn(config, report, started, churn_schedule(config))
+        log = FaultLog(fault_folder(report.folder))
+        faults = DriverFaults(fault_schedule(config), initial_participants(config), log)
+        first, renewal = config.checkpoint.first_commit, PeriodicRenewal(config)
+        is_told_to_leave = (self._mode.folder / LEAVE).exists if self._mode.is_guest else lambda: False
+        grace_s = last_checkpoint_limit_s(config)
+        monitor = RunMonitor(started, first, telemetry, faults, churn, check_commit, renewal, is_told_to_leave, grace_s)
+        try:
+            outcome = monitor.wait_for_end()
+        except KeyboardInterrupt as interrupt:
+            INTERRUPTED.set()
+            if self._mode.is_guest:
+                self._leave(monitor)
+                return "stopped"
+            if not isinstance(interrupt, TerminatedError | StopRequestedError) and self._wants_to_detach():
+                telemetry.detach()
+                self._say(f"Run {config.run_id} continues. Stop it with `tessera stop {config.run_id}`.")
+                self._detach(config, 0)
+            self._stop(config, monitor, is_job=isinstance(interrupt, TerminatedError) and bool(submission_id()))
+            raise
+        if outcome == "finished":
+            faults.check_complete()
+            churn.check_complete()
+        return outcome
+
+    def _wants_to_detach(self) -> bool:
+        """Ask after Ctrl+C whether the run should continue. Without a terminal, Ctrl+C stops the run."""
+        if not can_ask(self._console):
+            return False
+        self.telemetry.close_display()  # it would overwrite the question
+        with contextlib.suppress(KeyboardInterrupt, EOFError):
+            answer = self._console.input("Stop the run (s, Enter) or let it continue in the background (c)? ")
+            return answer.strip().lower().startswith("c")
+        return False
+
+    def _detach(self, config: RunConfig, code: int) -> None:
+        """End this process without any cleanup: the participants and their Ray cluster need no driver."""
+        show_checkpoint(config, self.telemetry.events(), finished=False, console=self._console, continues=True)
+        finish_output(self._console)
+        os._exit(code)
+
+    def _stop(self, config: RunConfig, monitor: RunMonitor, *, is_job: bool) -> None:
+        """Let the participants write a last checkpoint, and end the run for all.
+
+        is_job: `ray job stop` soon kills this process. Participants outlive it, and finish by themselves.
+        """
+        ignore_sigterm()  # some senders repeat it
+        for participant in self._started:
+            participant.actor.stop.remote(STOP_REASON)
+        if self._console.is_terminal and config.checkpoint.url:
+            self.telemetry.close_display()  # it would overwrite the wait
+        limit_s = last_checkpoint_limit_s(config)
+        if is_job:
+            limit_s = min(limit_s, max(0.0, stop_grace_s() - CLEAN_UP_S))
+        if not wait_for_stop(config, monitor.has_ended, limit_s, self._console) and is_job and config.checkpoint.url:
+            self.telemetry.finish("stopped", "the job was stopped")
+            self._say("The participants go on writing it, and end by themselves.")
+            self._detach(config, EXIT_CODES["stopped"])
+
+    def _end_for_guests(self, outcome: str, failure: str) -> None:
+        """Tell members at other sites that the run has ended: they would wait for these participants for ever."""
+        failed = outcome == "failed"
+        if outcome == "finished" or not self._mode.ends_run(failed=failed) or not self._started:
+            return
+        if ray.is_initialized():
+            why = f"the run has failed at its owner: {failure}" if failed else STOP_REASON
+            calls = [participant.actor.stop.remote(why, save=False, failed=failed) for participant in self._started]
+            ray.wait(calls, num_returns=len(calls), timeout=0.5)
+
+    def _leave(self, monitor: RunMonitor) -> None:
+        """Let this site's participants finish their work and leave; the run continues without them."""
+        self._say(
+            "Finishing the work under way, then leaving the run. If nobody else has this part of the model, this "
+            "machine stays until somebody takes its place. Ctrl+C again ends at once."
+        )
+        for participant in self._started:
+            participant.actor.leave.remote("its owner has asked it to")
+        monitor.wait_until_left()
 
 
-def _detach(config: RunConfig, telemetry: Telemetry, console: Console, code: int) -> None:
-    """End this process without any cleanup: the participants and their Ray cluster need no driver."""
-    show_checkpoint(config, telemetry.events(), finished=False, console=console, continues=True)
-    finish_output(console)
-    os._exit(code)
-
-
-def _stop(
-    config: RunConfig,
-    started: list[LaunchedParticipant],
-    monitor: RunMonitor,
-    telemetry: Telemetry,
-    console: Console,
-    *,
-    is_terminated: bool,
-) -> None:
-    """Let the participants write a last checkpoint, and end the run for all.
-
-    `ray job stop` soon kills this process. Participants on the job's cluster outlive it, and finish by themselves.
-    """
-    ignore_sigterm()  # some senders repeat it
-    for participant in started:
-        participant.actor.stop.remote(STOP_REASON)
-    if console.is_terminal and config.checkpoint.url:
-        telemetry.close_display()  # it would overwrite the wait
-    limit_s, is_job = last_checkpoint_limit_s(config), is_terminated and bool(submission_id())
-    if is_job:
-        limit_s = min(limit_s, max(0.0, stop_grace_s() - CLEAN_UP_S))
-    if not wait_for_stop(config, monitor.has_ended, limit_s, console) and is_job and config.checkpoint.url:
-        telemetry.finish("stopped", "the job was stopped")
-        console.print("The participants go on writing it, and end by themselves.", highlight=False)
-        _detach(config, telemetry, console, EXIT_CODES["stopped"])
-
-
-def _end_for_guests(config: RunConfig, started: list[LaunchedParticipant], outcome: str, failure: str) -> None:
-    """Tell members at other sites that the run has ended: they would wait for these participants for ever.
-
-    A site that has joined only leaves. If one of several invited sites fails, the others may go on.
-    """
-    goes_on = config.mesh.joins or (outcome == "failed" and config.mesh.invitation_dir)
-    if outcome == "finished" or goes_on or not started or not ray.is_initialized():
-        return
-    failed = outcome == "failed"
-    why = f"the run has failed at its owner: {failure}" if failed else STOP_REASON
-    calls = [participant.actor.stop.remote(why, save=False, failed=failed) for participant in started]
-    ray.wait(calls, num_returns=len(calls), timeout=0.5)
-
-
-def _leave(started: list[LaunchedParticipant], monitor: RunMonitor, console: Console) -> None:
-    """Let this site's participants finish their work and leave; the run continues without them."""
-    console.print(
-        "Finishing the work under way, then leaving the run. If nobody else has this part of the model, this machine "
-        "stays until somebody takes its place. Ctrl+C again ends at once.",
-        highlight=False,
-        soft_wrap=True,
-    )
-    for participant in started:
-        participant.actor.leave.remote("its owner has asked it to")
-    monitor.wait_until_left()
-
-
-def _ignore_commit(record: CommitRecord) -> None:
-    """Accept any loss."""
-
-
-def _loss_check(config: RunConfig) -> Callable[[CommitRecord], None]:
+def _loss_check(config: RunConfig, expected: float | None) -> Callable[[CommitRecord], None]:
     """Return a function that fails the run if its first loss shows that the resumed parameters have diverged."""
-    expected, resumed = resumed_loss(config), config.checkpoint.resumed
-    fine_tuning = bool(config.model.pretrained_hash)
+    resumed, fine_tuning = config.checkpoint.resumed, bool(config.model.pretrained_hash)
 
     def check(record: CommitRecord) -> None:
         if expected is None or resumed is None or record.step != resumed.commit or record.loss is None:
@@ -344,17 +335,6 @@ def _loss_check(config: RunConfig) -> Callable[[CommitRecord], None]:
             )
 
     return check
-
-
-def _wants_to_detach(telemetry: Telemetry, console: Console) -> bool:
-    """Ask after Ctrl+C whether the run should continue. Without a terminal, Ctrl+C stops the run."""
-    if not can_ask(console):
-        return False
-    telemetry.close_display()  # it would overwrite the question
-    with contextlib.suppress(KeyboardInterrupt, EOFError):
-        answer = console.input("Stop the run (s, Enter) or let it continue in the background (c)? ")
-        return answer.strip().lower().startswith("c")
-    return False
 
 
 def _start_cluster(config: RunConfig, terminal: int) -> LocalCluster:
@@ -394,7 +374,7 @@ def _delete_files(config: RunConfig, note: Path) -> None:
     """Delete the note, and the owner's key if this run has created it: that of an invitation is the user's."""
     with contextlib.suppress(OSError):
         note.unlink(missing_ok=True)  # `tessera status` deletes it if the Ray cluster has ended
-        if not config.mesh.invitation_dir:
+        if config.mesh.mode.is_whole:
             delete_owner(config.run_id)
 
 

@@ -18,3 +18,7 @@ class RunFailedError(Exception):
 
 class TerminatedError(KeyboardInterrupt):
     """The driver received SIGTERM. Like Ctrl+C, this passes through handlers of `Exception`."""
+
+
+class StopRequestedError(KeyboardInterrupt):
+    """A callback, or the program that has started the run, has asked it to stop."""

@@ -19,7 +19,7 @@ from actors.steps.durability.checkpoint_saver import LAST_SAVE_TIMEOUTS
 from orchestrator.run.commit_order import COMMIT_GAP_S as COMMIT_GAP_S
 from orchestrator.run.commit_order import CommitOrder
 from orchestrator.run.driver_faults import DriverFaults
-from orchestrator.run.errors import RunFailedError
+from orchestrator.run.errors import RunFailedError, StopRequestedError
 from orchestrator.run.participants.launcher import LaunchedParticipant
 from orchestrator.run.scheduled_churn import ScheduledChurn
 from orchestrator.telemetry.telemetry import Telemetry
@@ -107,7 +107,7 @@ class RunMonitor:
         self._no_quorum_since: float | None = None
 
     def wait_for_end(self) -> str:
-        """Return `finished` or `stopped`, as the participants report it. Raises RunFailedError."""
+        """Return `finished` or `stopped`, as the participants report it. Raises RunFailedError, StopRequestedError."""
         while True:
             self._poll()
             self._forward_commits()
@@ -118,6 +118,8 @@ class RunMonitor:
             if self._end_is_reported():
                 self._faults.inject_due(self._order.step, self._telemetry.event)
                 return "finished" if "finished" in phases else "stopped"
+            if self._telemetry.stop_requested:
+                raise StopRequestedError
             if self._is_stranded() and self._is_told_to_leave():
                 return "stopped"
             if phases == {"left"} and time.monotonic() - self._answered_at > END_GRACE_S:

@@ -52,6 +52,8 @@ class Telemetry:
         """Whether the progress display has printed how the run ended."""
         self.last_commit = 0
         """Of the newest step that was committed."""
+        self.stop_requested = False
+        """Set by an output that wants the run to stop."""
         self.report_problem = ""
         """Why the report files are not complete; empty if nothing is wrong."""
 

@@ -20,22 +20,21 @@ from rich.console import Console
 from checkpoint.format.names import CheckpointId
 from checkpoint.retention import RetentionPolicy, clean_up
 from checkpoint.storage.store import Store
-from orchestrator.cli import reference
 from orchestrator.cli.arguments import parse_arguments
 from orchestrator.cli.main import main
 from orchestrator.config.run_config import RunConfig
 from orchestrator.export.places import find_checkpoint
-from orchestrator.run import driver
-from orchestrator.run.checkpoints.resume import resolve_checkpoint
+from orchestrator.run import driver, reference_driver
 from tests.checkpoint.support.small_checkpoint import save
 from tests.docs.pages import GUIDES, REFERENCE, ROOT, blocks, examples, tessera_arguments, write_texts
 
 FOLDERS = ("cluster_configs", "docs", "scripts")
 
 
-def train(config: RunConfig, folder: Path, command_line: str, terminal: int | None, console: Console) -> int:
+def train(self: driver.Driver, config: RunConfig, *_: object) -> int:
     """Write the checkpoints of a run instead of training."""
-    settings = resolve_checkpoint(config).checkpoint
+    settings = config.checkpoint
+    self.telemetry.detach()
     if settings.url:
         store = Store.open(settings.url)
         first = settings.first_commit // settings.interval + 1
@@ -68,8 +67,8 @@ def reader(tmp_path: Path, cache: Path, monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.setenv("XDG_CACHE_HOME", str(cache))
     monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.setattr(driver, "_run", train)
-    monkeypatch.setattr(reference, "run_reference", lambda *_, **__: None)
+    monkeypatch.setattr(driver.Driver, "run", train)
+    monkeypatch.setattr(reference_driver, "run_reference", lambda *_, **__: None)
     monkeypatch.setattr("orchestrator.cli.export.export_command", find_model)
     monkeypatch.setattr("orchestrator.cli.generate.generate_command", find_model)
 

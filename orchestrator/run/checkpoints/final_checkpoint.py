@@ -51,7 +51,7 @@ def show_checkpoint(
     problem = why_not_saved(events, commit)
     if not has_store(config, events):
         say_model(console, _not_kept(config, events, "will not be" if continues else "was not"))
-        return problem is None or not finished or config.mesh.joins
+        return problem is None or not finished or config.mesh.mode.is_guest
     try:
         last = last_checkpoint(Store.open(url), config.run_id)
     except StoreError as error:
@@ -72,7 +72,7 @@ def show_checkpoint(
         say_model(console, f"The model is in {url} on the run's machines. `tessera checkpoints` lists it there.")
     else:
         say_model(console, f"The model was not kept: {url} has no checkpoint of this run{_because(problem)}.")
-    if last is not None and not continues and not config.mesh.joins and last.id.commit < config.total_steps:
+    if last is not None and not continues and not config.mesh.mode.is_guest and last.id.commit < config.total_steps:
         if last.id.commit < commit:
             say_model(console, f"Steps {last.id.commit + 1} to {commit} are lost{_because(problem)}.")
         say_model(console, _how_to_continue(config, url))
@@ -95,12 +95,12 @@ def _because(problem: str | None) -> str:
 
 def _not_kept(config: RunConfig, events: Sequence[Event], tense: str) -> str:
     """Return the line of a run without a store."""
-    if config.mesh.joins:
+    if config.mesh.mode.is_guest:
         known = [event.data["commit"] for event in events if event.name == CheckpointElsewhere.__name__]
         there = f"has a checkpoint of step {known[-1]}" if known else "keeps it if the run has a checkpoint.url"
         return f"The model is not kept on this machine. The run's owner {there}."
     how = "checkpoint.keep_model=true or checkpoint.url=FOLDER"
-    if config.mesh.invitation_dir or config.checkpoint.url:
+    if config.mesh.mode.has_other_sites or config.checkpoint.url:
         how = "checkpoint.url to a bucket or a folder that all machines share"
     return f"The model {tense} kept. To keep it, set {how}."
 
@@ -108,7 +108,7 @@ def _not_kept(config: RunConfig, events: Sequence[Event], tense: str) -> str:
 def _how_to_continue(config: RunConfig, url: str) -> str:
     settings = config.checkpoint
     takes_newest = settings.resume == settings.url and settings.resume_commit is None and not settings.skip_steps
-    if not config.mesh.invitation_dir and (settings.keep_model or not settings.resume or takes_newest):
+    if config.mesh.mode.is_whole and (settings.keep_model or not settings.resume or takes_newest):
         return "The same command continues the training."
     return f"To continue the training, set checkpoint.resume={url}."
 

@@ -40,7 +40,7 @@ def resolve_checkpoint(
     Raises ConfigError if no checkpoint can be used, if it does not fit the settings, or if a store cannot be read.
     """
     settings = config.checkpoint
-    if config.mesh.joins:  # the others have resumed
+    if config.mesh.mode.is_guest:  # the others have resumed
         return config
     _check_choice(settings)
     if settings.resume and not _begins_here(settings):
@@ -121,7 +121,7 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
 def resumed_loss(config: RunConfig) -> float | None:
     """Return the loss at the checkpoint that a run resumes from; None if it is not known for the run's data."""
     settings = config.checkpoint
-    if settings.resumed is None or config.mesh.joins:
+    if settings.resumed is None or config.mesh.mode.is_guest:
         return None
     try:
         manifest = load_manifest(Store.open(settings.resume), settings.resumed)
@@ -169,13 +169,13 @@ def _with_first_timeline(config: RunConfig, settings: CheckpointConfig) -> Check
         store = Store.open(settings.url)
         claims = read_claims(store)
         claim = claims.get(config.run_id)
-        if claim is not None and (config.mesh.invitation_dir or is_own(claim)):
+        if claim is not None and (config.mesh.mode.has_other_sites or is_own(claim)):
             del claims[config.run_id]
         unused = max([next_timeline(store), *(other.first_timeline + 1 for other in claims.values())])
     except ValueError as error:
         raise ConfigError(f"checkpoint.url={settings.url}: {error}") from None
     if (
-        config.mesh.invitation_dir
+        config.mesh.mode.has_other_sites
         and claim is not None
         and claim.resumed == (settings.resumed.folder if settings.resumed else "")
     ):

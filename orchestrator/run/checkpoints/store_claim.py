@@ -66,7 +66,7 @@ def claimed_store(config: RunConfig, say: Callable[[str], None]) -> Iterator[Non
         with renewed(store, claim.run, claim.first_timeline):
             yield
     finally:
-        if not config.mesh.invitation_dir:  # other sites may go on
+        if config.mesh.mode.is_whole:  # other sites may go on
             delete_if_allowed(store, claim.path)
 
 
@@ -87,7 +87,7 @@ def _check_room(store: Store, config: RunConfig) -> None:
 
 def _check_free(store: Store, config: RunConfig, claims: dict[str, RunClaim], say: Callable[[str], None]) -> None:
     """Raise ConfigError if another run writes to the store, or if it has the checkpoints of another training."""
-    invited = bool(config.mesh.invitation_dir) and config.run_id in claims  # another site has begun the run
+    invited = config.mesh.mode.has_other_sites and config.run_id in claims  # another site has begun the run
     others = [claim for claim in claims.values() if not (invited and claim.run == config.run_id)]
     if why := why_in_use(store, config, say, others):
         raise _refusal(config, why)

@@ -94,14 +94,14 @@ def write_roster(
 
 def read_invitation(config: RunConfig) -> tuple[str, list[Member]]:
     """Return the run id and the members of the config's invitation. Raises ConfigError."""
-    path = Path(config.mesh.invitation_dir) / ROSTER
+    path = config.mesh.mode.folder / ROSTER
     run_id, members = _read_roster(path)
     if config.run_id not in ("", run_id):
         raise ConfigError(
-            f"run_id={config.run_id}, but {config.mesh.invitation_dir} is the invitation to run {run_id}. Leave run_id "
+            f"run_id={config.run_id}, but {config.mesh.mode.folder} is the invitation to run {run_id}. Leave run_id "
             "out, or name another folder with mesh.invitation_dir."
         )
-    if not config.mesh.joins:
+    if not config.mesh.mode.is_guest:
         _check_layout(config, members, path)
     unknown = set(config.mesh.participants) - {member.name for member in members}
     if unknown:
@@ -115,7 +115,7 @@ def read_invited_data(config: RunConfig) -> RunData | None:
 
     The first rosters, which had no signature either, say nothing about it.
     """
-    path = Path(config.mesh.invitation_dir) / ROSTER
+    path = config.mesh.mode.folder / ROSTER
     try:
         roster = json.loads(path.read_text())
         if set(roster) == {"run_id", "members"} and config.data.source != NO_CORPUS:
@@ -130,7 +130,7 @@ def read_invited_data(config: RunConfig) -> RunData | None:
 
 def read_founding(config: RunConfig, members: Sequence[Member]) -> tuple[bytes, str]:
     """Return the owner's certificate, and its signature of the first participants; both empty if they are not there."""
-    folder = Path(config.mesh.invitation_dir)
+    folder = config.mesh.mode.folder
     try:
         signature = str(json.loads((folder / ROSTER).read_text()).get("signature", ""))
         places = [folder / name / "ca.pem" for name in ("owner", *(member.name for member in members))]
@@ -145,7 +145,7 @@ def _unreadable(path: Path, error: Exception) -> ConfigError:
 
 def first_participants(config: RunConfig) -> list[str]:
     """Return the names of the participants that the run begins with, on all sites; none if that is not known here."""
-    if not config.mesh.invitation_dir:
+    if config.mesh.mode.is_whole:
         return [name for name, _, _ in initial_participants(config)]
     with contextlib.suppress(ConfigError):
         return [member.name for member in read_invitation(config)[1]]
@@ -213,7 +213,7 @@ def invited_specs(config: RunConfig, members: list[Member]) -> list[ParticipantS
     specs = []
     for member in members:
         if member.name in addresses:
-            folder = str(Path(config.mesh.invitation_dir) / member.name)
+            folder = str(config.mesh.mode.folder / member.name)
             address = addresses[member.name]
             stage = member.stage if member.stage >= 0 else None
             specs.append(participant_spec(config, member.name, stage, replicas[member.stage], folder, address))

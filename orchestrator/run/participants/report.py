@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -24,6 +24,8 @@ LIBRARY_LOG = "libraries.log"
 """In the report's folder: what Ray and other libraries of the driver print."""
 PROBE_BYTES = 1 << 16
 """Written to the report folder before the run. A full disk refuses this many."""
+Watch = Callable[[RunConfig, Path, Telemetry], None]
+"""Takes the resolved config, the report folder and the telemetry of a run that begins, to add an output."""
 
 
 def report_folder(config: RunConfig, suffix: str = "") -> Path:
@@ -49,7 +51,7 @@ def check_not_finished(config: RunConfig, folder: Path) -> None:
 
     Its participants know from their files that it has ended. They would train nothing, and replace the report.
     """
-    if not config.mesh.invitation_dir:
+    if config.mesh.mode.is_whole:
         return
     try:
         outcome = json.loads((folder / "report.json").read_text())["totals"]["outcome"]

@@ -53,6 +53,8 @@ class FakeActor:
 class FakeTelemetry:
     """Keeps what it receives."""
 
+    stop_requested = False
+
     def __init__(self) -> None:
         self.steps: list[int] = []
         self.events: list[tuple[str, str]] = []

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from pathlib import Path
 
 from rich.console import Console
 
@@ -12,8 +11,10 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.output.standard_streams import others_write_to, write_in_background
 from orchestrator.run.checkpoints.final_checkpoint import say_model
+from orchestrator.run.errors import StopRequestedError
 from orchestrator.run.participants.report import (
     LIBRARY_LOG,
+    Watch,
     check_report_folder,
     open_telemetry,
     report_folder,
@@ -24,7 +25,7 @@ from orchestrator.run.resolve import resolve_config
 from orchestrator.telemetry.telemetry import Telemetry
 
 
-def run_reference_command(config: RunConfig, command_line: str, console: Console) -> int:
+def run_reference_command(config: RunConfig, command_line: str, console: Console, watch: Watch | None = None) -> int:
     """Train in this process with all cores, write the report, and return the exit code.
 
     Raises ValueError for a config that cannot be used.
@@ -38,21 +39,25 @@ def run_reference_command(config: RunConfig, command_line: str, console: Console
     check_report_folder(folder)
     write_in_background(console)
     with others_write_to(folder / LIBRARY_LOG):
-        outcome, telemetry = _train(config, folder, command_line, console)
+        telemetry = open_telemetry(config, folder, command_line, console)
+        if watch is not None:
+            watch(config, folder, telemetry)
+        outcome = _train(config, telemetry)
     complete = show_report(telemetry, folder, console)
     say_model(console, "The model was not kept. To keep one, train with `tessera simulate checkpoint.keep_model=true`.")
     return int(not complete) if outcome == "finished" else 130
 
 
-def _train(config: RunConfig, folder: Path, command_line: str, console: Console) -> tuple[str, Telemetry]:
-    """Return the outcome and the telemetry."""
-    telemetry = open_telemetry(config, folder, command_line, console)
+def _train(config: RunConfig, telemetry: Telemetry) -> str:
+    """Return the outcome."""
     outcome = "failed"
 
     def on_step(step: ReferenceStep) -> None:
         if step.check is not None:
             telemetry.report(step.check)
         telemetry.commit(_commit_record(step))
+        if telemetry.stop_requested and step.loss is not None:
+            raise StopRequestedError
 
     try:
         run_reference(
@@ -72,7 +77,7 @@ def _train(config: RunConfig, folder: Path, command_line: str, console: Console)
         outcome = "stopped"
     finally:
         telemetry.finish(outcome, "")
-    return outcome, telemetry
+    return outcome
 
 
 def _commit_record(step: ReferenceStep) -> CommitRecord:
