@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import math
-import os
 import sys
 from functools import partial
 from pathlib import Path
@@ -15,12 +14,11 @@ from rich.console import Console
 from checkpoint.storage.urls import local_path
 from checkpoint.storage.user_folders import absolute_path
 from orchestrator.cli.joining.examine import examine_ticket
-from orchestrator.config.checks import check_not_emulated
 from orchestrator.config.loading import as_yaml, load
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.run.local.local_cluster import use_token
 from orchestrator.run.participants.tickets import is_ticket
+from tessera import runs
 
 
 def run_config_command(options: argparse.Namespace, command_line: str, console: Console) -> int:
@@ -42,27 +40,12 @@ def run_config_command(options: argparse.Namespace, command_line: str, console: 
         from orchestrator.doctor.command import show_findings
 
         return show_findings(config, options.reach, as_json=options.json, console=console)
-    starts_cluster = options.command == "simulate" and not (config.ray.address or os.environ.get("RAY_ADDRESS"))
-    if starts_cluster:
-        use_token()
-    if options.command == "reference":
-        from orchestrator.run.reference_driver import run_reference_command
-
-        return run_reference_command(config, command_line, console)
-    if options.command == "simulate":
-        if options.trace:
-            config = _with_trace(config, options.trace, options.trace_speed)
-    else:
-        for name in ("faults", "churn"):
-            if getattr(config, name):
-                raise ConfigError(f"{name}: only `tessera simulate` takes this setting.")
-    if options.command == "train":
-        check_not_emulated(config)
     if options.command == "invite":
+        runs.check_command("invite", config)
         return _invite(config, absolute_path(options.out, "--out"), options.address, console)
-    from orchestrator.run import driver
-
-    return driver.run(config, command_line, local=starts_cluster, console=console)
+    if options.command == "simulate" and options.trace:
+        config = _with_trace(config, options.trace, options.trace_speed)
+    return runs.run(options.command, config, command_line, console)
 
 
 def _resumes_format_1(config: RunConfig, *, dry_run: bool) -> bool:

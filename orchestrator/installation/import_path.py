@@ -5,7 +5,7 @@ from __future__ import annotations
 from importlib.util import find_spec
 from pathlib import Path
 
-PACKAGES = ("actors", "checkpoint", "orchestrator", "sharding")
+PACKAGES = ("actors", "checkpoint", "orchestrator", "sharding", "tessera")
 ROOT = Path(__file__).resolve().parents[2]
 """The folder that contains the packages: the sources, or the `site-packages` of an installation."""
 

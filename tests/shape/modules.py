@@ -9,7 +9,7 @@ from functools import cache, cached_property
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-PACKAGES = ("orchestrator", "actors", "sharding", "checkpoint")
+PACKAGES = ("tessera", "orchestrator", "actors", "sharding", "checkpoint")
 Graph = Mapping[str, set[str]]
 
 

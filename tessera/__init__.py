@@ -1,0 +1,32 @@
+"""Train a language model together over home connections.
+
+    import tessera
+
+    result = tessera.simulate({"train.steps": 20}, callbacks=[lambda step: print(step.loss)])
+    tessera.export(result.checkpoint, "my-model")
+
+Importing this package imports neither torch nor Ray, and no call does: each one works in a child process.
+"""
+
+from tessera.api import export, generate, load_config, plan, reference, simulate, train
+from tessera.callbacks import Callback, Event, Result, Step, StopRun
+from tessera.errors import CheckpointError, ConfigError, RunError, TesseraError
+
+__all__ = [
+    "Callback",
+    "CheckpointError",
+    "ConfigError",
+    "Event",
+    "Result",
+    "RunError",
+    "Step",
+    "StopRun",
+    "TesseraError",
+    "export",
+    "generate",
+    "load_config",
+    "plan",
+    "reference",
+    "simulate",
+    "train",
+]

@@ -1,0 +1,162 @@
+"""The functions of the API. Each one hands its work to a child process; see `child_process.py`."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import os
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias
+
+from tessera.callbacks import Callback, CallbackList, Result, Step
+from tessera.child_process import call
+from tessera.errors import ConfigError
+
+if TYPE_CHECKING:
+    from orchestrator.config.run_config import RunConfig
+
+Place: TypeAlias = "str | os.PathLike[str]"
+Config: TypeAlias = "Place | Mapping[str, Any] | RunConfig | None"
+"""The path of a YAML file, or settings: `{"train": {"steps": 20}}` or `{"train.steps": 20}`. None: the defaults."""
+Overrides: TypeAlias = Mapping[str, Any] | Sequence[str]
+"""Settings that replace those of the config: a mapping, or `["train.steps=20"]` as on the command line."""
+Callbacks: TypeAlias = Iterable[Callback | Callable[[Step], object]] | Callback | Callable[[Step], object]
+"""A function is called with each step."""
+
+
+def simulate(
+    config: Config = None, overrides: Overrides = (), *, callbacks: Callbacks = (), progress: bool = False
+) -> Result:
+    """Train with all participants on this machine, as `tessera simulate` does. `progress` prints what that prints.
+
+    Raises ConfigError and RunError. KeyboardInterrupt stops the run with a last checkpoint, and is raised after that;
+    a second one skips the checkpoint.
+    """
+    return _run("simulate", config, overrides, callbacks, progress)
+
+
+def train(
+    config: Config = None, overrides: Overrides = (), *, callbacks: Callbacks = (), progress: bool = False
+) -> Result:
+    """Train on the Ray cluster of `ray.address`, by default the one that this process is connected to.
+
+    All else is as in `simulate`.
+    """
+    return _run("train", config, overrides, callbacks, progress)
+
+
+def reference(
+    config: Config = None, overrides: Overrides = (), *, callbacks: Callbacks = (), progress: bool = False
+) -> Result:
+    """Do the same training in one process with plain torch. It waits for its callbacks, and keeps no model."""
+    return _run("reference", config, overrides, callbacks, progress)
+
+
+def load_config(config: Config = None, overrides: Overrides = ()) -> dict[str, Any]:
+    """Return all settings of a run by section, checked, as `--dry-run` prints them. Raises ConfigError."""
+    found: dict[str, Any] = call("load_config", _settings(config, overrides))
+    return found
+
+
+def plan(
+    config: Config = None, overrides: Overrides = (), *, participants: Place = "", tokens: float = 0
+) -> dict[str, Any]:
+    """Predict the speed of a run and find its best layout; return what `tessera plan --json` prints.
+
+    Args:
+        config: of the run.
+        overrides: of the config.
+        participants: path of a participants file; empty for those that the config starts.
+        tokens: that the run should train; 0 for those of the config.
+
+    Raises ConfigError.
+    """
+    options = {"participants": os.fspath(participants), "tokens": tokens}
+    found: dict[str, Any] = call("plan", _settings(config, overrides) | options)
+    return found
+
+
+def export(
+    checkpoint: Place | Result | None,
+    folder: Place,
+    *,
+    commit: int | None = None,
+    adapter: bool = False,
+    dtype: Literal["auto", "fp32", "bf16", "fp16"] = "auto",
+    overwrite: bool = False,
+    base: Place = "",
+) -> Path:
+    """Write a model as a folder that transformers loads, and return that folder. Raises CheckpointError.
+
+    Args:
+        checkpoint: a result, a store, a run's folder, or the folder of one checkpoint.
+        folder: new or empty.
+        commit: None for the newest good checkpoint.
+        adapter: write only LoRA's matrices, for peft.
+        dtype: `auto` is that of the pretrained model if it loses nothing, and else fp32.
+        overwrite: replace the model in a folder that is not empty.
+        base: where the pretrained model is now.
+    """
+    options = {"folder": os.fspath(folder), "adapter": adapter, "dtype": dtype, "overwrite": overwrite}
+    return Path(call("export", _model(checkpoint, commit, base) | options))
+
+
+def generate(
+    checkpoint: Place | Result | None,
+    prompt: str = "",
+    *,
+    max_tokens: int | None = None,
+    temperature: float | None = None,
+    seed: int | None = None,
+    commit: int | None = None,
+    base: Place = "",
+) -> str:
+    """Return what a model writes after a prompt, or answers to it. Each call loads the model. Raises CheckpointError.
+
+    A `temperature` of 0 always takes the most likely token. See `export` for the other arguments.
+    """
+    sampling = {name: value for name, value in (("temperature", temperature), ("seed", seed)) if value is not None}
+    options = {"prompt": prompt, "max_tokens": max_tokens, "sampling": sampling}
+    return str(call("generate", _model(checkpoint, commit, base) | options))
+
+
+def _run(command: str, config: Config, overrides: Overrides, callbacks: Callbacks, progress: bool) -> Result:
+    listed = CallbackList(callbacks if isinstance(callbacks, Iterable) else [callbacks])
+    result: Result = call(command, _settings(config, overrides), listed, progress=progress)
+    return result
+
+
+def _model(checkpoint: Place | Result | None, commit: int | None, base: Place) -> dict[str, Any]:
+    place = checkpoint.checkpoint if isinstance(checkpoint, Result) else checkpoint
+    if place is None:
+        raise ConfigError("The run has not kept its model. Set checkpoint.keep_model=true or checkpoint.url=FOLDER.")
+    return {"place": os.fspath(place), "commit": commit, "base": os.fspath(base)}
+
+
+def _settings(config: Config, overrides: Overrides) -> dict[str, Any]:
+    """Return the path of the file, if any, and layers of settings, as plain values."""
+    if dataclasses.is_dataclass(config) and not isinstance(config, type):
+        config = dataclasses.asdict(config)
+    path = os.fspath(config) if isinstance(config, str | os.PathLike) else None
+    if not (config is None or path is not None or isinstance(config, Mapping)):
+        raise ConfigError(f"A config is the path of a file or a mapping of settings, but not {config!r}.")
+    layers = [config] if isinstance(config, Mapping) else []
+    texts = [overrides] if isinstance(overrides, str) else [] if isinstance(overrides, Mapping) else list(overrides)
+    if wrong := [text for text in texts if not isinstance(text, str)]:
+        raise ConfigError(f"Overrides are a mapping, or texts such as 'train.steps=20', but not {wrong[0]!r}.")
+    layers += [overrides] if isinstance(overrides, Mapping) else []
+    return {"path": path, "layers": json.loads(json.dumps(layers, default=_plain)), "arguments": texts}
+
+
+def _plain(value: object) -> object:
+    """Return what JSON has for a path, a mapping, or a number or an array of NumPy or torch."""
+    if isinstance(value, os.PathLike):
+        return os.fspath(value)
+    if isinstance(value, Mapping):
+        return dict(value)
+    if callable(as_list := getattr(value, "tolist", None)):
+        return as_list()
+    if isinstance(value, Sequence | Iterator) and not isinstance(value, bytes):
+        return list(value)
+    raise ConfigError(f"{value!r} cannot be the value of a setting. Use numbers, texts, paths, lists and mappings.")

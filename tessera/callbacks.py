@@ -1,0 +1,127 @@
+"""What a program sees of a run: its steps and events while it trains, and its result."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Literal
+
+
+@dataclass(frozen=True)
+class Step:
+    """A committed step. After a rollback, steps come again."""
+
+    number: int
+    """Steps that are trained with this one: 1 for the first."""
+    loss: float
+    """Mean over the step's tokens, in nats."""
+    validation_loss: float | None
+    """Of the parameters before this step's update, if it was measured."""
+    grad_norm: float | None
+    """Before clipping."""
+    lr: float
+    tokens: int
+    seconds: float
+
+
+@dataclass(frozen=True)
+class Event:
+    """Something that has happened, as in the report: a participant joined, a checkpoint is complete."""
+
+    kind: str
+    detail: str
+    """One sentence for people."""
+    participant: str
+    """Who reports it; empty for the driver."""
+    severity: Literal["detail", "info", "warning", "error"]
+    time: float
+    """Unix time in seconds."""
+    data: dict[str, Any]
+    """The fields of its kind."""
+
+
+@dataclass(frozen=True)
+class Result:
+    """How a run has ended."""
+
+    run_id: str
+    outcome: Literal["finished", "stopped", "failed"]
+    checkpoint: str | None
+    """The store with the run's model, for `export`, `generate` and `checkpoint.resume`; None if it was not kept."""
+    folder: Path
+    """Has report.html and report.json."""
+    validation_loss: float | None
+    """The last one that was measured. In a finished run, that of the final model."""
+    steps: tuple[Step, ...] = field(repr=False)
+    """Those that this run has trained, without any that a rollback has undone."""
+    report: dict[str, Any] = field(repr=False)
+    """The content of report.json."""
+
+    @property
+    def losses(self) -> list[float]:
+        """The training loss of each of `steps`."""
+        return [step.loss for step in self.steps]
+
+
+class StopRun(Exception):  # noqa: N818 (as StopIteration, it is no error)
+    """A callback raises it to stop the run, which writes a last checkpoint and returns its result."""
+
+
+class Callback:
+    """Watches a run. Its methods are called in the thread that has started the run.
+
+    Participants do not wait for them, so they may commit a few more steps after `StopRun`.
+    """
+
+    def on_step(self, step: Step) -> None:
+        """Take a committed step."""
+
+    def on_event(self, event: Event) -> None:
+        """Take an event."""
+
+    def on_end(self, result: Result) -> None:
+        """Take the result, whatever its outcome."""
+
+
+class _StepFunction(Callback):
+    def __init__(self, function: Callable[[Step], object]) -> None:
+        self._function = function
+
+    def on_step(self, step: Step) -> None:
+        self._function(step)
+
+
+class CallbackList:
+    """Calls the callbacks of a run. It keeps the first exception for the caller, and calls none of them after it."""
+
+    def __init__(self, callbacks: Iterable[Callback | Callable[[Step], object]] = ()) -> None:
+        """Raises TypeError for what is no callback."""
+        self._callbacks = [_as_callback(one) for one in callbacks]
+        self.wants_stop = False
+        self.error: BaseException | None = None
+
+    def tell(self, news: Step | Event | Result) -> None:
+        """Call the method for `news` of each callback."""
+        for callback in self._callbacks if self.error is None else ():
+            try:
+                match news:
+                    case Step():
+                        callback.on_step(news)
+                    case Event():
+                        callback.on_event(news)
+                    case Result():
+                        callback.on_end(news)
+            except StopRun:
+                self.wants_stop = True
+            except (Exception, SystemExit) as error:
+                self.wants_stop, self.error = True, error
+                return
+
+
+def _as_callback(given: object) -> Callback:
+    if isinstance(given, Callback):
+        return given
+    if isinstance(given, type) or not callable(given):
+        raise TypeError(f"A callback is an instance of tessera.Callback or a function of a step, but not {given!r}.")
+    return _StepFunction(given)

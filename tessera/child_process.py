@@ -1,0 +1,202 @@
+"""The caller's side of a call: starts the process that does the work (`worker.py`), and listens to it until it ends.
+
+A driver sets environment variables, signal handlers and file descriptors, and so do Ray, DeepSpeed and wandb. In a
+process of its own, none of that reaches the caller, who may have a Ray driver and packages called `checkpoint`.
+
+The two exchange lines of JSON over a socket. If it closes, because the caller has died, the run stops.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+import warnings
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import psutil
+
+from tessera import errors
+from tessera.callbacks import CallbackList, Event, Result, Step
+
+ROOT = Path(__file__).resolve().parents[1]
+"""The folder that contains Tessera's packages."""
+POLL_S = 0.25
+END_S = 900.0
+"""How long a child has to stop. Its own limits are lower, unless its last checkpoint is very large."""
+KILL_AFTER = 3
+"""This many KeyboardInterrupts kill the child: the first one stops the run, the second one skips its checkpoint."""
+LOG_BYTES = 4000
+"""Of the output of a child that has died, which the error quotes."""
+ERRORS = {kind.__name__: kind for kind in (errors.ConfigError, errors.RunError, errors.CheckpointError)}
+
+
+def call(
+    job: str, arguments: Mapping[str, Any], callbacks: CallbackList | None = None, *, progress: bool = False
+) -> Any:
+    """Do a job of `worker.py` and return its value. No process or file of the call is left. Raises TesseraError."""
+    ours, theirs = socket.socketpair()
+    with ours, theirs, tempfile.TemporaryDirectory(prefix="tessera-") as folder:
+        request, log = Path(folder, "request.json"), Path(folder, "output.log")
+        request.write_text(json.dumps({"job": job, "arguments": arguments, **_surroundings(progress)}))
+        with log.open("wb") as output:
+            process = subprocess.Popen(
+                [sys.executable, "-P", "-m", "tessera.worker", str(theirs.fileno()), str(request)],
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                pass_fds=[theirs.fileno()],
+                start_new_session=True,  # Ctrl+C of a terminal or a notebook reaches only the caller
+                env=_environment(),
+            )
+        theirs.close()
+        child = _Child(process, ours, callbacks or CallbackList())
+        child.wait()
+        return child.value(log)
+
+
+def _environment() -> dict[str, str]:
+    path = os.pathsep.join(filter(None, (str(ROOT), os.environ.get("PYTHONPATH"))))
+    return {**os.environ, "PYTHONPATH": path}
+
+
+def _surroundings(progress: bool) -> dict[str, Any]:
+    """Return where progress is shown, and the Ray cluster that this process is connected to."""
+    ray: Any = sys.modules.get("ray")
+    is_connected = ray is not None and hasattr(ray, "is_initialized") and ray.is_initialized()
+    is_terminal = progress and sys.stdout is not None and sys.stdout.isatty()
+    return {
+        "progress": progress,
+        "terminal": shutil.get_terminal_size() if is_terminal else None,
+        "ray_address": ray.get_runtime_context().gcs_address if is_connected else "",
+    }
+
+
+class _Child:
+    """A process that does one job."""
+
+    def __init__(self, process: subprocess.Popen[bytes], channel: socket.socket, callbacks: CallbackList) -> None:
+        self._process, self._channel, self._callbacks = process, channel, callbacks
+        self._received = bytearray()
+        self._deadline: float | None = None
+        """Set once it is asked to stop."""
+        self._interrupts: list[BaseException] = []
+        self._steps: list[Step] = []
+        self._result: Result | None = None
+        self._warnings: list[str] = []
+        self._answer: dict[str, Any] | None = None
+        channel.settimeout(POLL_S)
+
+    def wait(self) -> None:
+        """Pass its news on until it has ended. Whatever interrupts the wait stops the child, and is kept for later."""
+        handled = 0
+        while True:
+            try:
+                if handled < len(self._interrupts):
+                    handled += 1
+                    self._stop()
+                if not self._listen():
+                    break
+            except BaseException as error:  # also what the caller's own signal handlers raise
+                self._interrupts.append(error)
+                if len(self._interrupts) >= KILL_AFTER:
+                    break
+        self._end()
+
+    def _end(self) -> None:
+        """Kill what is left: all its processes if it has not answered, else what a library has left in its group."""
+        if self._answer is None:
+            with contextlib.suppress(psutil.Error):
+                for process in psutil.Process(self._process.pid).children(recursive=True):
+                    with contextlib.suppress(psutil.Error):
+                        process.kill()
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.killpg(self._process.pid, signal.SIGKILL)
+        self._process.wait()
+
+    def _listen(self) -> bool:
+        """Take one message, or wait a moment for it; return False once no more will come."""
+        line, is_whole, _ = self._received.partition(b"\n")
+        if is_whole:
+            del self._received[: len(line) + 1]
+            self._take(json.loads(line))
+            return True
+        try:
+            data = self._channel.recv(1 << 12)
+        except TimeoutError:
+            is_late = self._deadline is not None and time.monotonic() > self._deadline
+            return self._process.poll() is None and not is_late
+        except ConnectionError:  # it has ended without reading our last line
+            data = b""
+        self._received += data
+        return bool(data)
+
+    def _take(self, message: dict[str, Any]) -> None:
+        match message:
+            case {"text": text}:
+                with contextlib.suppress(OSError, ValueError, AttributeError):  # a closed output stops no run
+                    sys.stdout.write(text)
+                    sys.stdout.flush()
+            case {"warning": text}:
+                self._warnings.append(text)
+            case {"step": fields, "waits": waits}:
+                step = Step(**fields)
+                while self._steps and self._steps[-1].number >= step.number:  # a rollback has undone them
+                    self._steps.pop()
+                self._steps.append(step)
+                self._tell(step)
+                if waits:
+                    self._send("continue")
+            case {"event": fields}:
+                self._tell(Event(**fields))
+            case {"result": fields}:
+                self._result = Result(**fields | {"folder": Path(fields["folder"]), "steps": tuple(self._steps)})
+            case _:
+                self._answer = message
+
+    def _tell(self, news: Step | Event) -> None:
+        self._callbacks.tell(news)
+        if self._callbacks.wants_stop and self._deadline is None:
+            self._stop()
+
+    def _stop(self) -> None:
+        self._deadline = self._deadline or time.monotonic() + END_S
+        self._send("stop")
+
+    def _send(self, word: str) -> None:
+        with contextlib.suppress(OSError):  # it has ended
+            self._channel.sendall(f"{word}\n".encode(), getattr(socket, "MSG_NOSIGNAL", 0))
+
+    def value(self, log: Path) -> Any:
+        """Return what the job has returned, or raise what has ended it."""
+        if self._result is not None:
+            self._callbacks.tell(self._result)
+        if self._interrupts:
+            raise self._interrupts[0]
+        if self._callbacks.error is not None:
+            raise self._callbacks.error
+        for text in self._warnings:
+            warnings.warn(text, stacklevel=5)
+        match self._answer:
+            case {"value": value}:
+                return self._result or value
+            case {"error": kind, "message": message, "traceback": trace}:
+                error = errors.RunError(message, self._result) if kind == "RunError" else ERRORS[kind](message)
+            case _:
+                error = errors.RunError(
+                    f"Tessera's process has ended with code {self._process.returncode}. If participants still train, "
+                    "`tessera status` shows them and `tessera stop` stops them."
+                )
+                trace = log.read_bytes()[-LOG_BYTES:].decode(errors="replace")
+        if trace:
+            error.add_note(trace)
+        raise error

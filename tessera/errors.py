@@ -1,0 +1,33 @@
+"""The errors of the API. Each message is a sentence that says what to change.
+
+TesseraError
+├── ConfigError       nothing was started: `train.stpes=20`, a missing file, a block that is not installed
+├── RunError          a run has failed: a stage has lost all its replicas, the disk is full
+└── CheckpointError   a model cannot be read or written: a folder without checkpoints, a damaged file
+
+An exception of a callback, and KeyboardInterrupt, reach the caller as they are, after the run has stopped.
+"""
+
+from __future__ import annotations
+
+from tessera.callbacks import Result
+
+
+class TesseraError(Exception):
+    """The base of all errors of the API."""
+
+
+class ConfigError(TesseraError, ValueError):
+    """A setting, the data or an own part cannot be used."""
+
+
+class RunError(TesseraError):
+    """A run has failed. `result` has what it did until then; None if it has not begun."""
+
+    def __init__(self, message: str, result: Result | None = None) -> None:
+        super().__init__(message)
+        self.result = result
+
+
+class CheckpointError(TesseraError):
+    """A checkpoint cannot be read, or its model cannot be written or run."""

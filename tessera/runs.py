@@ -1,0 +1,143 @@
+"""Runs `simulate`, `train` and `reference` in this process, which they own: the command line's, or a call's child."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, cast
+
+from rich.console import Console
+
+from actors.interface import status
+from actors.steps.consensus.commit_record import CommitRecord
+from checkpoint.catalog import CheckpointState, catalog
+from checkpoint.storage.store import Store
+from orchestrator.config.checks import check_not_emulated
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.run.checkpoints.final_checkpoint import has_store, why_not_saved
+from orchestrator.run.local.local_cluster import use_token
+from orchestrator.telemetry.sinks.base import Sink
+from orchestrator.telemetry.telemetry import Telemetry
+from tessera.callbacks import CallbackList, Event, Result, Step
+
+
+def run(command: str, config: RunConfig, command_line: str, console: Console, watcher: Watcher | None = None) -> int:
+    """Train, and return the exit code. The config has absolute paths. Raises ValueError, and what a callback raises."""
+    watcher = watcher or Watcher(CallbackList())
+    check_command(command, config)
+    if command == "reference":
+        from orchestrator.run.reference_driver import run_reference_command
+
+        code = run_reference_command(config, command_line, console, watcher.watch)
+    else:
+        starts_cluster = command == "simulate" and not (config.ray.address or os.environ.get("RAY_ADDRESS"))
+        if starts_cluster:
+            use_token()  # before Ray is imported
+        from orchestrator.run import driver
+
+        code = driver.run(config, command_line, local=starts_cluster, console=console, watch=watcher.watch)
+    watcher.end(code)
+    return code
+
+
+def check_command(command: str, config: RunConfig) -> None:
+    """Raise ConfigError for a setting that a command does not take."""
+    for name in ("faults", "churn") if command not in ("simulate", "reference") else ():
+        if getattr(config, name):
+            raise ConfigError(f"{name}: only `tessera simulate` takes this setting.")
+    if command == "train":
+        check_not_emulated(config)
+
+
+class Watcher(Sink):
+    """The output of a run's telemetry that feeds callbacks, and makes the result.
+
+    Args:
+        callbacks: in this process.
+        forward: gets the same news, for the callbacks of another process.
+    """
+
+    def __init__(
+        self, callbacks: CallbackList, forward: Callable[[Step | Event | Result], None] = lambda news: None
+    ) -> None:
+        self._callbacks, self._forward = callbacks, forward
+        self._run: tuple[RunConfig, Path, Telemetry] | None = None
+        self._steps: list[Step] = []
+        self._validation_loss: float | None = None
+        self._outcome = ""
+        self.trains = False
+        """Whether a step was committed. From then on, the run soon follows `stop`."""
+        self.failure = ""
+        """Why the run has failed, or lacks its report or its final checkpoint."""
+
+    def watch(self, config: RunConfig, folder: Path, telemetry: Telemetry) -> None:
+        """Become an output of a run that begins."""
+        self._run = config, folder, telemetry
+        telemetry.add("callbacks", lambda: self)
+
+    def stop(self) -> None:
+        """Ask the run to stop with a last checkpoint. Any thread may call this."""
+        if self._run is not None:
+            self._run[2].stop_requested = True
+
+    def commit(self, record: CommitRecord) -> None:
+        """Take a committed step. The closing one only validates."""
+        self.trains = True
+        if record.validation_loss is not None:
+            self._validation_loss = record.validation_loss
+        if record.loss is not None:
+            figures = record.validation_loss, record.grad_norm, record.lr, record.tokens, record.seconds
+            step = Step(record.step + 1, record.loss, *figures)
+            while self._steps and self._steps[-1].number >= step.number:  # a rollback has undone them
+                self._steps.pop()
+            self._steps.append(step)
+            self._tell(step)
+
+    def event(self, event: status.Event) -> None:
+        """Take an event."""
+        self._tell(
+            Event(event.kind, event.detail, event.participant, cast(Any, event.severity), event.time, event.data)
+        )
+
+    def close(self, outcome: str = "", failure: str = "") -> None:
+        """Note how the run has ended."""
+        self._outcome, self.failure = outcome, failure
+
+    def _tell(self, news: Step | Event | Result) -> None:
+        self._forward(news)
+        self._callbacks.tell(news)
+        if self._callbacks.wants_stop:
+            self.stop()
+
+    def end(self, code: int) -> None:
+        """Pass on the result of a run that has returned this exit code. Raises what a callback has raised."""
+        if self._run is None:
+            return
+        config, folder, telemetry = self._run
+        if code and self._outcome == "finished":
+            why = why_not_saved(telemetry.events(), config.total_steps) or "it was not completed"
+            self.failure = f"The final checkpoint is missing from {config.checkpoint.url}: {why}"
+            if telemetry.report_problem:
+                self.failure = f"The report in {folder} is not complete: {telemetry.report_problem}"
+        report: dict[str, Any] = {}
+        with contextlib.suppress(OSError, ValueError):  # `failure` says it
+            report = json.loads((folder / "report.json").read_bytes())
+        outcome = "failed" if code == 1 else "stopped" if code else "finished"
+        store = _store_with_model(config) if has_store(config, telemetry.events()) else None
+        self._tell(Result(config.run_id, outcome, store, folder, self._validation_loss, tuple(self._steps), report))
+        if self._callbacks.error is not None:
+            raise self._callbacks.error
+
+
+def _store_with_model(config: RunConfig) -> str | None:
+    """Return the run's store if it has a checkpoint of the run, or the one that the run has begun with."""
+    settings = config.checkpoint
+    with contextlib.suppress(ValueError):
+        for one in catalog(Store.open(settings.url)):
+            is_good = one.state is CheckpointState.GOOD
+            if is_good and one.manifest and (one.manifest.run == config.run_id or settings.resume == settings.url):
+                return settings.url
+    return None

@@ -1,0 +1,208 @@
+"""The child process of a call: does one job, and tells the caller what happens. `child_process.py` is the other side.
+
+python -m tessera.worker SOCKET REQUEST
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import io
+import json
+import queue
+import shlex
+import signal
+import socket
+import sys
+import threading
+import traceback
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import IO, Any, cast
+
+from rich.console import Console
+
+from actors.interface.errors import problem, reason
+from orchestrator.config.loading import as_dict, load
+from orchestrator.config.paths import with_absolute_paths
+from orchestrator.config.run_config import RunConfig
+from orchestrator.output.standard_streams import FILE_WIDTH
+from orchestrator.run.checkpoints.format_1 import resumes_format_1
+from orchestrator.run.participants.names import run_name
+from tessera import runs
+from tessera.callbacks import CallbackList, Event, Result, Step
+from tessera.errors import RunError
+
+MAX_WAITING = 100_000
+"""Messages that wait for slow callbacks. Beyond, the driver waits, too; the participants never do."""
+
+
+class Caller(io.TextIOBase):
+    """The process that has made the call. What is written to it is shown there."""
+
+    def __init__(self, channel: socket.socket, *, in_lockstep: bool) -> None:
+        super().__init__()
+        self.watcher = runs.Watcher(CallbackList(), self._forward)
+        self._channel, self._in_lockstep = channel, in_lockstep
+        self._waiting: queue.Queue[bytes | None] = queue.Queue(MAX_WAITING)
+        self._continued = threading.Semaphore(0)
+        self._stops, self._has_answered = 0, False
+        self._sender = threading.Thread(target=self._send_all, name="to the caller", daemon=True)
+        self._sender.start()
+        threading.Thread(target=self._listen, name="from the caller", daemon=True).start()
+
+    def write(self, text: str) -> int:
+        """Let the caller print text."""
+        self.send(text=text)
+        return len(text)
+
+    def warn(self, text: str) -> None:
+        """Let the caller issue a warning, unless the text is empty."""
+        if text:
+            self.send(warning=text.removeprefix("tessera: warning: ").strip())
+
+    def send(self, **message: object) -> None:
+        """Send a message in the background."""
+        self._waiting.put(json.dumps(message, default=str).encode() + b"\n")
+
+    def answer(self, **message: object) -> None:
+        """Send the last message, and wait until the caller has it."""
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
+        self.send(**message)
+        self._waiting.put(None)
+        self._sender.join()
+
+    def _forward(self, news: Step | Event | Result) -> None:
+        match news:
+            case Step():
+                waits = self._in_lockstep and not self._stops
+                self.send(step=vars(news), waits=waits)
+                if waits:
+                    self._continued.acquire()  # until the caller answers, stops the run, or dies
+            case Event():
+                self.send(event=vars(news))
+            case Result():
+                self.send(result=vars(news) | {"steps": ()})  # the caller has them
+
+    def _send_all(self) -> None:
+        while (line := self._waiting.get()) is not None:
+            with contextlib.suppress(OSError):  # the caller has died
+                self._channel.sendall(line)
+
+    def _listen(self) -> None:
+        with contextlib.suppress(OSError):
+            for line in self._channel.makefile("rb"):
+                if line == b"stop\n":
+                    self._stop()
+                self._continued.release()
+        if not self._stops:
+            self._stop()
+        self._continued.release()
+
+    def _stop(self) -> None:
+        """Stop a training between two steps. Interrupt all else, and the wait for the last checkpoint."""
+        self._stops += 1
+        if self._stops == 1 and self.watcher.trains:
+            self.watcher.stop()
+        else:
+            signal.pthread_kill(cast(int, threading.main_thread().ident), signal.SIGINT)
+
+
+def _config(caller: Caller, path: str | None, layers: Sequence[Mapping[str, Any]], arguments: list[str]) -> RunConfig:
+    return load(path, arguments, resumes_format_1, layers=layers, warn=caller.warn)
+
+
+def _load_config(caller: Caller, **settings: Any) -> object:
+    return as_dict(_config(caller, **settings))
+
+
+def _plan(caller: Caller, participants: str, tokens: float, **settings: Any) -> object:
+    from orchestrator.planning.command import make_plan, plan_json
+    from orchestrator.telemetry.format.files import plain
+
+    return plain(plan_json(make_plan(_config(caller, **settings), participants, tokens)))
+
+
+def _export(caller: Caller, place: str, commit: int | None, base: str, folder: str, **options: Any) -> object:
+    from orchestrator.export.export import DTYPES, export_model
+    from orchestrator.export.new_folder import local_folder
+    from orchestrator.export.saved_model import with_saved_model
+
+    if options["dtype"] not in DTYPES:
+        raise ValueError(f"dtype={options['dtype']!r} must be one of {', '.join(DTYPES)}.")
+    path = local_folder(folder)
+    with_saved_model(place, commit, base, lambda saved: export_model(saved, path, **options), caller.warn)
+    return path
+
+
+def _generate(
+    caller: Caller, place: str, commit: int | None, base: str, prompt: str, max_tokens: int | None, sampling: Any
+) -> object:
+    from orchestrator.export.generation import load_model
+    from orchestrator.export.saved_model import with_saved_model
+    from sharding.model.sampling import Sampling
+
+    model = with_saved_model(place, commit, base, load_model, caller.warn)
+    return "".join(model.stream(prompt, max_tokens=max_tokens, sampling=Sampling(**sampling)))
+
+
+JOBS: dict[str, Callable[..., object]] = {
+    "load_config": _load_config,
+    "plan": _plan,
+    "export": _export,
+    "generate": _generate,
+}
+"""Those that do not train."""
+
+
+def _train(caller: Caller, request: Mapping[str, Any]) -> None:
+    """Raises ValueError, and RunError."""
+    command, settings = request["job"], request["arguments"]
+    config = with_absolute_paths(_config(caller, **settings))
+    if command == "train" and not config.ray.address:
+        config = dataclasses.replace(config, ray=dataclasses.replace(config.ray, address=request["ray_address"]))
+    if not config.run_id and config.mesh.mode.is_whole:  # the id of a Ray job would be that of all its calls
+        config = dataclasses.replace(config, run_id=run_name())
+    width, height = request["terminal"] or (FILE_WIDTH, None)
+    file, is_quiet = cast(IO[str], caller), not request["progress"]
+    console = Console(file=file, force_terminal=bool(request["terminal"]), width=width, height=height, quiet=is_quiet)
+    if runs.run(command, config, _command_line(command, **settings), console, caller.watcher) == 1:
+        raise RunError(caller.watcher.failure)
+
+
+def _command_line(command: str, path: str | None, layers: Sequence[Mapping[str, Any]], arguments: list[str]) -> str:
+    """Return the command that does the same, for the report."""
+    given = [
+        f"{key}={one if isinstance(one, str) else json.dumps(one)}" for layer in layers for key, one in layer.items()
+    ]
+    return shlex.join(["tessera", command, *(["--config", path] if path else []), *given, *arguments])
+
+
+def main() -> None:
+    """Do the job of the request, and answer with its value or its error."""
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # the caller may ignore it
+    channel, request = socket.socket(fileno=int(sys.argv[1])), json.loads(Path(sys.argv[2]).read_bytes())
+    channel.set_inheritable(False)
+    channel.setblocking(True)
+    job = request["job"]
+    caller = Caller(channel, in_lockstep=job == "reference")
+    try:
+        if job in JOBS:
+            caller.answer(value=JOBS[job](caller, **request["arguments"]))
+        else:
+            _train(caller, request)
+            caller.answer(value=None)
+    except KeyboardInterrupt:
+        caller.answer(error="RunError", message="The run was stopped before it began.", traceback="")
+    except Exception as error:
+        sentence = str(error) if isinstance(error, RunError) else problem(error)
+        kind = "ConfigError" if isinstance(error, ValueError) else "RunError"
+        kind = "CheckpointError" if job in ("export", "generate") else kind
+        if sentence is None:  # a bug, here or in an own part
+            caller.answer(error="RunError", message=reason(error), traceback=traceback.format_exc())
+        else:
+            caller.answer(error=kind, message=sentence, traceback="")
+
+
+if __name__ == "__main__":
+    main()
