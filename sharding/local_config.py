@@ -12,7 +12,7 @@ Share = Annotated[float, Interval(gt=0, le=1_000_000)]
 ZeroStage = Annotated[int, Interval(ge=0, le=3)]
 Threads = Annotated[int, Interval(ge=1, le=1_000)]
 DeviceKind = Literal["auto", "cpu", "cuda"]
-ComputeType = Literal["model", "fp32", "bf16"]
+ComputeType = Literal["model", "auto", "fp32", "bf16"]
 OffloadPlace = Literal["none", "cpu", "disk"]
 
 
@@ -73,12 +73,13 @@ class LocalConfig:
     """DeepSpeed ZeRO stage: what the data parallel ranks split. 0: nothing; 1: the optimizer state; 2: also gradients;
     3: also parameters."""
     device: DeviceKind = "auto"
-    """Where shards compute. `auto`: on a GPU where there is one."""
+    """Where shards compute. `auto`: on a GPU where Ray has one; if torch cannot use it, that is an error."""
     threads: Threads = 1
     """torch threads of one shard on the CPU."""
     dtype: ComputeType = "model"
-    """Type that shards compute with. `model`: that of model.dtype. The optimizer updates fp32 weights with either, so
-    participants that compute with fp32 and with bf16 can train together."""
+    """Type that shards compute with. `model`: that of model.dtype. `auto`: bf16 on GPUs that have tensor cores for it
+    (RTX 30, A100 and newer), else fp32. The optimizer updates fp32 weights with either, so participants that compute
+    with fp32 and with bf16 can train together."""
     offload: OffloadPlace = "none"
     """Where the optimizer's state is. `none`: on the device; `cpu`: in the machine's memory; `disk`: in files. With
     zero_stage=3, parameters that are not in use are in the machine's memory, too. It needs zero_stage=1 or more."""
@@ -100,6 +101,12 @@ class LocalConfig:
     def world_size(self) -> int:
         """Number of local ranks. Each is a shard with a device of its own."""
         return self.data_parallel * self.tensor_parallel
+
+    def compute_type(self, model_type: Literal["fp32", "bf16"], *, has_bf16: bool) -> Literal["fp32", "bf16"]:
+        """Return the type that shards compute with. `has_bf16`: all of them have tensor cores for it."""
+        if self.dtype == "auto":
+            return "bf16" if has_bf16 else "fp32"
+        return model_type if self.dtype == "model" else self.dtype
 
     @property
     def tensor_weights(self) -> tuple[float, ...]:

@@ -62,6 +62,8 @@ class ParticipantStatus:
     """The last view hash that it sent, 16 hex digits; empty if it has sent none."""
     suspected_by: tuple[str, ...] = ()
     """Names of the members that suspect it."""
+    devices: str = ""
+    """What its shards compute on, and with which type; empty until they are built."""
 
 
 @dataclass(frozen=True)

@@ -136,4 +136,5 @@ def _describe(runtime: DescribedRuntime, core: Membership, record: MemberRecord)
         rtt_ms=None if round_trip is None else round_trip * 1000,
         view="" if view is None else f"{view:016x}",
         suspected_by=_names(core, accusers),
+        devices=record.devices,
     )

@@ -221,3 +221,34 @@ class ClaimRefused(RunEvent):
     """Class of the message."""
     reason: str
     template = "a message of {participant} is ignored ({message}): {reason}"
+
+
+@event("devices", Severity.INFO)
+class DevicesChosen(RunEvent):
+    """A participant's shards are built."""
+
+    participant: str
+    devices: str
+    """Their names, and the type that they compute with."""
+    advice: str = ""
+
+    @property
+    def sentence(self) -> str:
+        return f"{self.participant} computes on {self.devices}" + (f"; {self.advice}" if self.advice else "")
+
+
+@event("devices", Severity.WARNING)
+class Bf16Emulated(RunEvent):
+    """A card without tensor cores for bf16 computes with that type."""
+
+    participant: str
+    device: str
+    template = "{device} of {participant} only emulates bf16, which is slow and takes more memory. Use local.dtype=auto"
+
+
+@event("memory", Severity.WARNING)
+class CheckpointingTurnedOn(RunEvent):
+    """A pass has run out of memory, so the participant's next shards recompute their activations."""
+
+    participant: str
+    template = "{participant} ran out of memory, and continues with local.activation_checkpointing=true"

@@ -11,6 +11,7 @@ import numpy.typing as npt
 from actors.shards.operations import Answer, Operation
 from actors.steps.core.shard_jobs import Job
 from checkpoint.format.slices import TensorSlice
+from sharding.devices import Device
 
 Array = npt.NDArray[Any]
 
@@ -67,6 +68,8 @@ class BuiltStage:
     """Process ids, where the devices have their own processes."""
     peak_flops: float = 0.0
     """FLOP/s that the devices reach at most, together; 0 if unknown."""
+    devices: tuple[Device, ...] = ()
+    """Of each shard; none in a simulation."""
 
     @property
     def state_length(self) -> int:

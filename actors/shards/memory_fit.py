@@ -34,9 +34,12 @@ def participant_memory(spec: ParticipantSpec) -> MemoryEstimate:
 def shortage(group: Sequence[ParticipantSpec], free: FreeMemory) -> Shortage | None:
     """Return what is too small for these participants, or None."""
     estimates = [(spec, participant_memory(spec)) for spec in group]
-    for spec, estimate in estimates:
-        available = max(free.gpus, default=0) * spec.needs.gpus
-        if free.gpus and estimate.gpu.total > available:
+    cards, taken = sorted(free.gpus, reverse=True), 0.0
+    for spec, estimate in sorted(estimates, key=lambda one: -one[1].gpu.total) if cards else ():
+        # At best, the largest shards get the emptiest cards. With unlike shares, the estimate is that of the largest.
+        taken += spec.needs.gpus * (spec.local.data_parallel if spec.local.tensor_shares else spec.local.world_size)
+        available = cards[min(len(cards), math.ceil(taken - 1e-6)) - 1] * spec.needs.gpus
+        if estimate.gpu.total > available:
             return Shortage(estimate.gpu.total, available, "a GPU")
     needed = sum(estimate.machine.total * spec.local.world_size for spec, estimate in estimates)
     return Shortage(needed, free.machine, "the memory") if needed > free.machine else None

@@ -8,6 +8,8 @@ layout:
   stages: 2
   replicas: 2
   max_model_share: 0.6
+local:
+  dtype: auto
 mesh:
   profile: lan
 train:

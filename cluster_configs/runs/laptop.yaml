@@ -9,6 +9,7 @@ layout:
   max_model_share: 0.6
 local:
   threads: 2
+  dtype: auto
 train:
   steps: 1000
   num_microbatches: 8

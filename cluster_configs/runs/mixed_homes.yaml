@@ -8,11 +8,11 @@ layout:
   stages: 4
   replicas: 2
 local:
-  dtype: bf16
+  dtype: auto
   activation_checkpointing: true
   overrides:
     - {who: stage-0/1, data_parallel: 2, zero_stage: 3}
-    - {who: stage-3/1, device: cpu, threads: 16, dtype: fp32}
+    - {who: stage-3/1, device: cpu, threads: 16}
 mesh:
   profile: wan
 train:

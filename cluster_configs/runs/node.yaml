@@ -13,7 +13,7 @@ local:
   tensor_parallel: 2
   data_parallel: 2
   zero_stage: 3
-  dtype: bf16
+  dtype: auto
   activation_checkpointing: true
 train:
   steps: 100000

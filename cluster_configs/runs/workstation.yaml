@@ -10,7 +10,7 @@ layout:
 local:
   data_parallel: 2
   zero_stage: 2
-  dtype: bf16
+  dtype: auto
 train:
   steps: 10000
   num_microbatches: 64

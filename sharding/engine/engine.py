@@ -35,6 +35,7 @@ from sharding.engine import audit
 from sharding.engine.accumulator import Accumulator
 from sharding.engine.broadcast import from_first_rank
 from sharding.engine.common_state import CommonState
+from sharding.engine.device_choice import choose_device, prepare_device
 from sharding.engine.host_stash import HostStash
 from sharding.engine.named_state import NamedState, SliceAddress, StateSlice
 from sharding.engine.process_group import import_deepspeed, join_group
@@ -114,16 +115,18 @@ class StageEngine:
         audit.install()
         self.spec = spec
         local = spec.local
-        self.device = _device(local.device)
+        self.device = choose_device(local.device)
         self.stopwatch = Stopwatch(lambda: synchronize(self.device))
         """Counts encoding, the forward pass before a loss and updates; callers count what else they do."""
         torch.set_num_threads(local.threads)
         deepspeed = import_deepspeed(self.device, compiles=local.compile)
         join_group(spec.rank, local.world_size, spec.rendezvous, self.device)
+        self.computes_on = prepare_device(self.device, local, spec.model.dtype)
+        """The device's name, and the type that it computes with."""
         ranks = form_groups(
             spec.rank, local.data_parallel, self._tensor_weights(), sequence_parallel=local.sequence_parallel
         )
-        compute_type = spec.model.dtype if local.dtype == "model" else local.dtype
+        compute_type = self.computes_on.compute_type
         computed = replace(spec.model, dtype=compute_type)
         values = InitialValues(spec.model, spec.seed)
         stage = build_stage(computed, spec.stage, spec.seed, self.device, ranks.tensor, values)
@@ -519,12 +522,3 @@ class CheckpointState:
         self.state_inventory = partial(engine.state_inventory, moments=True)
         self.named_state = partial(engine.named_state, moments=True)
         self.load_named_state = partial(engine.load_named_state, moments=True)
-
-
-def _device(device: str) -> str:
-    """Return cpu or cuda. Raises RuntimeError if the config asks for a GPU, and torch finds none."""
-    if device == "cpu" or torch.cuda.is_available():
-        return "cpu" if device == "cpu" else "cuda"
-    if device == "cuda":
-        raise RuntimeError("local.device=cuda, but torch finds no GPU here. Install its CUDA build, or use auto")
-    return "cpu"

@@ -84,7 +84,7 @@ def estimate_memory(
     on_gpu: bool = False,
 ) -> MemoryEstimate:
     """Return what each shard of a participant needs. What offload=disk keeps in files is left out."""
-    compute_type = model.dtype if local.dtype == "model" else local.dtype
+    compute_type = local.compute_type(model.dtype, has_bf16=on_gpu)
     is_bf16, ranks = compute_type == "bf16", local.data_parallel
     zero = max(2, local.zero_stage) if is_bf16 else local.zero_stage
     share = max(local.tensor_weights) / sum(local.tensor_weights)

@@ -20,6 +20,7 @@ MAX_STATEMENT_BYTES = 4096
 MAX_CREDENTIAL = 2048
 MAX_NAME = 64
 MAX_VERSION = 32
+MAX_DEVICES = 120
 MAX_ADDRESSES = 8
 MAX_ADDRESS = 256
 MAX_NUMBER = 1 << 62
@@ -94,6 +95,8 @@ class MemberRecord:
     """64-bit hash of the signed body; their sum is the view hash."""
     ticket: str = ""
     """With which it has come, by its certificate; empty if the run's owner has invited it itself."""
+    devices: str = ""
+    """What its shards compute on, for people; empty until they are built."""
 
     @property
     def credential(self) -> bytes:
@@ -184,6 +187,7 @@ class LocalMember:
     throughput: float = 0.0
     state: MemberState = MemberState.JOINING
     version: str = ""
+    devices: str = ""
 
 
 class StatementSigner:
@@ -208,6 +212,7 @@ class StatementSigner:
             incarnation,
             int(member.state),
             member.version[:MAX_VERSION],
+            *([member.devices.encode("ascii", "replace").decode()[:MAX_DEVICES]] if member.devices else []),
         ]
         body: bytes = msgpack.packb(values)
         signature = self._crypto.sign(self._domain + body)
@@ -316,9 +321,13 @@ def _identity(raw: bytes) -> str:
 
 
 def _read_record(body: bytes, signature: bytes, credential: bytes) -> MemberRecord:
+    values = unpack_list(body)
     key, name, stage, addresses, capacity, throughput, generation, incarnation, state, version = _typed(
-        unpack_list(body), bytes, str, int, list, int, float, int, int, int, str
+        values[:10], bytes, str, int, list, int, float, int, int, int, str
     )
+    (devices,) = _typed(values[10:] or [""], str)
+    if len(devices) > MAX_DEVICES or not devices.isprintable():
+        raise RefusedError("malformed", "devices of a record")
     if len(name) > MAX_NAME or len(version) > MAX_VERSION or len(credential) > MAX_CREDENTIAL:
         raise RefusedError("oversized", "name, version or certificate of a record is too long")
     if len(addresses) > MAX_ADDRESSES or any(type(one) is not str or len(one) > MAX_ADDRESS for one in addresses):
@@ -336,6 +345,7 @@ def _read_record(body: bytes, signature: bytes, credential: bytes) -> MemberReco
         incarnation=_number(incarnation, "incarnation"),
         state=MemberState(state),
         version=version,
+        devices=devices,
         wire=msgpack.packb([_RECORD, body, signature, credential]),
         digest=int.from_bytes(hashlib.blake2b(body, digest_size=8).digest(), "big"),
     )

@@ -213,6 +213,7 @@ def main() -> None:
                 _temp_dir=os.path.join(options["temp"], "r"),  # Ray opens it to all users, but not its parent
                 _node_ip_address="127.0.0.1",
                 num_cpus=os.cpu_count(),
+                num_gpus=0 if sys.platform == "darwin" else None,  # Ray counts Apple's GPU, which shards cannot use
                 configure_logging=True,
                 logging_level=logging.WARNING,
                 log_to_driver=False,

@@ -61,6 +61,7 @@ class ParticipantTimeline:
             "embedding": status.embedding,
             "head": status.head,
             "state": status.state,
+            "devices": status.devices,
             "tokens_per_s": status.tokens_per_s,
             "first_seen": self.segments[0].start,
             "last_seen": self.segments[-1].end,

@@ -1,0 +1,52 @@
+"""What other processes learn about a shard's device: its name, and its errors. Does not import torch."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Literal
+
+BF16_CAPABILITY = (8, 0)
+"""Older cards have no tensor cores for bf16, and emulate it."""
+
+
+@dataclass(frozen=True)
+class Device:
+    """Where a shard computes, and with which type."""
+
+    name: str
+    compute_type: Literal["fp32", "bf16"]
+    capability: tuple[int, int] | None = None
+    """Of a GPU."""
+
+    @property
+    def has_bf16(self) -> bool:
+        """Whether it is a GPU with tensor cores for bf16."""
+        return self.capability is not None and self.capability >= BF16_CAPABILITY
+
+
+def describe_devices(devices: Iterable[Device]) -> str:
+    """Return those of a participant as `CPU, fp32` or `2 x NVIDIA L4 + NVIDIA A10, bf16`."""
+    listed = list(devices)
+    names = (name if count == 1 else f"{count} x {name}" for name, count in Counter(d.name for d in listed).items())
+    return f"{' + '.join(names)}, {listed[0].compute_type}" if listed else ""
+
+
+class UnusableGpuError(RuntimeError):
+    """A shard is to compute on a GPU, and torch cannot. The message names driver and wheel."""
+
+    def __init__(self, problem: str, remedy: str) -> None:
+        super().__init__(problem, remedy)
+        self.problem, self.remedy = problem, remedy
+
+    def __str__(self) -> str:
+        return f"{self.problem}. {self.remedy}."
+
+
+class DeviceMemoryError(RuntimeError):
+    """A shard has run out of memory. The message says which settings help."""
+
+
+class PassMemoryError(DeviceMemoryError):
+    """It has done so in a forward or backward pass, where activation checkpointing helps."""

@@ -1,0 +1,133 @@
+"""Chooses a shard's device and type, and explains what goes wrong with a GPU."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Literal
+
+import torch
+import torch.distributed as dist
+
+from sharding.devices import BF16_CAPABILITY, Device, DeviceMemoryError, PassMemoryError, UnusableGpuError
+from sharding.local_config import LocalConfig
+from sharding.measurement.nvidia import find_driver, fitting_build
+
+GIB = 1 << 30
+OUT_OF_MEMORY = ("out of memory", "ALLOC_FAILED", "can't allocate memory")
+"""CUDA, cuBLAS and the CPU's allocator raise plain RuntimeErrors with these words."""
+
+
+def choose_device(kind: str) -> str:
+    """Return cpu or cuda for `local.device`. Raises UnusableGpuError for a GPU on which torch cannot compute."""
+    if kind == "cpu" or (kind == "auto" and not torch.cuda.is_available()):
+        return "cpu"
+    if not torch.cuda.is_available():
+        check_gpu()
+    return "cuda"
+
+
+def check_gpu(index: int | None = None) -> None:
+    """Compute one product on a GPU, by default the selected one. Raises UnusableGpuError.
+
+    torch calls a card available even if it has no kernels for it.
+    """
+    try:
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            ones = torch.ones(8, 8, device="cuda" if index is None else f"cuda:{index}")
+            if (ones @ ones).sum().item() != 8**3:
+                raise RuntimeError("a product is wrong")
+    except (RuntimeError, AssertionError) as error:  # a build for CPUs asserts
+        if is_out_of_memory(error):
+            problem, remedy = "the GPU's memory is full", "End the programs that `nvidia-smi` lists"
+            raise UnusableGpuError(problem, remedy) from error
+        raise _unusable(str(error).strip().partition("\n")[0].partition(". ")[0].rstrip(".")) from error
+
+
+def _unusable(cause: str) -> UnusableGpuError:
+    wheel = f"torch {torch.__version__} (built for {f'CUDA {torch.version.cuda}' if torch.version.cuda else 'CPUs'})"
+    driver, instead = find_driver(), "or set local.device=cpu"
+    if driver is None or not driver.cards:
+        problem = f"{wheel} cannot use a GPU, and no NVIDIA driver reports one: {cause}"
+        return UnusableGpuError(problem, f"Check `nvidia-smi`, {instead}")
+    cards = " and ".join(dict.fromkeys("{} (capability {}.{})".format(c.name, *c.capability) for c in driver.cards))
+    problem = "{} cannot use {} with driver {} (up to CUDA {}.{}): {}".format(
+        wheel, cards, driver.version, *driver.cuda, cause
+    )
+    build = fitting_build(driver)
+    if not build:
+        remedy = "Install NVIDIA's driver 580 or newer"
+    elif build == f"cu{torch.version.cuda}".replace(".", ""):
+        remedy = "Build and driver fit; check `nvidia-smi` and CUDA_VISIBLE_DEVICES"
+    else:
+        remedy = f"Run `pip install --force-reinstall torch --index-url https://download.pytorch.org/whl/{build}`"
+    return UnusableGpuError(problem, f"{remedy}, {instead}")
+
+
+def prepare_device(device: str, local: LocalConfig, model_type: Literal["fp32", "bf16"]) -> Device:
+    """Try the selected device, and choose the type. A collective call: all ranks of a participant get the same type.
+
+    Raises UnusableGpuError.
+    """
+    if device == "cpu":
+        return Device("CPU", local.compute_type(model_type, has_bf16=False))
+    check_gpu()
+    major, minor = torch.cuda.get_device_capability()
+    has_bf16 = (major, minor) >= BF16_CAPABILITY
+    if local.dtype == "auto" and local.world_size > 1:
+        everywhere = torch.tensor(int(has_bf16), device=device)
+        dist.all_reduce(everywhere, dist.ReduceOp.MIN)
+        has_bf16 = bool(everywhere)
+    return Device(torch.cuda.get_device_name(), local.compute_type(model_type, has_bf16=has_bf16), (major, minor))
+
+
+def is_out_of_memory(error: BaseException) -> bool:
+    """Whether an error says that a device has no memory left."""
+    return isinstance(error, MemoryError | torch.OutOfMemoryError) or any(one in str(error) for one in OUT_OF_MEMORY)
+
+
+@contextmanager
+def explaining_memory(local: LocalConfig, *, in_pass: bool = False) -> Iterator[None]:
+    """Turn a lack of memory into a DeviceMemoryError that names remedies.
+
+    Args:
+        local: the settings of the shard, whose device is cpu or cuda.
+        in_pass: a forward or backward pass is computed. The error is then a PassMemoryError.
+    """
+    try:
+        yield
+    except (RuntimeError, MemoryError) as error:
+        if isinstance(error, DeviceMemoryError | UnusableGpuError) or not is_out_of_memory(error):
+            raise
+        on_gpu = local.device != "cpu" and not isinstance(error, MemoryError) and "CPUAllocator" not in str(error)
+        useful = {
+            "local.activation_checkpointing=true": in_pass and not local.activation_checkpointing,
+            "a smaller train.microbatch_size": in_pass,
+            "local.dtype=auto": on_gpu and local.dtype in ("model", "fp32"),
+            "local.zero_stage=3": local.data_parallel > 1 and local.zero_stage < 3,
+            "local.offload=cpu": on_gpu and local.offload == "none",
+            "local.offload=disk": not on_gpu and local.offload != "disk",
+            "a larger card by CUDA_VISIBLE_DEVICES": on_gpu and _has_unlike_cards(),
+        }
+        remedies = "".join(f"{remedy}, " for remedy, helps in useful.items() if helps)
+        text = f"{_gpu_memory() if on_gpu else 'the machine'} is out of memory. "
+        text += f"Use {remedies}more layout.stages, or end other programs."
+        # Without its cause, which Ray would send along, and which needs torch in the process that receives it.
+        raise (PassMemoryError if in_pass else DeviceMemoryError)(text) from None
+
+
+def _has_unlike_cards() -> bool:
+    driver = find_driver()
+    return driver is not None and len({card.name for card in driver.cards}) > 1
+
+
+def _gpu_memory() -> str:
+    try:
+        free, total = torch.cuda.mem_get_info()
+        own = torch.cuda.memory_reserved()
+        sizes = f"{total / GIB:.1f} GiB, of which this shard has {own / GIB:.1f} and {free / GIB:.1f} are free"
+        return f"{torch.cuda.get_device_name()} ({sizes})"
+    except RuntimeError:  # it has not even room for CUDA's context
+        return "the GPU"
