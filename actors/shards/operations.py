@@ -10,9 +10,8 @@ import dataclasses
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-import numpy as np
-
 from actors.steps.core import effects, events
+from actors.steps.core.arrays import KeptGradient
 
 Operation = effects.ShardOperation
 
@@ -49,24 +48,18 @@ WRITES = (effects.ExportState, effects.SaveSnapshot, effects.SavePart, effects.F
 """Operations that end with a write to a disk or store. `Shard.finish` does that beside later operations."""
 
 
-def split(operation: Operation, lengths: Sequence[int]) -> list[Operation]:
-    """Return the operation for each rank, with its part of the average where there is one.
-
-    lengths: elements that each rank holds of the flat gradient, which is the ranks' parts in order.
-    """
-    if isinstance(operation, effects.ApplyUpdate):
-        if len(operation.average) != sum(lengths):  # the sums of a calibration, which are divided in the same way
-            lengths = [-(-len(operation.average) // len(lengths))] * len(lengths)
-        parts = np.split(operation.average, np.cumsum(lengths)[:-1])
-        return [dataclasses.replace(operation, average=part) for part in parts]
-    return [operation] * len(lengths)
+def rank_ranges(length: int, ranks: int) -> list[range]:
+    """Return the elements of a flat vector that each rank exports and applies."""
+    size = -(-length // ranks)
+    return [range(min(length, rank * size), min(length, (rank + 1) * size)) for rank in range(ranks)]
 
 
 def combine(answers: Sequence[Answer]) -> Answer:
-    """Return one answer for all ranks: the first failure, the whole gradient, or what the first rank answers."""
+    """Return one answer for all ranks: the first failure, the norm of all parts, or what the first rank answers."""
     given = [answer for answer in answers if answer is not None]
     first = next((answer for answer in given if isinstance(answer, FAILURES)), given[0] if given else None)
-    if isinstance(first, events.GradientExported) and len(given) > 1:
-        parts = [answer.values for answer in given if isinstance(answer, type(first))]
-        return dataclasses.replace(first, values=np.concatenate(parts))
+    if isinstance(first, events.GradientExported) and isinstance(first.values, KeptGradient):
+        parts = [answer.values for answer in given if isinstance(answer, events.GradientExported)]
+        squares = sum(part.sum_of_squares for part in parts if isinstance(part, KeptGradient))
+        return dataclasses.replace(first, values=KeptGradient(first.values.number, squares))
     return first

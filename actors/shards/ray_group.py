@@ -2,7 +2,7 @@
 
 With several devices, each data parallel rank gets its slice of a microbatch (along the batch), and all its tensor
 parallel ranks get the same one. So all ranks run in lockstep, and their collectives meet. A flat gradient is the ranks'
-parts, one after the other; rank 0 reads and writes states for all.
+parts, one after the other, in memory that they share with this process; rank 0 reads and writes states for all.
 """
 
 from __future__ import annotations
@@ -19,11 +19,15 @@ import ray
 from actors.interface.errors import reason
 from actors.interface.spec import NAMESPACE, ParticipantSpec
 from actors.shards.group import Array, BuiltStage, JobResult, ShardFailedError, ShardLostError
-from actors.shards.operations import WRITES, Answer, Operation, combine, split
+from actors.shards.operations import WRITES, Answer, Operation, combine, rank_ranges
 from actors.shards.shard_actor import ShardActor
 from actors.shards.shard_room import ShardRoom
-from actors.steps.core.effects import ApplyUpdate
+from actors.shards.shared_vectors import SharedVectors
+from actors.steps.core.arrays import Float32, KeptGradient
+from actors.steps.core.effects import ApplyUpdate, ExportGradient, HashParameters
+from actors.steps.core.events import GradientExported
 from actors.steps.core.shard_jobs import Job
+from sharding.codecs.preparation import calibration_values
 from sharding.plan.tensor_split import proportional_ranges
 
 DEATH_NOTICE_S = 2.0
@@ -52,10 +56,10 @@ class RayShardGroup:
     ) -> None:
         self._spec = spec
         self._data_parallel, self._tensor_parallel = spec.local.data_parallel, spec.local.tensor_parallel
-        self._lengths = (0,) * spec.local.world_size
-        """Elements that each rank holds of the flat gradient."""
+        self._gradient_length = 0
+        self._vectors = SharedVectors()
         self._order = asyncio.Lock()
-        """Held while calls begin, which takes long where Ray copies a large vector."""
+        """Held while calls begin, which takes long where a fetched average is copied."""
         self._closed = False
         self._on_lost = on_lost
         suffix = f".{number}" if number else ""
@@ -76,11 +80,11 @@ class RayShardGroup:
         """Build the stage on every device."""
         self._watching = [asyncio.create_task(self._watch(rank)) for rank in range(len(self._actors))]
         built: list[BuiltStage] = await self._answers([actor.build.remote() for actor in self._actors])
-        self._lengths = tuple(one.gradient_length for one in built)
+        self._gradient_length = sum(one.gradient_length for one in built)
         processes = tuple(process for one in built for process in one.processes)
         peak_flops = sum(one.peak_flops for one in built)
         return dataclasses.replace(
-            built[0], gradient_length=sum(self._lengths), processes=processes, peak_flops=peak_flops
+            built[0], gradient_length=self._gradient_length, processes=processes, peak_flops=peak_flops
         )
 
     async def run(self, job: Job, tensors: tuple[Array, ...]) -> JobResult:
@@ -104,15 +108,44 @@ class RayShardGroup:
 
     async def submit(self, operation: Operation) -> Answer:
         """Carry out an operation on all devices; return their common answer."""
-        parts: list[Any] = split(operation, self._lengths)
         async with self._order:
-            if isinstance(operation, ApplyUpdate):
-                parts = await asyncio.to_thread(lambda: [ray.put(part) for part in parts])
-            calls = [actor.execute.remote(part) for actor, part in zip(self._actors, parts, strict=True)]
-        answers: list[Answer] = await self._answers(calls)
+            vector = await self._shared_vector(operation)
+            calls = self._execute(operation, vector)
+        answer = combine(await self._answers(calls))
+        if vector is not None:
+            self._vectors.opened(vector)
+            return dataclasses.replace(answer, values=vector) if isinstance(answer, GradientExported) else answer
+        if isinstance(operation, HashParameters):
+            return combine(await self._answers([actor.hashed.remote(operation) for actor in self._actors]))
         if isinstance(operation, WRITES):
-            answers = await self._answers([actor.finish.remote(operation) for actor in self._actors])
-        return await asyncio.to_thread(combine, answers) if len(answers) > 1 else answers[0]
+            return combine(await self._answers([actor.finish.remote(operation) for actor in self._actors]))
+        return answer
+
+    async def _shared_vector(self, operation: Operation) -> Float32 | None:
+        """Return the vector that the shards write or read in an operation, if any."""
+        spec = self._spec
+        match operation:
+            case ExportGradient(alone=True) | ApplyUpdate(average=KeptGradient()):
+                self._vectors.shrink()
+            case ExportGradient(step) if spec.codec_steps.calibrates(step):
+                return self._vectors.new(calibration_values(spec.codec, spec.model, spec.stage))
+            case ExportGradient():
+                return self._vectors.new(self._gradient_length)
+            case ApplyUpdate(average=np.ndarray() as average):
+                if average in self._vectors:
+                    return average
+                vector = self._vectors.new(len(average))
+                await asyncio.to_thread(np.copyto, vector, average)
+                return vector
+        return None
+
+    def _execute(self, operation: Operation, vector: Float32 | None) -> list[Any]:
+        if vector is None:
+            return [actor.execute.remote(operation) for actor in self._actors]
+        if isinstance(operation, ApplyUpdate):
+            operation = dataclasses.replace(operation, average=np.empty(0, np.float32))
+        parts = [self._vectors.part(vector, elements) for elements in rank_ranges(len(vector), len(self._actors))]
+        return [actor.execute.remote(operation, part) for actor, part in zip(self._actors, parts, strict=True)]
 
     async def inventory(self) -> list[Any]:
         """Return what each device holds and ever constructed, for tests."""
@@ -160,6 +193,7 @@ class RayShardGroup:
     def close(self) -> None:
         """Free the devices."""
         self._closed = True
+        self._vectors.shrink()
         for task in self._watching:
             task.cancel()
         for actor in self._actors:

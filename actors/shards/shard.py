@@ -4,25 +4,31 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Collection, Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from typing import Any, Protocol, cast
 
 import numpy.typing as npt
 
 from actors.interface.counted_tokens import positions, split_labels
 from actors.interface.spec import ParticipantSpec
+from actors.shards.kept_gradients import KeptGradients
 from actors.shards.operations import Answer, Operation, SnapshotFailed, StateWritten
 from actors.shards.storage.part_saver import PartSaver, describe, finalize_parts, load_checkpoint
 from actors.shards.storage.state_saver import StateSaver, fetched_state, snapshot_folder
 from actors.steps.core import effects, events
+from actors.steps.core.arrays import KeptGradient
 from actors.steps.core.shard_jobs import COUNTED, Job, JobKind, Purpose
 from actors.steps.pipeline.schedules import schedule_of
 from checkpoint.format.errors import CheckpointError, DivergedError, StoreError
 from checkpoint.format.slices import part_of
+from sharding.plan.partition import trained_parameters
 
 Array = npt.NDArray[Any]
 Arrays = tuple[Array, ...]
 Key = tuple[int, int]
 """(step, index) of a microbatch."""
+HASH_AT_ONCE = 1 << 21
+"""Stages with fewer trained parameters are hashed with the update: that takes less time than another operation."""
 
 
 class EngineLoss(Protocol):
@@ -69,7 +75,7 @@ class ShardEngine(Protocol):
         """Update the parameters."""
 
     def parameter_hash(self) -> str:
-        """Return the hash of all parameters."""
+        """Return the hash of all parameters. Another thread may compute microbatches meanwhile."""
 
     def state_inventory(self) -> tuple[Any, ...]:
         """What `named_state` yields, without values."""
@@ -104,6 +110,11 @@ class Shard:
         """Held by the thread that uses the engine."""
         self._saver = PartSaver(engine, self._lock)
         self._states = StateSaver(spec, engine, self._lock, rank)
+        self._kept = KeptGradients(engine)
+        self._hashes_at_once = trained_parameters(spec.model, spec.stage) < HASH_AT_ONCE
+        self._hasher = ThreadPoolExecutor(1, "hash")
+        self._hashes: dict[int, Future[str]] = {}
+        """The newest one, by the number of its request."""
 
     def compute(self, job: Job, tensors: Arrays) -> tuple[Arrays, float]:
         """Run a job on this rank's slice of the microbatch; return tensors and loss.
@@ -112,6 +123,8 @@ class Shard:
         All tensor parallel ranks compute the same result; only the first of them returns its tensors.
         """
         with self._lock:
+            if job.kind in COUNTED:
+                self._kept.before_counting((job.step, job.index))
             found, loss = self._compute(job, tensors)
             if job.kind is JobKind.WEIGHTS or (job.kind in COUNTED and not self._weights_apart):
                 self._engine.finish_weight_gradients((job.step, job.index))
@@ -134,26 +147,28 @@ class Shard:
         result = engine.loss(key, x, labels, weight * scale)
         return result.gradient or (), result.loss * scale
 
-    def execute(self, operation: Operation) -> Answer:
-        """Carry out an operation in its turn. Those in `WRITES` are only begun: `finish` answers them."""
+    def execute(self, operation: Operation, out: Array | None = None) -> Answer:
+        """Carry out an operation in its turn. Those in `WRITES`, and a hash, are only begun: `finish` answers them.
+
+        out: takes an exported gradient.
+        """
         engine = self._engine
         with self._lock:
             match operation:
                 case effects.Discard():
+                    self._kept.detach()
                     engine.discard()
                 case effects.ExportGradient(step, number):
                     counted = frozenset(index for _, index in engine.counted)
-                    calibrates = self._spec.codec_steps.calibrates(step)
-                    export = (
-                        cast("CalibratingEngine", engine).export_calibration if calibrates else engine.export_gradient
-                    )
-                    return events.GradientExported(step, number, export(), counted)
+                    return events.GradientExported(step, number, self._export(operation, out), counted)
                 case effects.ExportState() | effects.SaveSnapshot():
                     self._states.begin(operation)
                 case effects.ApplyUpdate(step, average, clip_factor):
                     self._detach()
-                    engine.apply(average, clip_factor, step)
-                    return events.Applied(step, engine.parameter_hash())
+                    engine.apply(self._kept.take(average), clip_factor, step)
+                    return events.Applied(step, engine.parameter_hash() if self._hashes_at_once else "")
+                case effects.HashParameters(number):
+                    self._hashes = {number: self._hasher.submit(engine.parameter_hash)}
                 case effects.LoadState():
                     return self._load_fetched(operation)
                 case effects.LoadSnapshot():
@@ -164,8 +179,19 @@ class Shard:
                     self._begin_part(operation)
         return None
 
+    def _export(self, operation: effects.ExportGradient, out: Array | None) -> Array | KeptGradient:
+        engine, calibrates = self._engine, self._spec.codec_steps.calibrates(operation.step)
+        export = cast("CalibratingEngine", engine).export_calibration if calibrates else engine.export_gradient
+        if operation.alone:
+            return self._kept.keep(operation, export)
+        if out is None:
+            return export()
+        out[:] = export()
+        return out
+
     def _detach(self) -> None:
-        """Copy what is not written yet, because the engine is about to change."""
+        """Finish the hash and copy what is not written yet, because the engine is about to change."""
+        wait(self._hashes.values())
         self._saver.detach()
         self._states.detach()
 
@@ -174,6 +200,8 @@ class Shard:
         if self._rank > 0:
             return None
         match operation:
+            case effects.HashParameters(number) if (found := self._hashes.get(number)) is not None:
+                return events.ParametersHashed(number, found.result())
             case effects.ExportState(commit):
                 try:
                     return StateWritten(commit, str(self._states.export(operation)))

@@ -19,6 +19,8 @@ import ray
 from actors.shards.group import BuiltStage, JobResult, ShardTimes
 from actors.shards.priority import lower_priority
 from actors.shards.shard import Shard
+from actors.shards.shared_vectors import MappedVectors, SharedPart
+from actors.steps.core.effects import ApplyUpdate, ExportGradient
 from actors.steps.core.shard_jobs import JobKind
 from actors.steps.pipeline.schedules import schedule_of
 from checkpoint.format.slices import TensorSlice
@@ -41,7 +43,7 @@ ACTIVITIES = {
 """What the time of each kind of job counts for. The engine counts parts of it for other activities."""
 
 
-@ray.remote(num_cpus=0, max_restarts=0, concurrency_groups={"watch": 1, "control": 1, "save": 4})
+@ray.remote(num_cpus=0, max_restarts=0, concurrency_groups={"watch": 1, "control": 1, "hash": 1, "save": 4})
 class ShardActor:
     """Holds one shard of a stage. Methods without a concurrency group run one at a time, in the order of the calls."""
 
@@ -53,6 +55,7 @@ class ShardActor:
         self._stopwatch = Stopwatch()
         """That of the engine, once there is one."""
         self._slow, self._slow_until = 1.0, 0.0
+        self._vectors = MappedVectors()
 
     def build(self) -> BuiltStage:
         """Build the stage; return what this rank holds."""
@@ -119,10 +122,27 @@ class ShardActor:
         if time.monotonic() < self._slow_until:
             time.sleep((self._slow - 1) * (time.perf_counter() - began))
 
-    def execute(self, operation: Operation) -> Answer:
-        """Carry out an operation in its turn; see `Shard.execute`."""
+    def execute(self, operation: Operation, part: SharedPart | None = None) -> Answer:
+        """Carry out an operation in its turn; see `Shard.execute`.
+
+        part: takes the gradient or has the average, in the place of the answer's or the operation's own.
+        """
         with self._stopwatch.during(Activity.OTHER):
-            answer: Answer = self._shard.execute(operation)
+            if part is None:
+                if isinstance(operation, ExportGradient):
+                    self._vectors.keep_only()
+                answer: Answer = self._shard.execute(operation)
+            elif isinstance(operation, ApplyUpdate):
+                answer = self._shard.execute(dataclasses.replace(operation, average=self._vectors.open(part)))
+            else:
+                exported = self._shard.execute(operation, self._vectors.open(part))
+                answer = dataclasses.replace(exported, values=exported.values[:0].copy())
+        return answer
+
+    @ray.method(concurrency_group="hash")
+    def hashed(self, operation: Operation) -> Answer:
+        """Wait for the hash that `execute` has begun. Slow writes must not delay it."""
+        answer: Answer = self._shard.finish(operation)
         return answer
 
     @ray.method(concurrency_group="save")

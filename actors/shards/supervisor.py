@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import logging
 from collections.abc import Callable, Coroutine
@@ -239,7 +240,9 @@ class ShardSupervisor:
         running = group.submit(operation)
 
         async def finish() -> None:
-            with self._profiler.working(update=isinstance(operation, effects.ExportGradient | effects.ApplyUpdate)):
+            update = isinstance(operation, effects.ExportGradient | effects.ApplyUpdate)
+            beside = isinstance(operation, effects.HashParameters)
+            with contextlib.nullcontext() if beside else self._profiler.working(update=update):
                 answer = await running
             if isinstance(answer, StateWritten):
                 answer = await asyncio.to_thread(_exported, answer)

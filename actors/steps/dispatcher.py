@@ -89,6 +89,11 @@ class AllParts(Hooks):
             part.parameters_ready()
         self.admits_more = True
 
+    def parameters_hashed(self) -> None:
+        for part in self._overriding["parameters_hashed"]:
+            part.parameters_hashed()
+        self.admits_more = True
+
     def parameters_missing(self) -> None:
         for part in self._overriding["parameters_missing"]:
             part.parameters_missing()
@@ -226,7 +231,7 @@ class Dispatcher:
             case SlotMessage(slot=slot) if slot != context.paxos.slot:
                 self._other_slot(peer, message)
                 return False
-            case SlotMessage() if message.after_update and context.held.applying is not None:
+            case SlotMessage() if message.after_update and (context.held.applying is not None or context.held.hashing):
                 self._reorder_buffer.keep(peer, message)
                 return False
             case AskingMessage(slot=slot):

@@ -9,11 +9,12 @@ from typing import Any
 from actors.steps.averaging.allreduce import MAX_WINDOW, AllReduce, SliceOut
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.consensus.leader_messages import AveragingStalled, StartAveraging
-from actors.steps.core.arrays import Float32, same_squares
+from actors.steps.core.arrays import Float32, KeptGradient, average_digest, same_squares
 from actors.steps.core.effects import ExportGradient, GiveWay
 from actors.steps.core.events import Resumed
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_timer
+from actors.steps.core.stage_assignment import may_hold
 from actors.steps.core.step_state import StepContext
 from actors.steps.schema.signed_sum import MAX_SIGNED_CHUNKS, SignedSum
 
@@ -42,7 +43,7 @@ class CompletedAverage:
     digest: str
     """By which a decision names it."""
     sum_of_squares: float
-    average: Float32
+    average: Float32 | KeptGradient
     hashes: tuple[bytes, ...]
     """Of the chunks in which the replicas have added it."""
     replicas: int
@@ -65,6 +66,8 @@ class ReplicaRound(Part):
         self._sums: dict[int, SignedSum] = {}
         """Of a signed round, by chunk."""
         self._exports = 0
+        self._kept = False
+        """Whether the round under way has ended with a `KeptGradient`."""
         self._rounds: dict[str, CompletedAverage] = {}
         """Digest -> complete averages of the step, the newest last."""
 
@@ -97,7 +100,7 @@ class ReplicaRound(Part):
         """Stop the round."""
         self._context.timeouts.cancel(("export",))
         self._context.timeouts.cancel(("reduce",))
-        self.order, self._reduce = None, None
+        self.order, self._reduce, self._kept = None, None, False
         self._early.clear()
         self._sums.clear()
 
@@ -109,17 +112,31 @@ class ReplicaRound(Part):
         text = f"step {context.step}: the shards of {context.me.name} did not hand out their gradient"
         context.timeouts.start(context.now, ("export",), "export", text)
         self._exports += 1
-        context.out.append(ExportGradient(context.step, self._exports))
+        context.out.append(ExportGradient(context.step, self._exports, alone=self._is_alone(order)))
+
+    def _is_alone(self, order: StartAveraging) -> bool:
+        """Whether no other replica averages, and none that is behind could ask for the average to apply it later."""
+        context, me = self._context, self._context.me
+        if len(order.groups[me.stage]) > 1 or order.signed:
+            return False
+        return not any(may_hold(context, peer, me.stage) for peer in context.peers.reachable if peer != me.peer_id)
 
     def awaits(self, number: int) -> bool:
         """Whether the round under way needs this export. Earlier exports may hold something else."""
         return self.order is not None and self._reduce is None and number == self._exports
 
-    def exported(self, values: Float32) -> None:
+    def exported(self, values: Float32 | KeptGradient) -> None:
         """The gradient is here: send its slices."""
         context, order = self._context, self.order
         assert order is not None
         context.timeouts.done(context.now, ("export",))
+        if isinstance(values, KeptGradient):  # its values are not hashed: the digest only tells it from others
+            name = f"{context.step_id} {context.me.generation} {values.number}"
+            self._remember(
+                CompletedAverage(order.step, average_digest([name.encode()]), values.sum_of_squares, values, (), 1)
+            )
+            self._kept = True
+            return
         self._reduce = AllReduce(order.groups[context.me.stage], context.me.peer_id, values)
         text = f"step {context.step}: averaging of stage {context.me.stage} got stuck at {context.me.name}"
         context.timeouts.start(context.now, ("reduce",), "reduce", text)
@@ -207,7 +224,7 @@ class ReplicaRound(Part):
     @property
     def complete(self) -> bool:
         """Whether the round under way is done."""
-        return self._reduce is not None and self._reduce.complete
+        return self._kept or (self._reduce is not None and self._reduce.complete)
 
     @on_timer("reduce")
     def overdue(self, timer: str, text: str) -> None:
@@ -244,11 +261,14 @@ class ReplicaRound(Part):
             return
         self._context.timeouts.done(self._context.now, ("reduce",))
         digest, replicas = reduce.digest, len(order.groups[self._context.me.stage])
-        self._rounds.pop(digest, None)
         sums = tuple(self._sums[chunk] for chunk in sorted(self._sums))
-        self._rounds[digest] = CompletedAverage(
-            order.step, digest, reduce.sum_of_squares, reduce.average, reduce.hashes, replicas, sums
+        self._remember(
+            CompletedAverage(order.step, digest, reduce.sum_of_squares, reduce.average, reduce.hashes, replicas, sums)
         )
+
+    def _remember(self, done: CompletedAverage) -> None:
+        self._rounds.pop(done.digest, None)
+        self._rounds[done.digest] = done
         if len(self._rounds) > MAX_AVERAGES:
             del self._rounds[next(iter(self._rounds))]
 

@@ -4,12 +4,22 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable
+from dataclasses import dataclass
 
 import numpy as np
 import numpy.typing as npt
 from blake3 import blake3
 
 Float32 = npt.NDArray[np.float32]
+
+
+@dataclass(frozen=True)
+class KeptGradient:
+    """Stands for a gradient that stays in the shards, because no other participant needs it."""
+
+    number: int
+    """Of the first request that it has answered. Equal numbers mean equal values."""
+    sum_of_squares: float
 
 
 CHUNK = 1 << 18

@@ -8,7 +8,7 @@ from actors.run_events.base import RunEvent
 from actors.steps.consensus.acceptor_state import AcceptorState
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.proof import ProvenDecision
-from actors.steps.core.arrays import Float32
+from actors.steps.core.arrays import Float32, KeptGradient
 from actors.steps.core.shard_jobs import Job, Payload
 
 
@@ -35,6 +35,8 @@ class ExportGradient:
     step: int
     number: int
     """Differs from that of all other requests of this participant."""
+    alone: bool = False
+    """No other participant needs the values, so a `KeptGradient` may take their place."""
 
 
 @dataclass(frozen=True)
@@ -209,8 +211,16 @@ class ApplyUpdate:
     """Update the parameters with a decided average; answered by `Applied`."""
 
     step: int
-    average: Float32
+    average: Float32 | KeptGradient
     clip_factor: float
+
+
+@dataclass(frozen=True)
+class HashParameters:
+    """Hash the parameters while training continues; answered by `ParametersHashed`."""
+
+    number: int
+    """Differs from that of all other requests of this participant."""
 
 
 @dataclass(frozen=True)
@@ -270,6 +280,7 @@ ShardOperation = (
     Discard
     | ExportGradient
     | ApplyUpdate
+    | HashParameters
     | ExportState
     | LoadState
     | SaveSnapshot

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from actors.steps.core.arrays import Float32
+from actors.steps.core.arrays import Float32, KeptGradient
 from actors.steps.core.shard_jobs import ChunkSource, Job, Tensors
 
 
@@ -90,7 +90,7 @@ class GradientExported:
     step: int
     number: int
     """That of the request."""
-    values: Float32
+    values: Float32 | KeptGradient
     counted: frozenset[int]
     """Microbatches whose gradient is in it, as the shards know them."""
 
@@ -145,6 +145,16 @@ class Applied:
     """The update is in the shards."""
 
     step: int
+    parameter_hash: str
+    """Empty if it would delay the next step; see `HashParameters`."""
+
+
+@dataclass(frozen=True)
+class ParametersHashed:
+    """The hash of the parameters that the shards held when it was requested."""
+
+    number: int
+    """That of the request."""
     parameter_hash: str
 
 
@@ -292,6 +302,7 @@ class Tick:
 ShardAnswer = (
     GradientExported
     | Applied
+    | ParametersHashed
     | StateExported
     | StateNotExported
     | StateLoaded

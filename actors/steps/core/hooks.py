@@ -61,6 +61,9 @@ class Hooks:
     def parameters_ready(self) -> None:
         """The shards hold the parameters of the step under way. Called again whenever that is confirmed."""
 
+    def parameters_hashed(self) -> None:
+        """The hash that was computed beside the step is here."""
+
     def parameters_missing(self) -> None:
         """The shards lack the parameters that the step needs, and no decided update leads to them."""
 

@@ -18,7 +18,7 @@ from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber, Route
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision
 from actors.steps.consensus.room import RunShape
 from actors.steps.consensus.timeline import step_id, timeline_of
-from actors.steps.core.arrays import Float32
+from actors.steps.core.arrays import Float32, KeptGradient
 from actors.steps.core.effects import Effect, Failed, Notify, Send
 from actors.steps.core.hooks import Hooks
 from actors.steps.core.measured_speeds import MeasuredSpeeds
@@ -40,7 +40,7 @@ class PendingUpdate:
 
     commit: int
     """Of the parameters afterwards."""
-    average: Float32
+    average: Float32 | KeptGradient
     clip_factor: float
     hashes: tuple[bytes, ...]
     """Of the average's chunks, as in `CompletedAverage`."""
@@ -56,6 +56,8 @@ class HeldParameters:
     commit: int = -1
     """Commit of the parameters in the shards; -1 for none."""
     parameter_hash: str = ""
+    hashing: bool = False
+    """Whether that hash is still being computed, beside the step. It is empty meanwhile."""
     applying: PendingUpdate | None = None
     """An update on its way into the shards."""
     built: bool = False

@@ -48,10 +48,14 @@ class JoinerCheck(Part):
             self._joiners[peer] = message.report
             self.parameters_ready()
 
+    def parameters_hashed(self) -> None:
+        """Joiners may have waited for it."""
+        self.parameters_ready()
+
     def parameters_ready(self) -> None:
         """Compare parameters of the same commit: tell the leader if they are equal, else the joiner."""
         context, paxos = self._context, self._context.paxos
-        if not context.ready or not paxos.is_voter:
+        if not context.ready or context.held.hashing or not paxos.is_voter:
             return
         for peer, report in list(self._joiners.items()):
             if report.commit > context.held.commit:

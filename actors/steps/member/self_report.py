@@ -94,6 +94,11 @@ class SelfReport(Part):
         if context.me.peer_id not in context.plan.workers or not context.paxos.is_voter:
             self.send()
 
+    def parameters_hashed(self) -> None:
+        """A joiner gets a vote only with it."""
+        if self._context.ready and not self._context.paxos.is_voter:
+            self.send()
+
     def parameters_missing(self) -> None:
         """Tell the leader not to count on this participant."""
         self.send()

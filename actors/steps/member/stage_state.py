@@ -41,6 +41,8 @@ class StageState(Part):
         super().__init__(context)
         self._doubted_by: set[str] = set()
         """Leaders that have said that this replica holds other parameters than the rest of its stage."""
+        self._hashes = 0
+        """Number of the last request for a hash."""
         self._self_report = self_report
         self._worker, self._averaging, self._provider, self._fetcher = worker, averaging, provider, fetcher
 
@@ -71,11 +73,12 @@ class StageState(Part):
         context = self._context
         context.notify(StateDropped(context.me.name, reason, planned))
         context.held.commit, context.held.applying, context.held.built = -1, None, False
-        for key in ("apply", "load", "export"):
+        context.held.hashing = False
+        for key in ("apply", "load", "export", "hash"):
             context.timeouts.cancel((key,))
         context.everyone.shards_lost()
 
-    @on_timer("shard", "export", "apply", "load", "fetch")
+    @on_timer("shard", "export", "apply", "hash", "load", "fetch")
     def overdue(self, timer: str, *rest: object) -> None:
         """The shards do not answer: build new ones, unless no other replica holds what the step needs."""
         context, text = self._context, str(rest[-1])
@@ -142,6 +145,8 @@ class StageState(Part):
     def applied(self, event: events.Applied) -> None:
         """An update is in the shards: the decided one, or an earlier one that was fetched from a replica."""
         context, applying = self._context, self._context.held.applying
+        if not event.parameter_hash:
+            self._request_hash()
         if applying is not None and applying.commit == event.step + 1:
             context.held.applying = None
             context.timeouts.done(context.now, ("apply",))
@@ -150,6 +155,23 @@ class StageState(Part):
         elif not self._fetcher.applied(event.step, event.parameter_hash):
             return
         context.parameters_changed()
+
+    def _request_hash(self) -> None:
+        context = self._context
+        self._hashes += 1
+        context.held.hashing = True
+        context.timeouts.start(context.now, ("hash",), "hash", f"the shards of {context.me.name} gave no hash")
+        context.out.append(effects.HashParameters(self._hashes))
+
+    @on_event(events.ParametersHashed)
+    def hashed(self, event: events.ParametersHashed) -> None:
+        """Continue with what needs the hash: averaging, and providing or attesting a state."""
+        context, held = self._context, self._context.held
+        if held.hashing and event.number == self._hashes:
+            context.timeouts.done(context.now, ("hash",))
+            held.hashing = False
+            held.parameter_hash = held.parameter_hash or event.parameter_hash  # a state may have been loaded meanwhile
+            context.everyone.parameters_hashed()
 
     def slot_begun(self) -> None:
         """Continue if the shards hold what the step needs; else get it."""

@@ -58,7 +58,7 @@ class SlotMessage(Message):
     is_answer: ClassVar[bool] = False
     """Whether it answers the slot's leader. The sender of any other message about a decided slot gets the decision."""
     after_update: ClassVar[bool] = False
-    """Whether it is kept while a decided update is on its way into the shards."""
+    """Whether it is kept until a decided update is in the shards, and their parameters are hashed."""
     from_leader: ClassVar[bool] = False
     """Whether only a slot's leader sends it. For a later slot, the leader is asked for the decisions until then."""
 

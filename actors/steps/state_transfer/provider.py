@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from actors.run_events.parameters import StateNotProvided, StateProvided, StateRefused
 from actors.steps.consensus.membership_messages import RequestDenied
-from actors.steps.core.arrays import average_digest, chunk_size
+from actors.steps.core.arrays import KeptGradient, average_digest, chunk_size
 from actors.steps.core.effects import ExportState
 from actors.steps.core.events import StateExported, StateNotExported
 from actors.steps.core.hooks import DecisionChange
@@ -92,6 +92,10 @@ class StateProvider(Part):
         """Answer those that asked for this commit."""
         self.serve()
 
+    def parameters_hashed(self) -> None:
+        """A state is offered with its hash."""
+        self.serve()
+
     def serve(self) -> None:
         """Answer all requests that can be answered."""
         context = self._context
@@ -108,7 +112,7 @@ class StateProvider(Part):
                 assert self._snapshot is not None
                 context.send(peer, self._snapshot.offer)
                 self._offer_averages(peer, begins)
-            elif context.held.commit >= want.oldest_useful and self._exporting is None:
+            elif context.held.commit >= want.oldest_useful and self._exporting is None and not context.held.hashing:
                 self._exporting = context.held.parameter_hash
                 context.out.append(ExportState(context.held.commit))
 
@@ -150,6 +154,9 @@ class StateProvider(Part):
         """There is another commit: offer its average to all that hold the one before."""
         context = self._context
         self._last = last
+        if isinstance(last.average, KeptGradient):  # those that have come since its round need the state after it
+            self._asked |= dict.fromkeys(self._receivers, StateRequest(-1, last.commit))
+            self._receivers.clear()
         if self._receivers or self._asked:
             self._keep_last()
         for peer, commit in list(self._receivers.items()):
@@ -167,6 +174,8 @@ class StateProvider(Part):
         """Keep the newest average."""
         last = self._last
         if last is None or last.commit in self._averages or last.commit != self._context.held.commit:
+            return
+        if isinstance(last.average, KeptGradient):
             return
         if last.commit - 1 not in self._averages:
             self._averages.clear()

@@ -53,6 +53,8 @@ class Engine:
     counted: set[int] = field(default_factory=set)
     fetched: dict[int, Vector] = field(default_factory=dict)
     """Chunks of a state that arrives from other participants."""
+    kept: dict[int, Vector] = field(default_factory=dict)
+    """Gradients of the step that have stayed here, by the number of their `KeptGradient`."""
     commit: int = 0
     free_at: float = 0.0
     paused_until: float = 0.0
@@ -77,6 +79,7 @@ class Engine:
         """Update the parameters."""
         self.parameters = self.parameters + average
         self.commit += 1
+        self.kept.clear()
         self.discard()
 
     def state(self) -> Vector:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection
 import numpy as np
 
 from actors.steps.core import effects, events
-from actors.steps.core.arrays import digest
+from actors.steps.core.arrays import KeptGradient, digest
 from actors.steps.core.shard_jobs import Job, JobKind
 from actors.steps.protocol import StepProtocol
 from actors.steps.state_transfer.chunks import ChunksInMemory
@@ -19,12 +19,14 @@ from orchestrator.simulation.world import DOWN, Condition, Node, World
 MAX_BUILD_S = 2.0
 """Building a stage takes up to this long."""
 LOAD_S = 0.3
+HASH_S = 0.1
 
 ShardEffect = (
     effects.Compute
     | effects.ExportGradient
     | effects.Discard
     | effects.ApplyUpdate
+    | effects.HashParameters
     | effects.ExportState
     | effects.StoreChunk
     | effects.LoadState
@@ -138,12 +140,14 @@ class Shards:
         match effect:
             case effects.Compute(job):
                 self._compute(node, engine, job)
-            case effects.ExportGradient(step, number):
-                self.submit(node, 0.02, lambda: _gradient(engine, step, number))
+            case effects.ExportGradient():
+                self.submit(node, 0.02, lambda: _gradient(engine, effect))
             case effects.Discard():
                 self.submit(node, 0.0, engine.discard)
             case effects.ApplyUpdate():
                 self._apply(node, engine, effect)
+            case effects.HashParameters(number):
+                self.submit(node, 0.0, lambda: self._hash(node, engine, number))
             case effects.ExportState(commit):
                 self.submit(node, 0.3, lambda: self._export(node, engine, commit))
             case effects.StoreChunk():
@@ -170,11 +174,17 @@ class Shards:
         rollbacks = context.decision.rollbacks
 
         def work() -> events.Event:
-            engine.apply(effect.average)
+            average = effect.average
+            engine.apply(engine.kept[average.number] if isinstance(average, KeptGradient) else average)
             self._invariants.check_parameters(node, engine, effect.step + 1, rollbacks)
-            return events.Applied(effect.step, parameter_hash(context.me.stage, engine.parameters))
+            late = (effect.step + context.me.stage) % 2  # as with large stages
+            return events.Applied(effect.step, "" if late else parameter_hash(context.me.stage, engine.parameters))
 
         self.submit(node, 0.05, work)
+
+    def _hash(self, node: Node[StepProtocol], engine: Engine, number: int) -> None:
+        hashed = events.ParametersHashed(number, parameter_hash(node.core.stage, engine.parameters))
+        self._world.kernel.after(HASH_S, self._run, node, node.generation, engine, lambda: hashed)
 
     def _export(self, node: Node[StepProtocol], engine: Engine, commit: int) -> events.Event:
         self._invariants.check_commit(node, engine, commit, "exports")
@@ -195,5 +205,11 @@ class Shards:
         return events.StateLoaded(effect.commit, parameter_hash(node.core.stage, engine.parameters))
 
 
-def _gradient(engine: Engine, step: int, number: int) -> events.Event:
-    return events.GradientExported(step, number, engine.accumulated.copy(), frozenset(engine.counted))
+def _gradient(engine: Engine, request: effects.ExportGradient) -> events.Event:
+    values, counted = engine.accumulated.copy(), frozenset(engine.counted)
+    if not request.alone:
+        return events.GradientExported(request.step, request.number, values, counted)
+    number = next((number for number, kept in engine.kept.items() if np.array_equal(kept, values)), request.number)
+    engine.kept[number] = values
+    kept = KeptGradient(number, float(np.square(values, dtype=np.float64).sum()))
+    return events.GradientExported(request.step, request.number, kept, counted)

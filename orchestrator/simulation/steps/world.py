@@ -257,6 +257,7 @@ class StepWorld(World[StepProtocol]):
                 | effects.ExportGradient()
                 | effects.Discard()
                 | effects.ApplyUpdate()
+                | effects.HashParameters()
                 | effects.ExportState()
                 | effects.StoreChunk()
                 | effects.LoadState()

@@ -5,39 +5,21 @@ from __future__ import annotations
 import pickle
 from typing import Any
 
-import numpy as np
 import pytest
 
-from actors.shards.operations import SnapshotFailed, combine, split
+from actors.shards.operations import SnapshotFailed, combine, rank_ranges
 from actors.steps.core import effects, events
-
-LENGTHS = (2, 3)
-
-
-def vector(*values: float) -> Any:
-    """Float32 elements."""
-    return np.array(values, np.float32)
+from actors.steps.core.arrays import KeptGradient
 
 
 def test_each_rank_gets_its_part_of_a_vector() -> None:
-    first, second = split(effects.ApplyUpdate(7, vector(1, 2, 3, 4, 5), 0.5), LENGTHS)
-    assert isinstance(first, effects.ApplyUpdate) and isinstance(second, effects.ApplyUpdate)
-    assert (first.average.tolist(), second.average.tolist()) == ([1, 2], [3, 4, 5])
-    assert (first.step, first.clip_factor) == (second.step, second.clip_factor) == (7, 0.5)
+    assert rank_ranges(5, 2) == [range(3), range(3, 5)]
+    assert [len(part) for part in rank_ranges(1, 3)] == [1, 0, 0]
 
 
-def test_other_operations_are_the_same_for_all_ranks() -> None:
-    save = effects.SavePart(0, 10, 1, 2)
-    assert split(save, LENGTHS) == [save, save]
-
-
-def test_vectors_are_joined_in_the_order_of_the_ranks() -> None:
-    one = events.GradientExported(3, 8, vector(1, 2), frozenset({4}))
-    other = events.GradientExported(3, 8, vector(3), frozenset({4}))
-    whole = combine([one, other])
-    assert isinstance(whole, events.GradientExported) and whole.values.tolist() == [1, 2, 3]
-    assert (whole.step, whole.number, whole.counted) == (3, 8, frozenset({4}))
-    assert combine([one]) is one, "one device copies nothing"
+def test_the_norm_of_a_kept_gradient_is_that_of_all_parts() -> None:
+    one, other, both = (events.GradientExported(3, 8, KeptGradient(7, part), frozenset({4})) for part in (1, 2, 3))
+    assert combine([one, other]) == both
 
 
 @pytest.mark.parametrize("failed", [events.SaveFailed(0, 5, "full"), SnapshotFailed("full")])

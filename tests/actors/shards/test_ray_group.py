@@ -17,7 +17,7 @@ import pytest
 import ray
 
 from actors.interface.spec import ParticipantSpec
-from actors.shards import ray_group
+from actors.shards import ray_group, shard
 from actors.shards.group import BuiltStage, JobResult, ShardFailedError, ShardLostError, ShardTimes
 from actors.shards.operations import StateWritten
 from actors.shards.ray_group import RayShardGroup
@@ -100,7 +100,6 @@ def group(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[..., tupl
     monkeypatch.setattr(ray_group, "ShardActor", SimpleNamespace(options=lambda **_: SimpleNamespace(remote=remote)))
     room: Any = SimpleNamespace(strategy=lambda rank: None)
     monkeypatch.setattr(ray, "kill", lambda actor, no_restart: None)
-    monkeypatch.setattr(ray, "put", lambda value: value)
     made = base_spec(2, 1, microbatch_size=4)
     spec = dataclasses.replace(
         made,
@@ -139,6 +138,33 @@ def test_a_microbatch_is_shared_by_the_ranks_and_its_results_are_joined(group: A
         shards.close()
 
     asyncio.run(scene())
+
+
+def test_a_kept_gradient_and_a_hash_beside_the_step_give_what_the_shared_vector_gives(
+    group: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shard, "HASH_AT_ONCE", 0)
+
+    async def step(*, alone: bool, discard: bool = False) -> tuple[float, str]:
+        shards, _ = group()
+        await shards.build()
+        batch = np.ones((4, 3, 4), np.float32), np.ones((4, 3), np.int32)
+        await shards.run(Job(JobKind.LOSS, 0, 0, Purpose.TRAIN, ()), batch)
+        gradient = (await shards.submit(effects.ExportGradient(0, 1, alone=alone))).values
+        if alone:
+            assert (await shards.submit(effects.ExportGradient(0, 2, alone=True))).values == gradient
+        if discard:  # the decision names a gradient that was reported before
+            await shards.submit(effects.Discard())
+            await shards.run(Job(JobKind.LOSS, 0, 1, Purpose.TRAIN, ()), (2 * batch[0], batch[1]))
+            assert (await shards.submit(effects.ExportGradient(0, 3, alone=True))).values.number == 3
+        assert await shards.submit(effects.ApplyUpdate(0, gradient, 0.5)) == events.Applied(0, "")
+        hashed = await shards.submit(effects.HashParameters(1))
+        shards.close()
+        return gradient.sum_of_squares if alone else float(gradient @ gradient), hashed.parameter_hash
+
+    squares, expected = asyncio.run(step(alone=False))
+    for discard in (False, True):
+        assert asyncio.run(step(alone=True, discard=discard)) == (pytest.approx(squares), expected)
 
 
 def test_tensor_parallel_ranks_get_the_same_sequences_and_their_result_counts_once(group: Any) -> None:
@@ -180,16 +206,16 @@ def test_states_and_checkpoints_are_saved_and_loaded(group: Any) -> None:
     asyncio.run(scene())
 
 
-def test_what_follows_an_update_waits_until_ray_has_copied_the_average(
+def test_what_follows_an_update_waits_until_a_fetched_average_is_copied(
     group: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     copied = threading.Event()
 
-    def put(value: Any) -> Any:
+    def copy(target: Any, values: Any) -> None:
         assert copied.wait(30)
-        return value
+        target[:] = values
 
-    monkeypatch.setattr(ray, "put", put)
+    monkeypatch.setattr(np, "copyto", copy)
 
     async def scene() -> None:
         shards, handles = group()

@@ -1,0 +1,125 @@
+"""Gradients and averages in memory that the control process shares with its shards.
+
+The control process owns the memory. On Linux it is an anonymous file (`memfd_create`), which shards open through /proc:
+the size of /dev/shm does not limit it, and the system frees it with the last process that uses it, however that ends.
+Elsewhere it is a temporary file, which has a name only until the shards have opened it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import mmap
+import os
+import tempfile
+import weakref
+from dataclasses import dataclass
+
+import numpy as np
+
+from actors.steps.core.arrays import Float32
+
+FP32 = 4
+"""Bytes of a value."""
+FileId = tuple[int, int]
+"""Device and inode."""
+
+
+@dataclass(frozen=True)
+class SharedPart:
+    """Tells a shard where its part of a vector is."""
+
+    path: str
+    file: FileId
+    elements: range
+    existing: frozenset[FileId]
+    """All files that the control process has. The shard lets go of others."""
+
+
+class _File:
+    """The memory of one vector."""
+
+    def __init__(self, length: int) -> None:
+        if hasattr(os, "memfd_create") and os.path.isdir(f"/proc/{os.getpid()}/fd"):
+            descriptor, name = os.memfd_create("tessera-vector"), ""
+        else:
+            descriptor, name = tempfile.mkstemp(prefix="tessera-vector-")
+        self.path = name or f"/proc/{os.getpid()}/fd/{descriptor}"
+        self.remove_name = weakref.finalize(self, _remove, name)
+        weakref.finalize(self, os.close, descriptor)
+        os.ftruncate(descriptor, FP32 * length)
+        self.length, self.id, self.memory = length, _file_id(descriptor), mmap.mmap(descriptor, FP32 * length)
+
+
+class SharedVectors:
+    """The control process's side. A vector's memory is used again once no array refers to it any more."""
+
+    def __init__(self) -> None:
+        self._used: dict[int, _File] = {}
+        """By the address of their memory."""
+        self._free: list[_File] = []
+        """One at most: new memory costs a page fault for every 4 KiB, in each process."""
+        self._keeps_free = True
+
+    def new(self, length: int) -> Float32:
+        """Return a vector with arbitrary values. Raises OSError."""
+        free, self._free, self._keeps_free = self._free, [], True
+        file = free[0] if free and free[0].length == length else _File(length)
+        vector = np.frombuffer(file.memory, np.float32)
+        self._used[vector.ctypes.data] = file
+        weakref.finalize(vector, self._release, vector.ctypes.data)  # its views refer to it
+        return vector
+
+    def _release(self, address: int) -> None:
+        file = self._used.pop(address)
+        if self._keeps_free:
+            self._free = [file]
+
+    def __contains__(self, vector: Float32) -> bool:
+        file = self._used.get(vector.ctypes.data)
+        return file is not None and vector.shape == (file.length,) and vector.flags.c_contiguous
+
+    def part(self, vector: Float32, elements: range) -> SharedPart:
+        """Return how a shard finds some elements of a vector. Keep the vector until the shard has answered."""
+        file = self._used[vector.ctypes.data]
+        existing = frozenset(one.id for one in (*self._used.copy().values(), *self._free))
+        return SharedPart(file.path, file.id, elements, existing)
+
+    def opened(self, vector: Float32) -> None:
+        """All shards have opened a vector."""
+        self._used[vector.ctypes.data].remove_name()
+
+    def shrink(self) -> None:
+        """Free all memory as soon as it is not used, until the next vector is needed."""
+        self._free, self._keeps_free = [], False
+
+
+class MappedVectors:
+    """A shard's side."""
+
+    def __init__(self) -> None:
+        self._vectors: dict[FileId, Float32] = {}
+
+    def open(self, part: SharedPart) -> Float32:
+        """Return this shard's part of a vector. Raises OSError if the control process has given it up."""
+        self.keep_only(part.existing)
+        if part.file not in self._vectors:
+            with open(part.path, "r+b") as file:
+                if _file_id(file.fileno()) != part.file:  # the number of a closed file is given to the next one
+                    raise FileNotFoundError(f"{part.path} is not the shared vector any more")
+                self._vectors[part.file] = np.frombuffer(mmap.mmap(file.fileno(), 0), np.float32)
+        return self._vectors[part.file][part.elements.start : part.elements.stop]
+
+    def keep_only(self, files: frozenset[FileId] = frozenset()) -> None:
+        """Let go of all other vectors."""
+        self._vectors = {file: vector for file, vector in self._vectors.items() if file in files}
+
+
+def _file_id(descriptor: int) -> FileId:
+    status = os.fstat(descriptor)
+    return status.st_dev, status.st_ino
+
+
+def _remove(name: str) -> None:
+    if name:
+        with contextlib.suppress(OSError):
+            os.unlink(name)
