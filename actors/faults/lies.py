@@ -70,8 +70,10 @@ class Liar:
     def instead(self, effect: Effect, context: StepContext) -> list[Effect]:
         """Return what is carried out instead of an effect."""
         told: list[Effect] = []
-        while self._begun:
-            lie = self._begun.pop()
+        for lie in self._begun[::-1]:
+            if lie is Lie.MICROBATCH and not context.plan.routes:  # it needs the step's plan
+                continue
+            self._begun.remove(lie)
             self._steps[lie] = context.step
             if (invented := _invented(lie, context)) is not None:
                 told += [Send(peer, invented, ()) for peer in _others(context)]

@@ -131,13 +131,13 @@ class ReplicaRound(Part):
         assert order is not None
         context.timeouts.done(context.now, ("export",))
         if isinstance(values, KeptGradient):  # its values are not hashed: the digest only tells it from others
-            name = f"{context.step_id} {context.me.generation} {values.number}"
-            self._remember(
-                CompletedAverage(order.step, average_digest([name.encode()]), values.sum_of_squares, values, (), 1)
-            )
+            name = f"{context.step_id} {context.me.generation} ".encode() + values.tobytes()
+            self._remember(CompletedAverage(order.step, average_digest([name]), values.sum_of_squares, values, (), 1))
             self._kept = True
             return
-        self._reduce = AllReduce(order.groups[context.me.stage], context.me.peer_id, values)
+        self._reduce = AllReduce(
+            order.groups[context.me.stage], context.me.peer_id, values, in_place=values.flags.writeable
+        )
         text = f"step {context.step}: averaging of stage {context.me.stage} got stuck at {context.me.name}"
         context.timeouts.start(context.now, ("reduce",), "reduce", text)
         self._slices, self._exported_at, self._reported_at = 0, context.now, context.now

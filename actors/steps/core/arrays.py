@@ -21,6 +21,10 @@ class KeptGradient:
     """Of the first request that it has answered. Equal numbers mean equal values."""
     sum_of_squares: float
 
+    def tobytes(self) -> bytes:
+        """Return what tells it from other gradients of this process, as the bytes of an array do."""
+        return str(self.number).encode()
+
 
 CHUNK = 1 << 18
 """Elements of a chunk: 1 MiB of float32. Larger chunks overlap less, smaller ones cost more headers."""

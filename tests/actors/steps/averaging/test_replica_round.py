@@ -53,7 +53,7 @@ def whole_round(one: StepContext, made: ReplicaRound, number: int, add: float) -
     """Make an average, another one for each `add`; returns its hash."""
     made.begin(order(number))
     assert made.awaits(wanted(one, ExportGradient)[-1].number)
-    made.exported(MINE)
+    made.exported(MINE.copy())
     receive(made, number, add)
     assert made.complete and made.completed is not None
     return made.completed.digest
@@ -68,13 +68,13 @@ def test_a_round_begins_with_the_export_of_the_gradient() -> None:
     again = wanted(one, ExportGradient)[-1]
     assert again.number != export.number, "the shards' answers to earlier requests may hold something else"
     assert (made.awaits(export.number), made.awaits(again.number)) == (False, True)
-    made.exported(MINE)
+    made.exported(MINE.copy())
     assert not made.awaits(again.number)
 
 
 def test_every_slice_names_its_round() -> None:
     one, made = averaging()
-    made.exported(MINE)
+    made.exported(MINE.copy())
     assert sent(one) == [("s0b", piece(SCATTER, 1), [3, 4])]
     assert not one.timeouts.is_running(("export",)) and one.timeouts.is_running(("reduce",))
     clear(one)
@@ -87,7 +87,7 @@ def test_every_slice_names_its_round() -> None:
 
 def test_the_average_is_known_by_its_hash() -> None:
     _, made = averaging()
-    made.exported(MINE)
+    made.exported(MINE.copy())
     receive(made)
     done = made.completed
     assert done is not None
@@ -100,7 +100,7 @@ def test_the_average_is_known_by_its_hash() -> None:
 def test_a_single_replica_completes_with_its_own_gradient() -> None:
     one, made = averaging(begun=False)
     made.begin(order(2, ("s0a",)))
-    made.exported(MINE)
+    made.exported(MINE.copy())
     assert made.complete and made.completed is not None
     assert (made.completed.average.tolist(), made.completed.replicas) == ([1, 2, 3, 4], 1)
     assert not one.timeouts.is_running(("reduce",))
@@ -113,10 +113,10 @@ def test_early_slices_are_kept(begun: bool) -> None:
     if not begun:
         made.begin(order())
     assert not made.complete
-    made.exported(MINE)
+    made.exported(MINE.copy())
     assert made.complete
     made.begin(order(3))
-    made.exported(MINE)
+    made.exported(MINE.copy())
     assert not made.complete
 
 
@@ -124,7 +124,7 @@ def test_early_slices_are_kept(begun: bool) -> None:
 def test_slices_of_an_earlier_round_change_nothing(ballot: int, number: int) -> None:
     one, made = averaging(begun=False)
     made.begin(order(2, ballot=2))
-    made.exported(MINE)
+    made.exported(MINE.copy())
     for phase, chunk in ((SCATTER, 0), (GATHER, 1)):
         made.slice("s0b", piece(phase, chunk, number, 2 if number == 1 else ballot), vector(1, 1))
     assert not made.complete and one.ignored["a slice of an earlier round"] == 2
@@ -133,11 +133,11 @@ def test_slices_of_an_earlier_round_change_nothing(ballot: int, number: int) -> 
 
 def test_slices_of_a_later_round_wait_for_their_order() -> None:
     _, made = averaging()
-    made.exported(MINE)
+    made.exported(MINE.copy())
     receive(made, number=3)
     assert not made.complete
     made.begin(order(3))
-    made.exported(MINE)
+    made.exported(MINE.copy())
     assert made.complete
 
 
@@ -151,7 +151,7 @@ def test_the_oldest_of_too_many_early_slices_is_dropped() -> None:
     made.slice("s0b", piece(GATHER, 1), vector(33, 44))
     assert one.ignored["a slice too early"] == 1
     made.begin(order())
-    made.exported(MINE)
+    made.exported(MINE.copy())
     assert not made.complete
     assert made.stalled() == AveragingStalled(9, 0, 2, ("s0b",))
     made.slice("s0b", piece(SCATTER, 0), vector(10, 20))
@@ -160,7 +160,7 @@ def test_the_oldest_of_too_many_early_slices_is_dropped() -> None:
 
 def test_a_round_with_progress_has_its_full_time_again() -> None:
     one, made = averaging()
-    made.exported(MINE)
+    made.exported(MINE.copy())
     one.now = 11.0
     made.slice("s0b", piece(SCATTER, 0), vector(10, 20))
     assert one.timeouts.expired(22.9) == []
@@ -185,19 +185,19 @@ def test_a_stuck_round_names_the_missing_replicas_and_waits_again() -> None:
 
 def test_a_complete_round_is_not_stuck() -> None:
     _, made = averaging()
-    made.exported(MINE)
+    made.exported(MINE.copy())
     receive(made)
     assert made.complete and made.stalled() is None
 
 
 def test_a_stopped_round_awaits_nothing_and_its_result_stays() -> None:
     one, made = averaging()
-    made.exported(MINE)
+    made.exported(MINE.copy())
     receive(made)
     made.stop()
     assert made.order is None and not made.complete and made.completed is not None
     made.begin(order(3))
-    made.exported(MINE)
+    made.exported(MINE.copy())
     made.stop()
     assert one.timeouts.next_deadline() is None and made.stalled() is None
     made.begin(order(4))
@@ -232,7 +232,7 @@ def test_another_step_forgets_averages_and_keeps_its_own_slices() -> None:
     assert one.ignored["a slice of an earlier round"] == 1, "its stamp is of the step before"
     later(GATHER, 1, vector(33, 44))
     made.begin(StartAveraging(11, 0, 2, STEP + 1, {0: ("s0a", "s0b")}, {}))
-    made.exported(MINE)
+    made.exported(MINE.copy())
     assert made.complete
 
 

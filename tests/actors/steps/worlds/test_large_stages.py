@@ -38,7 +38,7 @@ class SlowLinks(StepWorld):
         super().give(node, event)
 
     def perform(self, node, effect):
-        if isinstance(effect, effects.ApplyUpdate):
+        if isinstance(effect, effects.ApplyUpdate) and node.core.stage == 0:
             assert np.array_equal(effect.average, np.resize(effect.average[:LENGTH], len(effect.average)))
             effect = replace(effect, average=effect.average[:LENGTH])
         if not (isinstance(effect, effects.Send) and isinstance(effect.message, GradientSlice)):
