@@ -5,13 +5,14 @@ Several participants may do this, also at the same time: each of them writes a m
 
 from __future__ import annotations
 
+import io
+import pickle
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 
+from checkpoint.catalog import missing_files
 from checkpoint.compat.moved import moved_name
-from checkpoint.completeness import missing_files
-from checkpoint.format.dcp_metadata import dcp_metadata
 from checkpoint.format.errors import CheckpointError, IncompleteError, StoreError, UnsupportedVersionError
 from checkpoint.format.hashing import digest
 from checkpoint.format.manifest import Manifest
@@ -108,3 +109,36 @@ def _existing(store: Store, id: CheckpointId) -> Manifest | None:
 
 
 __getattr__ = partial(moved_name, __name__)
+
+
+def dcp_metadata(indexes: Iterable[PartIndex]) -> bytes:
+    """Return the file with which plain `torch.distributed.checkpoint` can load the tensors of one folder's indexes.
+
+    torch requires a pickle. Tessera writes this file for other programs and never unpickles it.
+    """
+    import torch
+    from torch.distributed.checkpoint.filesystem import _StorageInfo
+    from torch.distributed.checkpoint.metadata import (
+        ChunkStorageMetadata,
+        Metadata,
+        MetadataIndex,
+        TensorProperties,
+        TensorStorageMetadata,
+    )
+
+    tensors: dict[str, TensorStorageMetadata] = {}
+    places: dict[MetadataIndex, _StorageInfo] = {}
+    for index in indexes:
+        for entry in index.entries:
+            held = entry.slice
+            if held.name not in tensors:
+                properties = TensorProperties(dtype=getattr(torch, held.dtype))
+                tensors[held.name] = TensorStorageMetadata(properties, torch.Size(held.shape), [])
+            chunks = tensors[held.name].chunks
+            offsets = torch.Size(held.offsets)
+            key = MetadataIndex(held.name, offsets, len(chunks))
+            chunks.append(ChunkStorageMetadata(offsets=offsets, sizes=torch.Size(held.sizes)))
+            places[key] = _StorageInfo(index.file_name(entry.file), entry.offset, entry.length)
+    out = io.BytesIO()
+    pickle.dump(Metadata(state_dict_metadata=dict(tensors), storage_data=places), out)
+    return out.getvalue()

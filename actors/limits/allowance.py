@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import json
+from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
@@ -14,6 +17,8 @@ PAUSE, USAGE = "paused", "usage.json"
 """Names in the folder of a run: `tessera pause` makes the first, and participants write the second."""
 LEAVE, LEFT_FOR_LIMIT = "leave", "left-for-limit"
 """`tessera leave` makes the first. A participant makes the second, so that `tessera join` lets it come back."""
+INTERVAL_S = 5.0
+"""Time between two looks at the clock and the traffic of the day. With more, a pause begins later."""
 
 
 def hours_of(text: str) -> tuple[int, int]:
@@ -72,3 +77,23 @@ class Allowance:
             return int(usage["sent"]) if usage["day"] == f"{now:%Y-%m-%d}" else 0
         except (OSError, ValueError, KeyError, TypeError):
             return 0
+
+
+async def keep_limits(allowance: Allowance, sent: Callable[[], int], leave: Callable[[str], None]) -> None:
+    """Ask to leave when no more work is allowed. Runs until it is cancelled: the run may need it for longer.
+
+    Args:
+        allowance: of the participant.
+        sent: returns the bytes that this process has sent.
+        leave: called once, with the reason.
+    """
+    reason = ""
+    while True:
+        if not reason and (reason := allowance.reason(datetime.now())):
+            if allowance.folder is not None:
+                with contextlib.suppress(OSError):
+                    (allowance.folder / LEFT_FOR_LIMIT).touch()
+            leave(reason)
+        await asyncio.sleep(INTERVAL_S)
+        with contextlib.suppress(OSError):  # a full disk does not end the training
+            allowance.spend(datetime.now(), sent())

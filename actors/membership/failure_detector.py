@@ -6,6 +6,7 @@ Prober._fail -> suspect -> (confirmations shorten the time) -> _expire -> _decla
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable
 
 from actors.membership.probe import Prober
@@ -22,7 +23,7 @@ from actors.membership.state.statements import (
 )
 from actors.membership.state.suspicion import Suspicion
 from actors.membership.state.table import DepartedMember
-from actors.run_events.membership import MemberDied, MemberDoubted, MemberLeft
+from actors.run_events.membership import MemberDied, MemberDoubted, MemberLeft, PartitionDetected, PartitionHealed
 
 _SILENT_SHARE = 0.75
 """A member that answered within this share of the suspicion cannot have been silent for all of it."""
@@ -30,6 +31,8 @@ _SIGNERS = 6
 """Members that sign, on average, that the subject of a wrong verdict answered them."""
 _WITNESSES = 2
 """Such statements that are kept and passed on: one may be of the accuser."""
+_MIN_SHARE = 0.2
+"""Of all members; below it, and below two, silent deaths count as separate failures."""
 
 
 class FailureDetector:
@@ -296,3 +299,44 @@ class FailureDetector:
             self._context.broadcasts.drop(subject)
         self.prober.remove(subject)
         self._on_departure(subject)
+
+
+class PartitionDetector:
+    """Reports partitions: many members that stop answering together are more likely unreachable than all dead."""
+
+    def __init__(self, context: MembershipContext) -> None:
+        self._context = context
+        self._silent: deque[tuple[float, str]] = deque(maxlen=1024)
+        """(time of death, member), oldest first."""
+        self._since = 0.0
+        self.partitioned: set[str] = set()
+        """Members that are probably behind a partition; empty when there is none."""
+
+    def on_death(self, peer: str, evidence: Evidence) -> None:
+        """A member was declared dead."""
+        context, profile = self._context, self._context.profile
+        if evidence is Evidence.REFUSED:
+            return
+        self._silent.append((context.now, peer))
+        if self.partitioned:
+            self.partitioned.add(peer)
+            return
+        window = profile.probe_timeout_s * 2 + profile.suspicion_s * profile.max_suspicion_factor
+        oldest = context.now - window
+        together = {one for died_at, one in self._silent if died_at >= oldest and one in context.table.departed}
+        if len(together) >= max(2, _MIN_SHARE * (context.member_count + len(together))):
+            self.partitioned = together
+            self._since = context.now
+            names = tuple(sorted(context.name_of(one) for one in together))
+            context.report(PartitionDetected(names, context.member_count))
+
+    def on_return(self, peer: str) -> None:
+        """A member is in the view again."""
+        if peer in self.partitioned:
+            self.partitioned.discard(peer)
+            if not self.partitioned:
+                self._context.report(PartitionHealed(self._context.now - self._since))
+
+    def forget(self, peer: str) -> None:
+        """A member left, or its record was dropped."""
+        self.partitioned.discard(peer)

@@ -14,9 +14,8 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 
 from actors.membership.dissemination import Dissemination
-from actors.membership.failure_detector import FailureDetector
+from actors.membership.failure_detector import FailureDetector, PartitionDetector
 from actors.membership.local_record import LocalRecord
-from actors.membership.partition_detector import PartitionDetector
 from actors.membership.push_pull import PushPull
 from actors.membership.rejoin import Rejoin
 from actors.membership.revocations import Revocations

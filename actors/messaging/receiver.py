@@ -7,7 +7,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from actors.messaging.gossip_driver import GossipDriver
-from actors.messaging.gossip_receiver import GossipReceiver
 from actors.messaging.peer_links import PeerLinks
 from actors.messaging.tensor_admission import TensorAdmission
 from actors.run_events.base import RunEvent
@@ -19,6 +18,44 @@ from actors.transport.wire.values import Array, TensorSpec
 MAX_REFUSALS, MAX_REFUSALS_OF_ONE = 100, 10
 """Refusals that are reported for each reason, and for each peer or address; further ones are only counted. With more,
 whatever connects to this port can fill the report, or hide what others do."""
+
+
+class GossipReceiver:
+    """Passes `GossipEvents` to the membership protocol, which is created after the transport.
+
+    The transport listens before the `GossipDriver` exists. Events before `connect` are dropped; peers repeat what
+    matters.
+    """
+
+    def __init__(self) -> None:
+        self._driver: GossipDriver | None = None
+        self._on_refused: Callable[[str, str], None] | None = None
+
+    def connect(self, driver: GossipDriver, on_refused: Callable[[str, str], None] | None = None) -> None:
+        """Pass on all further events.
+
+        Args:
+            driver: receives them.
+            on_refused: called with (peer, host:port) when a peer's address refuses connections.
+        """
+        self._driver, self._on_refused = driver, on_refused
+
+    def on_gossip(self, peer_id: str, data: bytes) -> None:
+        """A member sent a message."""
+        if self._driver is not None:
+            self._driver.on_gossip(peer_id, data)
+
+    def on_gossip_broken(self, peer_id: str) -> None:
+        """A gossip link broke unexpectedly."""
+        if self._driver is not None:
+            self._driver.on_gossip_broken(peer_id)
+
+    def on_gossip_unreachable(self, peer_id: str, address: str, refused: bool) -> None:
+        """A gossip link did not form."""
+        if self._on_refused is not None and refused and peer_id:
+            self._on_refused(peer_id, address.removeprefix("tcp:"))
+        if self._driver is not None:
+            self._driver.on_gossip_unreachable(peer_id, address, refused)
 
 
 @dataclass(frozen=True)

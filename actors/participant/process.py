@@ -24,8 +24,7 @@ from actors.interface.errors import CannotStartError
 from actors.interface.listen_address import AUTO, NOWHERE
 from actors.interface.spec import ParticipantSpec
 from actors.interface.status import MeshStatus, PollAnswer, RunPhase
-from actors.limits.allowance import Allowance
-from actors.limits.watch import keep_limits
+from actors.limits.allowance import Allowance, keep_limits
 from actors.messaging.peer_links import MeshTransport
 from actors.messaging.receiver import Receiver
 from actors.messaging.registry import build_registry
@@ -50,10 +49,10 @@ from actors.transport.connections.messages import Renewal
 from actors.transport.connections.profile import PROFILES
 from actors.transport.connections.sockets import lan_host, own_addresses
 from actors.transport.emulation.shaping import Shape
-from actors.transport.relay.budget import RelayBudget
+from actors.transport.relay.forwarding import RelayBudget
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity
-from actors.transport.security.renewal import install_renewal
+from actors.transport.security.vouchers import install_renewal
 from actors.transport.tcp import TcpTransport
 from actors.transport.wire.errors import IdentityError
 

@@ -15,8 +15,8 @@ from actors.transport.connections.handshake import NOT_READY
 from actors.transport.connections.messages import Refusal
 from actors.transport.connections.refusals import Refusals
 from actors.transport.connections.sockets import connect, secure
+from actors.transport.link_table import OpenConnections
 from actors.transport.links.link import PeerLink
-from actors.transport.open_connections import OpenConnections
 from actors.transport.relay.forwarding import REPEAT_S
 from actors.transport.relay.relayed import CONNECT_S, RelayedCall, RelayedConnections
 from actors.transport.wire.schema import Lane

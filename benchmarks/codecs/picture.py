@@ -8,8 +8,8 @@ from itertools import cycle
 
 from benchmarks.codecs.contenders import CONTROLS, DENSE_NAME
 from benchmarks.codecs.results import CodecResult
+from orchestrator.telemetry.page.charts import Scale, padded, ticks
 from orchestrator.telemetry.page.markup import Markup, join, tag
-from orchestrator.telemetry.page.scale import Scale, padded, ticks
 
 WIDTH, HEIGHT, TOP, BOTTOM = 900, 380, 32, 332
 FINAL, DURING = (56, 300), (350, 730)

@@ -10,8 +10,8 @@ from benchmarks.plan.compared_step import ComparedStep
 from benchmarks.testbed.cluster import bench_cluster, step_durations
 from benchmarks.testbed.cpu_usage import CpuUsage
 from orchestrator.config.loading import load
-from orchestrator.planning.layouts.configured import configured_run
 from orchestrator.planning.layouts.forecasts import LayoutForecasts
+from orchestrator.planning.run_plan import configured_run
 
 COMMON = [
     "model.hidden_size=64",

@@ -22,7 +22,7 @@ from actors.membership.state.profile import MEMBERSHIP_PROFILES
 from actors.membership.state.statements import LocalMember, MemberState, StatementSigner
 from actors.membership.view import state_of
 from actors.messaging.gossip_driver import GossipDriver
-from actors.messaging.gossip_receiver import GossipReceiver
+from actors.messaging.receiver import GossipReceiver
 from actors.messaging.registry import build_registry
 from actors.transport.connections.messages import SOFTWARE
 from actors.transport.connections.profile import PROFILES

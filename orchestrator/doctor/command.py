@@ -15,18 +15,21 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.doctor.finding import Finding, Level
 from orchestrator.doctor.greeting import Greeter, greet_all
 from orchestrator.doctor.machine import (
+    NVIDIA_DRIVER,
+    check_devices,
     check_folders,
     check_memory,
     check_open_files,
+    check_packages,
     check_processor,
+    check_proxy,
+    check_ray_token,
+    check_route,
     check_shared_memory,
 )
-from orchestrator.doctor.network import check_proxy, check_route
 from orchestrator.doctor.participants import check_participant, other_addresses
-from orchestrator.doctor.path import check_path, observe
+from orchestrator.doctor.path import check_path, check_speed, measure_speed, observe
 from orchestrator.doctor.reachability import reachable
-from orchestrator.doctor.software import NVIDIA_DRIVER, check_devices, check_packages, check_ray_token
-from orchestrator.doctor.speed import check_speed, measure_speed
 
 COLOURS = {Level.GOOD: "green", Level.WARNING: "yellow", Level.PROBLEM: "bold red"}
 

@@ -1,21 +1,27 @@
-"""Checks of memory, processor, files and folders."""
+"""Checks of this machine: memory, processor, folders, its own connection, and packages. Nothing is sent."""
 
 from __future__ import annotations
 
+import ipaddress
 import os
+import platform
 import resource
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator
+from importlib import metadata
 from pathlib import Path
 
 import psutil
+from packaging.requirements import Requirement
 
 from actors.participant.storage.state_dir import state_folder
+from actors.transport.connections.sockets import own_addresses
 from checkpoint.storage.user_folders import UnusableFolderError
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.tokens.tokenised import cache_folder
 from orchestrator.doctor.finding import Finding, Level, good
+from orchestrator.installation.versions import version_line
 from orchestrator.telemetry.format.text import size
 
 MIN_MEMORY = 2_000_000_000
@@ -25,6 +31,9 @@ MIN_DISK = 1_000_000_000
 MIN_FILES = 4096
 """Open files of one process. Ray recommends more for large clusters."""
 SHARED_MEMORY = Path("/dev/shm")
+PROXIES = ("HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY")
+DISTRIBUTION = "tessera-train"
+NVIDIA_DRIVER = Path("/proc/driver/nvidia/version")
 
 
 def check_memory() -> Iterator[Finding]:
@@ -92,3 +101,82 @@ def check_folders(config: RunConfig) -> Iterator[Finding]:
         least = free if least is None else min(least, free)
     if least is not None and least >= MIN_DISK:
         yield good("folders", f"at least {size(least)} are free")
+
+
+def check_route() -> Iterator[Finding]:
+    """Say how this machine reaches others, and whether they can reach it."""
+    found = own_addresses()
+    if not found:
+        text = "this machine has no route to the internet"
+        yield Finding("network", Level.WARNING, text, "Connect it, unless all participants are on this network")
+        return
+    listed = " and ".join(f"{name} ({address})" for name, address in found.items())
+    if any(ipaddress.ip_address(address).is_global for address in found.values()):
+        yield good("network", listed)
+    else:
+        yield good(
+            "network", f"{listed} behind a router: this machine can join runs, and needs an open port to host one"
+        )
+
+
+def check_proxy() -> Iterator[Finding]:
+    """Warn of a proxy, which participants do not use."""
+    named = [name for name in PROXIES if os.environ.get(name) or os.environ.get(name.lower())]
+    if named:
+        text = f"{', '.join(named)} is set, but participants connect to each other directly"
+        yield Finding("proxy", Level.WARNING, text, "Check that this network allows direct connections")
+
+
+def check_packages() -> Iterator[Finding]:
+    """Compare the installed versions with those that Tessera needs."""
+    try:
+        requirements = [Requirement(text) for text in metadata.requires(DISTRIBUTION) or ()]
+    except metadata.PackageNotFoundError:
+        yield Finding(
+            "packages", Level.WARNING, f"{DISTRIBUTION} is not installed", "Install it with `pip install -e .`"
+        )
+        return
+    wrong = []
+    for needed in requirements:
+        if needed.marker is not None and not needed.marker.evaluate({"extra": ""}):
+            continue
+        try:
+            found = metadata.version(needed.name)
+        except metadata.PackageNotFoundError:
+            found = ""
+        if not found or not needed.specifier.contains(found, prereleases=True):
+            wrong.append(f"{needed.name}{needed.specifier}")
+            text = f"{needed.name} {found or 'is not installed'}, but Tessera needs {needed.specifier or 'it'}"
+            yield Finding("packages", Level.PROBLEM, text, f"pip install '{wrong[-1]}'")
+    if not wrong:
+        yield good("packages", version_line())
+
+
+def check_devices() -> Iterator[Finding]:
+    """Say with what torch computes."""
+    try:
+        import torch
+    except (ImportError, OSError) as error:
+        yield Finding("devices", Level.PROBLEM, f"torch cannot be imported: {error}", "Install torch again")
+        return
+    if torch.cuda.is_available():
+        for index in range(torch.cuda.device_count()):
+            device = torch.cuda.get_device_properties(index)
+            yield good("devices", f"{device.name}, {size(device.total_memory)}")
+    elif NVIDIA_DRIVER.exists():
+        text = f"there is an NVIDIA GPU, but torch {torch.__version__} cannot use it"
+        yield Finding("devices", Level.PROBLEM, text, "Install a build of torch for CUDA, and check `nvidia-smi`")
+    else:
+        yield good("devices", f"no GPU: shards compute on the processor ({platform.machine()})")
+
+
+def check_ray_token(address: str) -> Iterator[Finding]:
+    """Check that there is a token for the Ray cluster of `ray.address` or RAY_ADDRESS."""
+    if not (address := address or os.environ.get("RAY_ADDRESS", "")):
+        return
+    file = os.environ.get("RAY_AUTH_TOKEN_PATH") or os.path.expanduser("~/.ray/auth_token")
+    if os.environ.get("RAY_AUTH_MODE") == "token" and (os.environ.get("RAY_AUTH_TOKEN") or Path(file).is_file()):
+        yield good("Ray", f"a token is set for {address}")
+    else:
+        text = f"no token is set for {address}, so that cluster refuses this machine, or is open to all"
+        yield Finding("Ray", Level.WARNING, text, "Set RAY_AUTH_MODE=token and RAY_AUTH_TOKEN as on the cluster")

@@ -11,13 +11,36 @@ import threading
 import time
 from typing import TextIO
 
-from orchestrator.output.characters import encode
-
+_SIMILAR = str.maketrans({
+    "·": "-", "•": "-", "–": "-", "—": "-", "−": "-", "…": "...", "→": "->", "×": "x", "≠": "!=", "≤": "<=", "≥": ">=",
+    "●": "*", "◐": "o", "◍": "?", "◑": "o", "◌": ".", "○": "o", "█": "#", "━": "-", "─": "-", "│": "|", "✕": "x",
+    "✗": "x", "▲": "^", "◆": "*", "▁": "_", "▂": "_", "▃": ".", "▄": "-", "▅": "-", "▆": "=", "▇": "=",
+    "“": '"', "”": '"', "‘": "'", "’": "'",
+})  # fmt: skip
+"""What the displays draw with, and what stands for it in ASCII."""
 MAX_WAITING_WRITES = 2000
 """Writes that wait for a slow reader, each about a line or a redrawn display. Later ones are left out."""
 MAX_END_WAIT_S = 5.0
 """How long the end of a run waits for a reader that takes nothing. With less, a slow reader misses the last lines; with
 more, the process stays longer after its run."""
+
+
+def encode(text: str, encoding: str) -> bytes:
+    """Return the text as bytes. Characters that the encoding lacks are replaced by similar ones, or else by `?`."""
+    try:
+        return text.encode(encoding)
+    except UnicodeEncodeError:
+        lacking = {ord(character) for character in set(text) if not _has(encoding, character)}
+        similar = {code: replacement for code, replacement in _SIMILAR.items() if code in lacking}
+        return text.translate(similar).encode(encoding, "replace")
+
+
+def _has(encoding: str, character: str) -> bool:
+    try:
+        character.encode(encoding)
+    except UnicodeEncodeError:
+        return False
+    return True
 
 
 class OutputStream(io.TextIOBase):

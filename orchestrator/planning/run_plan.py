@@ -2,22 +2,107 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
+from actors.interface.overrides import settings_of
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.planning.layouts.configured import configured_run
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, PlannedLayout, RunLayout
 from orchestrator.planning.layouts.placement import PlacementSearch
 from orchestrator.planning.layouts.search import find_layouts
 from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.machines.participant import PlannedParticipant
-from orchestrator.planning.setting_changes import SettingChange, setting_changes
+from orchestrator.planning.steps.connections import HomeConnection
+from sharding.codecs.formats import Direction, message_format
+from sharding.config import CodecConfig
 from sharding.plan.partition import partition
 
+LARGER_STEPS = 4
 TOLERANCE = 0.03
 """A layout with fewer stages is better even if its step takes this much longer, which is a plan's usual error. Each
 further boundary costs traffic, adds a codec's error, and is one more place where the run can lose a stage."""
+
+
+def configured_run(
+    config: RunConfig, measured_flops: Callable[[int], float]
+) -> tuple[list[PlannedParticipant], RunLayout]:
+    """Return the participants that a run starts with, and its layout.
+
+    Args:
+        config: of the run. Its emulated connections and speeds are those of the participants.
+        measured_flops: returns the speed of each of so many participants on this machine. Called if the config
+            emulates no speed.
+    """
+    layout, costs = config.layout, StageCosts(config)
+    stages = partition(costs.model, layout.stages, layout.layers_per_stage)
+    places = [(stage, replica) for stage in stages for replica in range(layout.replicas)]
+    participants, flops = [], 0.0
+    for number, (stage, replica) in enumerate(places, 1):
+        emulate = settings_of(config.emulate, "", stage.index, replica)
+        if not emulate.tokens_per_s:
+            flops = flops or measured_flops(len(places))
+        connection = HomeConnection.of_mbps(
+            emulate.up_mbps, emulate.down_mbps, emulate.delay_ms + emulate.jitter_ms / 2
+        )
+        speed = costs.flops_per_s(stage, emulate.tokens_per_s) if emulate.tokens_per_s else flops
+        participants.append(PlannedParticipant(f"participant-{number}", speed, connection=connection))
+    replicas = layout.replicas
+    groups = tuple(tuple(range(stage.index * replicas, (stage.index + 1) * replicas)) for stage in stages)
+    train = config.train
+    blocks = tuple(len(stage.layers) for stage in stages)
+    return participants, RunLayout(blocks, groups, train.microbatch_size, train.num_microbatches)
+
+
+@dataclass(frozen=True)
+class SettingChange:
+    """Another codec or a larger step, and what it does. It matters to the training, so the user decides."""
+
+    settings: str
+    effect: str
+    """On the training."""
+    speed: float
+    """Tokens/s, relative to the plan."""
+
+
+def setting_changes(
+    config: RunConfig, participants: Sequence[PlannedParticipant], layout: RunLayout
+) -> list[SettingChange]:
+    """Return what other settings would do to the speed of a layout."""
+    before = _seconds(config, participants, layout)
+    found = []
+    transforms = [("codec.name=transform", CodecConfig("transform"), "the model learns less from a token")]
+    if config.model.is_pretrained:
+        transforms = [
+            ("codec.name=transform codec.ratio=4", CodecConfig("transform", ratio=4), "nearly the same loss"),
+            ("codec.name=transform codec.ratio=8", CodecConfig("transform", ratio=8), "a calibration, and more loss"),
+        ]
+    for settings, codec, effect in (
+        ("codec.name=dense", CodecConfig("dense"), "activations and gradients are exact"),
+        ("codec.name=quantized", CodecConfig("quantized"), "nearly the same loss as with dense"),
+        *((settings, codec, f"{effect}, see docs/codecs.md") for settings, codec, effect in transforms),
+    ):
+        if layout.stages > 1 and not _is_used(codec, config):
+            after = _seconds(dataclasses.replace(config, codec=codec), participants, layout)
+            found.append(SettingChange(settings, effect, before / after))
+    number = LARGER_STEPS * layout.num_microbatches
+    train = dataclasses.replace(config.train, num_microbatches=LARGER_STEPS * config.train.num_microbatches)
+    after = _seconds(
+        dataclasses.replace(config, train=train), participants, dataclasses.replace(layout, num_microbatches=number)
+    )
+    settings = f"train.num_microbatches={number}"
+    found.append(SettingChange(settings, "fewer updates for the same tokens", LARGER_STEPS * before / after))
+    return found
+
+
+def _is_used(codec: CodecConfig, config: RunConfig) -> bool:
+    used = config.codec
+    return all(message_format(codec, config.model, way) == message_format(used, config.model, way) for way in Direction)
+
+
+def _seconds(config: RunConfig, participants: Sequence[PlannedParticipant], layout: RunLayout) -> float:
+    forecasts = LayoutForecasts(config, participants)
+    return float(forecasts.estimate(layout.layers, layout.groups, [layout.num_microbatches])[0])
 
 
 @dataclass(frozen=True)

@@ -12,15 +12,16 @@ from orchestrator.config.local_checks import check_deepspeed
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS, STANDARD_LIBRARY
 from orchestrator.data.fingerprint import difference
-from orchestrator.data.samples.source import describe
+from orchestrator.data.samples.conversations import ConversationCounts
+from orchestrator.data.samples.source import DataDescription, describe
 from orchestrator.run.checkpoints.format_1 import has_fingerprint
-from orchestrator.run.data_summary import data_summary
 from orchestrator.run.local.ray_job import job_run_id
 from orchestrator.run.participants.invitations import RunData, read_invitation, read_invited_data
 from orchestrator.run.participants.names import participant_names, run_name
 from orchestrator.run.participants.specs import check_overrides, churn_schedule, fault_schedule
 from orchestrator.run.pretrained_start import pinned, start_lines
 from orchestrator.scenarios.churn import ChurnAction
+from orchestrator.telemetry.format.text import count, shorten, size
 from sharding.codecs.narrow_boundaries import model_boundaries
 
 NO_PLAIN_LLAMA = (
@@ -109,3 +110,29 @@ def _with_data(config: RunConfig, data: RunData) -> RunConfig:
     )
     check_model_share(config)
     return config
+
+
+def data_summary(found: DataDescription, seq_len: int) -> str:
+    """Describe a corpus in one line; for conversations, a second one may say that their template is the plain one."""
+    amount, beginning = f"{size(found.bytes)}, {count(found.tokens)} tokens", shorten(found.beginning, 60)
+    if found.conversations is None:
+        documents = "1 document" if found.documents == 1 else f"{found.documents:,} documents"
+        return f"Training data: {documents}, {amount}. It begins with: {beginning}"
+    uses = [f"{found.train_windows:,} to train on", f"{found.validation_windows:,} held out"]
+    summary = (
+        f"Training data: {found.documents:,} conversations, {amount}: "
+        f"{', '.join(uses + _shortened(found.conversations, seq_len))} "
+        f"(the longest has {found.conversations.longest:,} tokens). Only answers count, such as: {beginning}"
+    )
+    if found.has_own_template:
+        return summary
+    return f"{summary}\nThe tokenizer has no chat template, so turns begin with the lines 'User:' and 'Assistant:'."
+
+
+def _shortened(counts: ConversationCounts, seq_len: int) -> list[str]:
+    reasons = (
+        (counts.unanswered, "left out without an answer"),
+        (counts.beyond, f"left out for no answer within train.seq_len={seq_len}"),
+        (counts.cut, f"cut at train.seq_len={seq_len}"),
+    )
+    return [f"{number:,} {reason}" for number, reason in reasons if number]

@@ -11,7 +11,7 @@ from actors.interface.errors import reason
 from actors.run_events.base import RunEvent
 from actors.run_events.driver import NewcomerFailed, NewcomerStarted, ParticipantKilled
 from orchestrator.config.run_config import RunConfig
-from orchestrator.run.cluster.reservation import NoRoomError
+from orchestrator.run.cluster.machines import NoRoomError
 from orchestrator.run.errors import RunFailedError
 from orchestrator.run.participants.launcher import LaunchedParticipant, create_newcomer, start_newcomer
 from orchestrator.run.participants.report import ReportOpener

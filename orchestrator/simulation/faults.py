@@ -5,9 +5,10 @@ Kinds that users can schedule have the same names there (`actors.interface.fault
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
-from actors.interface.fault_schedule import Lie
+from actors.interface.fault_schedule import DRIVER, LEADER, Fault, FaultKind, FaultTarget, Lie
 
 KINDS = {
     "kill": "a process dies; the next one starts after `seconds`",
@@ -29,6 +30,10 @@ KINDS = {
 """Kind -> what happens. Each world takes those that can happen to it."""
 EFFECTS_BEFORE_DEATH = (1, 1, 1, 2, 2, 3, 5)
 """Values of `kill-midway` in random schedules: most events have few effects."""
+RESTART_S = 2.0
+"""A killed process is back after this time where its fault does not say when."""
+Place = tuple[str, int, int]
+"""A participant's name, its stage, and its number among the replicas of that stage."""
 
 
 @dataclass(frozen=True)
@@ -55,3 +60,55 @@ class WorldFault:
 
     def __str__(self) -> str:
         return f"{self.kind} {'+'.join(self.who)} {self.seconds:g}s at second {self.at:.2f}, value {self.value:g}"
+
+
+class ScheduledFaults:
+    """A schedule as users write it, as faults of a world, and which of them have happened.
+
+    Args:
+        faults: the schedule. Faults of the driver are left out, because worlds have none.
+        places: returns the places of all participants.
+    """
+
+    def __init__(self, faults: Iterable[Fault], places: Callable[[], Sequence[Place]]) -> None:
+        self.faults = tuple(fault for fault in faults if DRIVER not in fault.who)
+        self._places = places
+        self._happened: set[tuple[int, str]] = set()
+        """(Number of the fault, participant or role that it hit)."""
+        self._partitions: set[int] = set()
+
+    def missing(self) -> list[str]:
+        """Faults that have not happened, with the participant or role that each should hit."""
+        places = self._places()
+        return [
+            f"{fault}: {target}"
+            for number, fault in enumerate(self.faults)
+            for target in fault.hit(places)
+            if (number, target) not in self._happened
+        ]
+
+    def strike(self, number: int, place: Place, now: float, *, leads: bool) -> list[WorldFault]:
+        """What a fault of the schedule does to a participant; empty if it has happened, or is not meant for it."""
+        fault, name = self.faults[number], place[0]
+        named = fault.means(*place)
+        target = name if named else LEADER
+        if (number, target) in self._happened or not (named or leads):
+            return []
+        self._happened.add((number, target))
+        if fault.what not in (FaultKind.PARTITION, FaultKind.ONE_WAY):
+            value = fault.factor if fault.what is FaultKind.SLOW else 0.0
+            seconds = fault.seconds or RESTART_S
+            return [WorldFault(now, kind, (name,), seconds, value, fault.lie) for kind in _kinds(fault)]
+        if named and number in self._partitions:
+            return []  # one partition separates all who are named
+        self._partitions.add(number)
+        side = {name, *(other[0] for other in self._places() if fault.means(*other))}
+        return [WorldFault(now, fault.what, tuple(sorted(side)), fault.seconds)]
+
+
+def _kinds(fault: Fault) -> list[str]:
+    """A frozen participant is a frozen process with frozen shards, which freeze first: later it does not reach them."""
+    if fault.part is FaultTarget.SHARD:
+        return [f"{fault.what}-shard"]
+    both = fault.what is FaultKind.FREEZE and fault.part is FaultTarget.PARTICIPANT
+    return ["freeze-shard", "freeze"] if both else [fault.what]

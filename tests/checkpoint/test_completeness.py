@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from checkpoint.completeness import missing_files
+from checkpoint.catalog import missing_files
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.receipts import FileRecord, PartReceipt, StageReceipt

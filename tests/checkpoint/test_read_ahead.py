@@ -6,10 +6,10 @@ import threading
 
 import pytest
 
-from checkpoint import read_ahead
+from checkpoint import reader as module
 from checkpoint.format.part_index import DataFile, Entry, PartIndex
 from checkpoint.format.slices import TensorSlice
-from checkpoint.read_ahead import READ_AHEAD, BlockRange, ReadAhead, ReadSource
+from checkpoint.reader import READ_AHEAD, BlockRange, ReadAhead, ReadSource
 
 BLOCK = 10
 
@@ -81,7 +81,7 @@ def test_the_blocks_that_are_needed_are_read_once(
 
 
 def test_each_file_has_its_own_block_ranges_in_the_order_of_use(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(read_ahead, "READ_AHEAD", 1)
+    monkeypatch.setattr(module, "READ_AHEAD", 1)
     # Blocks 0 and 1 of the first file are neighbours, so they are read together.
     wanted = [source(TWO, 0, 0, 10), source(TWO, 0, 10, 20), source(ONE, 1, 0, 10), source(ONE, 0, 0, 10)]
     assert read(wanted) == [("two", 0, 0, 2), ("one", 1, 0, 1), ("one", 0, 0, 1)]
@@ -99,12 +99,12 @@ def test_each_file_has_its_own_block_ranges_in_the_order_of_use(monkeypatch: pyt
 def test_the_size_of_a_block_range_is_limited(
     most: int, fetched: list[tuple[int, int]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(read_ahead, "MAX_READ_BYTES", most)
+    monkeypatch.setattr(module, "MAX_READ_BYTES", most)
     assert sorted(read([source(ONE, 0, 0, 80)])) == [("one", 0, *ends) for ends in fetched]
 
 
 def test_a_source_is_returned_in_pieces_of_its_block_ranges(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(read_ahead, "MAX_READ_BYTES", 20)
+    monkeypatch.setattr(module, "MAX_READ_BYTES", 20)
     wanted = source(ONE, 0, 15, 47)
     ahead = ReadAhead(Reads(), [wanted])
     # The ranges are blocks 1 and 2 (bytes 10 to 29), 3 and 4 (30 to 49).

@@ -15,8 +15,7 @@ from actors.interface.listen_address import NOWHERE, ListenAddress
 from actors.participant.process import ParticipantProcess
 from actors.transport.connections.profile import PROFILES
 from actors.transport.security.identity import Identity, Owner, read_chain
-from actors.transport.security.renewal import renewal_for
-from actors.transport.security.vouchers import Voucher
+from actors.transport.security.vouchers import Voucher, renewal_for
 from orchestrator.simulation.runtime.numpy_model import CountingTokens, base_spec
 from sharding.plan.partition import partition, unassigned_stage
 from tests.actors.transport.helpers import figure, made_days_ago

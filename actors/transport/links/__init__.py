@@ -1,1 +1,1 @@
-"""Reliable links to peers. `backpressure` admits bytes to a queue; `liveness` decides when a peer is lost."""
+"""Reliable links to peers. `outbox` admits bytes to a queue; `liveness` decides when a peer is lost."""

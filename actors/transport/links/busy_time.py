@@ -1,8 +1,13 @@
-"""How long tensors were on their way, and how much of that a participant's own connection has caused."""
+"""Measures of a participant's traffic: the bytes that it sends, and how long tensors were on their way."""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
+
+from actors.transport.wire.frame import Frame
+from actors.transport.wire.schema import TrafficClass
+from actors.transport.wire.values import SentBytes
 
 SMALL_SHARE = 0.25
 """The rate of a peer is not trusted if it has less than this share of the bytes of the peer with the most."""
@@ -83,3 +88,22 @@ class TransferTime(BusyTime):
         """Add an interval in which so many bytes of a tensor arrived from a peer."""
         self.add(began, ended)
         self.downloads.add_transfer(peer, nbytes, began, ended)
+
+
+class SentCounter:
+    """Counts frame bytes by traffic class, and by boundary for messages that have one."""
+
+    def __init__(self) -> None:
+        self._by_class: Counter[TrafficClass] = Counter()
+        self._boundary: Counter[int] = Counter()
+
+    def add(self, frame: Frame, message: object) -> None:
+        """Count a frame that was accepted for sending."""
+        self._by_class[frame.kind.traffic] += frame.nbytes
+        boundary = getattr(message, "boundary", None)
+        if isinstance(boundary, int):
+            self._boundary[boundary] += frame.nbytes
+
+    def snapshot(self) -> SentBytes:
+        """Return a copy of the counts."""
+        return SentBytes(dict(self._by_class), dict(self._boundary))

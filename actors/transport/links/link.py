@@ -1,14 +1,14 @@
 """The link to one member: two lanes, and a session that survives short breaks.
 
-    connecting --both hellos--> up --a lane breaks--> broken --both hellos--> up     no message is lost or repeated
+connecting --both hellos--> up --a lane breaks--> broken --both hellos--> up     no message is lost or repeated
                                  +--- silent, or broken for too long ---> lost --both hellos--> up in another session
                                  +--- unused, in a large mesh ---> standby --a message--> up
 
 Both sides count messages within a session. A side that restarted, or gave the link up, names another session in its
 hello. The other side then drops its queue and reports that the peer was lost and is back.
 
-Where to look: `backpressure` admits messages to the queue, `outbox` keeps them until they are acknowledged, `liveness`
-decides when the peer is lost, `redial` when to dial.
+Where to look: `outbox` admits messages to the queue and keeps them until they are acknowledged, `liveness` decides
+when the peer is lost, `redial` when to dial.
 """
 
 from __future__ import annotations
@@ -17,6 +17,8 @@ import asyncio
 import dataclasses
 import math
 import secrets
+from collections import deque
+from collections.abc import Callable
 from typing import Protocol
 
 from actors.transport.connections.connection import Connection
@@ -24,12 +26,10 @@ from actors.transport.connections.messages import Aside, Envelope, Goodbye, Hell
 from actors.transport.connections.profile import LinkProfile
 from actors.transport.connections.sockets import loss_of
 from actors.transport.emulation.shaper import Shaper
-from actors.transport.links.backpressure import OutboxDropped, OutboxFull
 from actors.transport.links.busy_time import TransferTime
-from actors.transport.links.delayed_ack import DelayedAck
 from actors.transport.links.lane import LinkLane
 from actors.transport.links.liveness import Liveness
-from actors.transport.links.rate import RateMeter
+from actors.transport.links.outbox import OutboxDropped, OutboxFull
 from actors.transport.links.redial import Redial
 from actors.transport.links.uplink_scheduler import UplinkScheduler
 from actors.transport.wire.deadline import Deadline
@@ -43,6 +43,8 @@ _IN_USE_S = 10.0
 _SILENT = 0.2
 """Other connections are tried after this share of `silence_s` without an answer. With less, a busy peer has to accept
 more of them; with more, messages wait for longer when a relay dies or an address changes."""
+_MAX_BYTES, _MAX_MESSAGES, _MAX_DELAY_S = 1 << 20, 64, 0.1
+INTERVAL_S, INTERVALS = 1.0, 5
 
 
 class LinkHost(Protocol):
@@ -391,3 +393,52 @@ class PeerLink:
     async def join(self) -> None:
         """Wait until dialling has stopped."""
         await self._redial.join()
+
+
+class DelayedAck:
+    """Calls `acknowledge` after some bytes, messages or time: for several messages at once, as TCP does."""
+
+    def __init__(self, acknowledge: Callable[[], None]) -> None:
+        self._acknowledge = acknowledge
+        self._bytes = self._messages = 0
+        self._timer: asyncio.TimerHandle | None = None
+
+    def add(self, nbytes: int) -> None:
+        """A message has arrived."""
+        self._messages += 1
+        self._bytes += nbytes
+        if self._bytes >= _MAX_BYTES or self._messages >= _MAX_MESSAGES:
+            self._due()
+        elif self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(_MAX_DELAY_S, self._due)
+
+    def clear(self) -> None:
+        """Nothing is left to acknowledge."""
+        self._bytes = self._messages = 0
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _due(self) -> None:
+        self.clear()
+        self._acknowledge()
+
+
+class RateMeter:
+    """Bytes per second over the last seconds. Times are seconds of any one clock."""
+
+    def __init__(self) -> None:
+        self._totals: deque[tuple[float, int]] = deque(maxlen=INTERVALS + 1)
+
+    def update(self, total: int, now: float) -> None:
+        """Note the bytes since the beginning. Called more often than once in `INTERVAL_S`."""
+        if not self._totals or now - self._totals[-1][0] >= INTERVAL_S:
+            self._totals.append((now, total))
+
+    @property
+    def bytes_per_s(self) -> float:
+        """0 before the first interval has passed."""
+        if len(self._totals) < 2:
+            return 0.0
+        (began, before), (ended, after) = self._totals[0], self._totals[-1]
+        return (after - before) / (ended - began)

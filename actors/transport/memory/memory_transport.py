@@ -13,16 +13,217 @@ from typing import Protocol
 from actors.transport.base import TransportEvents
 from actors.transport.connections.refusals import Refusals
 from actors.transport.gossip.gossip_links import GossipEvents
-from actors.transport.links.busy_time import TransferTime
-from actors.transport.links.byte_counter import SentCounter
-from actors.transport.memory.memory_gossip import MemoryGossip
-from actors.transport.memory.memory_hub import MemoryHub, MemoryPeer
+from actors.transport.links.busy_time import SentCounter, TransferTime
 from actors.transport.wire.deadline import Deadline
 from actors.transport.wire.errors import LinkError, WireError
 from actors.transport.wire.frame import MAX_PAYLOAD, build
 from actors.transport.wire.parser import FrameParser
 from actors.transport.wire.schema import Lane, MessageRegistry
 from actors.transport.wire.values import Array, LinkInfo, LinkState, Peer, SentBytes, TensorSpec
+
+DIAL_S = 2.0
+"""A dial to a machine that does not answer ends after this."""
+_PREFIX = "tcp:"
+
+
+class LinkConditions(Protocol):
+    """Delays and losses between memory transports, in seconds."""
+
+    def link_arrivals(self, sender: str, receiver: str, nbytes: int, bulk: bool) -> tuple[float, ...]:
+        """Return the delays after which a message over a link arrives: none if it is lost, two if it arrives twice.
+
+        Only `bulk` messages wait for earlier ones that are `bulk`, as a link has one connection for each kind.
+        """
+
+    def transfer_s(self, sender: str, receiver: str, nbytes: int) -> float:
+        """Return how long the bytes of a message take: on the sender's uplink or the receiver's downlink."""
+
+    def gossip_arrivals(self, sender: str, receiver: str) -> tuple[float, ...]:
+        """The same for a gossip message."""
+
+    def cut(self, one: str, other: str) -> bool:
+        """Whether a partition is between two running peers."""
+
+    def notice_s(self, observer: str, peer: str, *, up: bool, vanished: bool) -> float:
+        """Return how long after a change the observer notices it.
+
+        Args:
+            observer: the peer that notices.
+            peer: the other end of the link.
+            up: whether the link can form, or is lost.
+            vanished: whether the other process ended, so that its machine breaks the connection at once.
+        """
+
+    def refuses(self, peer: str) -> bool:
+        """Whether the machine of a process that ended refuses connections, instead of not answering."""
+
+
+class PerfectConditions:
+    """Implements `LinkConditions` without delays and losses."""
+
+    def link_arrivals(self, sender: str, receiver: str, nbytes: int, bulk: bool) -> tuple[float, ...]:
+        """At once."""
+        return (0.0,)
+
+    def transfer_s(self, sender: str, receiver: str, nbytes: int) -> float:
+        """No time."""
+        return 0.0
+
+    def gossip_arrivals(self, sender: str, receiver: str) -> tuple[float, ...]:
+        """At once."""
+        return (0.0,)
+
+    def cut(self, one: str, other: str) -> bool:
+        """Never."""
+        return False
+
+    def notice_s(self, observer: str, peer: str, *, up: bool, vanished: bool) -> float:
+        """At once."""
+        return 0.0
+
+    def refuses(self, peer: str) -> bool:
+        """Always."""
+        return True
+
+
+class MemoryHub:
+    """Connects the memory transports of one process, also those of different event loops.
+
+    Args:
+        conditions: delays and losses of messages.
+    """
+
+    def __init__(self, conditions: LinkConditions | None = None) -> None:
+        self.conditions: LinkConditions = conditions if conditions is not None else PerfectConditions()
+        self._transports: dict[str, MemoryTransport] = {}
+        self._addresses: dict[str, str] = {}
+        """Address -> peer id. A peer keeps its address when it restarts."""
+        self._isolated: set[str] = set()
+
+    def join(self, transport: MemoryTransport) -> str:
+        """Register a transport and return its address, which is the same after each restart of the peer."""
+        self._transports[transport.peer_id] = transport
+        known = next((address for address, peer in self._addresses.items() if peer == transport.peer_id), "")
+        address = known or f"memory:{len(self._addresses) + 1}"
+        self._addresses[address] = transport.peer_id
+        self.changed()
+        return address
+
+    def leave(self, transport: MemoryTransport) -> None:
+        """A transport closed, or its process ended."""
+        if self._transports.get(transport.peer_id) is transport:
+            del self._transports[transport.peer_id]
+            self.changed()
+
+    def isolate(self, peer_id: str) -> None:
+        """Partition a peer from all others."""
+        self._isolated.add(peer_id)
+        self.changed()
+
+    def heal(self, peer_id: str) -> None:
+        """Undo `isolate`."""
+        self._isolated.discard(peer_id)
+        self.changed()
+
+    def changed(self) -> None:
+        """Let every transport update its links."""
+        for transport in list(self._transports.values()):
+            transport.update_links()
+
+    def peer_at(self, address: str) -> str:
+        """Return the peer id of an address; empty if no peer ever listened there."""
+        return self._addresses.get(address, "")
+
+    def process(self, peer_id: str) -> MemoryTransport | None:
+        """Return the transport of a peer's running process."""
+        return self._transports.get(peer_id)
+
+    def one_way(self, one: str, other: str) -> MemoryTransport | None:
+        """Return the transport of `other` if messages from `one` can reach it, otherwise None."""
+        a, b = self._transports.get(one), self._transports.get(other)
+        if (
+            a is None
+            or b is None
+            or {one, other} & self._isolated
+            or a.blocks_sending_to(other)
+            or b.blocks_receiving_from(one)
+        ):
+            return None
+        return b
+
+    def link_between(self, one: str, other: str) -> MemoryTransport | None:
+        """Return the transport of `other` if a link can form: messages pass both ways, and each lists the other."""
+        a, b = self.one_way(other, one), self.one_way(one, other)
+        if a is None or b is None or not (a.knows(other) and b.knows(one)) or self.conditions.cut(one, other):
+            return None
+        return b
+
+
+class MemoryGossip:
+    """Implements `GossipTransport`: best effort, like the real one. The end of a process breaks its connections.
+
+    Args:
+        peer_id: of the owner.
+        hub: the network.
+        events: called with each event.
+        loop: the event loop of the owner's process.
+    """
+
+    def __init__(self, peer_id: str, hub: MemoryHub, events: GossipEvents, loop: asyncio.AbstractEventLoop) -> None:
+        self._peer_id, self._hub, self._events, self._loop = peer_id, hub, events, loop
+        self._linked: set[str] = set()
+        """Peers with a connection to this process."""
+
+    def send(self, peer_id: str, addresses: tuple[str, ...], data: bytes) -> None:
+        """Send to a peer. The address appears only in `on_gossip_unreachable`."""
+        self._carry(peer_id, peer_id, addresses[0] if addresses else "", data)
+
+    def contact(self, address: str, data: bytes) -> None:
+        """Send to the peer that listens at an address."""
+        self._carry("", self._hub.peer_at(address.removeprefix(_PREFIX)), address, data)
+
+    def _carry(self, known_as: str, peer_id: str, address: str, data: bytes) -> None:
+        conditions, other = self._hub.conditions, self._hub.process(peer_id)
+        if other is None:
+            self._unreachable(known_as, peer_id, address)
+        elif peer_id != self._peer_id and self._hub.one_way(self._peer_id, peer_id) is not None:
+            for delay in conditions.gossip_arrivals(self._peer_id, peer_id):
+                other.loop.call_later(delay, other.take_gossip, self._peer_id, bytes(data))
+
+    def _unreachable(self, known_as: str, peer_id: str, address: str) -> None:
+        refused = not peer_id or self._hub.conditions.refuses(peer_id)
+        arrivals = self._hub.conditions.gossip_arrivals(self._peer_id, peer_id) if peer_id else (0.0,)
+        if refused and not arrivals:
+            return  # the partition drops the dial or the refusal
+        after = 2 * arrivals[0] if refused else DIAL_S
+        self._loop.call_later(after, self._events.on_gossip_unreachable, known_as, address, refused)
+
+    def take(self, peer_id: str, data: bytes) -> None:
+        """A message arrived, so a connection to its sender is open."""
+        other = self._hub.process(peer_id)
+        if other is not None:
+            self._linked.add(peer_id)
+            other.gossip.add(self._peer_id)
+        self._events.on_gossip(peer_id, data)
+
+    def add(self, peer_id: str) -> None:
+        """A connection to a peer is open."""
+        self._linked.add(peer_id)
+
+    def broken_for_all(self) -> None:
+        """This process ended: all connected peers notice it, unless a partition is between."""
+        for peer_id in sorted(self._linked):
+            other = self._hub.one_way(self._peer_id, peer_id)
+            arrivals = self._hub.conditions.gossip_arrivals(self._peer_id, peer_id)
+            if other is not None and arrivals:
+                other.loop.call_later(arrivals[0], other.gossip.broken, self._peer_id)
+        self._linked.clear()
+
+    def broken(self, peer_id: str) -> None:
+        """The connection to a peer broke."""
+        if peer_id in self._linked:
+            self._linked.discard(peer_id)
+            self._events.on_gossip_broken(peer_id)
 
 
 class _NoGossip:
@@ -38,22 +239,10 @@ class _NoGossip:
         """Ignored."""
 
 
-class _Owner(Protocol):
-    """What an inbox needs from its transport."""
-
-    @property
-    def events(self) -> TransportEvents:
-        """Receives messages."""
-
-    @property
-    def refusals(self) -> Refusals:
-        """Counts refusals."""
-
-
 class _Inbox:
     """Parses the frames from one process of a peer."""
 
-    def __init__(self, owner: _Owner, peer_id: str, registry: MessageRegistry) -> None:
+    def __init__(self, owner: MemoryTransport, peer_id: str, registry: MessageRegistry) -> None:
         self.received_bytes = 0
         self.arriving_s = 0.0
         self._owner, self._peer_id = owner, peer_id
@@ -102,24 +291,19 @@ class MemoryTransport:
         self.refusals = Refusals(events.on_refused)
         self.loop = asyncio.get_running_loop()
         """The event loop of the owner's process."""
-        self._peer_id, self._hub, self._registry = peer_id, hub, registry
-        self._gossip = MemoryGossip(peer_id, hub, gossip if gossip is not None else _NoGossip(), self.loop)
+        self.peer_id, self._hub, self._registry = peer_id, hub, registry
+        self.gossip = MemoryGossip(peer_id, hub, gossip if gossip is not None else _NoGossip(), self.loop)
         self._sent = SentCounter()
         self.transfers = TransferTime()
         self._members: dict[str, Peer] = {}
-        self._up: dict[str, MemoryPeer] = {}
+        self._up: dict[str, MemoryTransport] = {}
         """Peers with a link -> the process at its other end."""
         self._sent_to: dict[str, int] = {}
         self._inboxes: dict[str, _Inbox] = {}
-        self._pending_changes: dict[str, tuple[MemoryPeer | None, MemoryPeer | None]] = {}
+        self._pending_changes: dict[str, tuple[MemoryTransport | None, MemoryTransport | None]] = {}
         """Changes that are not noticed yet: peer -> (process that can be reached, process with a link)."""
         self._blocked: frozenset[str] = frozenset()
         self._blocks_incoming = False
-
-    @property
-    def peer_id(self) -> str:
-        """Hex of this participant's public key."""
-        return self._peer_id
 
     @property
     def sent(self) -> SentBytes:
@@ -131,11 +315,6 @@ class MemoryTransport:
         """Reason -> number of refusals."""
         return self.refusals.counts
 
-    @property
-    def gossip(self) -> MemoryGossip:
-        """Links for gossip."""
-        return self._gossip
-
     async def listen(self, host: str, port: int) -> str:
         """Register with the hub; host and port are ignored."""
         return self._hub.join(self)
@@ -144,7 +323,7 @@ class MemoryTransport:
 
     def set_members(self, members: Mapping[str, Peer]) -> Sequence[str]:
         """Keep links to members that list this one, too. None is on standby."""
-        self._members = {peer_id: peer for peer_id, peer in members.items() if peer_id != self._peer_id}
+        self._members = {peer_id: peer for peer_id, peer in members.items() if peer_id != self.peer_id}
         self._up = {peer_id: other for peer_id, other in self._up.items() if peer_id in self._members}
         self._hub.changed()
         return ()
@@ -174,19 +353,19 @@ class MemoryTransport:
     def update_links(self) -> None:
         """Schedule the changes of links that this transport will notice."""
         for peer_id in self._members:
-            reached, had = self._hub.link_between(self._peer_id, peer_id), self._up.get(peer_id)
+            reached, had = self._hub.link_between(self.peer_id, peer_id), self._up.get(peer_id)
             if reached is not had and self._pending_changes.get(peer_id) != (reached, had):
                 self._pending_changes[peer_id] = (reached, had)
                 vanished = had is not None and self._hub.process(peer_id) is not had
                 up = reached is not None and had is None
-                after = self._hub.conditions.notice_s(self._peer_id, peer_id, up=up, vanished=vanished)
+                after = self._hub.conditions.notice_s(self.peer_id, peer_id, up=up, vanished=vanished)
                 self.loop.call_later(after, self._update_link, peer_id)
 
     def _update_link(self, peer_id: str) -> None:
         """Report a peer that is up or lost."""
         self._pending_changes.pop(peer_id, None)
         peer, had = self._members.get(peer_id), self._up.get(peer_id)
-        reached = self._hub.link_between(self._peer_id, peer_id)
+        reached = self._hub.link_between(self.peer_id, peer_id)
         if peer is None or reached is had:
             return
         if had is not None:
@@ -205,14 +384,14 @@ class MemoryTransport:
             raise LinkError(peer_id[:8], "the peer is not a member of this run")
         frame = build(self._registry, message, tensors)
         other = self._up.get(peer_id)
-        if other is None or self._hub.one_way(self._peer_id, peer_id) is None:
+        if other is None or self._hub.one_way(self.peer_id, peer_id) is None:
             raise LinkError(self._members[peer_id].name, f"the peer is lost; {frame.kind.kind} was not sent")
         self._sent.add(frame, message)
         self._sent_to[peer_id] = self._sent_to.get(peer_id, 0) + frame.nbytes
         copies = [memoryview(bytes(buffer)) for buffer in frame.buffers]
         conditions, bulk = self._hub.conditions, frame.kind.lane is Lane.BULK
-        seconds = conditions.transfer_s(self._peer_id, peer_id, frame.nbytes) if bulk else 0.0
-        for delay in conditions.link_arrivals(self._peer_id, peer_id, frame.nbytes, bulk):
+        seconds = conditions.transfer_s(self.peer_id, peer_id, frame.nbytes) if bulk else 0.0
+        for delay in conditions.link_arrivals(self.peer_id, peer_id, frame.nbytes, bulk):
             other.loop.call_later(delay, other.take, self, copies, seconds)
             if seconds:
                 self.loop.call_later(delay, self._count_upload, peer_id, frame.nbytes, seconds)
@@ -223,12 +402,12 @@ class MemoryTransport:
     def _count_upload(self, peer_id: str, nbytes: int, seconds: float) -> None:
         self.transfers.add_upload(peer_id, nbytes, self.loop.time() - seconds, self.loop.time())
 
-    def take(self, sender: MemoryPeer, buffers: Sequence[memoryview], transfer_s: float) -> None:
+    def take(self, sender: MemoryTransport, buffers: Sequence[memoryview], transfer_s: float) -> None:
         """A frame from a peer's process arrived. It is dropped if the link belongs to another process of the peer."""
         peer_id = sender.peer_id
         if self._up.get(peer_id) is not sender:
             self._update_link(peer_id)
-        if self._up.get(peer_id) is not sender or self._hub.one_way(peer_id, self._peer_id) is None:
+        if self._up.get(peer_id) is not sender or self._hub.one_way(peer_id, self.peer_id) is None:
             return
         if peer_id not in self._inboxes:
             self._inboxes[peer_id] = _Inbox(self, peer_id, self._registry)
@@ -244,16 +423,8 @@ class MemoryTransport:
 
     def take_gossip(self, peer_id: str, data: bytes) -> None:
         """A gossip message arrived."""
-        if self._hub.process(self._peer_id) is self:
-            self._gossip.take(peer_id, data)
-
-    def linked(self, peer_id: str) -> None:
-        """A gossip connection to a peer is open."""
-        self._gossip.add(peer_id)
-
-    def gossip_broken(self, peer_id: str) -> None:
-        """The gossip connection to a peer broke."""
-        self._gossip.broken(peer_id)
+        if self._hub.process(self.peer_id) is self:
+            self.gossip.take(peer_id, data)
 
     def links(self) -> tuple[LinkInfo, ...]:
         """Return the state of the link to each other member."""
@@ -284,5 +455,5 @@ class MemoryTransport:
 
     def vanish(self) -> None:
         """The owner's process ended abruptly."""
-        self._gossip.broken_for_all()
+        self.gossip.broken_for_all()
         self._hub.leave(self)

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import random
 import secrets
 import socket
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
 
@@ -19,7 +20,6 @@ from actors.transport.connections.messages import Aside, DialRequest, RelayAnswe
 from actors.transport.connections.refusals import Refusals
 from actors.transport.connections.sockets import address_of, connect
 from actors.transport.links.link import PeerLink
-from actors.transport.relay.choice import RelayChoice
 from actors.transport.relay.forwarding import ANSWER_S, Forwarding
 from actors.transport.relay.punching import inside_address, punch, punch_one
 from actors.transport.relay.request import TOKEN_BYTES, RelayRequest
@@ -27,6 +27,9 @@ from actors.transport.security.identity import Identity, is_signed
 from actors.transport.wire.schema import Lane
 from actors.transport.wire.values import Path, Peer
 
+AGAIN_S = 60.0
+"""A relay counts as failed for this long. With more, a lane stays with a farther relay; with less, it returns to one
+that is dead or full."""
 MAX_ADDRESSES = 2
 """Of the other side of a call, which are tried: outside its router, and inside."""
 CONNECT_S = 4.0
@@ -36,6 +39,27 @@ UNKNOWN_S = 1.0
 """Round trip of a relay that has not answered a ping yet."""
 MAX_ANSWERS = 64
 """Calls that are answered at the same time, each for `PUNCH_S`; others are ignored, and repeated."""
+
+
+@dataclass
+class RelayChoice:
+    """Chooses the relay of one lane to one peer: the nearest. A new call means that the last one's relay has failed."""
+
+    _last: str = ""
+    _failed_at: dict[str, float] = field(default_factory=dict)
+
+    def next(self, round_trips: Mapping[str, float], now: float) -> str:
+        """Return one of these relays.
+
+        Args:
+            round_trips: relay -> seconds; not empty.
+            now: in seconds of any one clock.
+        """
+        if self._last:
+            self._failed_at[self._last] = now
+        self._failed_at = {relay: at for relay, at in self._failed_at.items() if at > now - AGAIN_S}
+        self._last = min(round_trips, key=lambda relay: (self._failed_at.get(relay, -math.inf), round_trips[relay]))
+        return self._last
 
 
 class Adopt(Protocol):

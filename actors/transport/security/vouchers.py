@@ -12,14 +12,15 @@ import re
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
+from pathlib import Path
 
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
-from actors.transport.security.delegate import Delegate
 from actors.transport.security.identity import (
     CERTIFICATE_ERRORS,
+    CLOCK_SLACK,
     DAYS,
     GROUP_URI,
     RAW,
@@ -28,8 +29,55 @@ from actors.transport.security.identity import (
     certificate,
     chain_as_der,
     read_chain,
+    read_key,
+    subject_name,
 )
 from actors.transport.wire.errors import IdentityError
+
+_NAME = re.compile("[a-z][a-z0-9]{0,15}")
+
+
+class Delegate:
+    """A person whom the run's owner allows to make tickets, but neither to revoke nor to delegate further.
+
+    A key with an intermediate certificate. The names of its tickets begin with its own and an underscore.
+
+    Raises IdentityError if the folder is not that of a delegate of this run.
+    """
+
+    def __init__(self, folder: Path, run_id: str) -> None:
+        self._key = read_key(folder / "identity.key")
+        identity = Identity(folder, self._key)
+        try:
+            self.name = identity.name
+            self.ca_pem, self._pem = identity.ca_path.read_bytes(), identity.cert_path.read_bytes()
+            self._certificate = x509.load_pem_x509_certificate(self._pem)
+        except (OSError, ValueError) as error:
+            raise IdentityError(f"{folder} is damaged: {error}") from None
+        if self._certificate.extensions.get_extension_for_class(x509.BasicConstraints).value.path_length != 1:
+            raise IdentityError(f"{folder} has the key of a participant, not that of a delegate")
+        if self._certificate.subject != subject_name(self.name, run_id):
+            raise IdentityError(f"{self.name} is a delegate of another run than {run_id}")
+
+    @classmethod
+    def create(cls, owner: Owner, name: str, run_id: str, folder: Path) -> Delegate:
+        """Write a new folder. Raises IdentityError for an unusable name, or if the folder exists."""
+        if not _NAME.fullmatch(name):
+            raise IdentityError(f"{name!r} cannot name a delegate; use a small letter, and up to 15 more or digits")
+        if folder.exists():
+            raise IdentityError(f"{folder} exists; name a new folder")
+        identity = Identity.load_or_create(folder)
+        identity.install(owner.issue(identity.public_key, name, run_id, levels=2), owner.ca_pem)
+        return cls(folder, run_id)
+
+    def issue(
+        self, public_key: bytes, name: str, run_id: str, days: int = DAYS, *, levels: int = 0, group: str = ""
+    ) -> bytes:
+        """Return what `Owner.issue` does, and this delegate's certificate after it."""
+        issuer = self._certificate.subject
+        key, ends = Ed25519PublicKey.from_public_bytes(public_key), datetime.now(UTC) + timedelta(days=days)
+        issued = certificate(subject_name(name, run_id), key, issuer, self._key, ends, levels=levels, group=group)
+        return issued.public_bytes(serialization.Encoding.PEM) + self._pem
 
 
 @dataclass(frozen=True)
@@ -105,3 +153,41 @@ def ticket_of(voucher: x509.Certificate) -> str:
     if groups and not re.fullmatch("[0-9a-f]{1,16}", "/".join(groups)):
         raise ValueError("the voucher has an invalid group")
     return "/".join([*groups, hashlib.blake2b(raw, digest_size=16).hexdigest()])
+
+
+def renewal_for(owner: Owner, credential: bytes, now: datetime, share: float) -> bytes | None:
+    """Renew a voucher's certificate. Its key stays the same, so its holder keeps name, ticket and stage.
+
+    Return a PEM certificate for as many days as the voucher was made for; None if none is due.
+
+    Args:
+        owner: of the run.
+        credential: of a participant, as the mesh has verified it.
+        now: in UTC.
+        share: of the voucher's time that has to be over.
+    """
+    _, *issuers = read_chain(credential)
+    if not issuers:
+        return None
+    voucher = issuers[0]
+    made = voucher.not_valid_before_utc + CLOCK_SLACK
+    lifetime = voucher.not_valid_after_utc - made
+    if now < made + share * lifetime:
+        return None
+    name, run_id = (str(attribute.value) for attribute in voucher.subject)
+    days, group = min(DAYS, max(1, round(lifetime / timedelta(1)))), ticket_of(voucher).rpartition("/")[0]
+    return owner.issue(voucher.public_key().public_bytes(*RAW), name, run_id, days, levels=1, group=group)
+
+
+def install_renewal(identity: Identity, renewal: bytes) -> None:
+    """Store what `renewal_for` has made for this identity. Raises IdentityError for anything else, and OSError."""
+    try:
+        own, voucher, *_ = x509.load_pem_x509_certificates(identity.cert_path.read_bytes())
+        new = x509.load_pem_x509_certificate(renewal)
+        extends = ticket_of(new) == ticket_of(voucher) and new.not_valid_after_utc > voucher.not_valid_after_utc
+    except CERTIFICATE_ERRORS:
+        extends = False
+    if not extends:
+        raise IdentityError("it does not extend this participant's ticket")
+    chain = b"".join(one.public_bytes(serialization.Encoding.PEM) for one in (own, new))
+    identity.install(chain, identity.ca_path.read_bytes())

@@ -30,12 +30,12 @@ AREAS = (
          _in("sharding", "engine/process_group", "engine/audit", "plan/presets")),
     Area("checkpoint", ("checkpoint/*.py",)),
     Area("frames", (*_in("actors/transport/wire", "frame", "parser", "schema", "fields"),
-                    *_in("actors/transport/links", "liveness", "outbox", "backpressure", "uplink_scheduler"),
+                    *_in("actors/transport/links", "liveness", "outbox", "uplink_scheduler"),
                     *_in("actors/transport/connections", "handshake", "refusals", "peer_usage", "handshake_limits"),
                     *_in("actors/transport", "security/vouchers", "relay/forwarding", "relay/request"))),
     Area("codecs", ("sharding/codecs/*.py",)),
     Area("planning", ("orchestrator/planning/*.py",),
-         _in("orchestrator/planning", "command", "plan_text", "machines/this_machine", "machines/gpus")),
+         _in("orchestrator/planning", "command", "plan_text", "machines/this_machine")),
     Area("data", ("orchestrator/data/*.py",), _in("orchestrator/data/corpus", "hub", "standard_library")),
 )  # fmt: skip
 """Patterns as in `fnmatch`, where a star also matches `/`. The first area that matches counts."""

@@ -16,15 +16,15 @@ def run_joining_command(options: argparse.Namespace, command_line: str, console:
             options.run, options.address, options.owner, options.days, options.machines, options.delegate
         )
     if options.command == "delegate":
-        from orchestrator.cli.joining.delegate import delegate
+        from orchestrator.cli.joining.owner import delegate
 
         return delegate(options.run, options.name, options.out, options.owner, console)
     if options.command == "renew":
-        from orchestrator.cli.joining.renew import renew
+        from orchestrator.cli.joining.owner import renew
 
         return renew(options.run, options.address, options.owner, console)
     if options.command == "revoke":
-        from orchestrator.cli.joining.revoke import revoke
+        from orchestrator.cli.joining.owner import revoke
 
         return revoke(options.run, options.names, options.address, options.owner, console)
     if options.command in ("pause", "resume"):

@@ -13,9 +13,8 @@ from cryptography.hazmat.primitives import serialization
 from actors.interface.status import MeshStatus
 from actors.transport.connections.address import on_loopback, split_address
 from actors.transport.connections.sockets import lan_host
-from actors.transport.security.delegate import Delegate
 from actors.transport.security.identity import DAYS, Owner
-from actors.transport.security.vouchers import Voucher
+from actors.transport.security.vouchers import Delegate, Voucher
 from actors.transport.wire.errors import IdentityError
 from checkpoint.storage.user_folders import absolute_path
 from orchestrator.config.run_config import ConfigError

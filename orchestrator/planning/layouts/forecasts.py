@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+
+import numpy as np
 
 from actors.steps.pipeline.schedules import schedule_of
 from actors.transport.wire.frame import MAX_PAYLOAD
 from orchestrator.config.run_config import RunConfig
-from orchestrator.planning.layouts.estimates import estimate_seconds
-from orchestrator.planning.layouts.placement import Floats, Groups, stages_of
+from orchestrator.planning.layouts.placement import Floats, Groups, StageCost, stages_of
 from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.steps.pipeline_simulation import BoundaryBytes, StageReplica
-from orchestrator.planning.steps.planned_step import PlannedStep, StepForecast
+from orchestrator.planning.steps.planned_step import PlannedStep, StepForecast, agreement_s, allreduce_share
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
 
 HANDLING_S = 0.004
@@ -23,6 +24,53 @@ HEADER_BYTES, ROUTE_BYTES = 350, 66
 """Of a message between stages, besides its tensors; and more for each stage of its route."""
 DECISION_BYTES, MEMBER_BYTES = 1000, 400
 """Of a decision, and more for each member (`scripts/bench hostile --only proofs`)."""
+
+
+def estimate_seconds(
+    participants: Sequence[PlannedParticipant],
+    groups: Groups,
+    costs: Sequence[StageCost],
+    gradients: Sequence[float],
+    tokens: int,
+    numbers: Sequence[int],
+    in_flight: int,
+) -> Floats:
+    """Return about how long a step takes for each number of microbatches, by a formula instead of a simulation.
+
+    The busiest replica decides, or the round trip of microbatches if few are in flight. To this comes the way of one
+    microbatch through all stages, which no other microbatch hides, and the averaging of gradients.
+
+    Args:
+        participants: by number.
+        groups: participants of each stage, equally many.
+        costs: of each stage.
+        gradients: bytes that the replicas of each stage average.
+        tokens: of the step.
+        numbers: of microbatches.
+        in_flight: microbatches that a replica of the first stage keeps in the pipeline.
+    """
+
+    def of_replicas(value: Callable[[PlannedParticipant], float]) -> Floats:
+        return np.array([[value(participants[number]) for number in group] for group in groups])
+
+    def of_stages(value: Callable[[StageCost], float]) -> Floats:
+        return np.array([[value(cost)] for cost in costs])
+
+    speeds, delays = of_replicas(lambda one: one.flops), of_replicas(lambda one: one.connection.delay_s)
+    up, down = of_replicas(lambda one: one.connection.up), of_replicas(lambda one: one.connection.down)
+    sent, received = of_stages(lambda cost: cost.sent), of_stages(lambda cost: cost.received)
+    count = np.array(numbers)[:, None, None]  # all shapes are [numbers, stages, replicas]
+    size = tokens / count
+    compute_s = size * of_stages(lambda cost: cost.flops) / speeds + of_stages(lambda cost: cost.microbatch_s)
+    link_s = size * np.maximum(sent / up, received / down)
+    served = np.ceil(count * speeds / speeds.sum(1, keepdims=True) - 1e-6)
+    busiest = (served * np.maximum(compute_s, link_s)).max((1, 2))
+    way = (compute_s + link_s).mean(2).sum(1) + 2 * delays.mean(1).sum()
+    waits = served[:, 0].max(1) / in_flight * way
+    moved = allreduce_share(speeds.shape[1]) * np.array(gradients)[:, None]
+    averaging = float((moved / np.minimum(up, down)).max())
+    seconds: Floats = np.maximum(busiest, waits) + way * (1 - 1 / len(groups)) + averaging
+    return seconds + agreement_s(list(delays.flat))
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Annotated, Any
+from typing import Annotated, Any, Final, Literal
 
 import yaml
 from annotated_types import Interval, Unit
@@ -18,11 +18,54 @@ from orchestrator.config.run_config import ConfigError
 from orchestrator.config.settings import fields_of
 from orchestrator.config.suggestions import quoted
 from orchestrator.config.yaml_text import parse_yaml
-from orchestrator.planning.machines.gpus import GPUS, TRAINING_SHARE, GpuName
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.steps.connections import HomeConnection
 
+GpuName = Literal[
+    "t4",
+    "v100",
+    "a10",
+    "a100",
+    "h100",
+    "h200",
+    "l4",
+    "l40s",
+    "rtx-3060",
+    "rtx-3090",
+    "rtx-4080",
+    "rtx-4090",
+    "rtx-5090",
+]
 MAX_PARTICIPANTS = 10_000
+
+
+@dataclass(frozen=True)
+class GpuModel:
+    """From the vendor's data sheet, for participants whose speed was not measured."""
+
+    tflops: float
+    """10**12 FLOP/s of dense bf16 matrix products with fp32 sums (fp16 where there is no bf16)."""
+    memory_gib: float
+
+
+GPUS: Final[dict[GpuName, GpuModel]] = {
+    "t4": GpuModel(65, 16),
+    "v100": GpuModel(125, 32),
+    "a10": GpuModel(125, 24),
+    "a100": GpuModel(312, 80),
+    "h100": GpuModel(989, 80),
+    "h200": GpuModel(989, 141),
+    "l4": GpuModel(121, 24),
+    "l40s": GpuModel(362, 48),
+    "rtx-3060": GpuModel(25.6, 12),
+    "rtx-3090": GpuModel(71, 24),
+    "rtx-4080": GpuModel(97.5, 16),
+    "rtx-4090": GpuModel(165, 24),
+    "rtx-5090": GpuModel(209.5, 32),
+}
+"""NVIDIA's data sheets, and the architecture papers of Ampere, Ada and Blackwell."""
+TRAINING_SHARE: Final = 0.4
+"""Part of these FLOP/s that training reaches, as an assumption. Large models reach more, small microbatches less."""
 
 
 @dataclass(frozen=True)

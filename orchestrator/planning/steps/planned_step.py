@@ -8,6 +8,8 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from statistics import fmean, median
 
+import numpy as np
+
 from actors.steps.pipeline.schedules import PipelineSchedule
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.steps.pipeline_simulation import (
@@ -17,11 +19,37 @@ from orchestrator.planning.steps.pipeline_simulation import (
     PipelineWork,
     StageReplica,
 )
-from orchestrator.planning.steps.routes import choose_routes
 
 MAX_VISITS = 5_000
 """Microbatches times stages that are simulated. If a step has more, only some of its replicas are simulated, with their
 share of the microbatches: that takes as long, as replicas differ little from those beside them."""
+
+
+def choose_routes(stages: Sequence[Sequence[int]], speeds: Sequence[float], microbatches: int) -> list[tuple[int, ...]]:
+    """Return the replica of each stage for every microbatch, by the rule of `actors/steps/routing/route_choice.py`.
+
+    Each microbatch goes to the replica that would be done first if it never waited. A part of the load is random, so
+    that replicas do not always exchange with the same ones.
+
+    Args:
+        stages: numbers of the replicas of each stage.
+        speeds: of all replicas, by number, in any unit.
+        microbatches: of the step.
+    """
+    random = np.random.default_rng(0)
+    columns = []
+    for replicas in stages:
+        numbers, rates = np.array(replicas), np.array([speeds[number] for number in replicas])
+        if len(numbers) == 1:
+            columns.append([replicas[0]] * microbatches)
+            continue
+        assigned, chosen = np.ones(len(numbers)), []
+        for extra in random.uniform(0, 0.5, (microbatches, len(numbers))):
+            best = int(np.argmin((assigned + extra) / rates))
+            assigned[best] += 1
+            chosen.append(int(numbers[best]))
+        columns.append(chosen)
+    return list(zip(*columns, strict=True))
 
 
 @dataclass(frozen=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,6 +15,7 @@ from ray.util import list_named_actors
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from actors.faults.log import FaultLog
+from actors.interface.errors import CannotStartError
 from actors.interface.spec import NAMESPACE, ParticipantSpec
 from actors.membership.view import Member
 from actors.participant.mesh_actor import MeshActor
@@ -21,10 +23,9 @@ from actors.participant.storage.state_dir import delete_owner, owner_folder
 from actors.transport.security.identity import Owner
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.ledger.genesis import Genesis
+from orchestrator.run.cluster.machines import reserved_nodes
 from orchestrator.run.cluster.memory_check import check_memory
-from orchestrator.run.cluster.reservation import reserved_nodes
 from orchestrator.run.participants.addresses import check_cluster_addresses
-from orchestrator.run.participants.answers import ANSWER_TIMEOUT_S, answers
 from orchestrator.run.participants.founding import founding_signature, genesis_of
 from orchestrator.run.participants.invitations import invited_specs, read_founding, read_invitation
 from orchestrator.run.participants.names import participant_names
@@ -35,12 +36,17 @@ from orchestrator.run.participants.specs import (
     initial_specs,
     participant_spec,
 )
+from orchestrator.telemetry.incidents.incident import names
 
 NEWCOMER_ROOM_TIMEOUT_S = 3.0
 """How long a newcomer waits for room in the cluster. With more time, the driver monitors nothing for longer; with less,
 Ray may not have found the room yet."""
 MAX_BOOTSTRAP_ADDRESSES = 16
 """Addresses that a participant gets to find the mesh. Any one that answers is enough."""
+ANSWER_TIMEOUT_S = 180.0
+"""For each step of the launch."""
+LOOK_INTERVAL_S = 2.0
+"""Between two looks at who is still awaited."""
 
 
 @dataclass(frozen=True)
@@ -215,3 +221,31 @@ def _new_owner(config: RunConfig) -> Owner:
     """Create the key of the run's owner. It stays on this machine, where `tessera remove-voters` finds it."""
     delete_owner(config.run_id)  # of an earlier run: this driver has claimed the run id
     return Owner.create(owner_folder(config.run_id))
+
+
+def answers(
+    participants: Sequence[str], calls: Sequence[Any], doing: str, show_phase: Callable[[str], None]
+) -> list[Any]:
+    """Wait for all participants at a time, and tell the user for whom. Return their answers, in their order.
+
+    Args:
+        participants: names.
+        calls: a Ray call to each participant.
+        doing: what they are asked to do, for the user.
+        show_phase: displays what is being done.
+
+    Raises the error of a participant, or CannotStartError if one does not answer in time.
+    """
+    show_phase(doing)
+    deadline = time.monotonic() + ANSWER_TIMEOUT_S
+    while True:
+        ready, missing = ray.wait(list(calls), num_returns=len(calls), timeout=LOOK_INTERVAL_S)
+        answered = ray.get(ready)  # raises an error before the others have answered
+        if not missing:
+            return list(answered)
+        awaited = names([name for name, call in zip(participants, calls, strict=True) if call in missing])
+        if time.monotonic() > deadline:
+            raise CannotStartError(
+                f"No answer from {awaited} within {ANSWER_TIMEOUT_S:.0f} s while {doing}. The machine may be too busy."
+            )
+        show_phase(f"{doing}: waiting for {awaited}")

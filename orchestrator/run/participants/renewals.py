@@ -12,7 +12,7 @@ import ray
 
 from actors.participant.storage.state_dir import owner_folder
 from actors.transport.security.identity import Owner
-from actors.transport.security.renewal import renewal_for
+from actors.transport.security.vouchers import renewal_for
 from actors.transport.wire.errors import IdentityError
 from orchestrator.config.run_config import RunConfig
 

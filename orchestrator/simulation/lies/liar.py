@@ -2,20 +2,93 @@
 
 from __future__ import annotations
 
+import dataclasses
+import math
 import random
 from collections import Counter
 from collections.abc import Callable, Sequence
-from enum import StrEnum
-from typing import Any
+from enum import Enum, StrEnum
+from itertools import product
+from typing import Any, TypeVar
 
 import numpy as np
 
 from actors.steps.averaging.messages import GradientSlice
+from actors.steps.consensus.decision import MemberReport
+from actors.steps.consensus.messages import Accept, Accepted, Endorsed, Prepare, Promise
+from actors.steps.consensus.proof import Vote
 from actors.steps.core.effects import Send
-from orchestrator.simulation.lies.mutation import Mutation
+from actors.steps.core.events import Received
+from actors.steps.core.step_state import StepContext
+from orchestrator.simulation.faults import WorldFault
+from orchestrator.simulation.steps.world import StepWorld
 
+MessageT = TypeVar("MessageT")
+FLOATS = (0.0, -1.0, 1e300, math.nan, math.inf)
+SIGNED = ("signature", "votes")
+"""Fields that no one can change so that they stay valid."""
 MAX_KNOWN = 64
 """Messages of each class that a liar remembers."""
+SPLIT_S = 80.0
+"""A world gives up after 100 s if no participant holds the newest commit, which only the liar may know of."""
+
+
+class Mutation:
+    """Changes one value in a message, so that it still fits the schema.
+
+    Args:
+        rng: chooses what to change.
+        words: strings that mean something in the run, such as peer ids.
+    """
+
+    def __init__(self, rng: random.Random, words: tuple[str, ...]) -> None:
+        self._rng, self._words = rng, words
+
+    def changed(self, message: MessageT) -> MessageT:
+        """Return the message with one to three other values."""
+        for _ in range(self._rng.randint(1, 3)):
+            message = self._value(message)
+        return message
+
+    def _value(self, value: Any) -> Any:
+        rng = self._rng
+        match value:
+            case bool():
+                return not value
+            case Enum():
+                return rng.choice(list(type(value)))
+            case int():
+                return rng.choice([value + 1, value - 1, 0, -1, 2 * value + 1, 1 << 40])
+            case float():
+                return rng.choice([*FLOATS, 2 * value])
+            case str():
+                return rng.choice([*self._words, ""])
+            case bytes():
+                return rng.choice([b"", value[::-1]])
+            case tuple() | list():
+                return type(value)(self._items(list(value)))
+            case dict():
+                pairs = self._items([[key, item] for key, item in value.items()])
+                return {pair[0]: pair[1] for pair in pairs if len(pair) == 2}
+        if dataclasses.is_dataclass(value) and not isinstance(value, type):
+            names = [field.name for field in dataclasses.fields(value) if field.name not in SIGNED]
+            if names:
+                name = rng.choice(names)
+                return dataclasses.replace(value, **{name: self._value(getattr(value, name))})
+        return value
+
+    def _items(self, items: list[Any]) -> list[Any]:
+        """Leave one out, repeat one, or change one."""
+        if not items:
+            return items
+        place, action = self._rng.randrange(len(items)), self._rng.random()
+        if action < 0.3:
+            del items[place]
+        elif action < 0.4:
+            items.append(items[place])
+        else:
+            items[place] = self._value(items[place])
+        return items
 
 
 class Tampering(StrEnum):
@@ -117,3 +190,36 @@ class RandomLiar:
             else self._sign(self._mutation.changed(send.message))
         )
         return Send(to, message, send.payload)
+
+
+class DoubleVoter:
+    """A liar that votes for every leader, while two halves of the others cannot reach each other for some time.
+
+    Each half is a majority with its vote. Random changes do not find this attack: it needs many fitting lies."""
+
+    def __init__(self, world: StepWorld, rng: random.Random) -> None:
+        self._world, self._liar = world, world.named(world.liar)
+        self._since = rng.uniform(5.0, 10.0)
+        honest = [member.name for member in world.members if member.name != world.liar]
+        rng.shuffle(honest)
+        for pair in product(honest[::2], honest[1::2]):
+            world.kernel.at(self._since, world.begin, WorldFault(self._since, "pair", pair, SPLIT_S))
+
+    def intercepts(self, who: str, send: Send) -> bool:
+        """Return whether a message is dropped, because it is from or for the liar. Requests for votes are granted."""
+        world, sender = self._world, self._world.named(who)
+        if not 0 <= world.now - self._since < SPLIT_S or self._liar.peer not in (sender.peer, send.to):
+            return False
+        if sender is not self._liar and isinstance(send.message, Prepare | Accept):
+            answer = Received(self._liar.peer, self._grant(send.message, sender.core.context))
+            world.kernel.after(0.01, world.deliver, sender, sender.generation, answer)
+        return True
+
+    def _grant(self, request: Prepare | Accept, leader: StepContext) -> Promise | Endorsed | Accepted:
+        liar, slot, ballot = self._liar.core.context, request.slot, request.ballot
+        if isinstance(request, Prepare):
+            report = MemberReport(liar.me.generation, -1, {}, 0.0, False, liar.setup.config_hash)
+            return Promise(slot, ballot, None, report)
+        endorsed = request.endorsement is not None and request.endorsement.ballot == ballot
+        signature = liar.proofs.sign(leader.view, ballot, request.decision, Vote.ACCEPT if endorsed else Vote.ENDORSE)
+        return (Accepted if endorsed else Endorsed)(slot, ballot, liar.me.generation, signature)

@@ -15,8 +15,7 @@ from actors.steps.consensus.messages import Accept
 from actors.steps.core import effects
 from actors.steps.protocol import StepProtocol
 from orchestrator.simulation.faults import WorldFault
-from orchestrator.simulation.lies.double_voter import DoubleVoter
-from orchestrator.simulation.lies.liar import RandomLiar, Tampering
+from orchestrator.simulation.lies.liar import DoubleVoter, RandomLiar, Tampering
 from orchestrator.simulation.network import Quality
 from orchestrator.simulation.seeds import parser, run_seeds
 from orchestrator.simulation.steps.seeds import SETTLE_S, names_of

@@ -13,8 +13,7 @@ from actors.membership.state.events import Changed, Hint, Received, Send
 from actors.membership.state.messages import Message
 from actors.membership.state.profile import MembershipProfile
 from actors.transport.overlay.routes import MAX_HOPS, Overlay
-from orchestrator.simulation.membership.message_sizes import size_of
-from orchestrator.simulation.membership.world import MembershipWorld
+from orchestrator.simulation.membership.world import MembershipWorld, size_of
 from orchestrator.simulation.world import DOWN, Node
 
 CONNECT_S = 1.0

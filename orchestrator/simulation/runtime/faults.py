@@ -8,11 +8,10 @@ from functools import partial
 from actors.faults.trigger import Trigger, phases_of
 from actors.interface.fault_schedule import Fault, StepPhase
 from actors.steps.core import effects
-from orchestrator.simulation.faults import WorldFault
+from orchestrator.simulation.faults import Place, ScheduledFaults, WorldFault
 from orchestrator.simulation.network import Quality
 from orchestrator.simulation.runtime.home import Home
 from orchestrator.simulation.runtime.world import RuntimeWorld
-from orchestrator.simulation.scheduled_faults import Place, ScheduledFaults
 
 
 def begin(world: RuntimeWorld, fault: WorldFault) -> None:

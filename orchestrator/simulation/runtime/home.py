@@ -20,8 +20,7 @@ from actors.participant.runtime import Endpoint, ParticipantCrypto, ParticipantR
 from actors.shards.supervisor import MakeShards
 from actors.steps.core import effects
 from actors.steps.protocol import StepProtocol
-from actors.transport.memory.memory_hub import MemoryHub
-from actors.transport.memory.memory_transport import MemoryTransport
+from actors.transport.memory.memory_transport import MemoryHub, MemoryTransport
 from orchestrator.simulation.kernel import Kernel
 from orchestrator.simulation.runtime.process_loop import ProcessKilledError, ProcessLoop
 from orchestrator.simulation.world import Condition

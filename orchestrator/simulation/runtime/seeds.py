@@ -2,7 +2,7 @@
 
     python -m orchestrator.simulation.runtime.seeds [--seeds N] [--first K] [--jobs J]
 
-Gossip and step protocol run together in the runtime of real processes. `invariants` and `liveness` list what must hold.
+Gossip and step protocol run together in the runtime of real processes. `invariants` lists what must hold.
 After the last fault a run has to commit all its steps, unless a majority of the votes is lost.
 """
 

@@ -12,9 +12,8 @@ from actors.interface.fault_schedule import Fault, StepPhase
 from actors.steps.core import events
 from actors.steps.leadership.leader_phase import LeaderPhase
 from actors.steps.protocol import StepProtocol
-from orchestrator.simulation.faults import WorldFault
+from orchestrator.simulation.faults import Place, ScheduledFaults, WorldFault
 from orchestrator.simulation.network import Quality
-from orchestrator.simulation.scheduled_faults import Place, ScheduledFaults
 from orchestrator.simulation.steps.invariants import Invariants
 from orchestrator.simulation.steps.peer_oracle import PeerOracle
 from orchestrator.simulation.steps.shards import Shards

@@ -28,8 +28,7 @@ from orchestrator.telemetry.incidents.incident import Incident
 from orchestrator.telemetry.incidents.notices import Notices
 from orchestrator.telemetry.incidents.outages import Outages, in_few_lines
 from orchestrator.telemetry.incidents.pauses import Pauses
-from orchestrator.telemetry.incidents.run_history import RunHistory
-from orchestrator.telemetry.incidents.step_times import StepTime
+from orchestrator.telemetry.incidents.run_history import RunHistory, StepTime
 
 FOLLOWED: dict[str, type[RunEvent]] = {
     one.__name__: one

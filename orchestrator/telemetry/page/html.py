@@ -12,10 +12,8 @@ from orchestrator.telemetry.page.charts import Series, line_chart, samples, stac
 from orchestrator.telemetry.page.markup import Markup, join, svg, tag
 from orchestrator.telemetry.page.mesh_picture import mesh_picture, stage_class
 from orchestrator.telemetry.page.page_style import SCRIPT, STYLE
-from orchestrator.telemetry.page.step_timeline import LEGEND, step_timeline
 from orchestrator.telemetry.page.tiles import microbatches, tiles
-from orchestrator.telemetry.page.time_bars import ACTIVITIES, time_bars
-from orchestrator.telemetry.page.timeline import GLYPHS, timeline, tone
+from orchestrator.telemetry.page.timeline import ACTIVITIES, GLYPHS, LEGEND, step_timeline, time_bars, timeline, tone
 
 TONES = {"finished": "good", "failed": "bad", "stopped": "note"}
 PURPOSES = (("boundary", "boundary-bytes"), ("averaging", "averaging-bytes"), ("control", "control-bytes"))

@@ -1,11 +1,13 @@
-"""The timeline: a lane for each participant, with its stages, states and incidents."""
+"""Pictures of the participants' time: their states during the run, one step, and what each spent its time on."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from orchestrator.telemetry.format.text import duration, moment, shorten
+from actors.steps.consensus.commit_record import DeviceState, LineState
+from orchestrator.telemetry.format.text import duration, flops, moment, share, shorten, size
 from orchestrator.telemetry.page.markup import Markup, tag
 from orchestrator.telemetry.page.mesh_picture import stage_class
 
@@ -14,6 +16,27 @@ MAX_LANE_MARKS = 25
 """More marks of one kind would hide their lane, so those that are close together become one."""
 DENSE = 20
 """With more lanes than this, they are drawn closer together."""
+COMPUTING = {
+    DeviceState.FORWARD: ("forward", "time-forward"),
+    DeviceState.BACKWARD: ("backward", "time-backward"),
+    DeviceState.WEIGHTS: ("weight gradients", "time-codec"),
+    DeviceState.UPDATE: ("update, export", "time-optimizer"),
+}
+DEVICES = {**COMPUTING, DeviceState.AVERAGING: ("waiting for the average", "time-peers")}
+"""State -> what people read, and its CSS class."""
+SENDING, RECEIVING = ("sending (line above)", "time-link"), ("receiving (line below)", "time-other")
+LEGEND = (*DEVICES.values(), ("waiting", "time-idle"), SENDING, RECEIVING)
+ACTIVITIES = {
+    "forward": "forward",
+    "backward": "backward",
+    "optimizer": "optimizer",
+    "codec": "codec",
+    "other": "exports, hashes, snapshots",
+    "link": "waiting for a line",
+    "peers": "waiting for averaging and votes",
+    "idle": "no microbatch",
+}
+"""Names in `profile.time` of report.json -> what people read. The CSS classes are `time-` and the name."""
 
 
 def tone(incident: Mapping[str, Any]) -> str:
@@ -110,3 +133,64 @@ def _percent(moment: float, span: tuple[float, float]) -> float:
 
 def _state_css(state: str) -> str:
     return state if state in ("joining", "dead") else "active"
+
+
+def step_timeline(timeline: Mapping[str, Any]) -> Markup:
+    """Draw `timeline` of report.json: a lane for each participant, and a time axis."""
+    lanes = timeline["participants"]
+    seconds = max(lane["slice_s"] * len(lane["devices"]) for lane in lanes) or 1.0
+    rows = [lane_row(lane["name"], f"stage {lane['stage']}", [_picture(lane, seconds)]) for lane in lanes]
+    return tag("div", *rows, time_axis(seconds), class_="lanes step")
+
+
+def _picture(lane: Mapping[str, Any], seconds: float) -> Markup:
+    """Return an image whose unit of width is a slice."""
+    devices, links = lane["devices"], lane["links"]
+    sending, receiving = LineState.SENDING + LineState.BOTH, LineState.RECEIVING + LineState.BOTH
+    bars = [_bars(devices, state, css, top=4, height=12) for state, (_, css) in DEVICES.items()]
+    bars += [
+        _bars(links, sending, SENDING[1], top=0, height=3),
+        _bars(links, receiving, RECEIVING[1], top=17, height=3),
+    ]
+    summary = (
+        f"{lane['name']}\ncomputes {_share(devices, ''.join(COMPUTING))} of the time\n"
+        f"sends {_share(links, sending)}, receives {_share(links, receiving)}"
+    )
+    background = tag("rect", y=4, width=len(devices), height=12, class_="fill time-idle")
+    box = f"0 0 {seconds / lane['slice_s']:g} 20"
+    picture = tag("svg", background, *bars, viewBox=box, preserveAspectRatio="none", role="img", aria_label=summary)
+    return tag("div", picture, title=summary)
+
+
+def _bars(slices: str, states: str, css: str, top: int, height: int) -> Markup:
+    """Return one path with a rectangle for each run of slices in these states."""
+    runs = [(run.start(), run.end()) for run in re.finditer(f"[{states}]+", slices)]
+    outline = "".join(f"M{begin} {top}H{end}v{height}H{begin}z" for begin, end in runs)
+    return tag("path", d=outline, class_=f"fill {css}") if runs else Markup()
+
+
+def _share(slices: str, states: str) -> str:
+    return share(sum(map(slices.count, states)) / max(1, len(slices)))
+
+
+def time_bars(participants: Sequence[Mapping[str, Any]]) -> Markup:
+    """Draw participants (entries of report.json), ordered by stage, that have a profile."""
+    rows = [_row(one) for one in participants if one["profile"] is not None]
+    return tag("div", *rows, class_="tallies times") if rows else tag("p", "No data yet.", class_="empty")
+
+
+def _row(participant: Mapping[str, Any]) -> Markup:
+    profile, name, stage = participant["profile"], participant["name"], participant["stage"]
+    spent = {activity: part for activity, part in profile["time"].items() if part > 0}
+    parts = [tag("i", class_=f"time-{activity}", style=f"width:{part * 100:.2f}%") for activity, part in spent.items()]
+    speed, memory = flops(profile["flops_per_s"]), size(profile["peak_memory_bytes"])
+    used = f"{share(profile['mfu'])} of the device's peak (MFU)" if profile["mfu"] is not None else ""
+    lines = [f"{name}, stage {stage}", *(f"{share(part)} {ACTIVITIES[activity]}" for activity, part in spent.items())]
+    return tag(
+        "div",
+        tag("b", name),
+        tag("div", *parts, class_="spent"),
+        tag("span", f"{speed}, {memory}"),
+        class_=f"tally {stage_class(stage)}",
+        title="\n".join([*lines, speed, used, f"{memory} of memory at most"]),
+    )

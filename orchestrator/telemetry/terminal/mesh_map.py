@@ -15,8 +15,9 @@ from actors.interface.status import MeshStatus, ParticipantStatus
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.telemetry.format.files import plain
 from orchestrator.telemetry.format.states import STATES, members_with_other_view
-from orchestrator.telemetry.format.text import count, duration, layers, loss, moment, share, shorten, size
-from orchestrator.telemetry.terminal.time_table import profile_lines
+from orchestrator.telemetry.format.text import count, duration, flops, layers, loss, moment, share, shorten, size
+from orchestrator.telemetry.profile.bottleneck import find_bottleneck
+from orchestrator.telemetry.profile.run_profile import ACTIVITIES, time_shares
 
 STAGE_COLOURS = ("blue", "cyan", "yellow", "magenta", "green", "bright_magenta", "bright_cyan", "bright_yellow")
 MAP_WIDTH = 20
@@ -25,6 +26,7 @@ MAX_DETAILED = 3
 LINK_COLOURS = {"direct": "green", "punched": "green", "relayed": "yellow", "degraded": "yellow", "dialing": "yellow"}
 """Red in other states."""
 MAX_STAGES, MAX_LINKS, MAX_EVENTS, MAX_MEMBERS = 12, 16, 8, 24
+MAX_ROWS = 24
 
 
 def layer_bar(member: ParticipantStatus, total: int, width: int = MAP_WIDTH) -> Text:
@@ -254,3 +256,25 @@ def _by_stage(status: MeshStatus) -> dict[int, list[ParticipantStatus]]:
 
 def _layers(status: MeshStatus) -> int:
     return max((member.last_layer for member in status.participants), default=0)
+
+
+def profile_lines(status: MeshStatus) -> list[RenderableType]:
+    """Return a table with a row for each participant, and the bottleneck."""
+    stages = {member.name: member.stage for member in status.participants}
+    table = Table(box=None, padding=(0, 1), pad_edge=False, header_style="dim")
+    table.add_column("% of the time", no_wrap=True, overflow="ellipsis", max_width=18)
+    for heading in (*ACTIVITIES, "speed", "MFU", "memory"):
+        table.add_column(heading, justify="right", no_wrap=True)
+    ordered = sorted(status.profiles, key=lambda name: (stages.get(name, 0), name))
+    for name in ordered[:MAX_ROWS]:
+        profile = status.profiles[name]
+        shares = (f"{share * 100:.0f}" for share in time_shares(profile).values())
+        mfu = "–" if profile.mfu is None else f"{profile.mfu * 100:.0f} %"
+        table.add_row(shorten(name, 40), *shares, flops(profile.flops_per_s), mfu, size(profile.peak_memory))
+    latest, codec = status.latest, asdict(status.codec) if status.codec is not None else None
+    averaging = latest.averaging_bytes if latest is not None else 0
+    boundaries = sum(latest.boundary_bytes.values()) if latest is not None else 0
+    bottleneck = find_bottleneck(
+        status.profiles, stages, codec, averaging / max(1, averaging + boundaries), status.processor_waits
+    )
+    return [table, *([Text(bottleneck.sentence, "bold")] if bottleneck is not None else [])]

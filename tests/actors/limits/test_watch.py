@@ -8,9 +8,8 @@ import json
 from itertools import count
 from pathlib import Path
 
-from actors.limits.allowance import LEFT_FOR_LIMIT, USAGE, Allowance
+from actors.limits.allowance import INTERVAL_S, LEFT_FOR_LIMIT, USAGE, Allowance, keep_limits
 from actors.limits.config import LimitsConfig
-from actors.limits.watch import INTERVAL_S, keep_limits
 from tests.actors.transport.virtual import virtually
 
 

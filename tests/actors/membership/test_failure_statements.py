@@ -7,7 +7,7 @@ import pytest
 from actors.membership.state.events import Leave
 from actors.membership.state.messages import Ack, Gossip, Ping, RecordRequest
 from actors.membership.state.statements import Evidence, FailureState, FailureStatement, MemberState, StatementSigner
-from actors.membership.state.unproven import MAX_UNPROVEN, UnprovenStatements
+from actors.membership.statement_handler import MAX_UNPROVEN, UnprovenStatements
 from actors.run_events.membership import FailureRefuted
 from orchestrator.simulation.membership.stub_crypto import StubCrypto, credential_of
 from tests.actors.membership.support.helpers import LAN, RUN

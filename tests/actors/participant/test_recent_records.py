@@ -6,8 +6,7 @@ import pickle
 
 import pytest
 
-from actors.participant.event_log import EventLog
-from actors.participant.recent_records import MAX_RECORD_BYTES, MIN_RECORDS
+from actors.participant.event_log import MAX_RECORD_BYTES, MIN_RECORDS, EventLog
 from benchmarks.soak.command import reachable_bytes
 from benchmarks.soak.recorded_run import RecordedRun
 from tests.actors.steps.support.builders import commit_record

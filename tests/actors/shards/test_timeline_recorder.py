@@ -6,7 +6,7 @@ import math
 
 import pytest
 
-from actors.shards.timeline_recorder import TimelineRecorder
+from actors.shards.profiler import TimelineRecorder
 from actors.steps.consensus.commit_record import DeviceState, LineState, StepProfile, StepTimeline
 from actors.steps.planning.record_bounds import is_profile
 

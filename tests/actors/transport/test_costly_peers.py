@@ -14,8 +14,8 @@ import pytest
 from actors.transport.connections import peer_usage
 from actors.transport.connections.intake import MAX_FULL_S
 from actors.transport.connections.profile import PROFILES
+from actors.transport.link_table import MAX_WITHOUT_HELLO
 from actors.transport.links import link
-from actors.transport.open_connections import MAX_WITHOUT_HELLO
 from actors.transport.security.identity import Owner
 from actors.transport.wire.schema import Lane
 from tests.actors.transport.helpers import BackgroundBulk, Bulk, Node, Note, chat, close, invite, pair, soon, start

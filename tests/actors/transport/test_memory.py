@@ -7,10 +7,7 @@ import asyncio
 import numpy as np
 import pytest
 
-from actors.transport.base import Transport
-from actors.transport.memory.memory_hub import MemoryHub
-from actors.transport.memory.memory_transport import MemoryTransport
-from actors.transport.tcp import TcpTransport
+from actors.transport.memory.memory_transport import MemoryHub, MemoryTransport
 from actors.transport.wire.deadline import Deadline
 from actors.transport.wire.errors import LinkError, WireError
 from actors.transport.wire.values import Peer
@@ -30,15 +27,6 @@ async def mesh(count: int) -> tuple[MemoryHub, list[MemoryTransport], list[Recor
 
 def now() -> Deadline:
     return Deadline.after(5)
-
-
-def test_both_transports_are_transports() -> None:
-    def accepts(made: type[Transport]) -> None:
-        for name in ("peer_id", "listen", "set_members", "send", "links", "sent", "refused", "close"):
-            assert hasattr(made, name)
-
-    accepts(MemoryTransport)
-    accepts(TcpTransport)
 
 
 def test_messages_pass_and_tensors_are_copies() -> None:

@@ -18,9 +18,8 @@ from actors.transport.connections.handshake import check_hello
 from actors.transport.connections.messages import LINK_MESSAGES, Goodbye, Hello
 from actors.transport.connections.profile import PROFILES, LinkProfile
 from actors.transport.connections.refusals import Refusals
-from actors.transport.links.backpressure import OutboxDropped, OutboxFull
 from actors.transport.links.liveness import Liveness
-from actors.transport.links.outbox import Outbox
+from actors.transport.links.outbox import Outbox, OutboxDropped, OutboxFull
 from actors.transport.wire import deadline
 from actors.transport.wire.deadline import Deadline
 from actors.transport.wire.errors import WireError

@@ -15,7 +15,7 @@ import pytest
 from actors.transport.connections.sockets import connect
 from actors.transport.links import redial
 from actors.transport.relay import punching
-from actors.transport.relay.budget import RelayBudget
+from actors.transport.relay.forwarding import RelayBudget
 from actors.transport.relay.request import RelayRequest
 from actors.transport.security.identity import Identity, Owner
 from actors.transport.wire.schema import Lane

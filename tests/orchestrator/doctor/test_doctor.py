@@ -18,12 +18,10 @@ from actors.transport.security.identity import Identity, Owner
 from actors.transport.security.tls import server_context
 from orchestrator.cli.main import main
 from orchestrator.config.run_config import RunConfig
-from orchestrator.doctor import participants, software
+from orchestrator.doctor import machine, participants
 from orchestrator.doctor.finding import Finding, Level
-from orchestrator.doctor.machine import check_folders
-from orchestrator.doctor.network import check_proxy
+from orchestrator.doctor.machine import check_folders, check_proxy, check_ray_token
 from orchestrator.doctor.participants import check_participant
-from orchestrator.doctor.software import check_ray_token
 
 
 @pytest.fixture
@@ -96,7 +94,7 @@ def test_each_way_not_to_reach_a_participant_has_its_own_sentence() -> None:
 def test_packages_are_compared_with_what_tessera_needs(monkeypatch: pytest.MonkeyPatch) -> None:
     needed = ["numpy>=999", "no-such-package>=1", "pytest>=1", "numpy>=999; extra == 'gpu'"]
     monkeypatch.setattr(metadata, "requires", lambda name: needed)
-    found = list(software.check_packages())
+    found = list(machine.check_packages())
     assert [one.remedy for one in found] == ["pip install 'numpy>=999'", "pip install 'no-such-package>=1'"]
     assert found[1].text == "no-such-package is not installed, but Tessera needs >=1"
 
@@ -106,10 +104,10 @@ def test_a_gpu_that_torch_cannot_use_is_a_problem(tmp_path: Path, monkeypatch: p
     import torch
 
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
-    (found,) = software.check_devices()
+    (found,) = machine.check_devices()
     assert found.level is Level.GOOD
-    monkeypatch.setattr(software, "NVIDIA_DRIVER", tmp_path)
-    (found,) = software.check_devices()
+    monkeypatch.setattr(machine, "NVIDIA_DRIVER", tmp_path)
+    (found,) = machine.check_devices()
     assert found.level is Level.PROBLEM and "cannot use it" in found.text
 
 

@@ -15,8 +15,7 @@ from actors.transport.gossip.speed_test import SpeedTests
 from benchmarks.testbed.netlab.lab import ROOT, inside, lab, unavailable
 from benchmarks.testbed.netlab.nat import PORT_RESTRICTED, SYMMETRIC, mapping_ports
 from orchestrator.doctor.finding import Level
-from orchestrator.doctor.path import Observation, check_path
-from orchestrator.doctor.speed import PathSpeed, check_speed
+from orchestrator.doctor.path import Observation, PathSpeed, check_path, check_speed
 from tests.actors.transport.helpers import RUN
 from tests.integration.test_homes import sites
 from tests.orchestrator.cli.joining.test_failures import ticket

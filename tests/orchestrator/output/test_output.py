@@ -14,9 +14,8 @@ from typing import IO, TextIO
 import pytest
 
 from orchestrator.output import stream as stream_module
-from orchestrator.output.characters import encode
 from orchestrator.output.standard_streams import others_write_to, standard_console, write_in_background
-from orchestrator.output.stream import OutputStream
+from orchestrator.output.stream import OutputStream, encode
 
 ROOT = Path(__file__).resolve().parents[3]
 

@@ -16,13 +16,12 @@ from actors.transport.wire.frame import MAX_PAYLOAD
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.figures import participant_figures
-from orchestrator.planning.layouts.configured import configured_run
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, RunLayout
 from orchestrator.planning.layouts.placement import stages_of
 from orchestrator.planning.layouts.search import find_layouts
 from orchestrator.planning.layouts.stage_costs import StageCosts, sized_model
 from orchestrator.planning.machines.participant import PlannedParticipant
-from orchestrator.planning.run_plan import plan_run
+from orchestrator.planning.run_plan import configured_run, plan_run
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.steps.pipeline_simulation import BoundaryBytes
 from sharding.plan.flops import forward_flops

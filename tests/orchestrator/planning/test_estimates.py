@@ -7,7 +7,7 @@ import math
 import pytest
 
 from actors.transport.emulation.shaping import OVERHEAD
-from orchestrator.planning.layouts.estimates import estimate_seconds
+from orchestrator.planning.layouts.forecasts import estimate_seconds
 from orchestrator.planning.layouts.placement import StageCost
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.steps.connections import HomeConnection

@@ -8,9 +8,8 @@ from pathlib import Path
 import pytest
 
 from orchestrator.config.run_config import ConfigError
-from orchestrator.planning.machines.gpus import GPUS
 from orchestrator.planning.machines.participant import PlannedParticipant
-from orchestrator.planning.machines.participants_file import read_participants
+from orchestrator.planning.machines.participants_file import GPUS, read_participants
 
 FILE = """\
 - name: lab

@@ -10,11 +10,10 @@ import pytest
 
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
-from orchestrator.planning.layouts.configured import configured_run
 from orchestrator.planning.layouts.forecasts import LayoutForecasts
 from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.limits import LimitKind, SpeedLimit, speed_limit
-from orchestrator.planning.setting_changes import setting_changes
+from orchestrator.planning.run_plan import configured_run, setting_changes
 from sharding.plan.partition import partition
 
 SMALL = [

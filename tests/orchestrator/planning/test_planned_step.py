@@ -11,8 +11,7 @@ from benchmarks.plan.published import DENSE, SUBSPACE
 from orchestrator.planning.steps import planned_step
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.steps.pipeline_simulation import BoundaryBytes, StageReplica
-from orchestrator.planning.steps.planned_step import PlannedStep, agreement_s, allreduce_s
-from orchestrator.planning.steps.routes import choose_routes
+from orchestrator.planning.steps.planned_step import PlannedStep, agreement_s, allreduce_s, choose_routes
 
 
 def test_the_slowest_connection_decides_how_long_replicas_average() -> None:

@@ -8,8 +8,8 @@ from collections.abc import Callable
 import pytest
 
 from actors.interface.errors import CannotStartError
-from orchestrator.run.participants import answers as module
-from orchestrator.run.participants.answers import answers
+from orchestrator.run.participants import launcher as module
+from orchestrator.run.participants.launcher import answers
 
 Fake = Callable[[dict[str, float]], list[str]]
 

@@ -10,7 +10,7 @@ import pytest
 from actors.run_events.base import RunEvent
 from actors.run_events.driver import NewcomerFailed, NewcomerStarted, ParticipantKilled
 from orchestrator.run import scheduled_churn
-from orchestrator.run.cluster.reservation import NoRoomError
+from orchestrator.run.cluster.machines import NoRoomError
 from orchestrator.run.errors import RunFailedError
 from orchestrator.run.participants import launcher
 from orchestrator.run.participants.launcher import LaunchedParticipant

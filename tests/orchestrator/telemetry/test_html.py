@@ -11,9 +11,9 @@ import pytest
 
 from actors.interface.status import Event
 from actors.steps.consensus.commit_record import StepProfile, StepTimeline
+from orchestrator.telemetry.page.charts import Scale, padded, ticks, whole_ticks
 from orchestrator.telemetry.page.html import render_page
 from orchestrator.telemetry.page.markup import Markup, tag
-from orchestrator.telemetry.page.scale import Scale, padded, ticks, whole_ticks
 from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.sinks.recorder import record_from
 from tests.orchestrator.telemetry import runs

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from actors.membership.state.awareness import Awareness
+from actors.membership.state.context import Awareness
 from actors.membership.state.events import Hint, LinkBroken, Tick
 from actors.membership.state.messages import Ack, Ping, PingRequest
 from tests.actors.membership.support.helpers import LAN

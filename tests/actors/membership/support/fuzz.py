@@ -21,7 +21,7 @@ from actors.membership.probe import MAX_RELAYS
 from actors.membership.state.events import Leave, Received, Send, Tick, Update
 from actors.membership.state.messages import Message, decode, encode
 from actors.membership.state.statements import Evidence, FailureState, RefusedError, StatementSigner
-from actors.membership.state.unproven import MAX_UNPROVEN
+from actors.membership.statement_handler import MAX_UNPROVEN
 from tests.actors.membership.support.helpers import RUN, SmallMesh
 
 MEMBERS = 8

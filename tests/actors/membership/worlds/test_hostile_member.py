@@ -13,7 +13,7 @@ from actors.membership.state.events import Received
 from actors.membership.state.messages import Gossip
 from actors.membership.state.profile import MEMBERSHIP_PROFILES
 from actors.membership.state.statements import MAX_NUMBER, Evidence, FailureState
-from actors.membership.state.unproven import MAX_UNPROVEN
+from actors.membership.statement_handler import MAX_UNPROVEN
 from orchestrator.simulation.faults import WorldFault
 from orchestrator.simulation.membership.invariants import settle_bound
 from orchestrator.simulation.membership.seeds import MAX_MESSAGES_PER_S

@@ -11,8 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from actors.transport.connections.messages import LINK_MESSAGES, Goodbye
-from actors.transport.links.backpressure import OutboxDropped, OutboxFull
-from actors.transport.links.outbox import Outbox
+from actors.transport.links.outbox import Outbox, OutboxDropped, OutboxFull
 from actors.transport.security.identity import Owner
 from actors.transport.wire.deadline import Deadline
 from actors.transport.wire.errors import LinkError, WireError

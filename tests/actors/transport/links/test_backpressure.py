@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from actors.transport.links.backpressure import ByteBudget, OutboxDropped, OutboxFull
+from actors.transport.links.outbox import ByteBudget, OutboxDropped, OutboxFull
 from actors.transport.wire.deadline import Deadline
 from actors.transport.wire.frame import Frame
 from tests.actors.transport.helpers import REGISTRY, TIMEOUT_S, Bulk

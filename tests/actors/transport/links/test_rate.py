@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from actors.transport.links.rate import INTERVALS, RateMeter
+from actors.transport.links.link import INTERVALS, RateMeter
 
 
 def test_the_rate_is_that_of_the_last_seconds() -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from actors.transport.relay.budget import DAY_S, RelayBudget
+from actors.transport.relay.forwarding import DAY_S, RelayBudget
 
 
 def test_callers_share_the_rate_equally_however_many_connections_they_have() -> None:

@@ -9,11 +9,9 @@ from pathlib import Path
 import pytest
 
 from actors.transport.security.credentials import RunCrypto
-from actors.transport.security.delegate import Delegate
 from actors.transport.security.identity import Identity, Owner, chain_as_der
-from actors.transport.security.renewal import install_renewal, renewal_for
 from actors.transport.security.tls import TlsContexts
-from actors.transport.security.vouchers import Voucher
+from actors.transport.security.vouchers import Delegate, Voucher, install_renewal, renewal_for
 from actors.transport.wire.errors import IdentityError
 from tests.actors.transport.helpers import RUN, invite, made_days_ago
 from tests.actors.transport.security.test_vouchers import joined, shake_hands

@@ -23,9 +23,8 @@ from actors.transport.gossip.gossip_connection import FrameKind
 from actors.transport.security import identity as identities
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity, Owner
-from actors.transport.security.renewal import install_renewal, renewal_for
 from actors.transport.security.tls import server_context
-from actors.transport.security.vouchers import Voucher
+from actors.transport.security.vouchers import Voucher, install_renewal, renewal_for
 from actors.transport.wire.errors import IdentityError
 from actors.transport.wire.schema import Lane
 from checkpoint.storage.user_folders import UnusableFolderError

@@ -13,7 +13,7 @@ import ray
 from actors.membership.state.statements import Revocation, StatementSigner
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Owner
-from orchestrator.cli.joining import revoke
+from orchestrator.cli.joining import owner as module
 from orchestrator.cli.main import main
 from tests.actors.transport.helpers import RUN, invite
 
@@ -30,7 +30,7 @@ def test_participants_get_signed_revocations(
     def connect(run_id: str, address: str, *, as_owner: bool) -> Iterator[SimpleNamespace]:
         yield connection
 
-    monkeypatch.setattr(revoke, "connect", connect)
+    monkeypatch.setattr(module, "connect", connect)
     monkeypatch.setattr(ray, "get", lambda answer, timeout: answer)
     assert main(["revoke", RUN, "amber-otter", "calm-crane", "--owner", str(tmp_path / "owner")]) == 0
     said = capsys.readouterr().out

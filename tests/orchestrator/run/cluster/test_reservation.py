@@ -7,9 +7,8 @@ import types
 import pytest
 
 from actors.interface.shard_needs import ShardNeeds
-from orchestrator.run.cluster import reservation
-from orchestrator.run.cluster.machines import Machine
-from orchestrator.run.cluster.reservation import NoRoomError, reserved_nodes
+from orchestrator.run.cluster import machines as module
+from orchestrator.run.cluster.machines import Machine, NoRoomError, reserved_nodes
 
 NEEDS = ShardNeeds(1, 1.0, 1.0)
 
@@ -19,11 +18,11 @@ class Cluster:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now, self.groups, self.phases = 0.0, list[types.SimpleNamespace](), list[str]()
-        monkeypatch.setattr(reservation, "time", types.SimpleNamespace(monotonic=lambda: self.now))
-        monkeypatch.setattr(reservation, "placement_group", self._create)
-        monkeypatch.setattr(reservation, "placement_group_table", self._state)
-        monkeypatch.setattr(reservation, "remove_placement_group", self.groups.remove)
-        monkeypatch.setattr(reservation, "machines", lambda: [Machine("gpu-1", 8.0, 4.0, 8.0, 0.0)])
+        monkeypatch.setattr(module, "time", types.SimpleNamespace(monotonic=lambda: self.now))
+        monkeypatch.setattr(module, "placement_group", self._create)
+        monkeypatch.setattr(module, "placement_group_table", self._state)
+        monkeypatch.setattr(module, "remove_placement_group", self.groups.remove)
+        monkeypatch.setattr(module, "machines", lambda: [Machine("gpu-1", 8.0, 4.0, 8.0, 0.0)])
 
     def _create(self, bundles: list[dict[str, float]], strategy: str) -> types.SimpleNamespace:
         assert strategy == "STRICT_PACK"
