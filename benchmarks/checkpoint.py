@@ -22,6 +22,7 @@ import psutil
 
 from benchmarks.testbed.cluster import bench_cluster, step_durations
 from benchmarks.testbed.cpu_usage import CpuUsage
+from sharding.train_config import TrainConfig
 
 INTERVAL, STEPS = 3, 12
 STEP_S = 10.0
@@ -98,7 +99,8 @@ def measure_alone(url: str, settings: list[str]) -> dict[str, float]:
 
     def engine(stages: int, stage: int) -> StageEngine:
         part = partition(config.model, stages)[stage]
-        return StageEngine(EngineSpec(config.model, part, config.optimizer, 0, STEPS))
+        train = TrainConfig(steps=STEPS)
+        return StageEngine(EngineSpec(model=config.model, stage=part, optimizer=config.optimizer, train=train))
 
     store = Store.open(url)
     manifest, _ = newest_good(store)

@@ -143,11 +143,6 @@ class MeshActor:
         """Return the run's config as YAML, for tickets."""
         return self._spec.config_text
 
-    def audit(self) -> dict[str, Any]:
-        """Return what this process and its shards ever held, for tests."""
-        audit: dict[str, Any] = self._wait(self._process.audit())
-        return audit
-
     def end(self) -> None:
         """Release everything; the caller kills the actor afterwards."""
         self._wait(self._process.end())

@@ -12,7 +12,7 @@ import socket
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import ray
 
@@ -401,11 +401,6 @@ class ParticipantProcess:
         """Remove permanently lost voters from the quorum; signed by the run's owner."""
         if self._runtime is not None:
             self._runtime.remove_voters(RemoveVoters(view_number, voters, signature))
-
-    async def audit(self) -> dict[str, Any]:
-        """Return what this process and its shards ever held, for tests."""
-        shards = await _opened(self._runtime).shards.inventory()
-        return {"pid": os.getpid(), "shards": shards}
 
     async def end(self) -> None:
         """Release everything; the caller kills the actor afterwards."""

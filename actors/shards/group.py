@@ -93,9 +93,6 @@ class ShardGroup(Protocol):
     def submit(self, operation: Operation) -> Awaitable[Answer]:
         """Start an operation on all devices; return their common answer."""
 
-    async def inventory(self) -> list[Any]:
-        """Return what each device holds and ever constructed, for tests."""
-
     def slow_down(self, factor: float, seconds: float) -> None:
         """Fault injection: for `seconds`, jobs take `factor` times as long."""
 

@@ -147,10 +147,6 @@ class RayShardGroup:
         parts = [self._vectors.part(vector, elements) for elements in rank_ranges(len(vector), len(self._actors))]
         return [actor.execute.remote(operation, part) for actor, part in zip(self._actors, parts, strict=True)]
 
-    async def inventory(self) -> list[Any]:
-        """Return what each device holds and ever constructed, for tests."""
-        return await self._answers([actor.inventory.remote() for actor in self._actors])
-
     def slow_down(self, factor: float, seconds: float) -> None:
         """Fault injection: for `seconds`, jobs take `factor` times as long."""
         for actor in self._actors:

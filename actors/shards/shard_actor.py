@@ -25,6 +25,7 @@ from actors.steps.core.shard_jobs import JobKind
 from actors.steps.pipeline.schedules import schedule_of
 from checkpoint.format.slices import TensorSlice
 from sharding.measurement.stopwatch import Activity, Stopwatch
+from sharding.sections import Sections
 
 if TYPE_CHECKING:
     import numpy as np
@@ -75,20 +76,11 @@ class ShardActor:
             importlib.import_module("torch.distributed.checkpoint")
         device = "cpu" if spec.local.device == "auto" and not spec.needs.gpus else spec.local.device
         offload_dir = spec.local.offload_dir or str(Path(spec.folder) / "offload")
+        local = dataclasses.replace(spec.local, device=device, offload_dir=offload_dir)
+        sections = Sections.taken_from(spec, local=local)
         engine = self._engine = StageEngine(
             EngineSpec(
-                model=spec.model,
-                stage=spec.stage,
-                optimizer=spec.optimizer,
-                seed=spec.train.seed,
-                total_steps=spec.train.steps,
-                local=dataclasses.replace(spec.local, device=device, offload_dir=offload_dir),
-                rank=self._rank,
-                rendezvous=self._rendezvous,
-                codec=spec.codec,
-                codec_steps=spec.codec_steps,
-                averaging=spec.averaging,
-                num_microbatches=spec.train.num_microbatches,
+                **sections, stage=spec.stage, rank=self._rank, rendezvous=self._rendezvous, codec_steps=spec.codec_steps
             )
         )
         self._shard, self._stopwatch = Shard(spec, self._rank, engine), engine.stopwatch
@@ -150,12 +142,6 @@ class ShardActor:
         """Write what `execute` has begun, beside later operations."""
         answer: Answer = self._shard.finish(operation)
         return answer
-
-    def inventory(self) -> dict[str, Any]:
-        """Return what was ever constructed in this process, for the audit."""
-        from sharding.engine import audit
-
-        return {"held": self._engine.inventory(), "constructed": audit.constructed_elements()}
 
     @ray.method(concurrency_group="control")
     def slow_down(self, factor: float, seconds: float) -> None:

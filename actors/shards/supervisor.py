@@ -326,11 +326,6 @@ class ShardSupervisor:
         if self._group is not None:
             self._group.slow_down(factor, seconds)
 
-    async def inventory(self) -> list[Any]:
-        """Return what the shards hold and ever constructed, for tests."""
-        assert self._group is not None
-        return await self._group.inventory()
-
     # Errors
 
     def _spawn(self, work: Coroutine[Any, Any, None], number: int) -> None:

@@ -30,8 +30,7 @@ from torch import Tensor
 
 from sharding.codecs.base import Array, Arrays, Known
 from sharding.codecs.shared_memory import share_memory
-from sharding.config import DENSE, AveragingConfig, CodecConfig, ModelConfig, OptimizerConfig
-from sharding.engine import audit
+from sharding.config import DENSE, CodecConfig
 from sharding.engine.accumulator import Accumulator
 from sharding.engine.broadcast import from_first_rank
 from sharding.engine.common_state import CommonState
@@ -40,7 +39,6 @@ from sharding.engine.host_stash import HostStash
 from sharding.engine.named_state import NamedState, SliceAddress, StateSlice
 from sharding.engine.process_group import import_deepspeed, join_group
 from sharding.engine.stage_codecs import Messages, StageCodecs
-from sharding.local_config import LocalConfig
 from sharding.measurement.device import peak_flops, peak_memory, synchronize
 from sharding.measurement.stopwatch import Activity, Stopwatch
 from sharding.model.initial_values import InitialValues
@@ -53,6 +51,8 @@ from sharding.plan.codec_steps import CodecSteps, Coding
 from sharding.plan.lr_schedule import learning_rate
 from sharding.plan.partition import StageSpec, trained_parameters
 from sharding.plan.rounds import outer_rule, stage_clip_factor
+from sharding.sections import Alias, Sections, accepts_aliases
+from sharding.train_config import TrainConfig
 from sharding.zero.deepspeed_config import deepspeed_config
 from sharding.zero.disk_memory import keep_on_disk
 from sharding.zero.heap import trim_heap
@@ -61,17 +61,15 @@ Key = tuple[int, int]
 """(step, index) of a microbatch."""
 
 
-@dataclass(frozen=True)
-class EngineSpec:
+@accepts_aliases(
+    "model stage optimizer seed total_steps local rank rendezvous codec codec_steps averaging num_microbatches"
+)
+@dataclass(frozen=True, kw_only=True)
+class EngineSpec(Sections):
     """The settings of one shard."""
 
-    model: ModelConfig
     stage: StageSpec
-    optimizer: OptimizerConfig
-    seed: int
-    total_steps: int
-    local: LocalConfig = field(default_factory=LocalConfig)
-    """The devices of the participant."""
+    train: TrainConfig = field(default_factory=lambda: TrainConfig(num_microbatches=1))
     rank: int = 0
     """Local rank, 0 to local.world_size - 1; see `sharding.parallel.local_ranks`."""
     rendezvous: str = ""
@@ -80,9 +78,10 @@ class EngineSpec:
     """How tensors travel to and from other stages."""
     codec_steps: CodecSteps = field(default_factory=CodecSteps)
     """Those that calibrate come on top of `total_steps`."""
-    averaging: AveragingConfig = field(default_factory=AveragingConfig)
-    num_microbatches: int = 1
-    """Of a step, at all replicas together. Only local steps need it."""
+
+    seed = Alias[int]("train.seed")
+    total_steps = Alias[int]("train.steps")
+    num_microbatches = Alias[int]("train.num_microbatches")
 
 
 @dataclass(frozen=True)
@@ -112,7 +111,6 @@ class StageEngine:
     """One shard of a stage. With several ranks, all of them must make the same calls in the same order."""
 
     def __init__(self, spec: EngineSpec) -> None:
-        audit.install()
         self.spec = spec
         local = spec.local
         self.device = choose_device(local.device)

@@ -30,7 +30,7 @@ FORKED = (sys.executable, "-X", "forked")
 MODULES = (
     *("ray._private.workers.default_worker", "ray.dag", "ray.experimental.channel", "ray.util.metrics"),
     *("actors.participant.mesh_actor", "actors.shards.shard_actor", "orchestrator.cli.main"),
-    *("sharding.engine.engine", "torch.distributed.checkpoint"),
+    *("sharding.engine.engine", "torch.distributed.checkpoint", "tests.sharding.support.audit"),
 )
 READY = b"ready\n"
 TITLE_ROOM = " " * 200
@@ -122,7 +122,8 @@ def main() -> None:
     sys.stdout.flush()
     os.write(1, b"\n" + READY)
     if (request := serve(socket.socket(fileno=int(sys.argv[1])))) is not None:
-        become(request)
+        with importlib.import_module("tests.sharding.support.audit").recording():
+            become(request)
 
 
 if __name__ == "__main__":

@@ -109,8 +109,10 @@ import json, sys, ray
 ray.init(address=sys.argv[1], namespace="tessera", log_to_driver=False, logging_level="ERROR")
 from ray.util import list_named_actors
 names = [a["name"] for a in list_named_actors(all_namespaces=True) if f"/{sys.argv[2]}/" in a["name"]]
-meshes = [name for name in names if name.count("/") == 3]
-print(json.dumps({name: ray.get(ray.get_actor(name).audit.remote(), timeout=30) for name in meshes}))
+from tests.sharding.support.audit import constructed_elements
+audit = lambda actor: {"held": actor._engine.inventory(), "constructed": constructed_elements()}
+shards = [ray.get_actor(name) for name in names if name.count("/") == 4]
+print(json.dumps({"shards": ray.get([shard.__ray_call__.remote(audit) for shard in shards], timeout=120)}))
 """
 
 
@@ -118,13 +120,12 @@ def assert_own_stage_only(cluster: Cluster, run_id: str) -> None:
     """Check which parameters the shard processes have ever created."""
     command = [*FORKED, "-c", AUDIT, cluster.address, run_id]
     done = subprocess.run(command, cwd=ROOT, check=True, capture_output=True, text=True)
-    found = json.loads(done.stdout[done.stdout.index("{") :])
-    assert len(found) == 2
+    shards = json.loads(done.stdout[done.stdout.index("{") :])["shards"]
+    assert len(shards) == 2
     held: list[str] = []
-    for entry in found.values():
-        for shard in entry["shards"]:
-            assert shard["constructed"] == sum(math.prod(shape) for shape in shard["held"].values())
-            held += shard["held"]
+    for shard in shards:
+        assert shard["constructed"] == sum(math.prod(shape) for shape in shard["held"].values())
+        held += shard["held"]
     assert len(held) == len(set(held)), "no parameter is held by two stages"
     assert {name.split(".")[1] for name in held if name.startswith("layers.")} == {"0", "1", "2", "3"}
 

@@ -27,7 +27,7 @@ AREAS = (
     Area("participant", (*_in("actors/participant/storage", "acceptor_file", "stable_storage"),
                          *_in("actors", "messaging/tensor_admission", "interface/fault_schedule", "faults/trigger"))),
     Area("sharding", ("sharding/engine/*.py", "sharding/plan/*.py", "sharding/model/loss.py"),
-         _in("sharding", "engine/process_group", "engine/audit", "plan/presets")),
+         _in("sharding", "engine/process_group", "plan/presets")),
     Area("checkpoint", ("checkpoint/*.py",)),
     Area("frames", (*_in("actors/transport/wire", "frame", "parser", "schema", "fields"),
                     *_in("actors/transport/links", "liveness", "outbox", "uplink_scheduler"),

@@ -193,7 +193,3 @@ class NumpyShardGroup:
                 await asyncio.sleep(WRITE_S)
         except Exception as error:  # an error of any store library costs this part, and nothing else
             return events.SaveFailed(timeline, commit, describe(error))
-
-    async def inventory(self) -> list[Any]:
-        """Return what the device holds."""
-        return [{"held": {name: value.shape for name, value in self.engine.values().items()}}]

@@ -11,8 +11,8 @@ from typing import Literal
 import pytest
 
 from sharding.config import CodecConfig
-from sharding.engine import audit
 from sharding.plan.partition import partition, stage_parameters
+from tests.sharding.support import audit
 from tests.sharding.support.pipeline import MODEL, STEPS, Pipeline, optimizer, reference
 
 pytestmark = pytest.mark.usefixtures("one_rank")
@@ -56,9 +56,8 @@ def test_a_microbatch_counted_twice_changes_the_parameters() -> None:
 
 @pytest.mark.parametrize("zero", [0, 1, 2, 3])
 def test_a_process_constructs_its_own_stages_and_nothing_else(zero: int) -> None:
-    audit.install()
-    audit.reset()
-    Pipeline(zero, optimizer("sgd"))
+    with audit.recording():
+        Pipeline(zero, optimizer("sgd"))
     assert audit.constructed_elements() == sum(stage_parameters(MODEL, stage) for stage in partition(MODEL, 2))
 
 

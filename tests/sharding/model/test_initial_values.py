@@ -6,10 +6,8 @@ import dataclasses
 
 import pytest
 import torch
-from torch import nn
 
 from sharding.config import ModelConfig
-from sharding.engine import audit
 from sharding.model.stage import build_stage, initial_value, whole_model
 from sharding.plan.partition import partition
 
@@ -93,20 +91,3 @@ def test_activation_checkpointing_runs_a_block_again_in_the_backward_pass(recomp
     with torch.no_grad():
         model(torch.tensor([[1, 2]]))
     assert len(seen) == 2 * calls + 2
-
-
-def test_the_audit_counts_every_parameter_of_this_process_once() -> None:
-    audit.install()
-    audit.install()
-    audit.reset()
-    kept = nn.Linear(3, 5)  # 15 and 5
-    assert audit.constructed_elements() == 20
-    kept.weight = nn.Parameter(torch.zeros(5, 3))
-    assert audit.constructed_elements() == 20, "the same place again"
-    kept.register_parameter("bias", None)
-    assert audit.constructed_elements() == 20, "what was there was there"
-    scalar = nn.Module()
-    scalar.gain = nn.Parameter(torch.zeros(()))
-    assert audit.constructed_elements() == 21
-    audit.reset()
-    assert audit.constructed_elements() == 0

@@ -7,7 +7,6 @@ import pytest
 import torch
 
 from sharding.config import OptimizerConfig
-from sharding.engine import audit
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.local_config import LocalConfig
 from sharding.model.stage import whole_model
@@ -21,6 +20,7 @@ from tests.sharding.pretrained.models import (
     their_model,
     trainable,
 )
+from tests.sharding.support import audit
 from tests.sharding.support.engines import one_rank  # noqa: F401
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_rank")]
@@ -103,8 +103,8 @@ def test_the_state_of_lora_has_only_adapters_and_moves_to_other_devices(tmp_path
 def test_a_stage_never_constructs_the_parameters_of_another(tmp_path):
     model = model_config(save_model(tmp_path, "smollm2"), **LORA)
     for stage in partition(model, 2):
-        audit.reset()
-        StageEngine(EngineSpec(model, stage, ADAMW, 0, 4, LocalConfig(device="cpu")))
+        with audit.recording():
+            StageEngine(EngineSpec(model, stage, ADAMW, 0, 4, LocalConfig(device="cpu")))
         assert audit.constructed_elements() == stage_parameters(model, stage)
 
 
