@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 
 from annotated_types import Interval
 
@@ -75,6 +75,18 @@ class ModelConfig:
     """From `pretrained`: its head is its embedding. With LoRA they stay equal; else they are trained apart."""
     pad_token_id: Annotated[int, Interval(ge=-1, le=10_000_000)] = -1
     """From `pretrained`: the token whose embedding is not trained, as in transformers. -1: none."""
+    block: str = ""
+    """Name of an own decoder block, installed or registered; see docs/api.md. Empty: that of `family`."""
+    block_options: dict[str, Any] = field(default_factory=dict, hash=False)
+    """Keyword arguments of its class."""
+    block_hash: str = ""
+    """Hash of its source. No machine runs another."""
+    block_sizes: list[Annotated[int, Interval(ge=1, le=10**12)]] = field(default_factory=list, hash=False)
+    """Values of each of its parameters."""
+    block_flops: Annotated[int, Interval(ge=0, le=10**15)] = 0
+    """Of its forward pass, for a token."""
+    block_activations: Annotated[int, Interval(ge=0, le=10**12)] = 0
+    """Bytes that it keeps of a token for the backward pass, in fp32."""
 
     @property
     def is_pretrained(self) -> bool:
@@ -85,6 +97,10 @@ class ModelConfig:
     def head_size(self) -> int:
         """Size of an attention head, H."""
         return self.head_dim or self.hidden_size // self.num_heads
+
+
+NO_OWN_BLOCK: dict[str, Any] = {name: one for name, one in vars(ModelConfig()).items() if name.startswith("block")}
+"""The values of a model without one."""
 
 
 @dataclass(frozen=True)

@@ -11,6 +11,7 @@ Importing this package imports neither torch nor Ray, and no call does: each one
 from tessera.api import export, generate, load_config, plan, reference, simulate, train
 from tessera.callbacks import Callback, Event, Result, Step, StopRun
 from tessera.errors import CheckpointError, ConfigError, RunError, TesseraError
+from tessera.registry import register
 
 __all__ = [
     "Callback",
@@ -27,6 +28,7 @@ __all__ = [
     "load_config",
     "plan",
     "reference",
+    "register",
     "simulate",
     "train",
 ]

@@ -97,9 +97,14 @@ class CallbackList:
 
     def __init__(self, callbacks: Iterable[Callback | Callable[[Step], object]] = ()) -> None:
         """Raises TypeError for what is no callback."""
-        self._callbacks = [_as_callback(one) for one in callbacks]
+        self._callbacks: list[Callback] = []
+        self.add(callbacks)
         self.wants_stop = False
         self.error: BaseException | None = None
+
+    def add(self, callbacks: Iterable[object]) -> None:
+        """Call these, too. Raises TypeError for what is no callback."""
+        self._callbacks += map(_as_callback, callbacks)
 
     def tell(self, news: Step | Event | Result) -> None:
         """Call the method for `news` of each callback."""

@@ -18,6 +18,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import traceback
 import warnings
 from collections.abc import Mapping
 from pathlib import Path
@@ -27,6 +28,7 @@ import psutil
 
 from tessera import errors
 from tessera.callbacks import CallbackList, Event, Result, Step
+from tessera.registry import hand_over, named_callback
 
 ROOT = Path(__file__).resolve().parents[1]
 """The folder that contains Tessera's packages."""
@@ -56,7 +58,7 @@ def call(
                 stderr=output,
                 pass_fds=[theirs.fileno()],
                 start_new_session=True,  # Ctrl+C of a terminal or a notebook reaches only the caller
-                env=_environment(),
+                env=_environment() | hand_over(Path(folder)),
             )
         theirs.close()
         child = _Child(process, ours, callbacks or CallbackList())
@@ -81,6 +83,12 @@ def _surroundings(progress: bool) -> dict[str, Any]:
     }
 
 
+def _depth_of_caller() -> int:
+    """Return the `stacklevel` of the first frame outside this package, for the function that asks."""
+    files = [frame.f_code.co_filename for frame, _ in traceback.walk_stack(sys._getframe(1))]
+    return next((depth for depth, file in enumerate(files, 1) if Path(file).parent != Path(__file__).parent), 1)
+
+
 class _Child:
     """A process that does one job."""
 
@@ -92,7 +100,6 @@ class _Child:
         self._interrupts: list[BaseException] = []
         self._steps: list[Step] = []
         self._result: Result | None = None
-        self._warnings: list[str] = []
         self._answer: dict[str, Any] | None = None
         channel.settimeout(POLL_S)
 
@@ -146,8 +153,10 @@ class _Child:
                 with contextlib.suppress(OSError, ValueError, AttributeError):  # a closed output stops no run
                     sys.stdout.write(text)
                     sys.stdout.flush()
+            case {"callbacks": names}:
+                self._callbacks.add(map(named_callback, names))
             case {"warning": text}:
-                self._warnings.append(text)
+                warnings.warn(text, stacklevel=_depth_of_caller())
             case {"step": fields, "waits": waits}:
                 step = Step(**fields)
                 while self._steps and self._steps[-1].number >= step.number:  # a rollback has undone them
@@ -184,8 +193,6 @@ class _Child:
             raise self._interrupts[0]
         if self._callbacks.error is not None:
             raise self._callbacks.error
-        for text in self._warnings:
-            warnings.warn(text, stacklevel=5)
         match self._answer:
             case {"value": value}:
                 return self._result or value

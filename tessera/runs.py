@@ -7,9 +7,10 @@ import json
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, cast
+from typing import IO, Any, cast
 
 from rich.console import Console
+from rich.file_proxy import FileProxy
 
 from actors.interface import status
 from actors.steps.consensus.commit_record import CommitRecord
@@ -22,11 +23,12 @@ from orchestrator.run.local.local_cluster import use_token
 from orchestrator.telemetry.sinks.base import Sink
 from orchestrator.telemetry.telemetry import Telemetry
 from tessera.callbacks import CallbackList, Event, Result, Step
+from tessera.registry import named_callback
 
 
 def run(command: str, config: RunConfig, command_line: str, console: Console, watcher: Watcher | None = None) -> int:
-    """Train, and return the exit code. The config has absolute paths. Raises ValueError, and what a callback raises."""
-    watcher = watcher or Watcher(CallbackList())
+    """Train, and return the exit code. The config is `prepared`. Raises ValueError, and what a callback raises."""
+    watcher = watcher or _named_callbacks(config, console)
     check_command(command, config)
     if command == "reference":
         from orchestrator.run.reference_driver import run_reference_command
@@ -41,6 +43,28 @@ def run(command: str, config: RunConfig, command_line: str, console: Console, wa
         code = driver.run(config, command_line, local=starts_cluster, console=console, watch=watcher.watch)
     watcher.end(code)
     return code
+
+
+def _named_callbacks(config: RunConfig, console: Console) -> Watcher:
+    """Return the watcher of a command, with `telemetry.callbacks`. Raises ValueError."""
+    callbacks = _PrintingCallbacks(console)
+    try:
+        callbacks.add(map(named_callback, config.telemetry.callbacks))
+    except TypeError as error:
+        raise ConfigError(f"telemetry.callbacks: {error}") from None
+    return Watcher(callbacks)
+
+
+class _PrintingCallbacks(CallbackList):
+    """What they print goes to the console: standard output is a log file while a run lasts."""
+
+    def __init__(self, console: Console) -> None:
+        super().__init__()
+        self._output = cast(IO[str], FileProxy(console, console.file))
+
+    def tell(self, news: Step | Event | Result) -> None:
+        with contextlib.redirect_stdout(self._output) if self._callbacks else contextlib.nullcontext():
+            super().tell(news)
 
 
 def check_command(command: str, config: RunConfig) -> None:

@@ -23,8 +23,7 @@ from typing import IO, Any, cast
 from rich.console import Console
 
 from actors.interface.errors import problem, reason
-from orchestrator.config.loading import as_dict, load
-from orchestrator.config.paths import with_absolute_paths
+from orchestrator.config.loading import as_settings, load
 from orchestrator.config.run_config import RunConfig
 from orchestrator.output.standard_streams import FILE_WIDTH
 from orchestrator.run.checkpoints.format_1 import resumes_format_1
@@ -32,6 +31,7 @@ from orchestrator.run.participants.names import run_name
 from tessera import runs
 from tessera.callbacks import CallbackList, Event, Result, Step
 from tessera.errors import RunError
+from tessera.own_parts import prepared, with_block
 
 MAX_WAITING = 100_000
 """Messages that wait for slow callbacks. Beyond, the driver waits, too; the participants never do."""
@@ -113,14 +113,14 @@ def _config(caller: Caller, path: str | None, layers: Sequence[Mapping[str, Any]
 
 
 def _load_config(caller: Caller, **settings: Any) -> object:
-    return as_dict(_config(caller, **settings))
+    return as_settings(_config(caller, **settings))
 
 
 def _plan(caller: Caller, participants: str, tokens: float, **settings: Any) -> object:
     from orchestrator.planning.command import make_plan, plan_json
     from orchestrator.telemetry.format.files import plain
 
-    return plain(plan_json(make_plan(_config(caller, **settings), participants, tokens)))
+    return plain(plan_json(make_plan(with_block(_config(caller, **settings)), participants, tokens)))
 
 
 def _export(caller: Caller, place: str, commit: int | None, base: str, folder: str, **options: Any) -> object:
@@ -158,7 +158,9 @@ JOBS: dict[str, Callable[..., object]] = {
 def _train(caller: Caller, request: Mapping[str, Any]) -> None:
     """Raises ValueError, and RunError."""
     command, settings = request["job"], request["arguments"]
-    config = with_absolute_paths(_config(caller, **settings))
+    config = _config(caller, **settings)
+    caller.send(callbacks=config.telemetry.callbacks)
+    config = prepared(config)
     if command == "train" and not config.ray.address:
         config = dataclasses.replace(config, ray=dataclasses.replace(config.ray, address=request["ray_address"]))
     if not config.run_id and config.mesh.mode.is_whole:  # the id of a Ray job would be that of all its calls

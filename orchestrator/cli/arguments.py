@@ -215,6 +215,7 @@ def _add_ticket_and_join(commands: Subcommands) -> None:
     join.add_argument("--gb-per-day", metavar="GB", help="pause until midnight after sending this much")
     join.add_argument("--hours", metavar="22-7", help="work only in these hours of the day")
     join.add_argument("--gpu-share", metavar="0.5", help="part of the time in which the GPU or processor is used")
+    join.add_argument("--allow-block", default="", metavar="NAME", help="run this installed block without a question")
     join.add_argument("--background", action="store_true", help="go on without this terminal")
     join.add_argument("--service", action="store_true", help="print a systemd unit that joins after each start")
     for name, text in (("pause", "Let this machine finish its work, and wait."), ("resume", "End a pause.")):

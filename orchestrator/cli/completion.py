@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Callable
 
-from orchestrator.config.settings import settings
+from orchestrator.config.settings import user_settings
 from orchestrator.run.local.active_runs import ActiveRun, runs_folder
 
 SHELLS = ("bash", "zsh", "fish")
@@ -35,15 +35,15 @@ def complete_assignment(prefix: str, **_: object) -> list[str]:
     """Return the settings as `section.key=`, or after the `=` the allowed values of one."""
     key, equals, _value = prefix.partition("=")
     if not equals:
-        return [f"{known}=" for known in settings() if "[]" not in known]
-    setting = settings().get(key)
+        return [f"{known}=" for known in user_settings() if "[]" not in known]
+    setting = user_settings().get(key)
     values = setting.choices or (("true", "false") if setting.value_type is bool else ()) if setting else ()
     return [f"{key}={value}" for value in values]
 
 
 def complete_setting(**_: object) -> list[str]:
     """Return the keys that `tessera config` explains."""
-    return list(settings())
+    return list(user_settings())
 
 
 def complete_run(**_: object) -> list[str]:

@@ -14,11 +14,11 @@ from rich.console import Console
 from checkpoint.storage.urls import local_path
 from checkpoint.storage.user_folders import absolute_path
 from orchestrator.cli.joining.examine import examine_ticket
-from orchestrator.config.loading import as_yaml, load
-from orchestrator.config.paths import with_absolute_paths
+from orchestrator.config.loading import as_settings, as_yaml, load
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.participants.tickets import is_ticket
 from tessera import runs
+from tessera.own_parts import prepared, with_block
 
 
 def run_config_command(options: argparse.Namespace, command_line: str, console: Console) -> int:
@@ -29,13 +29,15 @@ def run_config_command(options: argparse.Namespace, command_line: str, console: 
     if getattr(options, "verbose", False):
         config = dataclasses.replace(config, telemetry=dataclasses.replace(config.telemetry, verbose=True))
     if options.dry_run:
-        sys.stdout.write(as_yaml(config))
+        sys.stdout.write(as_yaml(config, values_of=as_settings))
         return 0
     if options.command == "plan":
         from orchestrator.planning.command import show_plan
 
-        return show_plan(config, options.participants, options.tokens, as_json=options.json, console=console)
-    config = with_absolute_paths(config)
+        return show_plan(
+            with_block(config), options.participants, options.tokens, as_json=options.json, console=console
+        )
+    config = prepared(config)
     if options.command == "doctor":
         from orchestrator.doctor.command import show_findings
 

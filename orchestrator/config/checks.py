@@ -82,8 +82,9 @@ def check_model_share(config: RunConfig) -> None:
     except ValueError as error:
         raise ConfigError(str(error)) from None
     largest = max(share(sized, stage) for stage in stages)
+    is_known = model.block_sizes or not model.block  # an own block is measured later
     enough = math.ceil(largest * 100) / 100
-    if layout.stages > 1 and largest > layout.max_model_share:
+    if layout.stages > 1 and is_known and largest > layout.max_model_share:
         raise ConfigError(
             f"With layout.stages={layout.stages} one participant would hold {largest:.0%} of the model, more than "
             f"layout.max_model_share={layout.max_model_share}. Use more stages, or set it to {enough:g}."

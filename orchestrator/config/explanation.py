@@ -6,7 +6,7 @@ import textwrap
 from typing import Any
 
 from orchestrator.config.run_config import ConfigError
-from orchestrator.config.settings import Setting, sections, settings
+from orchestrator.config.settings import Setting, sections, user_settings
 from orchestrator.config.suggestions import unknown_setting
 
 WIDTH = 100
@@ -25,7 +25,7 @@ also if participants run elsewhere. A value may refer to another setting or to a
 
 def explained(key: str = "") -> str:
     """Return the explanation of a setting, of a section, or of all settings if `key` is empty. Raises ConfigError."""
-    found = [setting for name, setting in settings().items() if not key or name == key or _is_below(name, key)]
+    found = [setting for name, setting in user_settings().items() if not key or name == key or _is_below(name, key)]
     if not found:
         raise ConfigError(unknown_setting(key))
     return "".join(f"{_assignment(setting)}\n{_indented(_sentences(setting))}\n" for setting in found)
@@ -33,10 +33,10 @@ def explained(key: str = "") -> str:
 
 def markdown_page() -> str:
     """Return the text of docs/config.md."""
-    general = [setting for setting in settings().values() if setting.key.split(".")[0] not in sections()]
+    general = [setting for setting in user_settings().values() if setting.key.split(".")[0] not in sections()]
     parts = [PAGE_HEAD, _table(general)]
     for name, explanation in sections().items():
-        inside = [setting for setting in settings().values() if _is_below(setting.key, name)]
+        inside = [setting for setting in user_settings().values() if _is_below(setting.key, name)]
         parts += [f"## {name}\n\n{' '.join(explanation.split())}\n", _table(inside)]
     return "\n".join(parts)
 

@@ -16,6 +16,7 @@ from orchestrator.config.given import Given, from_argument, from_file, from_mapp
 from orchestrator.config.old_settings import OldSettings
 from orchestrator.config.pretrained import with_pretrained
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.settings import RESULTS, settings
 from orchestrator.config.validation import validated
 from orchestrator.ledger.genesis import settings_hash
 from orchestrator.output.shareable import shareable
@@ -83,9 +84,19 @@ def as_dict(config: RunConfig) -> dict[str, Any]:
     return dataclasses.asdict(config)
 
 
-def as_yaml(config: RunConfig, *, for_sharing: bool = False) -> str:
+def as_settings(config: RunConfig) -> dict[str, Any]:
+    """Return the same for users: without the results of a run's start, unless the config was given them."""
+    values = as_dict(config)
+    for key in RESULTS:
+        section, name = key.split(".")
+        if values[section][name] == settings()[key].default:
+            del values[section][name]
+    return values
+
+
+def as_yaml(config: RunConfig, *, for_sharing: bool = False, values_of: Callable[[RunConfig], Any] = as_dict) -> str:
     """Return the config as YAML; `for_sharing` without the user's folders and credentials."""
-    values = json.loads(json.dumps(as_dict(config)))
+    values = json.loads(json.dumps(values_of(config)))
     text: str = yaml.safe_dump(
         shareable(values) if for_sharing else values, sort_keys=False, allow_unicode=True, width=120
     )
@@ -116,6 +127,7 @@ def shared_values(config: RunConfig) -> dict[str, Any]:
     shared = {section: dataclasses.asdict(getattr(config, section)) for section in SHARED_SECTIONS}
     shared["checkpoint"] = {key: getattr(config.checkpoint, key) for key in SHARED_CHECKPOINT_SETTINGS}
     shared["consensus"] = dataclasses.asdict(config.consensus)
+    del shared["model"]["block_flops"], shared["model"]["block_activations"]  # they depend on the version of torch
     if config.model.pretrained_hash:  # sites may have the same files anywhere
         del shared["model"]["pretrained"], shared["model"]["revision"]
     if config.data.fingerprint:  # it says all that matters, so sites may have their corpus and tokenizer anywhere

@@ -41,6 +41,8 @@ def check_local(config: RunConfig) -> None:
                 f"{key}.tensor_shares has {len(local.tensor_shares)} numbers, but no participant has so many tensor "
                 f"parallel ranks. Set {key}.tensor_parallel={len(local.tensor_shares)}."
             )
+        if model.block and local.zero_stage == 3:
+            raise ConfigError(f"{key}.zero_stage=3 cannot know which parameters an own block uses. Set it to 2.")
         if local.offload != "none" and local.zero_stage == 0:
             raise ConfigError(f"{key}.offload={local.offload} needs {key}.zero_stage=1 or more.")
         try:

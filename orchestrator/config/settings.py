@@ -18,6 +18,17 @@ from annotated_types import Interval, Unit
 
 from orchestrator.config.run_config import RunConfig
 
+_RESULTS = {
+    "data": "fingerprint tokenizer_hash",
+    "checkpoint": "first_sample first_timeline",
+    "codec": "calibration_steps",
+    "model": "pretrained_hash block_hash block_sizes block_flops block_activations",
+    "mesh": "joins trusted_decision",
+}
+RESULTS = frozenset(f"{section}.{name}" for section, names in _RESULTS.items() for name in names.split())
+"""No settings, but what Tessera finds out when a run starts. Checkpoints, tickets and reports store them among the
+settings, so a config may have them."""
+
 
 @dataclass(frozen=True)
 class Setting:
@@ -61,6 +72,12 @@ class Setting:
 def settings() -> dict[str, Setting]:
     """Return all settings by key, in the order of their definition."""
     return {setting.key: setting for setting in _settings(RunConfig, "")}
+
+
+@cache
+def user_settings() -> dict[str, Setting]:
+    """Return those that users are shown: all but RESULTS."""
+    return {key: setting for key, setting in settings().items() if key not in RESULTS}
 
 
 @cache

@@ -13,11 +13,11 @@ from checkpoint.catalog import newest_good
 from checkpoint.storage.store import Store
 from orchestrator.config.given import Given
 from orchestrator.config.run_config import RunConfig
-from sharding.config import ModelConfig
+from sharding.config import NO_OWN_BLOCK, ModelConfig
 
 ROSTER = "roster.json"
 """In the folder of an invitation."""
-CHOSEN = ("preset", "dtype", "pretrained", "lora_rank", "lora_alpha", "lora_targets")
+CHOSEN = ("preset", "dtype", "pretrained", "lora_rank", "lora_alpha", "lora_targets", *NO_OWN_BLOCK)
 """Settings that do not follow from the model's files."""
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from difflib import SequenceMatcher
 
 from orchestrator.compat.setting_names import NEW_NAMES
-from orchestrator.config.settings import sections, settings
+from orchestrator.config.settings import sections, user_settings
 
 RENAMED = NEW_NAMES | {
     "model.activation_checkpointing": "local.activation_checkpointing",
@@ -36,12 +36,14 @@ def unknown_setting(key: str) -> str:
     if key in RENAMED:
         return f"{key} is now called {RENAMED[key]}."
     section, _, name = key.rpartition(".")
-    elsewhere = [known for known in settings() if known.endswith(f".{name}")]
+    elsewhere = [known for known in user_settings() if known.endswith(f".{name}")]
     meant = _most_similar(key) or next(iter(elsewhere), None)
     if meant:
         return f"Unknown setting {quoted(key)}. Did you mean {meant}?"
     prefix = f"{section}." if section in sections() else ""
-    names = dict.fromkeys(known.removeprefix(prefix).split(".")[0] for known in settings() if known.startswith(prefix))
+    names = dict.fromkeys(
+        known.removeprefix(prefix).split(".")[0] for known in user_settings() if known.startswith(prefix)
+    )
     return f"Unknown setting {quoted(key)}. Use one of: {', '.join(names)}."
 
 
@@ -52,6 +54,6 @@ def _most_similar(key: str) -> str | None:
     def similarity(known: str) -> float:
         return min(SequenceMatcher(None, *pair).ratio() for pair in zip(parts, known.split("."), strict=True))
 
-    comparable = [known for known in (*settings(), *sections()) if known.count(".") == key.count(".")]
+    comparable = [known for known in (*user_settings(), *sections()) if known.count(".") == key.count(".")]
     best = max(comparable, key=similarity, default=key)
     return best if comparable and similarity(best) >= MIN_SIMILARITY else None

@@ -68,6 +68,11 @@ def export_model(
 
     Raises ValueError (ExportError, CheckpointError, PretrainedError).
     """
+    if saved.model.block:
+        raise ExportError(
+            f"This model has the own block {saved.model.block!r}, which transformers does not know. "
+            "`tessera generate` runs it."
+        )
     _check_is_no_source(saved, folder)
     check_folder(folder, overwrite=overwrite)
     if adapter:

@@ -176,7 +176,7 @@ def load_pretrained(source: str, *, device: str = "cpu", dtype: str = "fp32") ->
 
 def _build(config: ModelConfig, saved: SavedModel | None, device: str, dtype: str) -> Stage:
     """Build the whole model from a checkpoint, and what that lacks from the pretrained model."""
-    config = dataclasses.replace(config, dtype="bf16" if dtype == "bf16" else "fp32")
+    config = dataclasses.replace(config, dtype="bf16" if dtype == "bf16" else "fp32", block_hash="")  # as it is now
     _check_device(config, device)
     pretrained = InitialValues(config, 0) if saved is None or config.lora_rank else None
 

@@ -73,6 +73,7 @@ from orchestrator.run.resolve import resolve_config
 from orchestrator.run.scheduled_churn import ScheduledChurn
 from orchestrator.run.stopping import last_checkpoint_limit_s, wait_for_stop
 from orchestrator.run.trying_out import show_model_in_use
+from sharding.parts import REGISTERED
 
 EXIT_CODES = {"finished": 0, "failed": 1, "stopped": 130}
 STOP_REASON = "stopped by the run's owner"
@@ -357,7 +358,8 @@ def _connect(config: RunConfig, cluster: LocalCluster | None) -> None:
     else:
         source, address = "RAY_ADDRESS", os.environ.get("RAY_ADDRESS") or "auto"
     os.environ["RAY_OVERRIDE_JOB_RUNTIME_ENV"] = "1"  # accept a Ray job with a PYTHONPATH; the one below includes it
-    runtime_env = None if has_this_project(address) else {"env_vars": worker_environment()}
+    is_prepared = cluster or (has_this_project(address) and REGISTERED not in os.environ)
+    runtime_env = None if is_prepared else {"env_vars": worker_environment()}
     with contextlib.chdir(ROOT):  # Ray's workers import from the driver's working folder first
         connect_to_ray(address, source, runtime_env=runtime_env)
 

@@ -28,6 +28,8 @@ class TelemetryConfig:
     """Log to wandb: `online` to its server, `offline` to files that `wandb sync` uploads later."""
     wandb_project: str = "tessera"
     """Project name in wandb."""
+    callbacks: list[str] = field(default_factory=list, hash=False)
+    """Names of own callbacks, installed or registered, that watch the run; see docs/api.md."""
     prompts: list[str] = field(default_factory=list, hash=False)
     """A run that finishes and keeps its model prints what it writes for these, and what a pretrained model wrote
     before. The driver loads the whole model for that, as `tessera generate` does."""

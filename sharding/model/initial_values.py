@@ -12,6 +12,7 @@ from torch import Tensor
 
 from sharding.config import ModelConfig
 from sharding.dtypes import DTYPES
+from sharding.model.own_block import seeded_block
 from sharding.pretrained.hub import PretrainedError
 from sharding.pretrained.names import is_adapter
 from sharding.pretrained.weights import PretrainedWeights
@@ -29,14 +30,29 @@ class InitialValues:
         self._model, self._seed = model, seed
         self._pretrained = PretrainedWeights(model) if model.pretrained else None
         self._frozen: dict[str, bytes] = {}
+        self._own: tuple[str, dict[str, Tensor]] = "", {}
+        """The own block that was built last: the number of its layer, and its parameters."""
 
     def __call__(self, name: str, shape: Sequence[int]) -> Tensor:
         """Return a whole parameter. It is fp32, but rounded to the model's type."""
+        if self._model.block and name.startswith("layers."):
+            return self._of_own_block(name, shape)
         if self._pretrained is None or is_adapter(name):
             return initial_value(self._model, self._seed, name, shape)
         value = self._pretrained.read(name, shape)
         if self._model.lora_rank:
             self._frozen[name] = blake3(value.reshape(-1).view(torch.uint8).numpy().data).digest()
+        return _rounded(value, self._model)
+
+    def _of_own_block(self, name: str, shape: Sequence[int]) -> Tensor:
+        """Return what the block's constructor gives a parameter with its layer's seed, or else the usual value."""
+        _, layer, inner = name.split(".", 2)
+        if self._own[0] != layer:
+            block = seeded_block(self._model, _named_seed(self._seed, f"layers.{layer}"))
+            self._own = layer, dict(block.named_parameters())
+        value = self._own[1][inner].detach().float()
+        if value.isnan().any():
+            value = value.where(~value.isnan(), initial_value(self._model, self._seed, name, shape))
         return _rounded(value, self._model)
 
     def frozen_hash(self) -> bytes:
@@ -55,13 +71,16 @@ def initial_value(model: ModelConfig, seed: int, name: str, shape: Sequence[int]
     """
     if name.endswith((".bias", ".lora_B.weight")):
         return torch.zeros(shape)
-    if len(shape) == 1:
+    if len(shape) <= 1:
         return torch.ones(shape)
-    digest = hashlib.blake2b(f"{seed}/{name}".encode(), digest_size=8).digest()
-    generator = torch.Generator().manual_seed(int.from_bytes(digest, "big") >> 1)
+    generator = torch.Generator().manual_seed(_named_seed(seed, name))
     value = torch.empty(tuple(shape))
     value = value.uniform_(-1, 1, generator=generator) if is_adapter(name) else value.normal_(generator=generator)
     return _rounded(value.mul_(_scale(model, name, shape)), model)
+
+
+def _named_seed(seed: int, name: str) -> int:
+    return int.from_bytes(hashlib.blake2b(f"{seed}/{name}".encode(), digest_size=8).digest(), "big") >> 1
 
 
 def _rounded(value: Tensor, model: ModelConfig) -> Tensor:

@@ -6,6 +6,7 @@ Legend: B batch, T tokens, D hidden size, V vocabulary.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 
 import torch
 from torch import Tensor, nn
@@ -18,6 +19,7 @@ from sharding.model.initial_values import InitialValues
 from sharding.model.initial_values import initial_value as initial_value
 from sharding.model.kv_cache import KVCache
 from sharding.model.loss import mean_cross_entropy
+from sharding.model.own_block import new_block, own_forward, seeded_block
 from sharding.parallel.cross_entropy import parallel_cross_entropy
 from sharding.parallel.group import ALONE, TensorParallelGroup
 from sharding.parallel.layers import ColumnParallelLinear, VocabParallelEmbedding
@@ -46,7 +48,9 @@ class Stage(nn.Module):
             if spec.embedding
             else None
         )
-        self.layers = nn.ModuleDict({str(layer): Block(model, group) for layer in spec.layers})
+        self._has_own_blocks = bool(model.block)
+        blocks = {str(layer): new_block(model) if model.block else Block(model, group) for layer in spec.layers}
+        self.layers = nn.ModuleDict(blocks)
         self.norm = RMSNorm(model.hidden_size, model.norm_eps) if spec.head else None
         self.head = ColumnParallelLinear(model.hidden_size, model.vocab_size, self._tokens) if spec.head else None
         for name, parameter in self.named_parameters():
@@ -60,7 +64,8 @@ class Stage(nn.Module):
         """
         tokens, x_BTD = x.shape[1], x if self.embedding is None else self.embedding(x)
         x_BTD = own_tokens(x_BTD, self._group)
-        for layer, block in self.layers.items():
+        for layer, module in self.layers.items():
+            block = partial(own_forward, module) if self._has_own_blocks else module
             if cache is not None:
                 x_BTD = block(x_BTD, cache.layers[layer])
             elif self.activation_checkpointing and torch.is_grad_enabled():
@@ -100,12 +105,15 @@ def build_stage(
     """
     check_model(model)
     check_tensor_parallel(model, group.size)
+    dtype = getattr(torch, DTYPES[model.dtype].torch_name)
     with torch.device("meta"):
-        stage = Stage(model, spec, group).to(getattr(torch, DTYPES[model.dtype].torch_name))
+        stage = Stage(model, spec, group).to(dtype)
     if device == "meta":
         return stage
     # As `to_empty`, which imports torch's symbolic shapes: a quarter of the time in which a process starts.
     stage._apply(lambda tensor: torch.empty(tensor.shape, dtype=tensor.dtype, device=device))  # type: ignore[no-untyped-call]
+    for layer in spec.layers if model.block else ():  # for their buffers, which no checkpoint has, and tied weights
+        stage.layers[str(layer)] = seeded_block(model, layer).to(device, dtype)
     slices, values = parameter_slices(stage), values or InitialValues(model, seed)
     with torch.no_grad():
         for name, parameter in stage.named_parameters():

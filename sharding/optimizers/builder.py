@@ -12,6 +12,7 @@ from sharding.config import OptimizerConfig
 from sharding.optimizers.matrix_updates import MatrixUpdates
 from sharding.optimizers.reproducible import SGD, AdamW, MomentumSGD, Muon, ReproducibleOptimizer, UpdateRule
 from sharding.parallel.local_ranks import LocalRanks
+from sharding.pretrained.names import is_adapter
 
 OPTIMIZERS = ("adamw", "sgd", "muon")
 MOMENTUM = "momentum_buffer"
@@ -31,7 +32,7 @@ def build_optimizer(
     """
     groups: dict[tuple[bool, bool], dict[str, Any]] = {}
     for name, parameter in named_parameters:
-        is_matrix, by_muon = parameter.ndim > 1, uses_muon(config, name, parameter.shape)
+        is_matrix, by_muon = _is_matrix(name, parameter.shape), uses_muon(config, name, parameter.shape)
         decay, rule = config.weight_decay if is_matrix else 0.0, Muon() if by_muon else _rule(config)
         group = groups.setdefault((is_matrix, by_muon), {"params": [], "rule": rule, "weight_decay": decay})
         group["params"].append(parameter)
@@ -65,7 +66,12 @@ def build_matrix_updates(
 
 def uses_muon(config: OptimizerConfig, name: str, shape: Sequence[int]) -> bool:
     """Whether Muon updates a parameter: the matrices of the blocks. Embedding, head and norms have AdamW."""
-    return config.name == "muon" and name.startswith("layers.") and len(shape) == 2
+    return config.name == "muon" and name.startswith("layers.") and len(shape) == 2 and _is_matrix(name, shape)
+
+
+def _is_matrix(name: str, shape: Sequence[int]) -> bool:
+    """Whether a parameter is a matrix or a stack of them. A gain of shape [1, D] is none; an adapter of rank 1 is."""
+    return sum(size > 1 for size in shape) > 1 or is_adapter(name)
 
 
 def state_kinds(config: OptimizerConfig, name: str, shape: Sequence[int]) -> tuple[str, ...]:

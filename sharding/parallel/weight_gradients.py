@@ -45,6 +45,8 @@ class RecordingLinear(nn.Linear):
     """A linear layer that works as torch's until `WeightGradients` sets `record`."""
 
     record: Record | None = None
+    may_record = True
+    """False in an own block, which may use the weight in other ways, or not at all."""
 
     def forward(self, x: Tensor) -> Tensor:
         """Return x times the transposed weight, plus the bias, whose gradient torch computes."""
@@ -69,7 +71,9 @@ class WeightGradients:
         self, module: nn.Module, add: Callable[[str, Tensor], None], *, at_once: bool, compiled: bool = False
     ) -> None:
         parts = [] if compiled else module.named_modules()
-        self._layers = {f"{name}.weight": one for name, one in parts if isinstance(one, RecordingLinear)}
+        self._layers = {
+            f"{name}.weight": one for name, one in parts if isinstance(one, RecordingLinear) and one.may_record
+        }
         self._add, self._at_once = add, at_once
         self._key: Key | None = None
         """Of the microbatch whose backward pass runs."""

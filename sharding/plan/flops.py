@@ -18,6 +18,8 @@ def forward_flops(model: ModelConfig, stage: StageSpec, tokens: int) -> int:
     so is what activation checkpointing computes again: the usual definition of model FLOPs (Chowdhery et al., PaLM,
     arXiv 2204.02311, appendix B), but with the causal half of the attention only.
     """
+    if model.block_sizes:
+        return tokens * (len(stage.layers) * model.block_flops + 2 * stage.head * model.vocab_size * model.hidden_size)
     weights = _matrices(model, stage) + len(stage.layers) * adapter_parameters(model)
     pairs = tokens * (tokens + 1) // 2
     attention = len(stage.layers) * 2 * model.num_heads * model.head_size * pairs  # scores, and the sum of the values

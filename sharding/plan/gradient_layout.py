@@ -51,6 +51,8 @@ def gradient_layout(model: ModelConfig, stage: StageSpec, codec: CodecConfig = D
 
 def _block_sizes(model: ModelConfig) -> list[int]:
     """Return the number of values of each trained tensor of a decoder block."""
+    if model.block_sizes:
+        return model.block_sizes
     matrices = block_matrices(model)
     if model.lora_rank:
         return [model.lora_rank * side for name in adapted_matrices(model) for side in reversed(matrices[name])]

@@ -132,7 +132,7 @@ def _activations(
     wide = 2 + 10 / local.tensor_parallel if local.sequence_parallel else 12
     columns = round(model.intermediate_size * share)
     block = round(wide * FP32 * model.hidden_size) + 4 * (2 if is_bf16 else FP32) * columns
-    layers = len(stage.layers)
+    block, layers = model.block_activations or block, len(stage.layers)
     if local.activation_checkpointing:  # inputs of the blocks; one block is computed again, and has gradients
         kept = flying * layers * (FP32 * model.hidden_size if on_gpu else round(CHECKPOINT_SHARE * block)) + 2 * block
     else:

@@ -82,6 +82,10 @@ def check_model(model: ModelConfig) -> None:
             f"model.rope_low_freq_factor = {model.rope_low_freq_factor} must be below model.rope_high_freq_factor = "
             f"{model.rope_high_freq_factor}."
         )
+    if model.block and (model.is_pretrained or model.lora_rank):
+        raise ValueError(f"model.block = {model.block} starts from random values, without model.pretrained and LoRA.")
+    if not model.block and (model.block_options or model.block_hash or model.block_sizes):
+        raise ValueError("model.block_options, and what was measured of a block, need model.block.")
     known = [*block_matrices(model), ALL_LINEAR]
     if model.lora_rank and (not model.lora_targets or not set(model.lora_targets) <= set(known)):
         raise ValueError(f"model.lora_targets = {model.lora_targets} must name some of {', '.join(known)}.")
@@ -125,6 +129,8 @@ def matrix_parameters(model: ModelConfig) -> int:
 
 def block_parameters(model: ModelConfig) -> int:
     """Return the number of parameters of one decoder block: matrices, adapters, norms and biases."""
+    if model.block_sizes:
+        return sum(model.block_sizes)
     vectors = {"qwen2": model.num_heads + 2 * model.num_kv_heads, "qwen3": 2}.get(model.family, 0) * model.head_size
     return matrix_parameters(model) + adapter_parameters(model) + 2 * model.hidden_size + vectors
 

@@ -30,6 +30,8 @@ def kv_heads_of(heads: range, model: ModelConfig) -> range:
 
 def check_tensor_parallel(model: ModelConfig, ranks: int) -> None:
     """Raise ValueError, with a sentence that says what to change, when a rank would be left without work."""
+    if model.block and ranks > 1:
+        raise ValueError(f"the block {model.block!r} cannot be split over ranks: use data_parallel, or more stages.")
     limits = {
         "num_heads": (model.num_heads, "query heads"),
         "intermediate_size": (model.intermediate_size, "feed-forward columns"),

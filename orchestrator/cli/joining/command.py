@@ -38,4 +38,4 @@ def run_joining_command(options: argparse.Namespace, command_line: str, console:
     given = [f"limits.{name}={value}" for name, value in limits.items() if value is not None]
     how = How.SERVICE if options.service else How.BACKGROUND if options.background else How.HERE
     public = command_line.replace(options.ticket, "TICKET")  # users share their reports
-    return join_run(options.ticket, [*given, *options.set], how, public, console)
+    return join_run(options.ticket, [*given, *options.set], how, public, console, options.allow_block)

@@ -9,6 +9,7 @@ from rich.console import Console
 from orchestrator.cli.joining.join import greeter, is_renewed, joining_config, known_addresses, prepare
 from orchestrator.doctor.command import show_findings
 from orchestrator.run.participants.tickets import Ticket
+from sharding.parts import find_part
 
 
 def examine_ticket(
@@ -21,5 +22,7 @@ def examine_ticket(
     ticket = Ticket.decode(text, is_renewed)
     folder = prepare(ticket)
     config = joining_config(ticket, folder, settings)
+    if config.model.block:
+        find_part("block", config.model.block, config.model.block_hash)
     known = [*known_addresses(ticket, folder, config.mesh), *addresses]
     return show_findings(config, known, greeter(ticket, folder), as_json=as_json, console=console)

@@ -40,6 +40,7 @@ from orchestrator.cli.joining.background import (
     start_again,
     start_in_background,
 )
+from orchestrator.cli.joining.consent import check_consent
 from orchestrator.cli.joining.join_lock import joined_folder, only_join
 from orchestrator.compat.setting_names import NEW_NAMES
 from orchestrator.config.given import from_argument
@@ -74,7 +75,7 @@ class How(StrEnum):
     """Not now: print the systemd unit that does it."""
 
 
-def join_run(text: str, settings: Sequence[str], how: How, command_line: str, console: Console) -> int:
+def join_run(text: str, settings: Sequence[str], how: How, command_line: str, console: Console, block: str = "") -> int:
     """Join the run of a ticket, and work until it ends or Ctrl+C; return the exit code.
 
     Args:
@@ -83,17 +84,19 @@ def join_run(text: str, settings: Sequence[str], how: How, command_line: str, co
         how: in this terminal, or without one.
         command_line: for the report.
         console: for progress.
+        block: name of an own block that the run may use on this machine.
 
     Raises ConfigError for a ticket or a setting that cannot be used.
     """
     ticket = Ticket.decode(text, is_renewed)
+    folder = joined_folder(ticket.run_id, ticket.name)
     if how is How.SERVICE:
-        joining_config(ticket, prepare(ticket), settings)
+        check_consent(joining_config(ticket, prepare(ticket), settings).model, folder, block, console)
         sys.stdout.write(service_unit(ticket.run_id))
         return 0
-    folder = joined_folder(ticket.run_id, ticket.name)
     with only_join(folder, by_user=STARTED_AGAIN not in os.environ) as note:
         config = joining_config(ticket, prepare(ticket), settings)
+        check_consent(config.model, folder, block, console)
         accepting: list[str] = []
         if STARTED_AGAIN not in os.environ:
             check_before_joining(config, console)

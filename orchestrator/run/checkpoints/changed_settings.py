@@ -24,6 +24,7 @@ Settings = dict[str, dict[str, Any]]
 """Section -> setting -> value."""
 
 EQUAL = (
+    ("model", "block"),
     ("model", "family"),
     ("model", "hidden_size"),
     ("model", "num_layers"),
@@ -41,6 +42,8 @@ SCHEDULE = "the learning rate follows the schedule of these settings from now on
 OTHER_VALUE = "the model computes with another value than it was trained with"
 POSITIONS = "the model sees positions otherwise than it was trained with, so the loss may rise until it has adapted"
 MEANINGS = {
+    ("model", "block_hash"): "the source of model.block has changed, and its parameters go on with the new one",
+    ("model", "block_options"): OTHER_VALUE,
     ("model", "rope_theta"): OTHER_VALUE,
     ("model", "norm_eps"): OTHER_VALUE,
     ("model", "rope_scaling"): POSITIONS,
@@ -126,6 +129,11 @@ def changed_settings(manifest: Manifest, config: RunConfig) -> Iterator[SettingC
                 f"checkpoint.resume: {section}.{key}={new}, but checkpoint {manifest.id.folder} was written with "
                 f"{section}.{key}={old}. Set it to {old}, or start a new run without checkpoint.resume."
             )
+    if before.get("model", {}).get("block_sizes", config.model.block_sizes) != config.model.block_sizes:
+        raise ConfigError(
+            f"checkpoint.resume: the block {config.model.block!r} has other parameters than in checkpoint "
+            f"{manifest.id.folder}, which has model.block_options={before['model']['block_options']}."
+        )
     if manifest.version == 1 and config.data.fingerprint:
         format_1.check_trained_tokenizer(config, before.get("data", {}))
     for section in ("model", "optimizer", "train", "layout", "codec"):

@@ -31,6 +31,7 @@ from actors.interface.errors import reason
 from actors.shards.priority import NORMAL_PRIORITY, shard_environment
 from orchestrator.installation.import_path import ROOT
 from orchestrator.run.local.ray_privacy import private_api_server
+from sharding.parts import REGISTERED
 
 _SOURCES = "TESSERA_CLUSTER_SOURCES"
 START_TIMEOUT_S = 600.0
@@ -181,7 +182,8 @@ def _sources_at(address: str) -> str | None:
 
 def worker_environment() -> dict[str, str]:
     """Return the variables that Ray's workers need, in any cluster."""
-    return {"PYTHONPATH": worker_python_path(), **NORMAL_PRIORITY}
+    parts = {REGISTERED: os.environ[REGISTERED]} if REGISTERED in os.environ else {}
+    return {"PYTHONPATH": worker_python_path(), **NORMAL_PRIORITY, **parts}
 
 
 def _environment() -> dict[str, str]:

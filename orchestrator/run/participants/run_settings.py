@@ -23,13 +23,14 @@ NAMED = (*NAMED_SOURCES, "bytes", "bpe", "")
 DECIDED = ("mesh.profile", *(f"checkpoint.{name}" for name in SHARED_CHECKPOINT_SETTINGS))
 SOURCE = ("model.pretrained", "model.revision")
 """Where a machine gets the pretrained model. Each may choose: `model.pretrained_hash` decides."""
+BLOCK_OPTIONS = "model.block_options"
 COMMIT = re.compile(r"[0-9a-f]{40}")
 
 
 def flat(nested: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
     """Yield (key, value) of each setting in nested sections."""
     for name, value in nested.items():
-        if isinstance(value, Mapping):
+        if isinstance(value, Mapping) and f"{prefix}{name}" != BLOCK_OPTIONS:
             yield from flat(value, f"{prefix}{name}.")
         else:
             yield f"{prefix}{name}", value
@@ -61,6 +62,8 @@ def shared_settings(config_text: str) -> dict[str, Any]:
 
 def may_share(key: str, value: Any) -> bool:
     """Whether a ticket may have this setting: what the run decides, and places that are not on a single machine."""
+    if key == BLOCK_OPTIONS or "." not in key:  # a text would be read as a file, and a section may hide anything
+        return key == BLOCK_OPTIONS and isinstance(value, dict)
     if key in SOURCE:
         return value == "" or bool((HUB_NAME if key == "model.pretrained" else COMMIT).fullmatch(str(value)))
     if key in ("data.source", "data.tokenizer", "mesh.rendezvous"):

@@ -8,7 +8,7 @@ import pytest
 
 from orchestrator.cli.main import main
 from orchestrator.config.explanation import markdown_page
-from orchestrator.config.settings import sections, settings
+from orchestrator.config.settings import sections, user_settings
 
 PAGE = Path(__file__).resolve().parents[3] / "docs" / "config.md"
 
@@ -18,7 +18,7 @@ def test_the_page_of_settings_is_up_to_date() -> None:
 
 
 def test_every_setting_and_section_has_an_explanation() -> None:
-    assert [key for key, setting in settings().items() if not setting.explanation.endswith(".")] == []
+    assert [key for key, setting in user_settings().items() if not setting.explanation.endswith(".")] == []
     assert [name for name, explanation in sections().items() if not explanation] == []
 
 
@@ -27,7 +27,7 @@ def test_the_command_explains_a_setting_or_all_of_a_section(key: str, capsys: py
     assert main(["config", key] if key else ["config"]) == 0
     printed = capsys.readouterr().out
     shown = {line.split("=")[0] for line in printed.splitlines() if not line.startswith(" ")}
-    assert shown == {name for name in settings() if name.startswith(key)}
+    assert shown == {name for name in user_settings() if name.startswith(key)}
 
 
 def test_an_explanation_has_default_meaning_unit_and_range(capsys: pytest.CaptureFixture[str]) -> None:
@@ -40,3 +40,11 @@ def test_an_explanation_has_default_meaning_unit_and_range(capsys: pytest.Captur
 def test_an_unknown_key_is_reported_with_a_known_one(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["config", "optimiser"]) == 2
     assert capsys.readouterr().err == "tessera: Unknown setting optimiser. Did you mean optimizer?\n"
+
+
+def test_what_a_start_finds_out_is_no_setting_but_a_stored_config_keeps_it(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["config"]) == main(["config", "--markdown"]) == main(["simulate", "--dry-run"]) == 0
+    shown = capsys.readouterr().out
+    assert not [name for name in ("fingerprint", "tokenizer_hash", "first_sample", "first_timeline") if name in shown]
+    assert main(["simulate", "--dry-run", "checkpoint.first_sample=7"]) == 0
+    assert "first_sample: 7" in capsys.readouterr().out

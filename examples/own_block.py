@@ -1,0 +1,52 @@
+"""An own decoder block: a small mixture of experts. Run it with `python own_block.py [section.key=value ...]`."""
+
+import sys
+
+import torch
+from torch import Tensor, nn
+
+import tessera
+from tessera.nn import Attention, FeedForward, ModelConfig, RMSNorm
+
+
+@tessera.register("block", "moe")
+class MixtureOfExperts(nn.Module):
+    """Attention, and then `top_k` of the experts for each token (Shazeer et al., arXiv 1701.06538)."""
+
+    def __init__(self, model: ModelConfig, experts: int = 4, top_k: int = 2) -> None:
+        super().__init__()
+        self.attention_norm = RMSNorm(model.hidden_size, model.norm_eps)
+        self.attention = Attention(model)
+        self.experts_norm = RMSNorm(model.hidden_size, model.norm_eps)
+        self.router = nn.Linear(model.hidden_size, experts, bias=False)
+        self.experts = nn.ModuleList(FeedForward(model) for _ in range(experts))
+        self.top_k = top_k
+
+    def forward(self, x: Tensor) -> Tensor:
+        """Map the residual stream [batch, tokens, hidden size] to the same shape."""
+        x = x + self.attention(self.attention_norm(x))
+        tokens = self.experts_norm(x).flatten(0, 1)
+        weights, chosen = self.router(tokens).softmax(-1).topk(self.top_k)
+        mixed = torch.zeros_like(tokens)
+        for number, expert in enumerate(self.experts):
+            rows, places = torch.where(chosen == number)
+            if len(rows):  # an expert without tokens gets a gradient of zero
+                mixed = mixed.index_add(0, rows, expert(tokens[rows]) * weights[rows, places, None])
+        return x + mixed.view_as(x)
+
+
+CONFIG = {
+    "model": {"block": "moe", "block_options": {"experts": 4}, "num_layers": 4, "intermediate_size": 128},
+    "train": {"steps": 20, "num_microbatches": 4},
+    "layout": {"stages": 2, "replicas": 2, "max_model_share": 0.6},
+    "codec": {"name": "dense"},  # so that the mesh computes what one process does
+    "checkpoint": {"keep_model": True},
+    "faults": ["kill stage-1/0 at step 3"],
+}
+
+if __name__ == "__main__":
+    mesh = tessera.simulate(CONFIG, sys.argv[1:], progress=True)
+    alone = tessera.reference(CONFIG, sys.argv[1:])
+    difference = max(abs(one - other) for one, other in zip(mesh.losses, alone.losses, strict=True))
+    print(f"Largest difference from the losses of one process, through a kill: {difference:.1e}")
+    print(f"The model writes: {tessera.generate(mesh, 'def ', max_tokens=40)!r}")

@@ -1,0 +1,105 @@
+"""Finds a user's own parts by name, and hashes their source without running any of it.
+
+A part is an entry point of an installed package, or was given to `tessera.register` by the program that has started
+this process. A name is only ever looked up in these two places: it is never a path to import.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import pickle
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import cache
+from importlib.metadata import entry_points
+from pathlib import Path
+from typing import Any
+
+REGISTERED = "TESSERA_REGISTERED_PARTS"
+"""Variable with the private folder in which a program has left its parts for the processes that it starts."""
+
+
+class PartError(ValueError):
+    """An own part cannot be found or used. The message is one sentence for the user."""
+
+
+@dataclass(frozen=True)
+class Part:
+    """Code that is known by name, and not imported yet."""
+
+    origin: str
+    """Where it comes from, for people."""
+    source_hash: str
+    load: Callable[[], Any]
+    """Imports it, and returns the class or function."""
+
+
+def find_part(kind: str, name: str, expected_hash: str | None = None) -> Part:
+    """Return the `block` or `source` of this name. Raises PartError, also if its source is not the expected one."""
+    part = _registered(kind, name) or _installed(kind, name)
+    if expected_hash not in (None, part.source_hash):
+        raise PartError(
+            f"The {kind} {name!r} on this machine ({part.origin}) is not that of the run: its source has the hash "
+            f"{part.source_hash[:12]}, the run's {str(expected_hash)[:12]!r}. Install the same version as its owner."
+        )
+    return part
+
+
+def _installed(kind: str, name: str) -> Part:
+    installed = entry_points(group=f"tessera.{kind}s")
+    found = {point.value: point for point in installed.select(name=name)}
+    if len(found) > 1:
+        raise PartError(f"The {kind} {name!r} is installed twice, as {' and '.join(found)}. Remove one of them.")
+    if not found:
+        others = f" There are: {', '.join(sorted(installed.names))}." if installed else ""
+        raise PartError(
+            f"The {kind} {name!r} is not on this machine. Install the package that has it, or register it in the "
+            f"program that calls Tessera.{others}"
+        )
+    (point,) = found.values()
+    package = f" of {point.dist.name} {point.dist.version}" if point.dist else ""
+    return Part(point.value + package, source_hash(point.module, point.attr or ""), point.load)
+
+
+@cache
+def load_part(kind: str, name: str, expected_hash: str = "") -> Any:
+    """Import a part, unless its source differs from the expected one. Raises PartError."""
+    part = find_part(kind, name, expected_hash or None)
+    try:
+        return part.load()
+    except Exception as error:
+        raise PartError(f"The {kind} {name!r} cannot be imported: {type(error).__name__}: {error}") from error
+
+
+def source_hash(module: str, attribute: str) -> str:
+    """Return a hash of all Python files of the top-level package that has an object. Raises PartError."""
+    top = module.partition(".")[0]
+    spec = next(filter(None, (finder.find_spec(top, None) for finder in sys.meta_path)), None)
+    if spec is None or not (spec.submodule_search_locations or spec.has_location):
+        raise PartError(f"The module {top} is not on this machine. Install its package again.")
+    folders = [Path(one) for one in spec.submodule_search_locations or ()]
+    files = {path.relative_to(folder).as_posix(): path for folder in folders for path in folder.rglob("*.py")}
+    digest = hashlib.sha256(f"{module}:{attribute}".encode())
+    for place, path in sorted((files or {"": Path(str(spec.origin))}).items()):
+        if not any(piece.startswith(".") for piece in place.split("/")):  # copies that editors make
+            digest.update(f"\0{place}\0".encode() + path.read_bytes().replace(b"\r\n", b"\n"))
+    return digest.hexdigest()
+
+
+def _registered(kind: str, name: str) -> Part | None:
+    """Return a part that `tessera.registry` has left. Other machines of a cluster have the variable, but no folder."""
+    folder = Path(os.environ.get(REGISTERED) or os.devnull)
+    if not folder.is_dir() or folder.stat().st_uid != os.getuid():
+        return None
+    listed = json.loads((folder / "parts.json").read_bytes())
+    if (entry := listed["parts"].get(f"{kind} {name}")) is None:
+        return None
+    if entry["problem"]:
+        raise PartError(entry["problem"])
+    sys.path += [place for place in listed["path"] if place not in sys.path]  # last: they must not hide our packages
+    found_hash = entry["hash"] or source_hash(entry["module"], entry["attribute"])
+    origin = f"{entry['module']}:{entry['attribute']}"
+    return Part(origin, found_hash, lambda: pickle.loads((folder / entry["file"]).read_bytes()))

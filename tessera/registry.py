@@ -1,0 +1,163 @@
+"""Own parts that a program registers, and how they reach the processes that it starts; `sharding.parts` reads them."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import re
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from functools import partial
+from importlib.metadata import entry_points
+from pathlib import Path
+from types import CodeType, FunctionType
+from typing import Any, Literal, TypeVar, get_args, overload
+
+import cloudpickle
+
+from tessera.errors import ConfigError
+
+Kind = Literal["block", "source", "callback"]
+T = TypeVar("T", bound=Callable[..., Any])
+
+VARIABLE = "TESSERA_REGISTERED_PARTS"
+"""That of `sharding.parts`, which this process does not import."""
+NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
+
+_parts: dict[tuple[str, str], Callable[..., Any]] = {}
+_pickling = threading.Lock()
+"""cloudpickle's list of modules to copy belongs to the whole process."""
+
+
+@overload
+def register(kind: Kind, name: str) -> Callable[[T], T]: ...
+@overload
+def register(kind: Kind, name: str, part: T) -> T: ...
+def register(kind: Kind, name: str, part: T | None = None) -> T | Callable[[T], T]:
+    """Give a class or a function a name for configs, in place of any earlier one. It is also a decorator.
+
+    - `block`, for `model.block=NAME`: `part(model, **model.block_options)` returns a torch module that maps the
+      residual stream [batch, tokens, hidden size] to the same shape. See `tessera.nn`.
+    - `source`, for `data.source=part:NAME`: `part()` yields texts, conversations, or sequences of token ids.
+    - `callback`, for `telemetry.callbacks=[NAME]`: `part()` returns a callback.
+
+    A package does the same by entry points in the groups `tessera.blocks`, `tessera.sources` and `tessera.callbacks`.
+    Only those reach the command line and other machines. Raises ConfigError.
+    """
+    if kind not in get_args(Kind):
+        raise ConfigError(f"The kind of a part is one of {', '.join(get_args(Kind))}, but not {kind!r}.")
+    if not isinstance(name, str) or not NAME.fullmatch(name):
+        raise ConfigError(f"The name of a part has up to 64 letters, digits, dots and hyphens, unlike {name!r}.")
+    if part is None:
+        return lambda given: register(kind, name, given)
+    if not callable(part):
+        raise ConfigError(f"The {kind} {name!r} must be a class or a function, but is a {type(part).__name__}.")
+    _parts[kind, name] = part
+    return part
+
+
+def named_callback(name: str) -> object:
+    """Return a new callback of the class that has this name. Raises ConfigError."""
+    installed = entry_points(group="tessera.callbacks")
+    if ("callback", name) not in _parts and name not in installed.names:
+        raise ConfigError(f"telemetry.callbacks: {name!r} is neither registered nor installed.")
+    try:
+        return (_parts.get(("callback", name)) or installed[name].load())()
+    except Exception as error:
+        raise ConfigError(f"The callback {name!r} cannot be made: {type(error).__name__}: {error}") from error
+
+
+def hand_over(folder: Path) -> dict[str, str]:
+    """Write the blocks and sources into a private folder; return the variables with which other processes find them."""
+    listed = {}
+    for number, ((kind, name), part) in enumerate(list(_parts.items())):
+        if kind != "callback":
+            listed[f"{kind} {name}"] = _written(kind, name, part, folder / f"{number}.pickle")
+    if not listed:
+        return {}
+    path = [os.path.abspath(place) for place in sys.path]
+    (folder / "parts.json").write_text(json.dumps({"parts": listed, "path": path}))
+    return {VARIABLE: str(folder)}
+
+
+def _written(kind: str, name: str, part: Callable[..., Any], path: Path) -> dict[str, str]:
+    """Pickle a part: by name if others can import it, and else whole. A problem matters only to a run that uses it."""
+    inner = part.func if isinstance(part, partial) else part
+    module, attribute = getattr(inner, "__module__", None) or "", getattr(inner, "__qualname__", "<object>")
+    is_shared = _can_import(module)
+    copied = None if is_shared or module == "__main__" else sys.modules.get(module)
+    entry = {"module": module, "attribute": attribute, "file": path.name, "hash": "", "problem": ""}
+    try:
+        with _pickling:
+            if copied is not None and module not in cloudpickle.list_registry_pickle_by_value():
+                cloudpickle.register_pickle_by_value(copied)
+                try:
+                    path.write_bytes(cloudpickle.dumps(part))
+                finally:
+                    cloudpickle.unregister_pickle_by_value(copied)
+            else:
+                path.write_bytes(cloudpickle.dumps(part))
+    except Exception as error:  # whatever the objects that it refers to raise
+        entry["problem"] = (
+            f"The {kind} {name!r} cannot be sent to another process: {error}. Create that object inside of it."
+        )
+    if kind == "block" and not (is_shared and inner is part and "<" not in attribute):
+        entry["hash"] = hashlib.sha256(repr(list(_definition(part, module, set()))).encode()).hexdigest()
+    return entry
+
+
+def _can_import(module: str) -> bool:
+    """Whether another process with our `sys.path` would find a module."""
+    top = module.partition(".")[0]
+    return top not in ("", "__main__", "__mp_main__") and any(one.find_spec(top, None) for one in sys.meta_path)
+
+
+def _definition(thing: object, module: str, seen: set[int]) -> Iterator[object]:
+    """Yield what defines a class or function of a script or a notebook, and what it uses there.
+
+    A notebook has no source file, and the rest of a script, such as its number of steps, is not part of the block.
+    """
+    if isinstance(thing, str | bytes | int | float | None):
+        yield thing
+        return
+    if id(thing) in seen:
+        return
+    parts: list[object] = []
+    match thing:
+        case tuple() | list():
+            parts = list(thing)
+        case dict():
+            parts = [one for pair in thing.items() for one in pair]
+        case set() | frozenset():
+            parts = sorted(thing, key=repr)
+        case partial():
+            parts = [thing.func, thing.args, thing.keywords]
+        case staticmethod() | classmethod():
+            parts = [thing.__func__]
+        case property():
+            parts = [thing.fget]
+        case CodeType():
+            parts = [thing.co_code, thing.co_names, thing.co_consts]
+        case FunctionType() if thing.__module__ == module:
+            used = [thing.__globals__.get(name) for name in _names(thing.__code__)]
+            cells = [cell.cell_contents for cell in thing.__closure__ or ()]
+            parts = [thing.__code__, thing.__defaults__, thing.__kwdefaults__, *used, *cells]
+            parts.append(getattr(thing, "__wrapped__", None))
+        case type() if thing.__module__ == module:
+            skipped = ("__firstlineno__", "__module__", "__slotnames__")
+            parts = [*thing.__bases__, *(one for pair in vars(thing).items() if pair[0] not in skipped for one in pair)]
+        case _:
+            yield getattr(thing, "__name__", type(thing).__name__)
+    seen.add(id(thing))
+    for one in parts:
+        yield from _definition(one, module, seen)
+
+
+def _names(code: CodeType) -> Iterator[str]:
+    """Yield the global names and attributes that a function uses, also in its inner functions."""
+    yield from code.co_names
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _names(constant)

@@ -1,0 +1,103 @@
+"""Writes what an own source yields to one file in the cache, from which the run reads as from any other.
+
+So only the driver runs the source, once: it may be slow, random, or need packages that participants do not have.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import itertools
+import json
+import os
+import tempfile
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import IO
+
+import numpy as np
+
+from orchestrator.data.config import DataConfig
+from orchestrator.data.tokens.tokenised import cache_folder
+from sharding.parts import PartError, load_part
+
+PREFIX = "part:"
+"""Of a `data.source` that names an own source."""
+HEADER = (20240801, 7)
+"""Magic number and version of llm.c's files of 32-bit token ids. The number of ids follows, in 256 integers in all."""
+
+
+def written_source(data: DataConfig) -> Path:
+    """Return the file of the source that `data` names. The same content keeps its file. Raises PartError, OSError."""
+    name = data.source.removeprefix(PREFIX)
+    documents, folder = _documents(name), cache_folder(data).expanduser() / "sources"
+    if not (first := list(itertools.islice(documents, 1))):
+        raise PartError(f"The source {name!r} has yielded nothing.")
+    has_ids = _row(first[0], data.field) is None
+    folder.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=folder) as unfinished, open(Path(unfinished, "source"), "w+b") as file:
+        all_documents = itertools.chain(first, documents)
+        _write_ids(name, all_documents, file) if has_ids else _write_rows(name, all_documents, file, data.field)
+        file.seek(0)
+        path = folder / f"{name}-{hashlib.file_digest(file, 'sha256').hexdigest()[:16]}.{'bin' if has_ids else 'jsonl'}"
+        if not path.exists() or path.stat().st_size != file.tell():  # a new file would be tokenised again
+            os.fsync(file.fileno())
+            os.replace(file.name, path)
+    return path
+
+
+def _documents(name: str) -> Iterator[object]:
+    make = load_part("source", name)
+    try:
+        made = make()
+        is_one = isinstance(made, str | bytes) or (getattr(made, "ndim", 0) == 1 and _are_ids(made))
+        yield from [made] if is_one else made
+    except Exception as error:
+        raise PartError(f"The source {name!r} has failed: {type(error).__name__}: {error}") from error
+
+
+def _row(document: object, field: str) -> Mapping[str, object] | None:
+    """Return a text or a conversation as a row of JSON; None for anything else."""
+    match document:
+        case str():
+            return {field: document}
+        case bytes():
+            return {field: document.decode(errors="replace")}
+        case Mapping():
+            return dict(document)
+        case [Mapping(), *_]:
+            return {"messages": document}
+    return None
+
+
+def _write_rows(name: str, documents: Iterable[object], file: IO[bytes], field: str) -> None:
+    for number, document in enumerate(documents, start=1):
+        if (row := _row(document, field)) is None:
+            raise _unusable(name, number, document, "a text or a conversation, as the first one")
+        file.write(json.dumps(row, default=str).encode() + b"\n")
+
+
+def _write_ids(name: str, documents: Iterable[object], file: IO[bytes]) -> None:
+    header = np.zeros(256, "<i4")
+    file.write(header.tobytes())
+    for number, document in enumerate(documents, start=1):
+        if not _are_ids(document):
+            raise _unusable(name, number, document, "a sequence of token ids, or a text like all others")
+        file.write(np.asarray(document).astype("<u4").tobytes())
+    count = (file.tell() - header.nbytes) // 4
+    if count >= 2**31:
+        raise PartError(f"The source {name!r} has {count:,} token ids, too many for one file. Write several yourself.")
+    header[:3] = *HEADER, count
+    file.seek(0)
+    file.write(header.tobytes())
+
+
+def _are_ids(document: object) -> bool:
+    try:
+        ids = np.asarray(document)
+    except (ValueError, TypeError, RuntimeError):
+        return False
+    return ids.ndim == 1 and (not ids.size or (ids.dtype.kind in "iu" and ids.min() >= 0 and ids.max() < 2**31))
+
+
+def _unusable(name: str, number: int, document: object, wanted: str) -> PartError:
+    return PartError(f"Document {number:,} of the source {name!r} is {repr(document)[:60]}, but must be {wanted}.")

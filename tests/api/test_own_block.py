@@ -1,0 +1,172 @@
+"""An own block is measured, begins with the same values everywhere, and trains in a mesh as in one process."""
+
+from __future__ import annotations
+
+import dataclasses
+import runpy
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+
+from actors.shards.group import BuiltStage
+from checkpoint.format.slices import TensorSlice
+from orchestrator.config.loading import load
+from orchestrator.config.run_config import ConfigError
+from orchestrator.run.reference import run_reference
+from orchestrator.simulation.runtime import numpy_shards
+from orchestrator.simulation.runtime.numpy_model import CountingTokens, Reference, base_spec
+from orchestrator.simulation.runtime.world import RuntimeWorld
+from sharding.config import ModelConfig, OptimizerConfig
+from sharding.model.kv_cache import KVCache
+from sharding.model.stage import build_stage, whole_model
+from sharding.optimizers.builder import build_optimizer, uses_muon
+from sharding.parts import PartError
+from sharding.plan.flops import forward_flops
+from sharding.plan.partition import partition, whole_stage
+from sharding.plan.presets import parameter_count
+from tessera.block_costs import measured
+from tessera.nn import LlamaBlock
+from tests.integration.helpers import committed
+from tests.sharding.support.engines import build_engine, one_rank  # noqa: F401 (a fixture)
+
+LLAMA = ModelConfig(vocab_size=11, hidden_size=8, num_layers=2, num_heads=2, num_kv_heads=1, intermediate_size=12)
+EXAMPLE = Path(__file__).parents[2] / "examples" / "own_block.py"
+
+
+class Odd(nn.Module):
+    """Has each kind of parameter that Llama's block lacks."""
+
+    def __init__(self, model: ModelConfig) -> None:
+        super().__init__()
+        width = model.hidden_size
+        self.first, self.tied = nn.Linear(width, width), nn.Linear(width, width, bias=False)
+        self.tied.weight = self.first.weight
+        self.stack = nn.Parameter(torch.empty(3, width, width))
+        self.gate, self.gain = nn.Parameter(torch.tensor(0.25)), nn.Parameter(torch.ones(1, width))
+        self.unused = nn.Parameter(torch.ones(2, width))
+        self.register_buffer("offset", torch.randn(width))
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return x + self.gate * self.gain * self.tied(self.first(x.cumsum(1) + self.offset).tanh()) @ self.stack[1]
+
+
+@pytest.fixture
+def own(register):
+    """Returns the measured model with a block; by default the example's."""
+
+    def model(block=None, base: ModelConfig = LLAMA, tokens: int = 16, **options) -> ModelConfig:
+        register("block", "own", block or runpy.run_path(str(EXAMPLE))["MixtureOfExperts"])
+        return measured(dataclasses.replace(base, block="own", block_options=options), tokens)
+
+    return model
+
+
+def test_llamas_block_as_an_own_one_has_the_costs_of_the_formulas_and_the_same_values(own) -> None:
+    model = own(LlamaBlock)
+    assert parameter_count(model) == parameter_count(LLAMA)
+    assert forward_flops(model, whole_stage(model), 16) == forward_flops(LLAMA, whole_stage(LLAMA), 16)
+    assert model.block_activations == pytest.approx(4 * (12 * 8 + 4 * 12), rel=0.3)
+    torch.testing.assert_close(whole_model(model, 3).state_dict(), whole_model(LLAMA, 3).state_dict(), rtol=0, atol=0)
+
+
+def test_experts_count_in_full_as_parameters_and_as_far_as_they_are_chosen_as_flops(own) -> None:
+    """At a size of which one block would take 22 GB."""
+    large = dataclasses.replace(LLAMA, hidden_size=4096, num_heads=32, intermediate_size=14336)
+    dense, sparse = own(LlamaBlock, large), own(None, large, experts=32, top_k=2)
+    expert, router = 3 * 4096 * 14336, 32 * 4096
+    assert sum(sparse.block_sizes) - sum(dense.block_sizes) == 31 * expert + router
+    assert sparse.block_flops - dense.block_flops == 2 * (expert + router)
+
+
+def test_initial_values_are_the_constructors_and_depend_on_seed_and_layer_but_not_on_the_layout(own) -> None:
+    model = own(Odd)
+    whole, other = whole_model(model, 1).state_dict(), whole_model(model, 2).state_dict()
+    for stage in partition(model, 2):
+        assert all(torch.equal(one, whole[name]) for name, one in build_stage(model, stage, 1).state_dict().items())
+    for name in ("first.weight", "stack"):
+        assert not torch.equal(whole[f"layers.0.{name}"], whole[f"layers.1.{name}"])
+        assert not torch.equal(whole[f"layers.0.{name}"], other[f"layers.0.{name}"])
+    assert whole["layers.0.gate"] == 0.25 and whole["layers.0.stack"].std() == pytest.approx(8**-0.5, rel=0.2)
+    assert torch.equal(whole["layers.0.offset"], other["layers.0.offset"]), "no checkpoint has the buffers"
+
+
+def test_muon_takes_matrices_and_only_they_and_stacks_of_them_decay(own) -> None:
+    muon, parameters = OptimizerConfig("muon"), dict(whole_model(own(Odd), 0).named_parameters())
+    groups = build_optimizer(parameters.items(), muon).param_groups
+    decays = {id(one) for group in groups if group["weight_decay"] for one in group["params"]}
+    block = {name: one for name, one in parameters.items() if name.startswith("layers.0.")}
+    assert {name[9:] for name, one in block.items() if uses_muon(muon, name, one.shape)} == {"first.weight", "unused"}
+    assert {name[9:] for name, one in block.items() if id(one) in decays} == {"first.weight", "unused", "stack"}
+
+
+@torch.no_grad()
+def test_generation_gives_the_logits_of_the_whole_text(own) -> None:
+    whole, ids, cache = whole_model(own(), 0), torch.tensor([[1, 5, 2, 7, 3]]), KVCache()
+    torch.testing.assert_close(torch.cat([whole(part, cache) for part in ids.split([3, 1, 1], 1)], 1), whole(ids))
+
+
+@pytest.mark.parametrize(
+    ("block", "sentence"),
+    [
+        (lambda model: nn.Sequential(nn.Linear(8, 8), nn.Dropout(0.1)), "draws random numbers"),
+        (lambda model: nn.BatchNorm1d(16), "changes a buffer"),
+        (lambda model: nn.Linear(8, 9), r"shape \[1, 16, 8\], but returns \[1, 16, 9\]"),
+        (lambda model: nn.GRU(8, 8, batch_first=True), "but returns a tuple"),
+        (lambda model: nn.Bilinear(8, 8, 8), "fails on an input of"),
+        (lambda model: nn.Linear(8, 8).requires_grad_(False), "make frozen ones buffers"),
+        (lambda: None, "cannot be built: TypeError"),
+    ],
+)
+def test_a_block_that_cannot_be_trained_is_refused(own, block, sentence: str) -> None:
+    with pytest.raises(PartError, match=sentence):
+        own(block)
+
+
+@pytest.mark.parametrize(
+    ("setting", "sentence"),
+    [
+        ("local.tensor_parallel=2", "cannot be split over ranks"),
+        ("local.zero_stage=3", "Set it to 2"),
+        ("model.lora_rank=2", "LoRA|lora_rank"),
+    ],
+)
+def test_what_only_llamas_block_can_do_is_refused(setting: str, sentence: str) -> None:
+    with pytest.raises(ConfigError, match=sentence):
+        load(None, ["model.block=own", setting])
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("one_rank")
+@pytest.mark.parametrize(
+    ("block", "options", "optimizer"), [(None, {"experts": 12, "top_k": 1}, "adamw"), (Odd, {}, "muon")]
+)
+def test_a_mesh_equals_the_reference_through_a_kill(own, monkeypatch, block, options, optimizer) -> None:
+    """A microbatch has 6 tokens, so most experts get none. The restarted replica fetches its state."""
+    spec = base_spec(2, 2, steps=5, num_microbatches=4)
+    model = own(block, tokens=3, **options)
+    spec = dataclasses.replace(spec, model=model, optimizer=OptimizerConfig(optimizer, eps=1e-4, warmup_steps=1))
+    steps = []
+    run_reference(model, spec.optimizer, spec.train, CountingTokens(spec), steps.append, threads=1, stages=2)
+    losses, norms, held_out = zip(*((one.loss, one.grad_norm, one.validation_loss) for one in steps), strict=True)
+
+    def engine(spec, _):
+        return build_engine(spec.optimizer, model=model, stage=spec.stage, seed=spec.train.seed, total_steps=5)
+
+    def built(hash_, count, length, state):
+        return BuiltStage(hash_, count, length, tuple(map(TensorSlice.of, state)))
+
+    monkeypatch.setattr(numpy_shards, "NumpyEngine", engine)
+    monkeypatch.setattr(numpy_shards, "BuiltStage", built)
+    monkeypatch.setattr("orchestrator.simulation.runtime.invariants.RunInvariants.holds", lambda *_: None)
+    with RuntimeWorld(5, [2, 2], spec, training=Reference(losses, [], norms, held_out)) as world:
+        committed(world, 2)
+        victim = world.named("s1r0")
+        world.until(lambda: bool(victim.shards.engine.counted), 60, "a counted microbatch")
+        world.crash(victim)
+        committed(world, 3)
+        world.restart(victim)
+        world.until(lambda: world.liveness.finished, 300, "the end of the run")
+        assert victim.shards.engine.parameter_hash() == world.named("s1r1").shards.engine.parameter_hash()
+        assert [world.invariants.steps[step].loss for step in range(5)] == pytest.approx(losses[:5], rel=1e-5)
