@@ -120,7 +120,8 @@ def _plan(caller: Caller, participants: str, tokens: float, **settings: Any) -> 
     from orchestrator.planning.command import make_plan, plan_json
     from orchestrator.telemetry.format.files import plain
 
-    return plain(plan_json(make_plan(with_block(_config(caller, **settings)), participants, tokens)))
+    config = with_block(_config(caller, **settings))
+    return plain(plan_json(make_plan(config, participants, tokens, settings["arguments"])))
 
 
 def _export(caller: Caller, place: str, commit: int | None, base: str, folder: str, **options: Any) -> object:

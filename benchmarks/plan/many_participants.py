@@ -11,6 +11,7 @@ from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.steps.connections import HomeConnection
 
 SETTINGS = ["model.preset=8b", "train.num_microbatches=1024", "train.microbatch_size=1", "train.seq_len=2048"]
+SETTINGS += ["local.activation_checkpointing=true", "local.dtype=bf16"]
 
 
 def search_seconds(participants: int) -> float:
@@ -22,6 +23,7 @@ def search_seconds(participants: int) -> float:
             flops=chance.uniform(10e12, 80e12),
             memory=chance.choice([8e9, 12e9, 16e9, 24e9]),
             connection=HomeConnection.of_mbps(chance.uniform(20, 300), 500, chance.uniform(5, 50)),
+            on_gpu=True,
         )
         for number in range(participants)
     ]

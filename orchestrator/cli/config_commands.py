@@ -35,7 +35,12 @@ def run_config_command(options: argparse.Namespace, command_line: str, console: 
         from orchestrator.planning.command import show_plan
 
         return show_plan(
-            with_block(config), options.participants, options.tokens, as_json=options.json, console=console
+            with_block(config),
+            options.participants,
+            options.tokens,
+            as_json=options.json,
+            console=console,
+            arguments=options.set,
         )
     config = prepared(config)
     if options.command == "doctor":

@@ -5,11 +5,13 @@ from __future__ import annotations
 import dataclasses
 import math
 import sys
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
 from rich.console import Console
 
+from orchestrator.config.given import from_argument
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.planning.figures import participant_figures
 from orchestrator.planning.layouts.forecasts import PlannedLayout
@@ -17,14 +19,22 @@ from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.limits import speed_limit
 from orchestrator.planning.machines.participants_file import read_participants
 from orchestrator.planning.machines.this_machine import measured_flops
-from orchestrator.planning.plan_text import reason, render_plan, settings
+from orchestrator.planning.plan_text import notes, reason, render_plan, settings
 from orchestrator.planning.run_plan import RunPlan, plan_run
 from orchestrator.telemetry.format.files import dump, plain
 
 
-def show_plan(config: RunConfig, participants: str, tokens: float, *, as_json: bool, console: Console) -> int:
+def show_plan(
+    config: RunConfig,
+    participants: str,
+    tokens: float,
+    *,
+    as_json: bool,
+    console: Console,
+    arguments: Sequence[str] = (),
+) -> int:
     """Print the result of `make_plan`, as text or as JSON, and return the exit code. Raises ConfigError."""
-    plan = make_plan(config, participants, tokens)
+    plan = make_plan(config, participants, tokens, arguments)
     if as_json:
         sys.stdout.write(dump(plain(plan_json(plan))))
     else:
@@ -32,18 +42,20 @@ def show_plan(config: RunConfig, participants: str, tokens: float, *, as_json: b
     return 0
 
 
-def make_plan(config: RunConfig, participants: str, tokens: float) -> RunPlan:
+def make_plan(config: RunConfig, participants: str, tokens: float, arguments: Sequence[str] = ()) -> RunPlan:
     """Return the plan of a run. Raises ConfigError.
 
     participants: path of a participants file; empty for the participants that the config starts.
     tokens: that the run should train; 0 for those of the config.
+    arguments: `key=value` of the command line. The plan keeps the averaging and the codec's ratio that they give.
     """
     if not 0 <= tokens < math.inf:
         raise ConfigError(f"--tokens {tokens:g} must be a number above 0, such as 1e9.")
     costs = StageCosts(config)
     speed = partial(costs.mean_flops_per_s, config.layout.stages)
     listed = read_participants(participants, speed) if participants else None
-    return plan_run(config, listed, tokens, partial(measured_flops, costs.model, config.train.seq_len))
+    kept = {key for argument in arguments for key in from_argument(argument)}
+    return plan_run(config, listed, tokens, partial(measured_flops, costs.model, config.train.seq_len), kept)
 
 
 def plan_json(plan: RunPlan) -> dict[str, Any]:
@@ -51,7 +63,8 @@ def plan_json(plan: RunPlan) -> dict[str, Any]:
     return {
         "best": _layout(plan.best, plan),
         "reason": reason(plan),
-        "settings": settings(plan.best),
+        "settings": settings(plan.best, plan.traffic_settings),
+        "notes": notes(plan),
         "configured": _layout(plan.configured, plan) if plan.configured is not None else None,
         "layouts": [_layout(one, plan) for one in plan.layouts],
         "changes": [dataclasses.asdict(one) for one in plan.changes],
@@ -61,17 +74,22 @@ def plan_json(plan: RunPlan) -> dict[str, Any]:
 
 def _layout(planned: PlannedLayout, plan: RunPlan) -> dict[str, Any]:
     layout, forecast = planned.layout, planned.forecast
+    config = plan.config_of(planned)
     return {
         "stages": layout.stages,
-        "replicas": len(layout.groups[0]),
+        "replicas": layout.replicas,
+        "replicas_per_stage": [len(group) for group in layout.groups],
         "layers_per_stage": layout.layers,
         "num_microbatches": layout.num_microbatches,
         "microbatch_size": layout.microbatch_size,
+        "averaging_interval": config.averaging.interval,
+        "averaging_bits": config.averaging.bits,
+        "codec_ratio": config.codec.ratio if config.codec.name == "transform" else None,
         "step_s": forecast.seconds,
         "pipeline_s": forecast.pipeline.seconds,
         "averaging_s": forecast.averaging_s,
         "agreement_s": forecast.agreement_s,
         "tokens_per_s": planned.tokens_per_s,
-        "days": plan.tokens / planned.tokens_per_s / 86_400,
+        "days": plan.seconds(planned) / 86_400,
         "limit": dataclasses.asdict(speed_limit(planned)),
     }

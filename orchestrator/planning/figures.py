@@ -40,9 +40,11 @@ def participant_figures(planned: PlannedLayout, plan: RunPlan) -> list[Participa
     """Return the figures of all participants that train, ordered by stage."""
     step, pipeline, seconds = planned.step, planned.forecast.pipeline, planned.forecast.seconds
     stages, found = stages_of(planned.layout.layers), []
+    work = planned.layout.applied_to(plan.config.train), planned.layout.replicas
     for number, (replica, member) in enumerate(zip(step.replicas, planned.members, strict=True)):
-        averaged = step.averaged_bytes(replica.stage)
+        averaged = step.averaged_bytes(replica.stage, number)
         sent, received = pipeline.sent[number] + averaged, pipeline.received[number] + averaged
+        memory = plan.costs.memory(stages[replica.stage], *work, on_gpu=plan.participants[member].on_gpu)
         found.append(
             ParticipantFigures(
                 name=plan.participants[member].name,
@@ -53,7 +55,7 @@ def participant_figures(planned: PlannedLayout, plan: RunPlan) -> list[Participa
                 downlink=received / replica.connection.down / seconds,
                 gb_up_per_day=sent * OVERHEAD / 1e9 * DAY_S / seconds,
                 gb_down_per_day=received * OVERHEAD / 1e9 * DAY_S / seconds,
-                memory_gib=plan.costs.of(stages[replica.stage]).memory / 2**30,
+                memory_gib=memory / 2**30,
             )
         )
     return found

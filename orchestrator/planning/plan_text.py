@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
@@ -12,6 +14,7 @@ from orchestrator.planning.layouts.forecasts import PlannedLayout
 from orchestrator.planning.limits import LimitKind, speed_limit
 from orchestrator.planning.run_plan import RunPlan
 from orchestrator.planning.steps.pipeline_simulation import PipelineTimes
+from orchestrator.planning.traffic_settings import loss_costs
 from orchestrator.telemetry.format.text import count, duration, share, shorten, size
 from orchestrator.telemetry.terminal.mesh_map import STAGE_COLOURS
 from sharding.plan.presets import parameter_count
@@ -35,7 +38,8 @@ def render_plan(plan: RunPlan) -> RenderableType:
         Text(),
         Text(limits(plan)),
         Text(reason(plan), "bold"),
-        Text(settings(best), "cyan"),
+        Text(settings(best, plan.traffic_settings), "cyan"),
+        *map(Text, notes(plan)),
         Text(),
         _changes(plan),
         Text(),
@@ -64,11 +68,11 @@ def _layouts(plan: RunPlan) -> Table:
         table.add_row(
             label,
             str(layout.stages),
-            str(len(layout.groups[0])),
+            _replicas(planned),
             f"{layout.num_microbatches} × {layout.microbatch_size}",
             duration(planned.forecast.seconds),
             count(planned.tokens_per_s),
-            duration(plan.tokens / planned.tokens_per_s),
+            duration(plan.seconds(planned)),
             style=style,
         )
     return table
@@ -103,8 +107,8 @@ def describe_limit(planned: PlannedLayout, plan: RunPlan) -> str:
 def reason(plan: RunPlan) -> str:
     """Return why the best layout is the best: how it compares to fewer and to more stages."""
     best = plan.best
-    stages, replicas = best.layout.stages, len(best.layout.groups[0])
-    text = f"{_number(stages, 'stage')} with {_number(replicas, 'participant')} each {'is' if stages == 1 else 'are'} "
+    stages, each = best.layout.stages, "participant" if len(best.members) == best.layout.stages else "participants"
+    text = f"{_number(stages, 'stage')} with {_replicas(best)} {each} each {'is' if stages == 1 else 'are'} "
     others = [one for one in plan.layouts if one.layout.stages != stages]
     text += "the best." if any(one.forecast.seconds < best.forecast.seconds for one in others) else "the fastest."
     fewer = next((one for one in others if one.layout.stages < stages), None)
@@ -120,19 +124,40 @@ def reason(plan: RunPlan) -> str:
     return text
 
 
+def notes(plan: RunPlan) -> list[str]:
+    """Return what the best layout costs in loss and safety, and what its settings do not say."""
+    layout = plan.best.layout
+    found = loss_costs(plan.chosen, layout.stages, max(map(len, layout.groups)))
+    if more := len(plan.best.members) - layout.stages * layout.replicas:
+        verb = "joins" if more == 1 else "join"
+        found.append(
+            f"{_number(more, 'more participant')} {verb} by ticket; the run puts each where it is needed most."
+        )
+    if layout.replicas == 1:
+        found.append("A stage with one replica has no copy: when that machine goes off, the run pauses.")
+    return found
+
+
+def _replicas(planned: PlannedLayout) -> str:
+    fewest, most = planned.layout.replicas, max(map(len, planned.layout.groups))
+    return str(most) if fewest == most else f"{fewest} to {most}"
+
+
 def _number(count: int, noun: str) -> str:
     return f"{count:,} {noun}{'s' * (count != 1)}"
 
 
-def settings(planned: PlannedLayout) -> str:
-    """Return the settings that give a run this layout."""
+def settings(planned: PlannedLayout, others: Mapping[str, str] | None = None) -> str:
+    """Return the settings that give a run this layout, and then the others."""
     layout = planned.layout
     given = {
         "layout.stages": layout.stages,
-        "layout.replicas": len(layout.groups[0]),
+        "layout.replicas": layout.replicas,
         "layout.layers_per_stage": f"[{','.join(map(str, layout.layers))}]",
         "train.num_microbatches": layout.num_microbatches,
         "train.microbatch_size": layout.microbatch_size,
+        **({"train.max_in_flight": layout.max_in_flight} if layout.max_in_flight else {}),
+        **(others or {}),
     }
     return " ".join(f"{key}={value}" for key, value in given.items())
 

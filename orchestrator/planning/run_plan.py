@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass, field
 
 from actors.interface.overrides import settings_of
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, PlannedLayout, RunLayout
 from orchestrator.planning.layouts.placement import PlacementSearch
+from orchestrator.planning.layouts.round_lengths import extra_rounds
 from orchestrator.planning.layouts.search import find_layouts
 from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.steps.connections import HomeConnection
+from orchestrator.planning.traffic_settings import RATIO_EXCESS, changed_traffic_settings, with_traffic_settings
 from sharding.codecs.formats import Direction, message_format
-from sharding.config import CodecConfig
+from sharding.config import AveragingConfig, CodecConfig
 from sharding.plan.partition import partition
 
 LARGER_STEPS = 4
@@ -56,7 +58,7 @@ def configured_run(
 
 @dataclass(frozen=True)
 class SettingChange:
-    """Another codec or a larger step, and what it does. It matters to the training, so the user decides."""
+    """Another codec or average, or a larger step, and what it does. It matters to the training, so the user decides."""
 
     settings: str
     effect: str
@@ -72,6 +74,11 @@ def setting_changes(
     before = _seconds(config, participants, layout)
     found = []
     transforms = [("codec.name=transform", CodecConfig("transform"), "the model learns less from a token")]
+    if config.codec.name == "transform":
+        transforms = [
+            (f"codec.ratio={ratio:g}", CodecConfig("transform", ratio=ratio), f"costs {100 * excess:.1f} % of loss")
+            for ratio, excess in RATIO_EXCESS.items()
+        ]
     if config.model.is_pretrained:
         transforms = [
             ("codec.name=transform codec.ratio=4", CodecConfig("transform", ratio=4), "nearly the same loss"),
@@ -84,6 +91,14 @@ def setting_changes(
     ):
         if layout.stages > 1 and not _is_used(codec, config):
             after = _seconds(dataclasses.replace(config, codec=codec), participants, layout)
+            found.append(SettingChange(settings, effect, before / after))
+    if config.averaging.has_local_steps and max(map(len, layout.groups)) > 1:
+        half = max(1, config.averaging.interval // 2)
+        for settings, averaging, effect in (
+            (f"averaging.interval={half}", dataclasses.replace(config.averaging, interval=half), "less loss"),
+            ("averaging.interval=1 averaging.bits=32", AveragingConfig(), "averages are exact"),
+        ):
+            after = _seconds(dataclasses.replace(config, averaging=averaging), participants, layout)
             found.append(SettingChange(settings, effect, before / after))
     number = LARGER_STEPS * layout.num_microbatches
     train = dataclasses.replace(config.train, num_microbatches=LARGER_STEPS * config.train.num_microbatches)
@@ -119,6 +134,25 @@ class RunPlan:
     """What other settings would do to the speed of the best layout."""
     tokens: float
     """Tokens that the run trains."""
+    config: RunConfig = field(default_factory=RunConfig)
+    """As it was given."""
+    chosen: RunConfig = field(default_factory=RunConfig)
+    """With the averaging and the codec of `layouts`."""
+
+    @property
+    def traffic_settings(self) -> dict[str, str]:
+        """The settings that `layouts` need besides their own, by key."""
+        return changed_traffic_settings(self.config, self.chosen)
+
+    def config_of(self, planned: PlannedLayout) -> RunConfig:
+        """Return the config whose averaging and codec a layout has."""
+        return self.config if planned is self.configured else self.chosen
+
+    def seconds(self, planned: PlannedLayout) -> float:
+        """Return how long the whole run takes with a layout, with the short rounds at its start."""
+        config, steps = self.config_of(planned), self.tokens / planned.tokens
+        averaging_s = planned.forecast.averaging_s * planned.step.round_steps
+        return steps * planned.forecast.seconds + extra_rounds(config, steps) * averaging_s
 
     @property
     def best(self) -> PlannedLayout:
@@ -131,6 +165,7 @@ def plan_run(
     participants: Sequence[PlannedParticipant] | None,
     tokens: float,
     measured_flops: Callable[[int], float],
+    kept: Collection[str] = (),
 ) -> RunPlan:
     """Return the plan of a run. Raises ConfigError if no layout fits the participants.
 
@@ -139,25 +174,27 @@ def plan_run(
         participants: None for those that the config starts.
         tokens: that the run should train; 0 for those of the config.
         measured_flops: see `configured_run`.
+        kept: keys of settings that the plan does not choose.
     """
     layout: RunLayout | None
     if participants is None:
         participants, layout = configured_run(config, measured_flops)
     else:
         layout = _configured_layout(config, participants)
-    forecasts = LayoutForecasts(config, participants)
-    layouts = find_layouts(config, participants)
+    total = tokens or run_tokens(config)
+    traffic = with_traffic_settings(config, participants, total / step_tokens(config), kept)
+    forecasts, as_given = LayoutForecasts(traffic, participants), LayoutForecasts(config, participants)
+    layouts = find_layouts(traffic, participants)
     if not layouts:
         raise ConfigError(_why_nothing_fits(config, len(participants)))
-    configured = forecasts.forecast(layout) if layout is not None else None
-    if configured is not None and configured.forecast.seconds <= layouts[0].forecast.seconds:
+    configured = as_given.forecast(layout) if layout is not None and as_given.fits_memory(layout) else None
+    if configured is not None and traffic == config and configured.forecast.seconds <= layouts[0].forecast.seconds:
         layouts = [configured, *(one for one in layouts if one.layout.stages != configured.layout.stages)]
     longest = (1 + TOLERANCE) * layouts[0].forecast.seconds
     chosen = min((one for one in layouts if one.forecast.seconds <= longest), key=lambda one: one.layout.stages)
     best, others = forecasts.forecast(chosen.layout, record=True), [one for one in layouts if one is not chosen]
-    changes = setting_changes(config, participants, best.layout)
-    total = tokens or run_tokens(config)
-    return RunPlan(forecasts.costs, participants, configured, [best, *others], changes, total)
+    changes = setting_changes(traffic, participants, best.layout)
+    return RunPlan(forecasts.costs, participants, configured, [best, *others], changes, total, config, traffic)
 
 
 def _why_nothing_fits(config: RunConfig, participants: int) -> str:
@@ -175,8 +212,12 @@ def _why_nothing_fits(config: RunConfig, participants: int) -> str:
 
 def run_tokens(config: RunConfig) -> float:
     """Return the number of tokens that a run trains, and those with which it calibrates its codec."""
-    train = config.train
-    return float(config.total_steps * train.num_microbatches * train.microbatch_size * train.seq_len)
+    return float(config.total_steps * step_tokens(config))
+
+
+def step_tokens(config: RunConfig) -> int:
+    """Return the number of tokens of a step."""
+    return config.train.num_microbatches * config.train.microbatch_size * config.train.seq_len
 
 
 def _configured_layout(config: RunConfig, participants: Sequence[PlannedParticipant]) -> RunLayout | None:

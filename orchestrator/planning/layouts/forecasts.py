@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
@@ -15,8 +16,9 @@ from orchestrator.planning.layouts.placement import Floats, Groups, StageCost, s
 from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.steps.pipeline_simulation import BoundaryBytes, StageReplica
-from orchestrator.planning.steps.planned_step import PlannedStep, StepForecast, agreement_s, allreduce_share
+from orchestrator.planning.steps.planned_step import PlannedStep, StepForecast, agreement_s, allreduce_s
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
+from sharding.train_config import TrainConfig
 
 HANDLING_S = 0.004
 """A message is handled by two processes on its way from shard to shard, in addition to the network's delay."""
@@ -34,6 +36,8 @@ def estimate_seconds(
     tokens: int,
     numbers: Sequence[int],
     in_flight: int,
+    round_steps: float = 1.0,
+    rounding_s: Sequence[float] = (),
 ) -> Floats:
     """Return about how long a step takes for each number of microbatches, by a formula instead of a simulation.
 
@@ -42,35 +46,41 @@ def estimate_seconds(
 
     Args:
         participants: by number.
-        groups: participants of each stage, equally many.
+        groups: participants of each stage.
         costs: of each stage.
         gradients: bytes that the replicas of each stage average.
         tokens: of the step.
         numbers: of microbatches.
         in_flight: microbatches that a replica of the first stage keeps in the pipeline.
+        round_steps: steps that share one average.
+        rounding_s: least time of each stage's average.
     """
+    sizes = np.array([len(group) for group in groups])
+    firsts, members = sizes.cumsum() - sizes, [participants[number] for group in groups for number in group]
 
     def of_replicas(value: Callable[[PlannedParticipant], float]) -> Floats:
-        return np.array([[value(participants[number]) for number in group] for group in groups])
+        return np.array([value(one) for one in members])
 
     def of_stages(value: Callable[[StageCost], float]) -> Floats:
-        return np.array([[value(cost)] for cost in costs])
+        return np.repeat([value(cost) for cost in costs], sizes)
 
     speeds, delays = of_replicas(lambda one: one.flops), of_replicas(lambda one: one.connection.delay_s)
     up, down = of_replicas(lambda one: one.connection.up), of_replicas(lambda one: one.connection.down)
     sent, received = of_stages(lambda cost: cost.sent), of_stages(lambda cost: cost.received)
-    count = np.array(numbers)[:, None, None]  # all shapes are [numbers, stages, replicas]
+    count = np.array(numbers)[:, None]  # all shapes are [numbers, replicas of all stages]
     size = tokens / count
     compute_s = size * of_stages(lambda cost: cost.flops) / speeds + of_stages(lambda cost: cost.microbatch_s)
     link_s = size * np.maximum(sent / up, received / down)
-    served = np.ceil(count * speeds / speeds.sum(1, keepdims=True) - 1e-6)
-    busiest = (served * np.maximum(compute_s, link_s)).max((1, 2))
-    way = (compute_s + link_s).mean(2).sum(1) + 2 * delays.mean(1).sum()
-    waits = served[:, 0].max(1) / in_flight * way
-    moved = allreduce_share(speeds.shape[1]) * np.array(gradients)[:, None]
-    averaging = float((moved / np.minimum(up, down)).max())
-    seconds: Floats = np.maximum(busiest, waits) + way * (1 - 1 / len(groups)) + averaging
-    return seconds + agreement_s(list(delays.flat))
+    served = np.ceil(count * speeds / np.repeat(np.add.reduceat(speeds, firsts), sizes) - 1e-6)
+    busiest = (served * np.maximum(compute_s, link_s)).max(1)
+    way = ((compute_s + link_s + 2 * delays) / np.repeat(sizes, sizes)).sum(1)
+    waits = served[:, : sizes[0]].max(1) / in_flight * way
+    averaging = max(
+        allreduce_s([participants[number].connection for number in group], nbytes, least)
+        for group, nbytes, least in zip(groups, gradients, rounding_s or [0.0] * len(groups), strict=True)
+    )
+    seconds: Floats = np.maximum(busiest, waits) + way * (1 - 1 / len(groups)) + averaging / round_steps
+    return seconds + agreement_s(delays.tolist(), round_steps)
 
 
 @dataclass(frozen=True)
@@ -83,11 +93,27 @@ class RunLayout:
     """Numbers of the participants of each stage; those in none are spare."""
     microbatch_size: int
     num_microbatches: int
+    max_in_flight: int = 0
+    """0: that of the config."""
+
+    def applied_to(self, train: TrainConfig) -> TrainConfig:
+        """Return the settings of a step with these microbatches."""
+        return dataclasses.replace(
+            train,
+            microbatch_size=self.microbatch_size,
+            num_microbatches=self.num_microbatches,
+            max_in_flight=self.max_in_flight or train.max_in_flight,
+        )
 
     @property
     def stages(self) -> int:
         """Number of stages."""
         return len(self.layers)
+
+    @property
+    def replicas(self) -> int:
+        """Participants of the stage that has fewest: `layout.replicas`. The others join."""
+        return min(map(len, self.groups))
 
 
 @dataclass(frozen=True)
@@ -141,9 +167,11 @@ class LayoutForecasts:
             layout.num_microbatches,
             boundaries,
             [costs.gradient_bytes(stage) for stage in stages_of(layout.layers)],
-            schedule_of(config.train),
+            schedule_of(layout.applied_to(config.train)),
             self._update_s(layout.layers, layout.groups),
             DECISION_BYTES + MEMBER_BYTES * len(replicas),
+            costs.round_steps,
+            [costs.rounding_s(stage) for stage in stages_of(layout.layers)],
         )
 
     def _update_s(self, layers: Sequence[int], groups: Groups) -> float:
@@ -156,6 +184,17 @@ class LayoutForecasts:
         per_token = max(boundary_bytes_per_token(self._config.codec, self.costs.model, way) for way in Direction)
         return microbatch_size * self._config.train.seq_len * per_token <= MAX_PAYLOAD
 
+    def fits_memory(self, layout: RunLayout) -> bool:
+        """Whether every participant has the memory that it would check at its start."""
+        train = layout.applied_to(self._config.train)
+        for stage, group in zip(stages_of(layout.layers), layout.groups, strict=True):
+            for on_gpu in (False, True):
+                sizes = (one.memory for number in group if (one := self.participants[number]).on_gpu == on_gpu)
+                least = min(sizes, default=math.inf)
+                if least < math.inf and least < self.costs.memory(stage, train, layout.replicas, on_gpu=on_gpu):
+                    return False
+        return True
+
     def estimate(self, layers: Sequence[int], groups: Groups, numbers: Sequence[int]) -> Floats:
         """Return about how long a step takes with each of these numbers of microbatches."""
         train, stages = self._config.train, stages_of(layers)
@@ -167,6 +206,8 @@ class LayoutForecasts:
             train.num_microbatches * train.microbatch_size * train.seq_len,
             numbers,
             schedule_of(train).in_flight(len(stages)),
+            self.costs.round_steps,
+            [self.costs.rounding_s(stage) for stage in stages],
         )
 
     def forecast(self, layout: RunLayout, *, record: bool = False) -> PlannedLayout:

@@ -6,6 +6,7 @@ allows. The speed of a stage is the sum over its participants, and the slowest s
 
 from __future__ import annotations
 
+import heapq
 import random
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -43,6 +44,8 @@ class StageCost:
     """Bytes of one token that it receives."""
     microbatch_s: float = 0.0
     """Seconds that each microbatch takes in addition, whatever its size."""
+    gpu_memory: float = 0.0
+    """In the place of `memory` for a participant with GPUs."""
 
 
 @dataclass(frozen=True)
@@ -66,7 +69,7 @@ class Placement:
 
 
 class PlacementSearch:
-    """Searches for placements with the same number of participants in each stage.
+    """Searches for placements with the same number of participants in each stage; `fill` adds the others.
 
     Args:
         participants: all that may take part. Those that are left over are spare.
@@ -80,9 +83,10 @@ class PlacementSearch:
         self._layers, self._cost = layers, cost
         self._flops = np.array([one.flops for one in participants])
         self._memory = np.array([one.memory for one in participants])
+        self._on_gpu = np.array([one.on_gpu for one in participants])
         self._up = np.array([one.connection.up for one in participants])
         self._down = np.array([one.connection.down for one in participants])
-        self._known: dict[tuple[int, bool, bool], Floats] = {}
+        self._known: dict[tuple[int, int, bool, bool], Floats] = {}
 
     def search(self, stages: int, replicas: int, *, trials: int = 0) -> Placement:
         """Return a good placement.
@@ -103,6 +107,19 @@ class PlacementSearch:
         assert best is not None
         return self._refine(best, trials)
 
+    def fill(self, placement: Placement) -> Placement:
+        """Return the placement in which each spare participant, the fastest first, has joined the slowest stage."""
+        rates = np.array([self._rates(stage) for stage in stages_of(placement.layers)])
+        groups = [list(group) for group in placement.groups]
+        spare = set(range(rates.shape[1])).difference(*groups)
+        slowest = sorted((rate, stage) for stage, rate in enumerate(placement.rates))
+        for number in np.argsort(-rates.max(0), kind="stable").tolist():
+            rate, stage = slowest[0]
+            if number in spare and rates[stage, number] > 0:
+                groups[stage].append(number)
+                heapq.heapreplace(slowest, (rate + rates[stage, number], stage))
+        return self.cut(tuple(map(tuple, groups)))
+
     def cut(self, groups: Groups) -> Placement:
         """Return the placement with the best numbers of layers for stages with these participants."""
         rows = [list(group) for group in groups]
@@ -118,14 +135,14 @@ class PlacementSearch:
 
     def _rates(self, stage: StageSpec) -> Floats:
         """Return the tokens/s of every participant in a stage."""
-        key = (len(stage.layers), stage.embedding, stage.head)
+        key = (stage.stages, len(stage.layers), stage.embedding, stage.head)
         if key not in self._known:
             cost = self._cost(stage)
             rates = self._flops / cost.flops
             for rate, nbytes in ((self._up, cost.sent), (self._down, cost.received)):
                 if nbytes:
                     rates = np.minimum(rates, rate / nbytes)
-            fits = (self._memory >= cost.memory) & np.isfinite(cost.memory)
+            fits = (self._memory >= np.where(self._on_gpu, cost.gpu_memory, cost.memory)) & np.isfinite(cost.memory)
             self._known[key] = np.where(fits, rates, TOO_LARGE)
         return self._known[key]
 

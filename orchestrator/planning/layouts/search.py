@@ -6,10 +6,12 @@ them, and the best ones are simulated. The tokens of a step stay the same, as th
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+import math
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
 
 from actors.steps.consensus.room import RunShape
+from actors.steps.pipeline.schedules import schedule_of
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, PlannedLayout, RunLayout
 from orchestrator.planning.layouts.placement import Placement, PlacementSearch
@@ -22,6 +24,8 @@ MAX_SIMULATED = 8
 """Layouts that are simulated."""
 MAX_SIMULATED_PASSES = 50_000
 """Passes of microbatches through stages, in all simulations together: some seconds."""
+WORTH_MEMORY = 0.05
+"""More microbatches in flight must make a step this much faster."""
 REFINEMENTS = 2000
 """Placements that are tried for each number of stages and replicas, times participants."""
 
@@ -40,7 +44,7 @@ def find_layouts(config: RunConfig, participants: Sequence[PlannedParticipant]) 
     """
     forecasts = LayoutForecasts(config, participants)
     best: dict[int, _Candidate] = {}
-    for candidate in _candidates(config, forecasts):
+    for candidate in _candidates(config, forecasts, _placements(config, forecasts)):
         known = best.get(candidate.layout.stages)
         if known is None or candidate.estimate < known.estimate:
             best[candidate.layout.stages] = candidate
@@ -49,21 +53,46 @@ def find_layouts(config: RunConfig, participants: Sequence[PlannedParticipant]) 
         passes += 2 * min(MAX_VISITS, candidate.layout.stages * candidate.layout.num_microbatches)
         if found and passes > MAX_SIMULATED_PASSES:
             break
-        found.append(forecasts.forecast(candidate.layout))
+        found.append(_simulated(config, forecasts, candidate.layout))
     return sorted(found, key=lambda one: one.forecast.seconds)
 
 
-def _candidates(config: RunConfig, forecasts: LayoutForecasts) -> Iterator[_Candidate]:
-    """Yield the best size of microbatches for all numbers of stages and replicas."""
-    layers, participants = config.model.num_layers, forecasts.participants
-    search = PlacementSearch(participants, layers, forecasts.costs.of)
-    trials = REFINEMENTS // len(participants)
+def _simulated(config: RunConfig, forecasts: LayoutForecasts, layout: RunLayout) -> PlannedLayout:
+    """Simulate a layout, with twice as many microbatches in flight if the config leaves that open and it is faster."""
+    planned, usual = forecasts.forecast(layout), schedule_of(config.train).in_flight(layout.stages)
+    deeper = replace(layout, max_in_flight=2 * usual)
+    is_bound = not config.train.max_in_flight and layout.num_microbatches > usual * len(layout.groups[0])
+    if not (is_bound and forecasts.fits_memory(deeper)):
+        return planned
+    other = forecasts.forecast(deeper)
+    return other if (1 + WORTH_MEMORY) * other.forecast.seconds < planned.forecast.seconds else planned
+
+
+def best_estimates(configs: Sequence[RunConfig], participants: Sequence[PlannedParticipant]) -> list[float]:
+    """Return about how long a step takes at best with each of some configs that differ only in how they average."""
+    placements = list(_placements(configs[0], LayoutForecasts(configs[0], participants)))
+    found = (_candidates(config, LayoutForecasts(config, participants), placements) for config in configs)
+    return [min((one.estimate for one in candidates), default=math.inf) for candidates in found]
+
+
+def _placements(config: RunConfig, forecasts: LayoutForecasts) -> Iterator[Placement]:
+    """Yield a placement for all numbers of stages and replicas. If few are left over, another one has them, too."""
+    layers, count = config.model.num_layers, len(forecasts.participants)
+    search = PlacementSearch(forecasts.participants, layers, forecasts.costs.of)
     fewest = 1 if config.layout.max_model_share >= 1 else 2
-    for stages in _spread(fewest, min(layers, len(participants)), 1.25):
-        for replicas in _spread(1, len(participants) // stages, 1.5):
-            placement = search.search(stages, replicas, trials=trials)
+    for stages in _spread(fewest, min(layers, count), 1.25):
+        for replicas in _spread(1, count // stages, 1.5):
+            placement = search.search(stages, replicas, trials=REFINEMENTS // count)
             if placement.rate > 0:
-                yield from _sized(config, forecasts, placement)
+                yield placement
+                if count / 2 <= stages * replicas < count and (filled := search.fill(placement)).rate > placement.rate:
+                    yield filled
+
+
+def _candidates(config: RunConfig, forecasts: LayoutForecasts, placements: Iterable[Placement]) -> Iterator[_Candidate]:
+    """Yield each placement with the best size of microbatches."""
+    for placement in placements:
+        yield from _sized(config, forecasts, placement)
 
 
 def _spread(first: int, last: int, growth: float) -> list[int]:
@@ -76,7 +105,7 @@ def _spread(first: int, last: int, growth: float) -> list[int]:
 
 
 def _sized(config: RunConfig, forecasts: LayoutForecasts, placement: Placement) -> Iterator[_Candidate]:
-    """Yield a placement with the best number of microbatches that divides the step's sequences."""
+    """Yield a placement with the best number of microbatches that divides the step's sequences, and fits."""
     sequences = config.train.num_microbatches * config.train.microbatch_size
     members, validations = sum(map(len, placement.groups)), config.train.validation_microbatches
     numbers = [
@@ -86,9 +115,10 @@ def _sized(config: RunConfig, forecasts: LayoutForecasts, placement: Placement) 
         and forecasts.fits_message(sequences // number)
         and RunShape(len(placement.layers), number, validations, config.consensus.liars).can_begin(members)
     ]
-    if numbers:
-        seconds = forecasts.estimate(placement.layers, placement.groups, numbers)
-        best = int(seconds.argmin())
-        groups = tuple(tuple(sorted(group)) for group in placement.groups)
-        layout = RunLayout(placement.layers, groups, sequences // numbers[best], numbers[best])
-        yield _Candidate(float(seconds[best]), layout)
+    seconds = forecasts.estimate(placement.layers, placement.groups, numbers).tolist() if numbers else []
+    groups = tuple(tuple(sorted(group)) for group in placement.groups)
+    for estimate, number in sorted(zip(seconds, numbers, strict=True)):
+        layout = RunLayout(placement.layers, groups, sequences // number, number)
+        if forecasts.fits_memory(layout):
+            yield _Candidate(estimate, layout)
+            return

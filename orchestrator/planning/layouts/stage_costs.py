@@ -6,10 +6,12 @@ import dataclasses
 from collections.abc import Iterator
 from statistics import fmean
 
-from actors.interface.spec import stage_bytes
+from actors.shards.memory_fit import stage_memory
+from actors.steps.averaging.formats import rounded_bytes
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.layouts.placement import StageCost
-from sharding.codecs.coefficients.table_size import learned_sums, learning_flops
+from orchestrator.planning.layouts.round_lengths import mean_round_steps
+from sharding.codecs.coefficients.table_size import learning_flops
 from sharding.codecs.formats import (
     AllChannelsFormat,
     Direction,
@@ -19,15 +21,20 @@ from sharding.codecs.formats import (
 )
 from sharding.config import CodecConfig, ModelConfig
 from sharding.plan.flops import backward_cost, forward_flops
+from sharding.plan.gradient_layout import gradient_layout
 from sharding.plan.partition import StageSpec, partition, share, trained_parameters
 from sharding.plan.presets import PRESETS
+from sharding.sections import Sections
+from sharding.train_config import TrainConfig
 
 BYTE_IDS = 256
 """Token ids of the byte tokenizer."""
 SUBWORD_IDS = 32_000
 """Token ids of a tokenizer.json, if neither the config nor the preset says how many."""
-GRADIENT_BYTES = 4
-"""Of one parameter, when replicas average."""
+SUM_BYTES = 4
+"""Of one of the sums from which `transform` learns, when replicas average."""
+ROUNDING_S = 25e-9
+"""To encode a value of a rounded average and to decode two, measured on a CPU core."""
 CODEC_FLOPS = 150.0
 """Encoding or decoding a value as int8 takes as long as this many FLOPs of a matrix product, measured on a CPU core."""
 TRANSFORM_PRODUCTS = 10
@@ -60,11 +67,24 @@ class StageCosts:
         self._train, self._codec = config.train, config.codec
         self._recomputes = config.local.activation_checkpointing
         self._largest_share = config.layout.max_model_share
-        self._known: dict[tuple[int, bool, bool, int], StageCost] = {}
+        self._sections = Sections(**Sections.taken_from(config, model=self.model))
+        self._averaging = config.averaging
+        self.round_steps = mean_round_steps(config)
+        """Steps from one average to the next."""
+        self._known: dict[tuple[int, int, bool, bool, int], StageCost] = {}
 
     def of(self, stage: StageSpec) -> StageCost:
-        """Return the cost of a stage. One that is too large a part of the model has infinite memory."""
-        kind = (len(stage.layers), stage.embedding, stage.head, stage.index if self._codec.overrides else 0)
+        """Return the cost of a stage, with the least memory that any microbatches take.
+
+        One that is too large a part of the model has infinite memory.
+        """
+        kind = (
+            stage.stages,
+            len(stage.layers),
+            stage.embedding,
+            stage.head,
+            stage.index if self._codec.overrides else 0,
+        )
         if kind not in self._known:
             self._known[kind] = self._cost(stage)
         return self._known[kind]
@@ -80,16 +100,27 @@ class StageCosts:
         cut = partition(self.model, min(stages, self.model.num_layers))
         return fmean(self.flops_per_s(stage, tokens_per_s) for stage in cut)
 
+    def memory(self, stage: StageSpec, train: TrainConfig, replicas: int, *, on_gpu: bool) -> float:
+        """Return the bytes that a participant checks at its start, with these microbatches and replicas."""
+        run = self._sections
+        layout = dataclasses.replace(run.layout, stages=stage.stages, replicas=replicas)
+        needed = stage_memory(dataclasses.replace(run, train=train, layout=layout), stage, on_gpu=on_gpu)
+        return float((needed.gpu if on_gpu else needed.machine).total * run.local.world_size)
+
     def gradient_bytes(self, stage: StageSpec) -> float:
-        """Return the size of what the replicas of a stage average."""
-        sums = sum(len(Direction) * sum(learned_sums(self.model.vocab_size, kept)) for kept in self._channels(stage))
-        return float(GRADIENT_BYTES * (trained_parameters(self.model, stage) + sums))
+        """Return the size of what the replicas of a stage average in a round."""
+        layout = gradient_layout(self.model, stage, self._codec)
+        return float(rounded_bytes(layout, self._averaging.bits) + SUM_BYTES * layout.sums)
+
+    def rounding_s(self, stage: StageSpec) -> float:
+        """Return how long a replica rounds an average, which it does while the chunks travel."""
+        return ROUNDING_S * trained_parameters(self.model, stage) * (self._averaging.bits < 32)
 
     def update_s(self, stage: StageSpec, flops_per_s: float) -> float:
-        """Return how long a participant of this speed updates its stage, with what its codecs learn."""
+        """Return how long a device of this speed updates its stage, with a step's share of its codecs' learning."""
         learning = sum(len(Direction) * learning_flops(self.model.vocab_size, kept) for kept in self._channels(stage))
         learning_s = learning / min(LEARNING_SHARE * flops_per_s, LEARNING_FLOPS_PER_S)
-        return UPDATE_FLOPS * trained_parameters(self.model, stage) / flops_per_s + learning_s
+        return UPDATE_FLOPS * trained_parameters(self.model, stage) / flops_per_s + learning_s / self.round_steps
 
     def _codecs(self, stage: StageSpec) -> Iterator[tuple[CodecConfig, Direction]]:
         """Yield the codec of each boundary of a stage, and the direction in which the stage sends there."""
@@ -108,9 +139,11 @@ class StageCosts:
         sent = sum(boundary_bytes_per_token(codec, self.model, way) for codec, way in codecs)
         both = sum(boundary_bytes_per_token(codec, self.model, way) for codec, _ in codecs for way in Direction)
         allowed = (stage.embedding and stage.head) or share(self.model, stage) <= self._largest_share
+        least = dataclasses.replace(self._train, microbatch_size=1, num_microbatches=1)
         return StageCost(
             flops=self._flops(stage),
-            memory=stage_bytes(self.model, stage) if allowed else float("inf"),
+            memory=self.memory(stage, least, 1, on_gpu=False) if allowed else float("inf"),
+            gpu_memory=self.memory(stage, least, 1, on_gpu=True),
             sent=float(sent),
             received=float(both - sent),
             microbatch_s=BLOCK_S * len(stage.layers),

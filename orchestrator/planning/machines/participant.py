@@ -18,3 +18,5 @@ class PlannedParticipant:
     memory: float = math.inf
     """Bytes for its stage."""
     connection: HomeConnection = field(default_factory=HomeConnection)
+    on_gpu: bool = False
+    """Whether `memory` is that of GPUs."""

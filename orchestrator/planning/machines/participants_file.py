@@ -182,4 +182,4 @@ def _participant(entry: ParticipantEntry, name: str, flops_per_s: Callable[[floa
         assert entry.tokens_per_s is not None
         flops = flops_per_s(entry.tokens_per_s)
     connection = HomeConnection.of_mbps(entry.up_mbps, entry.down_mbps, entry.round_trip_ms / 2)
-    return PlannedParticipant(name, flops, memory * 2**30, connection)
+    return PlannedParticipant(name, flops, memory * 2**30, connection, on_gpu=entry.gpu is not None)

@@ -1,4 +1,7 @@
-"""What a step takes: microbatches through the stages, averaging between replicas, the vote, the update."""
+"""What a step takes: microbatches through the stages, averaging between replicas, the vote, the update.
+
+With local steps, it is a mean step: it has its share of the round's average and vote.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +13,7 @@ from statistics import fmean, median
 
 import numpy as np
 
+from actors.steps.averaging.ownership import sent_vectors, weights_for
 from actors.steps.pipeline.schedules import PipelineSchedule
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.steps.pipeline_simulation import (
@@ -52,6 +56,10 @@ def choose_routes(stages: Sequence[Sequence[int]], speeds: Sequence[float], micr
     return list(zip(*columns, strict=True))
 
 
+UNLIMITED = 1e12
+"""Bytes/s that stand for an unlimited link where rates are compared."""
+
+
 @dataclass(frozen=True)
 class PlannedStep:
     """One step of a run, as far as its duration depends on it."""
@@ -67,6 +75,10 @@ class PlannedStep:
     """Longest time to export a gradient and to apply an update."""
     decision_bytes: float = 0.0
     """The leader sends them to each other member twice: as its proposal, and when it is decided."""
+    round_steps: float = 1.0
+    """Steps that share one average and one decision."""
+    rounding_s: Sequence[float] = ()
+    """Least time of each stage's average, however fast its links are."""
 
     @cached_property
     def stages(self) -> tuple[tuple[int, ...], ...]:
@@ -78,13 +90,15 @@ class PlannedStep:
 
     def forecast(self, *, record: bool = False) -> StepForecast:
         """Simulate the step. With `record`, keep its timeline."""
+        rounding = self.rounding_s or [0.0] * len(self.stages)
         averaging = tuple(
-            allreduce_s([self.replicas[number].connection for number in group], nbytes)
-            for group, nbytes in zip(self.stages, self.gradient_bytes, strict=True)
+            allreduce_s([self.replicas[number].connection for number in group], nbytes, least) / self.round_steps
+            for group, nbytes, least in zip(self.stages, self.gradient_bytes, rounding, strict=True)
         )
-        agreement = agreement_s([replica.connection.delay_s for replica in self.replicas])
+        delays = [replica.connection.delay_s for replica in self.replicas]
         sent = 2 * self.decision_bytes * (len(self.replicas) - 1)
-        agreement += fmean(sent / replica.connection.up for replica in self.replicas)
+        decision_s = fmean(sent / replica.connection.up for replica in self.replicas)
+        agreement = agreement_s(delays, self.round_steps) + decision_s / self.round_steps
         return StepForecast(self._pipeline(record), averaging, agreement + self.update_s)
 
     def _speed(self, replica: StageReplica) -> float:
@@ -119,9 +133,15 @@ class PlannedStep:
             [replace(one, replica=chosen[one.replica]) for one in times.link_uses],
         )
 
-    def averaged_bytes(self, stage: int) -> float:
-        """Return the bytes that each replica of a stage sends, and receives, when they average."""
-        return allreduce_share(len(self.stages[stage])) * self.gradient_bytes[stage]
+    def averaged_bytes(self, stage: int, replica: int | None = None) -> float:
+        """Return the bytes of a step that a replica of a stage sends, and receives, when they average.
+
+        replica: its number; None for the mean of the stage.
+        """
+        group = self.stages[stage]
+        shares = allreduce_shares([self.replicas[number].connection for number in group])
+        share = fmean(shares) if replica is None else shares[group.index(replica)]
+        return share * self.gradient_bytes[stage] / self.round_steps
 
 
 @dataclass(frozen=True)
@@ -150,21 +170,31 @@ def allreduce_share(replicas: int) -> float:
     return 2 * (replicas - 1) / replicas
 
 
-def allreduce_s(group: Sequence[HomeConnection], nbytes: float) -> float:
+def allreduce_shares(group: Sequence[HomeConnection]) -> list[float]:
+    """Return the same for each replica, where those with a slow uplink own less of the average."""
+    weights = weights_for([min(one.up, UNLIMITED) for one in group]) if len(group) > 2 else ()
+    if not weights:
+        return [allreduce_share(len(group))] * len(group)
+    total = sum(weights)
+    return [sent_vectors(weight / total, len(group)) for weight in weights]
+
+
+def allreduce_s(group: Sequence[HomeConnection], nbytes: float, rounding_s: float = 0.0) -> float:
     """Return how long the replicas of a stage exchange gradients of this size; both halves overlap on the links."""
-    moved = allreduce_share(len(group)) * nbytes
-    if not moved:
+    if len(group) < 2 or not nbytes:
         return 0.0
-    return max(moved / min(one.up, one.down) for one in group) + 2 * max(one.delay_s for one in group)
+    shares = zip(allreduce_shares(group), group, strict=True)
+    moving_s = max(share * nbytes / min(one.up, one.down) for share, one in shares)
+    return max(moving_s, rounding_s) + 2 * max(one.delay_s for one in group)
 
 
-def agreement_s(delays: Sequence[float]) -> float:
+def agreement_s(delays: Sequence[float], round_steps: float = 1.0) -> float:
     """Return how long orders and votes of a step travel, with these one-way delays of the participants.
 
     One after the other: the last microbatch's end to the leader, its order to average, all reports to the leader, its
     proposal, votes of more than half, the decision to the next leader, and its plan. The lead passes to another member
-    with every step, so its delay is the mean.
+    with every step, so its delay is the mean. Between two steps of a round, only the first and the last travel.
     """
     if len(delays) == 1:
         return 0.0
-    return 5 * fmean(delays) + max(delays) + median(delays)
+    return 2 * fmean(delays) + (3 * fmean(delays) + max(delays) + median(delays)) / round_steps

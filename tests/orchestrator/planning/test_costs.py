@@ -7,10 +7,11 @@ embedding 2,048 and the head 2,056. A token is 32 bytes each way, and a microbat
 from __future__ import annotations
 
 import dataclasses
+import math
 
 import pytest
 
-from actors.interface.spec import BYTES_PER_PARAMETER
+from actors.shards.memory_fit import participant_memory
 from actors.transport.emulation.shaping import OVERHEAD
 from actors.transport.wire.frame import MAX_PAYLOAD
 from orchestrator.config.loading import load
@@ -24,6 +25,7 @@ from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.run_plan import configured_run, plan_run
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.steps.pipeline_simulation import BoundaryBytes
+from orchestrator.run.participants.specs import participant_spec
 from sharding.plan.flops import forward_flops
 
 FIRST, LAST = stages_of([1, 1])
@@ -52,12 +54,19 @@ def test_a_stage_sends_and_receives_at_each_of_its_boundaries() -> None:
     assert (unlike.of(FIRST).sent, unlike.of(FIRST).received) == (8 + 3, 4 + 3) == (unlike.of(LAST).received, 7)
 
 
-def test_a_stage_holds_and_averages_its_parameters_unless_they_are_too_large_a_share() -> None:
-    costs = StageCosts(config())
-    assert (costs.of(FIRST).memory, costs.gradient_bytes(LAST)) == (BYTES_PER_PARAMETER * 2704, 4 * 2712)
+def test_a_stage_averages_its_parameters_and_nobody_holds_too_large_a_share() -> None:
+    assert StageCosts(config()).gradient_bytes(LAST) == 4 * 2712
     three = StageCosts(config("model.num_layers=3", "layout.stages=3", "layout.max_model_share=0.5"))
-    assert [three.of(stage).memory for stage in stages_of([1, 2])] == [BYTES_PER_PARAMETER * 2704, float("inf")]
-    assert three.of(stages_of([3])[0]).memory == BYTES_PER_PARAMETER * 6072, "a single stage is the whole model"
+    assert [math.isinf(three.of(stage).memory) for stage in stages_of([1, 2])] == [False, True]
+    assert not math.isinf(three.of(stages_of([3])[0]).memory), "a single stage is the whole model"
+
+
+def test_a_layout_fits_just_the_memory_that_a_participant_checks_at_its_start() -> None:
+    run = config("model.vocab_size=256", "local.device=cpu", "averaging.interval=4")
+    needed = [participant_memory(participant_spec(run, "ann", stage, 0, "")).machine.total for stage in (1, 0)]
+    for lacking, fits in ((0, True), (1, False)):
+        people = [PlannedParticipant("ann", 1e6, needed[0]), PlannedParticipant("ben", 1e6, needed[1] - lacking)]
+        assert LayoutForecasts(run, people).fits_memory(LAYOUT) == fits
 
 
 @pytest.mark.parametrize(("recomputes", "passes"), [("false", 3), ("true", 4)])
@@ -96,7 +105,8 @@ def test_the_figures_of_a_participant_follow_from_its_bytes_and_its_work() -> No
     daily = 6 * 738 * OVERHEAD * 86_400 / seconds / 1e9
     shares = (6 * planned.step.replicas[0].microbatch_s / seconds, 4.428 / seconds, 1.107 / seconds)
     assert (first.name, first.stage, first.layers, first.busiest) == ("ben", 0, 1, first.uplink)
-    assert dataclasses.astuple(first)[3:] == pytest.approx((*shares, daily, daily, BYTES_PER_PARAMETER * 2704 / 2**30))
+    memory = plan.costs.memory(FIRST, config().train, 1, on_gpu=False)
+    assert dataclasses.astuple(first)[3:] == pytest.approx((*shares, daily, daily, memory / 2**30))
     assert plan.tokens == 480 and plan_run(config(), TWO, 7.0, lambda count: 0.0).tokens == 7
 
 

@@ -50,7 +50,7 @@ def test_delays_averaging_and_votes_are_added() -> None:
     home = HomeConnection(up=1e9, down=1e9, delay_s=0.25)
     assert estimate([10.0], home, [6]) == pytest.approx([6 / 2 * 3 + 1.5 + 7 * 0.25])
     alone, averaged = (estimate([10.0, 10.0], home, [6], gradients=size)[0] for size in (0.0, 3e9))
-    assert averaged - alone == pytest.approx(3.0), "each sends half of it, and then the sum of the other half"
+    assert averaged - alone == pytest.approx(3.5), "each sends half of it, then the sum of the other half"
 
 
 def test_a_rate_on_the_wire_is_less_for_tensors_and_zero_is_unlimited() -> None:

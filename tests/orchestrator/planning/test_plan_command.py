@@ -93,10 +93,10 @@ def test_a_plan_for_a_file_of_participants_as_json(tmp_path: Path, capsys: pytes
     assert best["days"] == pytest.approx(1e9 / best["tokens_per_s"] / 86400)
     assert best["step_s"] <= 1.03 * min(layout["step_s"] for layout in found["layouts"])
     assert sum(best["layers_per_stage"]) == 6
-    assert len(found["participants"]) == best["stages"] * best["replicas"] <= 5
+    assert len(found["participants"]) == sum(best["replicas_per_stage"]) <= 5
     assert all(0 < one["computes"] <= 1 and one["gb_up_per_day"] > 0 for one in found["participants"])
     for one in found["participants"]:
-        assert one["gb_up_per_day"] == pytest.approx(108 * one["uplink"]), "10 Mbit/s are 108 GB a day"
+        assert one["gb_up_per_day"] == pytest.approx(108 * one["uplink"], rel=1e-4), "10 Mbit/s are 108 GB a day"
 
 
 def test_a_model_that_does_not_fit_is_refused_with_advice(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

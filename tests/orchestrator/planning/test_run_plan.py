@@ -67,7 +67,7 @@ def test_a_config_that_is_as_fast_as_the_best_layout_takes_its_place() -> None:
 @pytest.mark.parametrize(("up", "replicas"), [(1e9, 4), (1000.0, 1)])
 def test_all_participants_become_replicas_unless_averaging_costs_more_than_they_gain(up: float, replicas: int) -> None:
     (found,) = find_layouts(config("codec.name=quantized"), alike(8, flops=1e5, up=up))
-    assert [len(group) for group in found.layout.groups] == [replicas] * 2
+    assert len(found.members) == 2 * replicas
 
 
 @pytest.mark.parametrize(("flops", "microbatches"), [(1e4, 12), (1e12, 1)])

@@ -1,0 +1,98 @@
+"""Chooses the settings that trade loss for traffic: `averaging.interval`, `averaging.bits` and `codec.ratio`."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import replace
+
+from orchestrator.config.run_config import RunConfig
+from orchestrator.planning.layouts.search import best_estimates
+from orchestrator.planning.machines.participant import PlannedParticipant
+
+TOLERANCE = 0.1
+"""Settings that cost less loss are chosen even if a step takes this much longer."""
+INTERVALS = (16, 32, 64, 128)
+MIN_ROUNDS = 20
+"""Of a run, for an interval above the first: no training with fewer was measured."""
+RATIOS = (16.0, 64.0)
+"""Of `transform` for a new model; those that `scripts/bench codecs` measures."""
+LOCAL_STEPS_EXCESS = {(2, 16): 0.01, (4, 16): 0.025}
+"""(replicas, interval) -> loss above that with exact averaging, with 4 bits (`scripts/bench averaging`)."""
+RATIO_EXCESS = {16.0: 0.033, 64.0: 0.036}
+"""Loss above that without compression (`scripts/bench codecs`)."""
+
+
+def with_traffic_settings(
+    config: RunConfig, participants: Sequence[PlannedParticipant], steps: float, kept: Collection[str] = ()
+) -> RunConfig:
+    """Return the config with the settings that cost the least loss of those that are about the fastest.
+
+    Args:
+        config: of the run.
+        participants: all that may take part.
+        steps: of the run.
+        kept: keys of the settings that must stay as they are.
+    """
+    seconds: list[tuple[RunConfig, float]] = []
+    for coded in _codecs(config, kept):
+        variants = list(_averagings(coded, steps, kept))
+        seconds += zip(variants, best_estimates(variants, participants), strict=True)
+    longest = (1 + TOLERANCE) * min(estimate for _, estimate in seconds)
+    fast = (one for one, estimate in seconds if estimate <= longest)
+    return min(fast, key=lambda one: (one.averaging.interval, -one.averaging.bits, one.codec.ratio))
+
+
+def _has_free_ratio(config: RunConfig) -> bool:
+    """A pretrained model pays far more for a higher ratio, so its user decides."""
+    return config.codec.name == "transform" and not config.model.is_pretrained
+
+
+def _codecs(config: RunConfig, kept: Collection[str]) -> Iterator[RunConfig]:
+    yield config
+    if _has_free_ratio(config) and "codec.ratio" not in kept:
+        for ratio in RATIOS:
+            if ratio > config.codec.ratio:
+                yield replace(config, codec=replace(config.codec, ratio=ratio))
+
+
+def _averagings(config: RunConfig, steps: float, kept: Collection[str]) -> Iterator[RunConfig]:
+    own = config.averaging
+    longer = [one for one in INTERVALS if one == INTERVALS[0] or MIN_ROUNDS * one <= steps]
+    choices = {
+        (own.interval if "averaging.interval" in kept else interval, own.bits if "averaging.bits" in kept else bits)
+        for interval, bits in [(1, 32), (1, 8), *((one, 4) for one in longer)]
+    }
+    yield config
+    for interval, bits in sorted(choices - {(own.interval, own.bits)}):
+        saved = config.checkpoint
+        if (saved.url or saved.keep_model) and "checkpoint.interval" not in kept:  # a checkpoint ends a round
+            saved = replace(saved, interval=-(-saved.interval // interval) * interval)
+        yield replace(config, averaging=replace(own, interval=interval, bits=bits), checkpoint=saved)
+
+
+def changed_traffic_settings(config: RunConfig, chosen: RunConfig) -> dict[str, str]:
+    """Return the values of the settings that `with_traffic_settings` has changed, by key."""
+    keys = (("averaging", "interval"), ("averaging", "bits"), ("codec", "ratio"), ("checkpoint", "interval"))
+    return {
+        f"{section}.{name}": f"{value:.12g}"
+        for section, name in keys
+        if (value := getattr(getattr(chosen, section), name)) != getattr(getattr(config, section), name)
+    }
+
+
+def loss_costs(config: RunConfig, stages: int, replicas: int) -> list[str]:
+    """Return a sentence for each of these settings that costs loss, with the nearest figure that was measured."""
+    averaging, ratio, found = config.averaging, config.codec.ratio, []
+    if averaging.has_local_steps and replicas > 1:
+        near = min(LOCAL_STEPS_EXCESS, key=lambda one: (abs(one[0] - replicas - 0.5), abs(one[1] - averaging.interval)))
+        more = "; expect more here" if replicas > near[0] or averaging.interval > near[1] else ""
+        found.append(
+            f"Local steps cost loss: {100 * LOCAL_STEPS_EXCESS[near]:.1f} % for a small model with {near[0]} replicas "
+            f"and interval {near[1]}{more}."
+        )
+    elif averaging.bits < 32 and replicas > 1:
+        found.append(f"averaging.bits={averaging.bits} rounds the gradients, so runs differ slightly from exact ones.")
+    if _has_free_ratio(config) and stages > 1 and ratio >= RATIOS[0]:
+        measured = ", ".join(f"{100 * excess:.1f} % at {one:g}" for one, excess in RATIO_EXCESS.items())
+        found.append(f"codec.ratio={ratio:g} costs loss: for a small model {measured}.")
+    return found
