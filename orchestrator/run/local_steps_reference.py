@@ -5,49 +5,27 @@ from __future__ import annotations
 import copy
 import math
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Sequence
 
 import torch
 from torch import Tensor
 from torch.nn.utils import get_total_norm, parameters_to_vector
 
+from actors.steps.averaging.in_process import sum_of_replicas
+from orchestrator.config.run_config import RunConfig
+from orchestrator.run.round_routes import RoundRoutes, Route
 from sharding.codecs.base import Known
 from sharding.codecs.boundary import build_boundaries
 from sharding.codecs.whole_model import Crossing
-from sharding.config import AveragingConfig, CodecConfig, ModelConfig, OptimizerConfig
+from sharding.config import OptimizerConfig
 from sharding.model.stage import Stage, build_stage
 from sharding.optimizers.builder import build_whole_optimizer, set_learning_rate, state_kinds
 from sharding.optimizers.master_weights import MasterWeights
 from sharding.optimizers.outer import outer_step, second_moment_from
-from sharding.plan.codec_steps import CodecSteps, Coding
-from sharding.plan.partition import StageSpec
-from sharding.plan.rounds import Rounds, outer_rule, stage_clip_factor
-
-Route = tuple[str, ...]
-"""The replica of each stage that counts a microbatch."""
-
-
-@dataclass(frozen=True)
-class RoundRoutes:
-    """Who has computed what in one round."""
-
-    first: int
-    """The step that begins it."""
-    routes: Sequence[Sequence[Route]]
-    """Of each microbatch of each of its steps."""
-
-    @property
-    def steps(self) -> range:
-        """The steps of the round."""
-        return range(self.first, self.first + len(self.routes))
-
-
-def regular_routes(rounds: Rounds, stages: int, replicas: int, microbatches: int) -> Iterator[RoundRoutes]:
-    """Yield rounds in which the microbatches of the run go to the replicas in turn, to the same one in every stage."""
-    for steps in rounds.starting_at(0):
-        numbers = (range(step * microbatches, (step + 1) * microbatches) for step in steps)
-        yield RoundRoutes(steps.start, [[(str(one % replicas),) * stages for one in step] for step in numbers])
+from sharding.plan.codec_steps import Coding
+from sharding.plan.gradient_layout import gradient_layout
+from sharding.plan.partition import partition
+from sharding.plan.rounds import outer_rule, stage_clip_factor
 
 
 class _Replica:
@@ -114,36 +92,20 @@ class ReplicatedModel:
     """A `Learner` that takes local steps along given routes.
 
     Args:
-        model: needs a vocabulary size.
-        stages: of the pipeline.
-        optimizer: of the inner steps.
-        averaging: of the outer steps.
+        config: of the run; its model needs a vocabulary size.
         rounds: all rounds of the run, in order. Those of a calibration may be left out.
-        seed: of the initial values.
-        codec: between the stages.
-        steps: those that calibrate it.
     """
 
-    def __init__(
-        self,
-        model: ModelConfig,
-        stages: Sequence[StageSpec],
-        optimizer: OptimizerConfig,
-        averaging: AveragingConfig,
-        rounds: Iterable[RoundRoutes],
-        seed: int,
-        codec: CodecConfig,
-        steps: CodecSteps,
-        *,
-        activation_checkpointing: bool = False,
-    ) -> None:
-        self._averaging, self._codec_steps, self._rounds = averaging, steps, iter(rounds)
-        modules = [build_stage(model, stage, seed) for stage in stages]
+    def __init__(self, config: RunConfig, rounds: Iterable[RoundRoutes]) -> None:
+        model, stages = config.model, partition(config.model, config.layout.stages, config.layout.layers_per_stage)
+        self._averaging, self._codec_steps, self._rounds = config.averaging, config.codec_steps, iter(rounds)
+        modules = [build_stage(model, stage, config.train.seed) for stage in stages]
         for module in modules:
-            module.activation_checkpointing = activation_checkpointing
-        self._stages = [_ReplicatedStage(module, optimizer) for module in modules]
-        self._crossings = [Crossing(boundary) for boundary in build_boundaries(codec, model, len(stages))]
-        self._round, self._step = next(self._rounds), 0
+            module.activation_checkpointing = config.local.activation_checkpointing
+        self._stages = [_ReplicatedStage(module, config.optimizer) for module in modules]
+        self._layouts = [gradient_layout(model, stage) for stage in stages]
+        self._crossings = [Crossing(boundary) for boundary in build_boundaries(config.codec, model, len(stages))]
+        self._round, self._step = next(self._rounds, RoundRoutes(-1, [[("",) * len(stages)]])), 0
 
     def begin_step(self, step: int) -> range:
         """Return the steps of the round that the step begins: only then do the replicas have the same weights."""
@@ -198,7 +160,9 @@ class ReplicatedModel:
         for number, stage in enumerate(self._stages):
             counted = sorted(Counter(route[number] for route in routes).items())
             shares = [(stage.start - stage.replica(name).weights()) * (count / len(routes)) for name, count in counted]
-            outer_step(stage.start, stage.velocity, self._sum(shares, stage), lr, momentum)
+            vectors, bits = [share.numpy() for share in shares], self._averaging.bits
+            total = sum_of_replicas(vectors, bits, self._round.first, self._layouts[number]).average
+            outer_step(stage.start, stage.velocity, torch.from_numpy(total), lr, momentum)
             for replica in stage.replicas.values():
                 replica.load(stage.start)
         for crossing in self._crossings:
@@ -213,6 +177,3 @@ class ReplicatedModel:
                 stage.shapes.items(), stage.start.split([*map(math.prod, stage.shapes.values())]), strict=True
             )
         }
-
-    def _sum(self, shares: Sequence[Tensor], stage: _ReplicatedStage) -> Tensor:
-        return sum(shares[1:], shares[0])

@@ -97,7 +97,7 @@ def train_whole_model(
     """
     first, updates = resumed or (0, None)
     steps = steps or CodecSteps()
-    learner = _WholeModel(whole, optimizer, updates, begin_step, expect)
+    learner = WholeModel(whole, optimizer, updates, begin_step, expect)
     train_steps(learner, optimizer, train, tokens, on_step, steps, first)
 
 
@@ -114,16 +114,16 @@ class Learner(Protocol):
         """End the step, with None one that calibrates. Return the norm of the gradient."""
 
 
-class _WholeModel:
-    """One copy of the model, which gets the gradients of all microbatches."""
+class WholeModel:
+    """A `Learner` with one copy of the model, which gets the gradients of all microbatches; see `train_whole_model`."""
 
     def __init__(
         self,
         whole: Stage,
         optimizer: OptimizerConfig,
-        updates: torch.optim.Optimizer | None,
-        begin_step: Callable[[int], None],
-        expect: Callable[[torch.Tensor, Coding], None],
+        updates: torch.optim.Optimizer | None = None,
+        begin_step: Callable[[int], None] = lambda step: None,
+        expect: Callable[[torch.Tensor, Coding], None] = lambda labels, coding: None,
     ) -> None:
         self._whole, self._begin_step, self._expect = whole, begin_step, expect
         self._masters = MasterWeights(whole.named_parameters())
@@ -131,15 +131,18 @@ class _WholeModel:
         self._clip = optimizer.max_grad_norm or float("inf")
 
     def begin_step(self, step: int) -> range:
+        """Prepare a step."""
         self._begin_step(step)
         return range(step, step + 1)
 
     def logits(self, inputs: torch.Tensor, labels: torch.Tensor, coding: Coding, index: int | None) -> torch.Tensor:
+        """Run a forward pass."""
         self._expect(labels, coding)
         logits: torch.Tensor = self._whole(inputs)
         return logits
 
     def update(self, lr: float | None) -> float:
+        """End the step."""
         norm = 0.0
         if lr is not None:
             norm = float(torch.nn.utils.clip_grad_norm_(self._masters.by_name.values(), self._clip, foreach=False))

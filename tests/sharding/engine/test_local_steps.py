@@ -17,7 +17,7 @@ from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.receipts import StageReceipt
 from checkpoint.storage.store import Store
-from orchestrator.run.local_steps_reference import RoundRoutes
+from orchestrator.run.round_routes import RoundRoutes
 from sharding.config import AveragingConfig
 from sharding.optimizers.outer import outer_step
 from sharding.plan.codec_steps import CodecSteps

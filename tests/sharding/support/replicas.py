@@ -7,9 +7,11 @@ from dataclasses import replace
 import numpy as np
 
 from actors.steps.core.setup import TrainConfig
-from orchestrator.run.local_steps_reference import ReplicatedModel, RoundRoutes
+from orchestrator.config.run_config import RunConfig
+from orchestrator.run.local_steps_reference import ReplicatedModel
 from orchestrator.run.reference import train_steps
-from sharding.config import DENSE, AveragingConfig, OptimizerConfig
+from orchestrator.run.round_routes import RoundRoutes
+from sharding.config import DENSE, AveragingConfig, LayoutConfig, OptimizerConfig
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.plan.codec_steps import CodecSteps
 from sharding.plan.partition import partition
@@ -38,7 +40,9 @@ class Replicas:
     """Two stages with a replica of each name; this rank of all of them."""
 
     def __init__(self, optimizer, names="ab", place=ONE, model=MODEL, averaging=AVERAGING, codec=DENSE, **local):
-        self.settings = model, partition(model, 2), optimizer, averaging
+        train = TrainConfig(STEPS, MICROBATCHES, BATCH, TOKENS, validate_every=0)
+        sections = {"model": model, "optimizer": optimizer, "train": train, "codec": codec, "averaging": averaging}
+        self.config = RunConfig(**sections, layout=LayoutConfig(stages=2))
         self.local, self.rank = replace(place.local, **local), place.rank
         rest = (0, STEPS, self.local, place.rank, place.rendezvous, codec, CodecSteps(), averaging, MICROBATCHES)
         self.stages = [
@@ -77,11 +81,10 @@ class Replicas:
     def hashes(self):
         return [sorted({engine.parameter_hash() for engine in stage.values()}) for stage in self.stages]
 
-    def error(self, codec=DENSE):
+    def error(self):
         """Return how far the parameters are from the reference after `ROUNDS`, relative to the largest one."""
-        reference = ReplicatedModel(*self.settings, ROUNDS, 0, codec, CodecSteps())
-        train = TrainConfig(STEPS, MICROBATCHES, BATCH, TOKENS, validate_every=0)
-        train_steps(reference, self.settings[2], train, Samples(), lambda _: None, CodecSteps())
+        config, reference = self.config, ReplicatedModel(self.config, ROUNDS)
+        train_steps(reference, config.optimizer, config.train, Samples(), lambda _: None, CodecSteps())
         expected = reference.weights()
         return max(
             float((values - expected[name]).abs().max() / expected[name].abs().max())
