@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import json
 import os
@@ -12,7 +13,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from importlib.metadata import entry_points
 from pathlib import Path
-from types import CodeType, FunctionType
+from types import CodeType, FunctionType, ModuleType
 from typing import Any, Literal, TypeVar, get_args, overload
 
 import cloudpickle
@@ -90,22 +91,23 @@ def _written(kind: str, name: str, part: Callable[..., Any], path: Path) -> dict
     copied = None if is_shared or module == "__main__" else sys.modules.get(module)
     entry = {"module": module, "attribute": attribute, "file": path.name, "hash": "", "problem": ""}
     try:
-        with _pickling:
-            if copied is not None and module not in cloudpickle.list_registry_pickle_by_value():
-                cloudpickle.register_pickle_by_value(copied)
-                try:
-                    path.write_bytes(cloudpickle.dumps(part))
-                finally:
-                    cloudpickle.unregister_pickle_by_value(copied)
-            else:
-                path.write_bytes(cloudpickle.dumps(part))
+        path.write_bytes(_pickled(part, copied))
+        if kind == "source":  # no run compares its hash: the data have a fingerprint
+            entry["hash"] = "none"
+        elif not is_shared or inner is not part or "<" in attribute:  # else it has the hash of its package
+            entry["hash"] = hashlib.sha256(repr(list(_definition(part, module, set()))).encode()).hexdigest()
     except Exception as error:  # whatever the objects that it refers to raise
-        entry["problem"] = (
-            f"The {kind} {name!r} cannot be sent to another process: {error}. Create that object inside of it."
-        )
-    if kind == "block" and not (is_shared and inner is part and "<" not in attribute):
-        entry["hash"] = hashlib.sha256(repr(list(_definition(part, module, set()))).encode()).hexdigest()
+        entry["problem"] = f"The {kind} {name!r} cannot be sent to another process: {error}. Create that inside of it."
     return entry
+
+
+def _pickled(part: object, copied: ModuleType | None) -> bytes:
+    """Pickle a part, with the code that it needs of the module `copied`."""
+    with _pickling, contextlib.ExitStack() as stack:
+        if copied is not None and copied.__name__ not in cloudpickle.list_registry_pickle_by_value():
+            cloudpickle.register_pickle_by_value(copied)
+            stack.callback(cloudpickle.unregister_pickle_by_value, copied)
+        return bytes(cloudpickle.dumps(part))
 
 
 def _can_import(module: str) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -15,6 +16,8 @@ from pathlib import Path
 import pytest
 
 from orchestrator.installation.import_path import PACKAGES
+from tests.docs.pages import blocks
+from tests.effort import by_effort
 from tests.system.conftest import ROOT, SMALL
 
 SOURCES = ("pyproject.toml", "README.md", "LICENSE", "cluster_configs", "benchmarks", *PACKAGES)
@@ -23,14 +26,15 @@ BUILD = "import sys; from setuptools import build_meta; build_meta.build_wheel(s
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("no_forks")]
 
 
-def run(*command: str | Path, cwd: Path) -> None:
-    """Run a command without this environment's PYTHONPATH."""
+def run(*command: str | Path, cwd: Path) -> str:
+    """Run a command without this environment's PYTHONPATH; return what it prints."""
     env = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
     done = subprocess.run(command, cwd=cwd, env=env, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout + done.stderr
 
 
-def install_wheel(folder: Path) -> Path:
+def install_wheel(folder: Path, *, from_git: bool = False) -> Path:
     """Build the wheel and install it into an environment that finds all other packages in the tests' one.
 
     Return the folder of its commands. The sources are not found there: Python reads the links of editable installations
@@ -43,13 +47,19 @@ def install_wheel(folder: Path) -> Path:
             shutil.copytree(ROOT / name, sources / name, ignore=shutil.ignore_patterns("__pycache__"))
         else:
             shutil.copyfile(ROOT / name, sources / name)
-    run(sys.executable, "-c", BUILD, folder, cwd=sources)
+    if from_git:
+        git = ("git", "-c", "user.name=test", "-c", "user.email=test@example.invalid", "-c", "commit.gpgsign=false")
+        shutil.copyfile(ROOT / ".gitignore", sources / ".gitignore")
+        for arguments in (["init"], ["add", "."], ["commit", "-m", "All"]):
+            run(*git, *arguments, cwd=sources)
+    else:
+        run(sys.executable, "-c", BUILD, folder, cwd=sources)
     venv.create(environment)
     packages = next(environment.glob("lib/python*/site-packages"))
     (packages / "tests.pth").write_text(sysconfig.get_path("purelib"))
     pip = (sys.executable, "-m", "pip", "--disable-pip-version-check", "--python", environment / "bin" / "python")
-    options = ("--no-deps", "--no-index", "--no-compile", "--ignore-installed")
-    run(*pip, "install", *options, next(folder.glob("*.whl")), cwd=folder)
+    options = ("--no-deps", "--no-index", "--no-compile", "--ignore-installed", "--no-build-isolation")
+    run(*pip, "install", *options, f"git+{sources.as_uri()}" if from_git else next(folder.glob("*.whl")), cwd=folder)
     return environment / "bin"
 
 
@@ -65,3 +75,38 @@ def test_an_installed_wheel_trains_in_a_folder_that_has_a_package_called_actors(
     run(tessera, "simulate", "--config", "runs/quickstart.yaml", *small, cwd=folder)
     report = json.loads((folder / "outputs" / "installed" / "report.json").read_text())
     assert report["totals"]["outcome"] == "finished"
+
+
+@pytest.fixture(scope="module", params=["wheel", "git URL"])
+def python(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The interpreter of an environment in which Tessera is installed."""
+    folder = tmp_path_factory.mktemp("installed")
+    python = install_wheel(folder, from_git=request.param == "git URL") / "python"
+    code = "import tessera, sharding; print(tessera.__file__); print(sharding.__file__)"
+    places = [Path(line) for line in run(python, "-c", code, cwd=folder).splitlines()]
+    assert all(
+        place.is_relative_to(folder / "environment") and place.with_name("py.typed").exists() for place in places
+    )
+    return python
+
+
+PRINTS = {
+    "README": r"(step \d+: loss \S+\n)+(stopped|finished) \S+ \S+/report.html\n",
+    "own_block": r"(?s).*kill.*through a kill: (0.0e.00|\S+e-(0[6-9]|[1-9].))\nThe model writes: .+",
+    "own_source": r"The loss fell from [56]\.\d+ to [01]\.\d+\. Report: \S+\n",
+    "own_callback": r"(step \d+: loss \S+\n)+The run has stopped after \d\d? steps. Its model is in /\S+\n",
+}
+"""Example -> all that it prints."""
+
+
+@pytest.mark.skipif(by_effort(quick=True, usual=True, long=False), reason="belongs to --long")
+@pytest.mark.parametrize("example", PRINTS)
+def test_an_example_runs_in_an_empty_folder(python: Path, example: str, tmp_path: Path) -> None:
+    assert {path.stem for path in (ROOT / "examples").glob("*.py")} | {"README"} == set(PRINTS)
+    (readme,) = (block.text for block in blocks(ROOT / "README.md") if block.language == "python")
+    (tmp_path / "example.py").write_text(
+        readme if example == "README" else (ROOT / f"examples/{example}.py").read_text()
+    )
+    printed = run(python, "example.py", cwd=tmp_path)
+    assert re.fullmatch(PRINTS[example], printed), printed
+    assert (tmp_path / "my-model" / "config.json").exists() == (example == "README")
