@@ -8,13 +8,9 @@ import pytest
 from hypothesis import settings
 
 from orchestrator.run.local.local_cluster import use_loopback, use_token
+from tests.effort import by_effort
 
 pytest_plugins = ["tests.checkpoint.support.store_urls"]
-FIRST = (
-    *("test_tensor_parallel_engine", "steps/worlds/test_worlds", "integration/test_grid", "integration/test_joint"),
-    *("engine/test_two_ranks", "worlds/test_elastic", "faults/test_crash", "zero/test_offload", "test_reproducible"),
-)
-"""Files that take long: they begin first, so that two processes end at nearly the same time."""
 
 settings.register_profile("tests", deadline=None)  # no test asserts a time
 settings.load_profile("tests")
@@ -23,13 +19,12 @@ use_token()  # Ray reads its token when it is imported, and some test modules im
 use_loopback()
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Long files come first; the order within a file stays."""
-
-    def rank(item: pytest.Item) -> int:
-        return next((place for place, name in enumerate(FIRST) if name in item.nodeid), len(FIRST))
-
-    items.sort(key=rank)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Leave out what is marked `long`, except in a long run. Files marked `early` come first."""
+    if by_effort(quick=True, usual=True, long=False):
+        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("long")])
+        items[:] = [item for item in items if not item.get_closest_marker("long")]
+    items.sort(key=lambda item: item.get_closest_marker("early") is None)
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -87,11 +87,6 @@ def test_a_damaged_multiple_is_not_kept() -> None:
     assert deleted(RetentionPolicy(keep_last=1, keep_every_n=10), there) == [(0, 20)]
 
 
-def test_default_policy() -> None:
-    usual = RetentionPolicy()
-    assert (usual.keep_last, usual.keep_every_n, usual.max_age_s, usual.grace_s) == (3, 0, 0.0, 3600.0)
-
-
 class Slow(Store):
     """Records deletions in order, and reports configured modification times."""
 

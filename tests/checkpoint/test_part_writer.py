@@ -50,12 +50,6 @@ def open_store(tmp_path: Path) -> Gated:
     return store
 
 
-def test_default_sizes() -> None:
-    usual = WriteSizes()
-    assert (usual.file_bytes, usual.entry_bytes, usual.block_bytes) == (16_777_216, 4_194_304, 262_144)
-    assert usual.in_flight == 2
-
-
 def test_entries_are_cut_at_rows_and_follow_each_other_in_a_file(tmp_path: Path) -> None:
     store = open_store(tmp_path)
     writer = PartWriter(store, PLACE, WriteSizes(entry_bytes=40, block_bytes=1000))

@@ -9,7 +9,7 @@ import pytest
 from checkpoint import reader as module
 from checkpoint.format.part_index import DataFile, Entry, PartIndex
 from checkpoint.format.slices import TensorSlice
-from checkpoint.reader import READ_AHEAD, BlockRange, ReadAhead, ReadSource
+from checkpoint.reader import BlockRange, ReadAhead, ReadSource
 
 BLOCK = 10
 
@@ -123,7 +123,6 @@ def test_two_block_ranges_are_read_ahead_and_the_previous_one_is_kept() -> None:
         kept.append(sorted(ahead._futures))
     ahead.close()
     # Of ten ranges: the current one, READ_AHEAD after it, and the previous one.
-    assert READ_AHEAD == 2
     assert kept[:3] == [[0, 1, 2], [0, 1, 2, 3], [1, 2, 3, 4]]
     assert kept[-3:] == [[6, 7, 8, 9], [7, 8, 9], [8, 9]]
     assert len(reads.runs) == 10

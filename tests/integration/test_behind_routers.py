@@ -18,6 +18,8 @@ from orchestrator.cli.main import main
 from tests.docs.pages import ROOT
 from tests.ports import free_ports
 
+pytestmark = pytest.mark.connected
+
 STEPS = 4
 RUN = [
     "run_id=behind-routers",

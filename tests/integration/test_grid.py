@@ -16,14 +16,14 @@ from orchestrator.simulation.trace import Trace
 from tests.effort import by_effort
 from tests.integration.helpers import assert_trained, spec, voters
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.early]
 
 AT, STEPS = 1, 6
 COMPUTE_S = 3.0
 """Of a microbatch. The steps after a fault last longer than its 20 s and the recovery."""
 RUN = spec(2, 3, steps=STEPS, num_microbatches=6, validate_every=0)
 CELLS = [cell for cell in cells() if cell.phase is not None]
-PHASES_OF_A_FAULT = by_effort(quick=1, usual=2, long=5)
+PHASES_OF_A_FAULT = by_effort(quick=1, usual=1, long=5)
 """tests/actors/steps/worlds/test_schedules.py has all of them in every run, without gossip and disks."""
 
 

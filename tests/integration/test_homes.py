@@ -17,7 +17,11 @@ from benchmarks.testbed.netlab.nat import DOUBLE, FULL_CONE, PORT_RESTRICTED, SY
 from benchmarks.testbed.netlab.router import SiteConfig
 
 WHY_NOT = unavailable(nat=True)
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(WHY_NOT is not None, reason=f"netlab: {WHY_NOT}")]
+pytestmark = [
+    pytest.mark.connected,
+    pytest.mark.slow,
+    pytest.mark.skipif(WHY_NOT is not None, reason=f"netlab: {WHY_NOT}"),
+]
 
 HOMES = {
     "ann": PORT_RESTRICTED,

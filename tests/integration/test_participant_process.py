@@ -25,6 +25,8 @@ from orchestrator.simulation.runtime.numpy_shards import NumpyShardGroup
 from orchestrator.simulation.runtime.world import base_spec
 from sharding.plan.partition import partition
 
+pytestmark = pytest.mark.connected
+
 STEPS = 2
 
 

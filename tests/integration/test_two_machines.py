@@ -19,6 +19,8 @@ from benchmarks.testbed.netlab.router import SiteConfig
 from orchestrator.cli.main import main
 from tests.docs.pages import ROOT, blocks, tessera_arguments, write_texts
 
+pytestmark = pytest.mark.connected
+
 WHY_NOT = unavailable()
 STEPS = 2
 MORE = ["layout.stages=3", f"train.steps={STEPS}"]

@@ -19,7 +19,7 @@ from tests.system.runs import EXACT, good
 LONG = ["layout.stages=2", "layout.replicas=1", "train.steps=100000", "train.validate_every=0", *PACED]
 """On a busy machine, too."""
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.one_cluster]
 
 
 def start_training(cluster: Cluster, run_id: str) -> tuple[subprocess.Popen[str], list[int], list[int]]:

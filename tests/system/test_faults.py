@@ -10,7 +10,7 @@ from benchmarks.testbed.verify import find_problems, relative_error
 from tests.system.conftest import HANGS_S, Cluster
 from tests.system.runs import EXACT, event_fields
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.one_cluster]
 
 STEPS = 35
 FAULTS = [

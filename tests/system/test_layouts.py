@@ -19,7 +19,7 @@ from checkpoint.storage.store import Store
 from tests.system.conftest import HANGS_S, Cluster
 from tests.system.runs import EXACT, event_fields, good
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.one_cluster]
 
 SETTINGS = [*EXACT, "train.local_snapshot_interval=0", "train.validate_every=0"]
 

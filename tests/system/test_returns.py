@@ -23,7 +23,7 @@ from benchmarks.testbed.verify import find_problems
 from tests.system.conftest import HANGS_S, Cluster, committed, wait_for
 from tests.system.runs import EXACT, details, event_fields, good
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.one_cluster]
 
 SETTINGS = [
     *EXACT,

@@ -25,7 +25,7 @@ from tests.system.conftest import HANGS_S, PACED, ROOT, SMALL, Cluster, committe
 from tests.system.fork_server import FORKED
 from tests.system.test_ends import assert_all_gone, start_training
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.one_cluster]
 
 
 def test_two_ray_clusters_train_one_model(cluster: Cluster, tmp_path: Path) -> None:

@@ -10,6 +10,8 @@ import pytest
 from tests.system.conftest import HANGS_S, wait_for
 from tests.system.ray_watch import failing_without
 
+pytestmark = pytest.mark.connected
+
 
 def test_the_death_of_ray_ends_the_wait_for_a_command() -> None:
     with (

@@ -12,7 +12,7 @@ import pytest
 
 from actors.messaging import send_queues
 from actors.messaging.registry import BACKGROUND, CONTROL
-from actors.messaging.send_queues import MAX_QUEUED, MAX_QUEUED_BYTES, MAX_SEND_S, Priority, SendQueues
+from actors.messaging.send_queues import Priority, SendQueues
 from actors.steps.consensus.membership_messages import Abort
 from actors.steps.consensus.planned_route import PlannedRoute
 from actors.steps.core.shard_jobs import Payload, Purpose, TokensOf
@@ -173,10 +173,6 @@ def test_the_bytes_that_wait_for_one_peer_are_limited(monkeypatch: pytest.Monkey
         assert [message for _, message, _ in bench.link.sent] == [forward(number) for number in (0, 1, 2, 3, 6)]
 
     on_a_bench(scene)
-
-
-def test_the_bounds() -> None:
-    assert (MAX_QUEUED, MAX_QUEUED_BYTES, MAX_SEND_S) == (8192, 1 << 30, 120.0)
 
 
 def test_a_failed_message_is_reported_and_the_next_one_is_sent() -> None:

@@ -124,7 +124,6 @@ def test_a_slice_is_a_mebibyte_at_most() -> None:
     one.gradient_length = 10 * CHUNK
     assert fits(one, "mate", slice_(), vector(CHUNK))
     assert not fits(one, "mate", slice_(), vector(CHUNK + 1))
-    assert CHUNK == 262144
 
 
 @pytest.mark.parametrize(

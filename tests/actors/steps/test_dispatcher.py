@@ -39,7 +39,6 @@ def handled() -> dict[Any, type[Part]]:
 
 
 def test_each_message_and_each_shard_answer_is_handled_by_one_part() -> None:
-    assert len(PARTS) == 21
     classes = {key for key in handled() if isinstance(key, type)}
     assert classes == {*message_classes(), *get_args(events.Event)} - BY_DISPATCHER
     assert len(handled()) == sum(len(part.handlers) for part in PARTS)

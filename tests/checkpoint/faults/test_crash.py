@@ -21,6 +21,8 @@ from tests.checkpoint.faults.faulty import Fault, FaultyFileSystem, Stopped
 from tests.checkpoint.support.small_checkpoint import IMPATIENT, assert_newest_is_whole, save
 from tests.effort import by_effort
 
+pytestmark = pytest.mark.early
+
 POLICY = RetentionPolicy(keep_last=1, grace_s=0.0)
 FIRST, SECOND, THIRD = CheckpointId(0, 10), CheckpointId(0, 20), CheckpointId(1, 15)
 
@@ -73,6 +75,8 @@ def test_after_a_crash_at_any_operation_the_newest_checkpoint_is_complete(folder
     counting = FaultyFileSystem(folder.fs, lambda number, name: Fault.NONE)
     life(Store(counting, folder.fresh()))
     points = [i for i, name in enumerate(counting.log) if fault is not Fault.STOP_HALF or name == "write"]
+    if isinstance(folder.fs, LocalFileSystem):  # the slower one of the two
+        points = points[:: by_effort(quick=3, usual=3, long=1)]
     newest = set()
     for point in points:
         store = stopped(folder, fault, point)

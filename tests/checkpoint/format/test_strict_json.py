@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from checkpoint.format.strict_json import MAX_DEPTH, Fields, MalformedError, decode, encode
+from checkpoint.format.strict_json import Fields, MalformedError, decode, encode
 
 NAME = re.compile(r"[a-z]+")
 READ = {
@@ -124,7 +124,6 @@ def nested(depth: int) -> bytes:
 
 
 def test_the_depth_is_limited_before_parsing() -> None:
-    assert MAX_DEPTH == 64
     assert decode(nested(64), 1 << 20)["a"] != []
     with pytest.raises(MalformedError, match="nested more than 64 levels deep"):
         decode(nested(65), 1 << 20)

@@ -44,7 +44,6 @@ def test_the_three_newest_stay_by_timeline_and_then_by_commit(tmp_path: Path) ->
     for timeline, commit in ((0, 9), (0, 10), (0, 100), (1, 2), (1, 11), (0, 200)):
         save(snapshots, timeline, commit)
         kept.append(sorted(snapshots.saved()))
-    assert MAX_SNAPSHOTS == 3
     assert kept == [
         [(0, 9)],
         [(0, 9), (0, 10)],

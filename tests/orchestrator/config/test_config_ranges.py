@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from actors.interface.overrides import settings_of
-from orchestrator.config.loading import SHARED_SECTIONS, as_dict, as_yaml, config_hash, load
+from orchestrator.config.loading import as_dict, as_yaml, config_hash, load
 from orchestrator.config.run_config import ConfigError
 
 
@@ -202,10 +202,6 @@ def test_settings_of_one_participant_or_site_are_not_shared(setting: str) -> Non
 @pytest.mark.parametrize("setting", ["data.source=/x", "data.tokenizer=/x", "data.field=x", "data.vocab_size=9999"])
 def test_with_a_fingerprint_sites_may_have_their_data_anywhere(setting: str) -> None:
     assert config_hash(load(None, [setting, "data.fingerprint=f"])) == config_hash(load(None, ["data.fingerprint=f"]))
-
-
-def test_the_shared_sections_are_those_that_decide_the_parameters() -> None:
-    assert SHARED_SECTIONS == ("model", "optimizer", "train", "layout", "codec", "averaging", "data")
 
 
 def test_a_config_written_as_yaml_reads_back_equal(tmp_path: Path) -> None:

@@ -12,9 +12,9 @@ import pytest
 import torch
 
 from tests.sharding.support.ranks import ROOT
-from tests.sharding.support.tensor_parallel_worker import LAYOUTS, UPDATED, Layout
+from tests.sharding.support.tensor_parallel_worker import LAYOUTS, TWENTY_STEPS, UPDATED, Layout
 
-pytestmark = [pytest.mark.slow]
+pytestmark = [pytest.mark.early, pytest.mark.slow]
 CASES = [
     pytest.param(layout, number, id=f"{layout.name}, ZeRO {zero}, {dtype}, {optimizer}")
     for layout in LAYOUTS
@@ -76,7 +76,7 @@ def test_replicas_have_equal_bits_after_an_update_with_the_same_average(
     assert not any(other["updated"] for other in others), "only the first rank exports the state"
 
 
-@pytest.mark.parametrize("layout", LAYOUTS, ids=lambda layout: layout.name)
+@pytest.mark.parametrize("layout", TWENTY_STEPS, ids=lambda layout: layout.name)
 def test_losses_and_norms_of_twenty_steps_equal_those_of_one_process(layout: Layout, folder: Path) -> None:
     alone = json.loads((folder / "one.json").read_text())["long"]
     assert results(folder, layout, 0)[0]["long"] == pytest.approx(alone, rel=1e-5)

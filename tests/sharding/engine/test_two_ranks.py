@@ -12,9 +12,9 @@ import pytest
 
 from tests.sharding.support.moves import ONE, donate, read, write
 from tests.sharding.support.ranks import run_ranks
-from tests.sharding.support.two_ranks_worker import CROSSED
+from tests.sharding.support.two_ranks_worker import CROSSED, MOVED
 
-pytestmark = [pytest.mark.usefixtures("one_rank"), pytest.mark.slow]
+pytestmark = [pytest.mark.early, pytest.mark.usefixtures("one_rank"), pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")
@@ -26,7 +26,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def alone(folder: Path, one_rank: None) -> list[dict[str, Any]]:
     """Results of continued training with one rank in bf16, by ZeRO stage. Its states are in the folder."""
-    return [write(zero, "bf16", "adamw", ONE, folder / "one-bf16") for zero in range(4)]
+    return [write(zero, "bf16", "adamw", ONE, folder / "one-bf16") for zero in MOVED]
 
 
 @pytest.fixture(scope="module")
@@ -50,10 +50,10 @@ def test_two_ranks_equal_plain_torch_and_each_other(zero: int, both: list[dict[s
         assert found["part"] == pytest.approx(0.5, rel=0.01)
 
 
-@pytest.mark.parametrize("zero", [0, 1, 2, 3])
+@pytest.mark.parametrize("zero", MOVED)
 def test_the_clip_factor_is_applied_once_on_both_ranks(zero: int, both: list[dict[str, Any]]) -> None:
     for rank in both:  # three norms of four elements: 1 - 0.1 * 0.5 * 2
-        assert rank["updated"][zero] == pytest.approx([0.9] * 12)
+        assert rank["updated"][MOVED.index(zero)] == pytest.approx([0.9] * 12)
 
 
 @pytest.mark.parametrize("what", ["written adamw", "written sgd", "two to two", "one to two"])
@@ -61,32 +61,35 @@ def test_both_ranks_report_the_same_results(what: str, both: list[dict[str, Any]
     assert both[0][what] == both[1][what]
 
 
-@pytest.mark.parametrize("zero", [0, 1, 2, 3])
+@pytest.mark.parametrize("zero", MOVED)
 def test_a_state_is_restored_bit_for_bit_on_the_same_layout(zero: int, both: list[dict[str, Any]]) -> None:
-    assert both[0]["two to two"][zero] == both[0]["written adamw"][zero]
+    assert both[0]["two to two"][MOVED.index(zero)] == both[0]["written adamw"][MOVED.index(zero)]
 
 
 @pytest.mark.parametrize(("case", "source"), list(enumerate(source for source, _ in CROSSED)))
 def test_two_ranks_resume_the_state_of_one(
     case: int, source: int, alone: list[dict[str, Any]], both: list[dict[str, Any]]
 ) -> None:
-    found, origin = both[0]["one to two"][case], alone[source]
+    found, origin = both[0]["one to two"][case], alone[MOVED.index(source)]
     assert found["before"] == origin["before"], "the parameters differ"
     assert found["losses"] == pytest.approx(origin["losses"], rel=2e-2)
 
 
 @pytest.mark.parametrize(("source", "zero"), CROSSED)
 def test_one_rank_resumes_the_state_of_two(source: int, zero: int, folder: Path, both: list[dict[str, Any]]) -> None:
-    found, origin = read(source, zero, "fp32", "sgd", ONE, folder / "two-sgd"), both[0]["written sgd"][source]
+    found, origin = (
+        read(source, zero, "fp32", "sgd", ONE, folder / "two-sgd"),
+        both[0]["written sgd"][MOVED.index(source)],
+    )
     assert found["before"] == origin["before"], "the parameters differ"
     assert found["losses"] == pytest.approx(origin["losses"], rel=1e-5)
 
 
-@pytest.mark.parametrize("zero", [0, 1, 2, 3])
+@pytest.mark.parametrize("zero", MOVED)
 def test_two_ranks_take_the_state_and_the_average_of_one_and_get_equal_bits(
     zero: int, donated: str, both: list[dict[str, Any]]
 ) -> None:
-    assert [rank["received"][zero] for rank in both] == [donated, ""]
+    assert [rank["received"][MOVED.index(zero)] for rank in both] == [donated, ""]
 
 
 @pytest.mark.parametrize("case", [0, 1], ids=["zero-3", "tensor-parallel"])

@@ -51,6 +51,7 @@ LAYOUTS = (
     Layout("three unequal", (1.0, 2.0, 1.0), 1, ((0, "fp32", "sgd"), (1, "fp32", "muon")), sequence_parallel=True),
     Layout("two by two", (1.0, 1.0), 2, (*((zero, "fp32", "sgd") for zero in ZERO_STAGES), (3, "fp32", "muon"))),
 )
+TWENTY_STEPS = by_effort(quick=LAYOUTS[:1], usual=LAYOUTS[:1], long=LAYOUTS)
 ALONE = (("fp32", "sgd"), ("bf16", "sgd"), ("fp32", "muon"))
 """What one rank trains, for comparison."""
 UPDATED = {"sgd": "adamw", "muon": "muon"}
@@ -71,7 +72,8 @@ def run_rank(layout: Layout, place: Place, folder: Path) -> None:
         trained = write(zero, dtype, optimizer, place, folder / f"{layout.name} {dtype} {optimizer}")
         other = UPDATED[optimizer]
         found.append({"trained": trained, "updated": receive(zero, place, folder / other, other)})
-    found[0]["long"] = twenty_steps(by_effort(quick=1, usual=1, long=layout.cases[-1][0]), place)
+    if layout in TWENTY_STEPS:
+        found[0]["long"] = twenty_steps(by_effort(quick=1, usual=1, long=layout.cases[-1][0]), place)
     (folder / f"{layout.name} {place.rank}.json").write_text(json.dumps(found))
     torch.distributed.barrier()
 

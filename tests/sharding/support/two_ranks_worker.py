@@ -16,13 +16,16 @@ from sharding.config import OptimizerConfig
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.local_config import LocalConfig
 from sharding.plan.partition import whole_stage
+from tests.effort import by_effort
 from tests.sharding.support.engines import TINY
 from tests.sharding.support.moves import Place, read, receive, write
 from tests.sharding.support.pipeline import STEPS, Pipeline, optimizer, reference
 from tests.sharding.support.ranks import end_rank
 from tests.sharding.support.replicas import Replicas, inner
 
-CROSSED = ((0, 3), (1, 2), (2, 0), (3, 1))
+MOVED = by_effort(quick=(2, 3), usual=(2, 3), long=(0, 1, 2, 3))
+"""ZeRO stages whose states are saved and loaded. All of them train in every run."""
+CROSSED = tuple(zip(MOVED, by_effort(quick=(3, 2), usual=(3, 2), long=(3, 2, 0, 1)), strict=True))
 
 
 def trained(zero: int, rank: int, world_size: int, meeting: str) -> dict[str, Any]:
@@ -63,14 +66,14 @@ def main(rank: int, world_size: int, meeting: str, folder: Path) -> None:
     """Run everything and print the results."""
     place = Place(rank, LocalConfig(data_parallel=world_size, device="cpu"), meeting)
     out: dict[str, Any] = {"trained": [trained(zero, rank, world_size, meeting) for zero in range(4)]}
-    out["updated"] = [updated(zero, place) for zero in range(4)]
+    out["updated"] = [updated(zero, place) for zero in MOVED]
     for optimizer_ in ("adamw", "sgd"):
         out[f"written {optimizer_}"] = [
-            write(zero, "fp32", optimizer_, place, folder / f"two-{optimizer_}") for zero in range(4)
+            write(zero, "fp32", optimizer_, place, folder / f"two-{optimizer_}") for zero in MOVED
         ]
-    out["two to two"] = [read(zero, zero, "fp32", "adamw", place, folder / "two-adamw") for zero in range(4)]
+    out["two to two"] = [read(zero, zero, "fp32", "adamw", place, folder / "two-adamw") for zero in MOVED]
     out["one to two"] = [read(*pair, "bf16", "adamw", place, folder / "one-bf16") for pair in CROSSED]
-    out["received"] = [receive(zero, place, folder / "donated") for zero in range(4)]
+    out["received"] = [receive(zero, place, folder / "donated") for zero in MOVED]
     out["local steps"] = [
         local_steps(Replicas(inner("adamw"), place=place, zero_stage=3)),
         local_steps(Replicas(inner("muon"), place=place, data_parallel=1, tensor_parallel=2)),

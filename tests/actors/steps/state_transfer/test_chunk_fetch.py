@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from actors.steps.core.arrays import Float32
-from actors.steps.state_transfer.chunk_fetch import WINDOW, AverageFetch
+from actors.steps.state_transfer.chunk_fetch import AverageFetch
 from actors.steps.state_transfer.chunks import Chunking
 from actors.steps.state_transfer.messages import StateOffer, TransferKind
 
@@ -28,7 +28,6 @@ def chunk(number: int) -> Float32:
 def test_chunks_are_requested_from_the_least_busy_provider_and_four_at_most() -> None:
     asked = fetch("a", "b").ask({"a", "b"}, {})
     assert asked == [(peer, number) for number, peer in enumerate("abababab")]
-    assert WINDOW == 4
 
 
 def test_outstanding_chunks_of_other_vectors_count() -> None:

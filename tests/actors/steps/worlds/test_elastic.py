@@ -27,6 +27,8 @@ from orchestrator.simulation.trace import Trace, Violation
 from orchestrator.simulation.world import Condition, Node
 from tests.effort import by_effort
 
+pytestmark = pytest.mark.early
+
 WORKERS = MemberReports.workers
 SEEDS = by_effort(quick=16, usual=50, long=400)
 

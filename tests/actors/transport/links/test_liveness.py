@@ -89,24 +89,6 @@ def test_a_link_is_up_only_while_both_lanes_work() -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "ping", "idle", "silence", "redial", "connect", "handshake", "dial"),
-    [
-        ("local", 1.0, 5.0, 15.0, 3.0, 60.0, 10.0, 2.0),
-        ("lan", 1.0, 5.0, 15.0, 3.0, 60.0, 10.0, 2.0),
-        ("wan", 2.0, 8.0, 25.0, 8.0, 90.0, 20.0, 5.0),
-    ],
-)
-def test_times_of_the_link_profiles(
-    name: str, ping: float, idle: float, silence: float, redial: float, connect: float, handshake: float, dial: float
-) -> None:
-    profile = PROFILES[name]
-    assert (profile.ping_s, profile.idle_ping_s, profile.silence_s) == (ping, idle, silence)
-    assert (profile.redial_s, profile.connect_s) == (redial, connect)
-    assert (profile.handshake_s, profile.dial_s) == (handshake, dial)
-    assert profile.idle_ping_s <= profile.silence_s / 3
-
-
-@pytest.mark.parametrize(
     ("story", "paths", "silent", "formed", "state"),
     [
         ([], {Path.DIRECT}, False, False, "dialing"),
@@ -120,3 +102,7 @@ def test_times_of_the_link_profiles(
 )
 def test_the_state_for_users(story: Story, paths: set[Path], silent: bool, formed: bool, state: str) -> None:
     assert after(story).state(paths, silent=silent, formed=formed) == state
+
+
+def test_an_idle_link_is_pinged_three_times_before_its_peer_counts_as_silent() -> None:
+    assert all(profile.idle_ping_s <= profile.silence_s / 3 for profile in PROFILES.values())

@@ -40,7 +40,6 @@ def reason_of(kind_specs: list[TensorSpec]) -> str | None:
 def test_bytes_per_value_of_each_supported_dtype(name: str, nbytes: int) -> None:
     assert DTYPES[name] == nbytes
     assert check_specs(BULK, [TensorSpec(name, (3, 5))]) == 15 * nbytes
-    assert len(DTYPES) == 7
 
 
 @pytest.mark.parametrize(

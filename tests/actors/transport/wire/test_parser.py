@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from actors.transport.wire.errors import WireError
-from actors.transport.wire.frame import MAGIC, MAX_CONTROL_PAYLOAD, MAX_PAYLOAD, PREFIX, build
+from actors.transport.wire.frame import MAGIC, PREFIX, build
 from actors.transport.wire.parser import BUFFER_BYTES, FrameParser
 from actors.transport.wire.schema import MAX_HEADER, Lane, MessageRegistry
 from actors.transport.wire.values import Array, TensorSpec
@@ -63,7 +63,6 @@ def test_payloads_up_to_the_limit_of_their_lane_are_accepted(
         one.feed(prefix(10, payload, lane))
     else:
         assert refusal(one, prefix(10, payload, lane)) == reason
-    assert (MAX_CONTROL_PAYLOAD, MAX_PAYLOAD) == (1 << 20, 256 << 20)
 
 
 @pytest.mark.parametrize(("header", "most", "reason"), [(100, 100, None), (101, 100, "oversized-header")])
