@@ -30,6 +30,13 @@ def phases_of(effect: effects.Effect) -> tuple[StepPhase, ...]:
     return ()
 
 
+def step_of(effect: effects.Effect, under_way: int) -> int:
+    """Return the step to which an effect belongs. What ends a round of local steps belongs to its last one."""
+    if isinstance(effect, effects.ExportGradient | effects.ApplyUpdate):
+        return effect.step + effect.length - 1
+    return under_way
+
+
 class Trigger:
     """The scheduled faults that may happen to one participant, each until it is due.
 

@@ -67,7 +67,7 @@ class TensorAdmission:
             return "the sender serves no stage"
         own = self._spec.stage.index
         if isinstance(message, Forward | Backward | GradientSlice) and not (
-            step_id <= message.step_id <= step_id + 1 or follows(step_id, message.step_id)
+            step_id <= message.step_id <= step_id + self._spec.averaging.interval or follows(step_id, message.step_id)
         ):
             return "it belongs to a step that is not under way"
         match message:
@@ -136,7 +136,7 @@ class TensorAdmission:
     def _index(self, index: int, purpose: Purpose) -> str | None:
         train = self._spec.train
         validations = self._spec.codec_steps.most_validations(train.validation_microbatches)
-        count = train.num_microbatches if purpose is Purpose.TRAIN else validations
+        count = train.num_microbatches * self._spec.averaging.interval if purpose is Purpose.TRAIN else validations
         return None if 0 <= index < count else f"there is no {purpose} microbatch {index}"
 
     def _token_ids(self) -> TensorSpec:

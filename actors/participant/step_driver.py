@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Callable
 
 from actors.faults.inject import FaultHook
+from actors.faults.trigger import step_of
 from actors.interface.clock import Clock
 from actors.participant.effect_executor import EffectExecutor
 from actors.participant.storage.stable_storage import StableStorage
@@ -75,7 +76,7 @@ class StepDriver:
         following = protocol.handle(self._clock.monotonic(), event)
         self._broken = False
         for effect in following:
-            faults.before(effect, getattr(effect, "step", protocol.step), leads=leads)
+            faults.before(effect, step_of(effect, protocol.step), leads=leads)
             for one in faults.instead(effect, protocol.context):
                 self._executor.execute(one)
         if protocol.started:

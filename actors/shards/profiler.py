@@ -13,6 +13,7 @@ from typing import Protocol
 from actors.interface.spec import ParticipantSpec
 from actors.shards.group import JobResult, ShardTimes
 from actors.steps.consensus.commit_record import MAX_SLICES, WORK, DeviceState, LineState, StepProfile, StepTimeline
+from actors.steps.core.round_bounds import is_due
 from actors.steps.core.shard_jobs import Job, JobKind
 from actors.steps.pipeline.schedules import schedule_of
 from actors.transport.emulation.shaping import Bucket
@@ -38,7 +39,7 @@ STATES = {
     JobKind.LOSS: DeviceState.BACKWARD,
 }
 TIMELINE_EVERY = 10
-"""Steps 1, 11, 21 and so on have a timeline. It makes a profile up to five times as large."""
+"""Steps 1, 11, 21 and so on, or their rounds, have a timeline. It makes a profile up to five times as large."""
 MAX_SENDERS, MIN_SHARE = 8, 0.05
 """A profile names so many senders whose tensors were arriving for the longest time, and at least this share of it."""
 NEW_LINK = LinkInfo("", "", True, None, 0, 0, 0)
@@ -149,6 +150,7 @@ class StepProfiler:
         self._line_times, self._for_microbatches = [0.0, 0.0], [0.0, 0.0]
         """The time of both lines when it was counted last, and the part for microbatches that is not reported."""
         self._timeline: TimelineRecorder | None = None
+        self._interval = spec.averaging.interval
         self._step = -1
         """The step that began last with a decision."""
         self._forward_share = schedule_of(spec.train).cost(JobKind.FORWARD) / schedule_of(spec.train).cost(JobKind.LOSS)
@@ -184,7 +186,7 @@ class StepProfiler:
     def begin(self, *, averaging: bool, step: int = 0) -> None:
         """The participant begins to average in a step, or to compute microbatches."""
         self._settle()
-        if step != self._step:  # it has fetched the parameters, and missed the beginning of the step
+        if not 0 <= step - self._step < self._interval:  # it has fetched the parameters, and missed the beginning
             self._timeline = None
         if self._began is None:
             self._began = self._settled_at
@@ -194,8 +196,8 @@ class StepProfiler:
     def begin_step(self, step: int) -> None:
         """The step before this one is decided."""
         self.begin(averaging=False, step=step)
-        self._step = step
-        timeline = self._timeline = TimelineRecorder(self._clock()) if step % TIMELINE_EVERY == 1 else None
+        self._step, has_timeline = step, is_due(TIMELINE_EVERY, step - 1, self._interval)
+        timeline = self._timeline = TimelineRecorder(self._clock()) if has_timeline else None
         for line, state in zip(self._lines, (LineState.SENDING, LineState.RECEIVING), strict=True):
             line.watch = None if timeline is None else partial(timeline.add, state)
             line.fade()

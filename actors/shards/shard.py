@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Collection, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from functools import partial
 from typing import Any, Protocol, cast
 
 import numpy.typing as npt
@@ -94,6 +95,19 @@ class CalibratingEngine(Protocol):
         """Return this rank's part of the sums that take the place of the flat gradient; a copy."""
 
 
+class RoundEngine(Protocol):
+    """What a shard also needs of it in a run with local steps."""
+
+    def inner_step(self, step: int) -> float | None:
+        """Update this replica's weights with what it has counted since the last inner step."""
+
+    def export_round(self, step: int, length: int) -> Array:
+        """Return this rank's part of the weights' change in the round, times this replica's share of it; a copy."""
+
+    def apply_round(self, average: Array, step: int, length: int, learn: bool = True) -> None:
+        """Take the outer step from the weights with which the round began."""
+
+
 class Shard:
     """Operations come one at a time and in order, but for `finish`, which other threads call.
 
@@ -158,14 +172,18 @@ class Shard:
                 case effects.Discard():
                     self._kept.detach()
                     engine.discard()
+                case effects.InnerStep(step):
+                    self._saver.detach()  # a checkpoint has the moments; other states have nothing that changes
+                    cast("RoundEngine", engine).inner_step(step)
                 case effects.ExportGradient(step, number):
-                    counted = frozenset(index for _, index in engine.counted)
+                    size = self._spec.train.num_microbatches if self._is_local(step) else 0
+                    counted = frozenset((of - step) * size + index for of, index in engine.counted)
                     return events.GradientExported(step, number, self._export(operation, out), counted)
                 case effects.ExportState() | effects.SaveSnapshot():
                     self._states.begin(operation)
-                case effects.ApplyUpdate(step, average, clip_factor):
+                case effects.ApplyUpdate(step):
                     self._detach()
-                    engine.apply(self._kept.take(average), clip_factor, step)
+                    self._apply(operation)
                     return events.Applied(step, engine.parameter_hash() if self._hashes_at_once else "")
                 case effects.HashParameters(number):
                     self._hashes = {number: self._hasher.submit(engine.parameter_hash)}
@@ -182,12 +200,26 @@ class Shard:
     def _export(self, operation: effects.ExportGradient, out: Array | None) -> Array | KeptGradient:
         engine, calibrates = self._engine, self._spec.codec_steps.calibrates(operation.step)
         export = cast("CalibratingEngine", engine).export_calibration if calibrates else engine.export_gradient
+        if self._is_local(operation.step):
+            self._saver.detach()  # the last inner step may still be open
+            export = partial(cast("RoundEngine", engine).export_round, operation.step, operation.length)
         if operation.alone:
             return self._kept.keep(operation, export)
         if out is None:
             return export()
         out[:] = export()
         return out
+
+    def _apply(self, update: effects.ApplyUpdate) -> None:
+        average = self._kept.take(update.average)
+        if self._is_local(update.step):
+            cast("RoundEngine", self._engine).apply_round(average, update.step, update.length, update.codec_learns)
+        else:
+            self._engine.apply(average, update.clip_factor, update.step)
+
+    def _is_local(self, step: int) -> bool:
+        """Whether a round of local steps begins at a step."""
+        return self._spec.averaging.has_local_steps and not self._spec.codec_steps.calibrates(step)
 
     def _detach(self) -> None:
         """Finish the hash and copy what is not written yet, because the engine is about to change."""

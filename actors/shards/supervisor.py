@@ -234,13 +234,13 @@ class ShardSupervisor:
         if isinstance(operation, effects.ExportGradient):
             self._profiler.begin(averaging=True, step=operation.step)
         if isinstance(operation, effects.ApplyUpdate):
-            self._profiler.begin_step(operation.step + 1)
+            self._profiler.begin_step(operation.step + operation.length)
         if isinstance(operation, effects.LoadState) and self._chunks is not None:
             self._chunks.complete()
         running = group.submit(operation)
 
         async def finish() -> None:
-            update = isinstance(operation, effects.ExportGradient | effects.ApplyUpdate)
+            update = isinstance(operation, effects.InnerStep | effects.ExportGradient | effects.ApplyUpdate)
             beside = isinstance(operation, effects.HashParameters)
             with contextlib.nullcontext() if beside else self._profiler.working(update=update):
                 answer = await running

@@ -123,8 +123,10 @@ class StepProtocol:
 
     @property
     def step(self) -> int:
-        """The step under way."""
-        return max(0, self._context.step)
+        """The step under way; within a round of local steps, the single step."""
+        context = self._context
+        planned = (context.plan.first_index or 0) // context.setup.num_microbatches
+        return max(0, context.step) + max(planned, len(context.plan.losses) - 1)
 
     @property
     def commit(self) -> int:

@@ -15,11 +15,13 @@ from actors.steps.consensus import membership_messages as membership
 from actors.steps.consensus import messages as voting
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.planned_route import PlannedRoute
+from actors.steps.core.round_bounds import has_local_steps
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.durability import messages as durability
 from actors.steps.pipeline import messages as pipeline
 from actors.steps.planning.record_bounds import MAX_TEXT, are_counts, is_profile
+from actors.steps.schema.bitmap import is_below
 from actors.steps.schema.message import Message
 from actors.steps.state_transfer import messages as transfer
 from actors.steps.state_transfer import weight_messages as weights
@@ -37,7 +39,7 @@ def _report(context: StepContext, report: MemberReport) -> str:
 def _indices(context: StepContext, indices: Iterable[int], purpose: Purpose = Purpose.TRAIN) -> str:
     setup = context.setup
     validations = setup.codec_steps.most_validations(setup.validation_microbatches)
-    count = setup.num_microbatches if purpose is Purpose.TRAIN else validations
+    count = setup.most_microbatches if purpose is Purpose.TRAIN else validations
     wrong = [index for index in indices if not 0 <= index < count]
     return f"there is no microbatch {wrong[0]}" if wrong else ""
 
@@ -63,7 +65,26 @@ def _averages(context: StepContext, sender: str, message: leading.StartAveraging
         serving = {member.peer_id for member in context.view.replicas(stage)}
         if not serving.issuperset(group) or len(set(group)) < len(group):
             return f"it lets others average than those that serve stage {stage}"
-    return ""
+    return "" if _is_round(context, message) else "its microbatches are not those of a round"
+
+
+def _is_round(context: StepContext, order: leading.StartAveraging) -> bool:
+    """Replicas weight their part by the round's length, so it must be that of the microbatches, which they sign."""
+    setup = context.setup
+    if order.step < 0 or not has_local_steps(setup, order.step):
+        return order.length == 1 and order.bitmaps is None
+    count = order.length * setup.num_microbatches
+    if order.bitmaps is None or not 0 < order.length <= setup.rounds.length(order.step):
+        return False
+    if len(order.bitmaps) > len(context.view.members) or not all(
+        is_below(one, count) for one in order.bitmaps.values()
+    ):
+        return False
+    return all(sum(len(order.work.get(peer, ())) for peer in group) == count for group in order.groups.values())
+
+
+def _speed(context: StepContext, sender: str, message: leading.SpeedChanged) -> str:
+    return "" if are_counts([message.tokens_per_s]) else f"it computes {message.tokens_per_s} tokens/s"
 
 
 def _named(context: StepContext, sender: str, message: membership.StageRequest | membership.AdmissionRequest) -> str:
@@ -141,6 +162,7 @@ RULES: dict[type[Message], Rule | None] = {
     leading.ResendOrder: None,
     leading.ReportUpdate: _reports,
     leading.ReadyToCommit: _ready,
+    leading.SpeedChanged: _speed,
     leading.AveragingStalled: None,
     membership.StageRequest: _named,
     membership.LeaveRequest: None,

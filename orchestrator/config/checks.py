@@ -121,11 +121,21 @@ def _check_run_size(config: RunConfig) -> None:
     validations = config.codec_steps.most_validations(train.validation_microbatches if train.validate_every else 0)
     members = layout.stages * (layout.replicas + layout.spares)
 
-    def fits(microbatches: int, validations: int = validations) -> bool:
-        return RunShape(layout.stages, microbatches, validations, config.consensus.liars).can_begin(members)
+    def fits(microbatches: int, validations: int = validations, interval: int = 1) -> bool:
+        return RunShape(layout.stages, microbatches, validations, config.consensus.liars, interval).can_begin(members)
 
-    if fits(train.num_microbatches):
+    interval = config.averaging.interval
+    if fits(train.num_microbatches, interval=interval):
         return
+    if fits(train.num_microbatches):
+        most = bisect.bisect_left(
+            range(1, interval), True, key=lambda one: not fits(train.num_microbatches, interval=one)
+        )
+        raise ConfigError(
+            f"averaging.interval={interval} with train.num_microbatches={train.num_microbatches} is more microbatches "
+            f"than the messages of a round can name. Use an interval of at most {most}, or a larger "
+            "train.microbatch_size and fewer microbatches."
+        )
     if not fits(1, 0):
         raise ConfigError(
             f"{members:,} participants are more than the decisions of a run can name. "

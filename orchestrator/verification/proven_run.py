@@ -106,7 +106,7 @@ class ProvenRun:
 
     proofs: DecisionProofs
     commits: Mapping[int, Decision] = field(default_factory=dict)
-    """Step -> the decision that committed it, without steps that a rollback has given up."""
+    """Step, or first step of a round -> the decision that committed it, unless a rollback has given it up."""
     decisions: int = 0
     """Number of decisions that are proven."""
     finished: bool = False
@@ -121,7 +121,8 @@ class ProvenRun:
     @cached_property
     def steps(self) -> int:
         """Number of steps that have trained the model. The closing one only validates it."""
-        return sum(decision.record is not None and decision.record.tokens > 0 for decision in self.commits.values())
+        records = (decision.record for decision in self.commits.values())
+        return sum(record.commit - record.step for record in records if record is not None and record.tokens > 0)
 
 
 def follow(genesis: Genesis, decisions: Iterable[ProvenDecision]) -> ProvenRun:
@@ -145,9 +146,9 @@ def follow(genesis: Genesis, decisions: Iterable[ProvenDecision]) -> ProvenRun:
         step = newest.step if newest.record is None else newest.record.step
         if step <= last:  # a rollback gives up the steps from its own on; its decision may be missing here
             rollbacks.append((newest.slot - (newest.record is not None), step))
-        if newest.record is not None:
-            committed.add(step)
-        last = step if newest.record is not None else min(last, step - 1)
+        last = min(last, step - 1) if newest.record is None else max(step, newest.record.commit - 1)
+        for one in range(step, last + 1):
+            committed.add(one)
     ranges = committed.ranges()
     return ProvenRun(
         proofs,

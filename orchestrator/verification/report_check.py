@@ -118,7 +118,8 @@ def _steps(report: Mapping[str, Any], run: ProvenRun) -> Iterator[str]:
     )
     sums, timed, validation = StepSums(), list[dict[str, Any]](), list[dict[str, Any]]()
     present = Ranges()
-    for record in (decision.record for decision in run.commits.values() if decision.record is not None):
+    decided = (decision.record for decision in run.commits.values() if decision.record is not None)
+    for record in (step for whole in decided for step in whole.single_steps()):
         key = (record.step, record.commit)
         present.add(record.step)
         sums.add(figures := StepFigures.of(record))

@@ -49,6 +49,8 @@ class CompletedAverage:
     replicas: int
     sums: tuple[SignedSum, ...] = ()
     """Of a signed round."""
+    length: int = 1
+    """Steps that it stands for."""
 
 
 class ReplicaRound(Part):
@@ -112,7 +114,9 @@ class ReplicaRound(Part):
         text = f"step {context.step}: the shards of {context.me.name} did not hand out their gradient"
         context.timeouts.start(context.now, ("export",), "export", text)
         self._exports += 1
-        context.out.append(ExportGradient(context.step, self._exports, alone=self._is_alone(order)))
+        context.out.append(
+            ExportGradient(context.step, self._exports, alone=self._is_alone(order), length=order.length)
+        )
 
     def _is_alone(self, order: StartAveraging) -> bool:
         """Whether no other replica averages, and none that is behind could ask for the average to apply it later."""
@@ -268,7 +272,8 @@ class ReplicaRound(Part):
 
     def _remember(self, done: CompletedAverage) -> None:
         self._rounds.pop(done.digest, None)
-        self._rounds[done.digest] = done
+        assert self.order is not None
+        self._rounds[done.digest] = replace(done, length=self.order.length)
         if len(self._rounds) > MAX_AVERAGES:
             del self._rounds[next(iter(self._rounds))]
 

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
 from typing import Any
+
+from actors.steps.schema.bitmap import from_bitmap
+from actors.steps.schema.message import ADDED
 
 MAX_SLICES = 512
 """Of a timeline."""
@@ -143,8 +146,21 @@ SUMMED = ("seconds", *WORK, *WAITS, "uplink", "downlink", "flops")
 
 
 @dataclass(frozen=True)
+class LocalSteps:
+    """The single steps of a decided round."""
+
+    losses: tuple[float, ...]
+    rates: tuple[float, ...]
+    """Learning rates."""
+    microbatches: int
+    """Of each step."""
+    counted: dict[str, bytes]
+    """Participant name -> bitmap of the microbatches that it counted, numbered through the round."""
+
+
+@dataclass(frozen=True)
 class CommitRecord:
-    """One decided step."""
+    """One decided step. In a decision it may be a whole round of local steps; users get its `single_steps`."""
 
     step: int
     """0-based number of the step; the parameters after it are commit step + 1."""
@@ -153,7 +169,7 @@ class CommitRecord:
     loss: float | None
     """Mean training loss in nats a token over all microbatches; None when the step only validates."""
     grad_norm: float | None
-    """Global gradient norm before clipping."""
+    """Global gradient norm before clipping. Of a round, that of the averaged difference; its steps have none."""
     clip_factor: float
     """What the averaged gradient is multiplied with; 1 where nothing is clipped."""
     lr: float
@@ -192,6 +208,58 @@ class CommitRecord:
     """Of `seconds`, the part until every stage had counted every microbatch; the rest is averaging and agreement."""
     profiles: dict[str, StepProfile] = field(default_factory=dict)
     """Participant name -> what it spent its time on; of many participants only those with the highest load."""
+    local_steps: LocalSteps | None = field(default=None, metadata=ADDED)
+    """Only in the record of a whole round, whose `counted` is empty."""
+    round: tuple[int, int] | None = field(default=None, metadata=ADDED)
+    """Only in a single step of a round: the round's first step, and the commit that ends it."""
+
+    @property
+    def work(self) -> dict[str, tuple[int, ...]]:
+        """Participant name -> the microbatches that it counted; those of a round are numbered through."""
+        if self.local_steps is None:
+            return {name: tuple(indices) for name, indices in self.counted.items()}
+        return {name: from_bitmap(bitmap) for name, bitmap in self.local_steps.counted.items()}
+
+    def single_steps(self) -> list[CommitRecord]:
+        """Return a record for each step of a round; for any other record, itself.
+
+        The steps share time and bytes equally. The first has the validation, and the last the profiles. All have the
+        hashes of the parameters with which the round began.
+        """
+        local = self.local_steps
+        if local is None:
+            return [self]
+        length = len(local.losses)
+        counted: list[dict[str, list[int]]] = [{name: [] for name in local.counted} for _ in range(length)]
+        for name, indices in self.work.items():
+            for index in indices:
+                counted[index // local.microbatches][name].append(index % local.microbatches)
+
+        def part(total: int, place: int) -> int:
+            return total * (place + 1) // length - total * place // length
+
+        return [
+            replace(
+                self,
+                step=self.step + place,
+                commit=self.step + place + 1,
+                loss=local.losses[place],
+                grad_norm=None,
+                lr=local.rates[place],
+                tokens=part(self.tokens, place),
+                seconds=self.seconds / length,
+                work_seconds=self.work_seconds / length,
+                validation_loss=self.validation_loss if place == 0 else None,
+                counted=counted[place],
+                boundary_bytes={boundary: part(sent, place) for boundary, sent in self.boundary_bytes.items()},
+                averaging_bytes=part(self.averaging_bytes, place),
+                control_bytes=part(self.control_bytes, place),
+                profiles=self.profiles if place == length - 1 else {},
+                local_steps=None,
+                round=(self.step, self.commit),
+            )
+            for place in range(length)
+        ]
 
     def to_dict(self) -> dict[str, Any]:
         """Plain nested dictionaries and lists, for JSON."""

@@ -11,6 +11,7 @@ from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.consensus.planned_route import PlanNumber, RouteTable
 from actors.steps.consensus.timeline import plausible_rollbacks
 from actors.steps.schema.digest import digest
+from actors.steps.schema.message import ADDED
 from actors.steps.schema.size import size_of
 
 NO_CHECKPOINT = (-1, -1)
@@ -76,6 +77,9 @@ class Decision:
     """Number of a member -> its receipt for `work`. One that has seen something else signs none."""
     liars_removed: dict[str, Equivocation] = field(default_factory=dict)
     """Peer id of a participant that never gets a vote or a stage again -> why."""
+    codec_learns: bool = field(default=True, metadata=ADDED)
+    """Whether codecs learn from the sums in the averages. In a round of local steps, a repeated microbatch meets other
+    weights, so the two sides of a boundary may have counted different messages."""
 
     def is_plausible(self, stages: int) -> bool:
         """Whether this can be a decision of a run with this many stages."""
@@ -91,8 +95,8 @@ class Decision:
     @property
     def work(self) -> dict[str, tuple[int, ...]]:
         """Peer id -> the microbatches that it has counted in the committed step."""
-        counted = self.record.counted if self.record is not None else {}
-        return {one.peer_id: tuple(counted[one.name]) for one in self.members if one.name in counted}
+        counted = self.record.work if self.record is not None else {}
+        return {one.peer_id: counted[one.name] for one in self.members if one.name in counted}
 
     @cached_property
     def digest(self) -> bytes:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from functools import cached_property
 
 from actors.steps.consensus.commit_record import StepProfile, Traffic
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.planned_route import RouteTable, SlowLink
-from actors.steps.schema.message import SlotMessage
+from actors.steps.schema.bitmap import from_bitmap
+from actors.steps.schema.message import ADDED, SlotMessage
 from actors.steps.schema.signed_sum import SignedSum
 
 
@@ -44,7 +46,7 @@ class Plan(SlotMessage):
     number: int
     step: int
     routes: RouteTable
-    """Of all microbatches that are not done. Those that an earlier plan has chosen continue."""
+    """Of all microbatches of one step that are not done. Those that an earlier plan has chosen continue."""
     workers: tuple[str, ...]
     """Members that compute in this step."""
     reset: tuple[str, ...]
@@ -71,6 +73,17 @@ class StartAveraging(SlotMessage):
     """Peer id -> exactly the microbatches that it must have counted."""
     signed: bool = False
     """Replicas sign their sums, because their last reports did not match."""
+    length: int = field(default=1, metadata=ADDED)
+    """Steps of the round."""
+    bitmaps: dict[str, bytes] | None = field(default=None, metadata=ADDED)
+    """With local steps, these take the place of `counted`."""
+
+    @cached_property
+    def work(self) -> dict[str, tuple[int, ...]]:
+        """Peer id -> exactly the microbatches that it must have counted, numbered through the round."""
+        if self.bitmaps is None:
+            return self.counted
+        return {peer: from_bitmap(bitmap) for peer, bitmap in self.bitmaps.items()}
 
 
 @dataclass(frozen=True)
@@ -102,6 +115,19 @@ class ReadyToCommit(SlotMessage):
     """In a signed round: commits of its stage that are on its disk."""
     signed: SignedSum | None = None
     """If voters may lie: its signature of the average."""
+    passes: int = field(default=0, metadata=ADDED)
+    """With local steps: a sum of checksums of the counted microbatches, each with the plan that sent it. Stages have
+    equal totals if all have counted the same pass of each microbatch."""
+
+
+@dataclass(frozen=True)
+class SpeedChanged(SlotMessage):
+    """To the leader, within a round of local steps: the sender has become faster or slower."""
+
+    is_answer = True
+
+    slot: int
+    tokens_per_s: float
 
 
 @dataclass(frozen=True)

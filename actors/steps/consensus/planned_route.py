@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from actors.steps.consensus.committed_view import Route
+from actors.steps.schema.message import ADDED
 
 PlanNumber = tuple[int, int, int]
 """Slot, ballot and number of a plan. Later plans have higher ones, also those of other leaders."""
@@ -40,3 +41,7 @@ class RouteTable:
     train: dict[int, tuple[int, ...]] = field(default_factory=dict)
     """Microbatch -> row."""
     validate: dict[int, tuple[int, ...]] = field(default_factory=dict)
+    losses: tuple[float, ...] = field(default=(), metadata=ADDED)
+    """With local steps: of the round's steps that were complete when the plan was made."""
+    validated: tuple[float, ...] = field(default=(), metadata=ADDED)
+    """The same of the round's validation. It cannot be repeated later, when replicas have other weights."""

@@ -35,17 +35,24 @@ class RunShape:
     microbatches: int
     validation_microbatches: int
     liars: int = 0
+    interval: int = 1
+    """Steps of a round at most."""
 
     def largest_message(self, name_lengths: Iterable[int], remembered: Size) -> Size:
         """Return the bounds for members with such names, and decisions that remember this much."""
         lengths = list(name_lengths)
         members = (MEMBER + SIGNED_AVERAGE if self.liars else MEMBER) * len(lengths) + Size(NAMES * sum(lengths))
         counted = Size(3, 1) * (self.microbatches * self.stages) + Size(96, 2) * self.stages
+        losses = Size()
+        if self.interval > 1:
+            bitmaps = Size(self.microbatches * self.interval // 8 + 80, 1) * len(lengths)
+            counted = bitmaps + Size(96, 2) * self.stages + Size(18, 2) * self.interval
+            losses = Size(9, 1) * (self.interval + self.validation_microbatches)
         decision = members + counted + PROFILE * min(len(lengths), MAX_PROFILES) + remembered
         row = Size(32 + 3 * self.stages, 5 + self.stages)
         routes = row * (self.microbatches + self.validation_microbatches) + Size(210, 3) * len(lengths)
         either = Size(max(decision.nbytes, routes.nbytes), max(decision.entries, routes.entries))
-        return FIXED + either + Size(12, 1) * self.microbatches
+        return FIXED + either + losses + Size(12, 1) * (self.microbatches * self.interval)
 
     def can_begin(self, members: int) -> bool:
         """Whether a run of this many participants fits."""

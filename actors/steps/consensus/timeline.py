@@ -43,7 +43,7 @@ def timeline_of(rollbacks: Returns, commit: int, first: int = 0) -> int:
     return first
 
 
-def rollback_error(known: Returns, step: int, proposed: Returns, next_step: int) -> str:
+def rollback_error(known: Returns, step: int, proposed: Returns, next_step: int, longest: int = 1) -> str:
     """Return why a decision cannot follow on the current one; empty if it can.
 
     Args:
@@ -51,9 +51,10 @@ def rollback_error(known: Returns, step: int, proposed: Returns, next_step: int)
         step: the current step.
         proposed: rollbacks in the proposed decision.
         next_step: its step.
+        longest: steps that one decision may commit.
     """
     if proposed == known:
-        return "" if next_step in (step, step + 1) else f"step {next_step} cannot follow on step {step}"
+        return "" if step <= next_step <= step + longest else f"step {next_step} cannot follow on step {step}"
     if proposed[:-1] != known or len(proposed) > MAX_ROLLBACKS:
         return "earlier rollbacks are missing"
     if proposed[-1] != (step, next_step) or not 0 <= next_step <= step:

@@ -37,11 +37,21 @@ class ExportGradient:
     """Differs from that of all other requests of this participant."""
     alone: bool = False
     """No other participant needs the values, so a `KeptGradient` may take their place."""
+    length: int = 1
+    """Steps of the round that begins with `step`. With local steps, the change of the weights is exported."""
+
+
+@dataclass(frozen=True)
+class InnerStep:
+    """Update this replica's own weights with the gradients that it has counted since the last such step."""
+
+    step: int
+    """Whose learning rate it has."""
 
 
 @dataclass(frozen=True)
 class Discard:
-    """Discard the gradients and stashed activations of the step; the parameters stay."""
+    """Discard the gradients, inner steps and stashed activations since the last commit."""
 
 
 @dataclass(frozen=True)
@@ -213,6 +223,10 @@ class ApplyUpdate:
     step: int
     average: Float32 | KeptGradient
     clip_factor: float
+    length: int = 1
+    """Steps of the round that begins with `step`."""
+    codec_learns: bool = True
+    """See `Decision`."""
 
 
 @dataclass(frozen=True)
@@ -278,6 +292,7 @@ class Finished:
 
 ShardOperation = (
     Discard
+    | InnerStep
     | ExportGradient
     | ApplyUpdate
     | HashParameters

@@ -103,6 +103,11 @@ class StepSetup(StepSections):
         return Rounds(self.averaging, self.steps, self.codec_steps)
 
     @property
+    def most_microbatches(self) -> int:
+        """Training microbatches of a round at most."""
+        return self.num_microbatches * self.averaging.interval
+
+    @property
     def most_validations(self) -> int:
         """Validation microbatches of a step at most."""
         return self.codec_steps.most_validations(self.validation_microbatches if self.validate_every else 0)

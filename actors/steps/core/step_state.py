@@ -46,6 +46,10 @@ class PendingUpdate:
     """Of the average's chunks, as in `CompletedAverage`."""
     replicas: int
     """Number of replicas that made it."""
+    length: int = 1
+    """Steps that it commits."""
+    codec_learns: bool = True
+    """See `Decision`."""
 
 
 @dataclass
@@ -96,7 +100,7 @@ class KnownPeers:
     stores: dict[str, bool] = field(default_factory=dict)
     """Whether a peer can use the checkpoint store, if it has said so; see `store_access.py`."""
     stopping: frozenset[str] = frozenset()
-    """Members that stop the run, once they are enough. A leader then decides nothing more."""
+    """Members that stop the run, once they are enough. A leader then begins no more steps."""
     answered: dict[str, tuple[int, int | None, float]] = field(default_factory=dict)
     """Peer -> slot and view of its last request for decisions that had a large answer, and when that was sent."""
 
@@ -124,6 +128,14 @@ class FollowedPlan:
     """Members that serve their stage in this step."""
     interrupted: set[str] = field(default_factory=set)
     """Peers that were unreachable at some time since that plan, so that their microbatches may be lost."""
+    losses: tuple[float, ...] = ()
+    """See `RouteTable`, also for the next field."""
+    validated: tuple[float, ...] = ()
+
+    @property
+    def first_index(self) -> int | None:
+        """A training microbatch of the plan, which tells its step; None if it has none."""
+        return next((index for purpose, index in self.routes if purpose is Purpose.TRAIN), None)
 
     def is_current(self, key: tuple[Purpose, int], route: PlannedRoute) -> bool:
         """Whether a microbatch has this route by the newest plan, or by a later one that is not known here yet."""
@@ -164,13 +176,15 @@ class ThisProcess:
 
 @dataclass
 class DecisionTimes:
-    """When decisions came, as far as is known here. Written by `DecisionLog`."""
+    """When decisions came, as far as is known here. Written by `DecisionLog`; `round_ends_by` by `RunStop`."""
 
     decided_at: float = 0.0
     """When the previous step was decided."""
     changed_step: int = 0
     """Step in which members or assignments last changed."""
     changed_at: float = 0.0
+    round_ends_by: float = math.inf
+    """In a stop: when a round of local steps is given up, so that time is left for the last checkpoint."""
 
 
 @dataclass
@@ -219,8 +233,19 @@ class StepContext:
 
     @property
     def step(self) -> int:
-        """The step under way."""
+        """The step under way; with local steps, the first of the round."""
         return self.paxos.decision.step
+
+    def place(self, index: int, purpose: Purpose = Purpose.TRAIN) -> tuple[int, int]:
+        """Return the single step of a microbatch that is numbered through the round, and its index in that step."""
+        if purpose is not Purpose.TRAIN:
+            return self.step, index
+        return self.step + index // self.setup.num_microbatches, index % self.setup.num_microbatches
+
+    @property
+    def most_microbatches(self) -> int:
+        """Training microbatches of the round under way at most."""
+        return self.setup.num_microbatches * self.setup.rounds.length(max(0, self.step))
 
     @property
     def step_id(self) -> int:
@@ -264,7 +289,8 @@ class StepContext:
     def shape(self) -> RunShape:
         """Says what fits into the messages of this run."""
         setup = self.setup
-        return RunShape(setup.stages, setup.num_microbatches, setup.most_validations, setup.liars)
+        interval = setup.averaging.interval
+        return RunShape(setup.stages, setup.num_microbatches, setup.most_validations, setup.liars, interval)
 
     @property
     def last_stage(self) -> int:
@@ -340,20 +366,24 @@ class StepContext:
         if number <= plan.last_plan:
             return
         plan.last_plan, plan.routes = number, {}
-        validations = self.setup.most_validations
+        validations, most = self.setup.most_validations, self.most_microbatches
+        plan.losses = (
+            table.losses[: most // self.setup.num_microbatches] if self.setup.averaging.has_local_steps else ()
+        )
+        plan.validated = table.validated[:validations] if self.setup.averaging.has_local_steps else ()
         for purpose, rows in ((Purpose.VALIDATE, table.validate), (Purpose.TRAIN, table.train)):
-            count = self.setup.num_microbatches if purpose is Purpose.TRAIN else validations
+            count = most if purpose is Purpose.TRAIN else validations
             for index, row in rows.items():
                 if 0 <= index < count and len(row) == 4 + self.setup.stages and row[:3] <= number:
                     origin, *replicas = self.view.route(row[3:])
                     plan.routes[purpose, index] = PlannedRoute((row[0], row[1], row[2]), origin, tuple(replicas))
 
     def route_table(self, routes: Mapping[tuple[Purpose, int], PlannedRoute]) -> RouteTable:
-        """Return routes as they are sent."""
+        """Return routes as they are sent, with the losses of the newest plan."""
         rows: dict[Purpose, dict[int, tuple[int, ...]]] = {Purpose.TRAIN: {}, Purpose.VALIDATE: {}}
         for (purpose, index), route in routes.items():
             rows[purpose][index] = (*route.plan, *self.view.route_indices((route.origin, *route.replicas)))
-        return RouteTable(rows[Purpose.TRAIN], rows[Purpose.VALIDATE])
+        return RouteTable(rows[Purpose.TRAIN], rows[Purpose.VALIDATE], self.plan.losses, self.plan.validated)
 
     def notify(self, event: RunEvent) -> None:
         """Report an event to the user."""

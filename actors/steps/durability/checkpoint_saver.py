@@ -29,6 +29,7 @@ from actors.steps.consensus.decision import NO_CHECKPOINT, Decision
 from actors.steps.core import effects, events
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event, on_message, on_timer
+from actors.steps.core.round_bounds import is_due
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import has_store, without_store, writers
 from actors.steps.durability.checkpoint_progress import CheckpointProgress
@@ -115,8 +116,11 @@ class CheckpointSaver(Part):
 
     def _plan(self, decision: Decision) -> None:
         context, setup, commit = self._context, self._context.setup, decision.step
-        due = setup.checkpoint_interval > 0 and decision.record is not None and commit > setup.first_commit
-        due = due and (commit % setup.checkpoint_interval == 0 or commit == setup.steps)
+        record = decision.record
+        length = len(record.local_steps.losses) if record is not None and record.local_steps is not None else 1
+        due = setup.checkpoint_interval > 0 and record is not None and commit > setup.first_commit
+        # A leader that knew of no store has let its round pass the commit that was due.
+        due = due and (is_due(setup.checkpoint_interval, commit - length + 1, length) or commit == setup.steps)
         self._due = None
         if due:
             self._assign(writers(context, decision.holders))

@@ -8,6 +8,7 @@ from actors.steps.core.effects import DeleteSnapshot, FetchCheckpoint, LoadSnaps
 from actors.steps.core.events import CheckpointUnusable, SnapshotsListed, StateRestored
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event
+from actors.steps.core.round_bounds import is_due
 from actors.steps.core.step_state import StepContext
 
 FETCH_FLOORS = 180.0
@@ -57,7 +58,8 @@ class LocalSnapshots(Part):
         """Save a snapshot, if it is due."""
         context = self._context
         every, commit = context.setup.snapshot_interval, context.held.commit
-        due = every > 0 and (commit % every == 0 or commit == context.setup.first_commit)
+        length = context.setup.rounds.length(commit)  # the same for all stages, however the round ends
+        due = every > 0 and (is_due(every, commit, length) or commit == context.setup.first_commit)
         if not due or commit in (self._asked, *context.rollback_candidates):
             return
         self._asked = commit

@@ -22,7 +22,7 @@ class AveragePhase(Phase):
         """Order the round."""
         context, broadcast = self._context, self._slot.broadcast
         context.timeouts.done(context.now, ("done",), 4)
-        broadcast.send_order(self._slot.averaging.begin(broadcast.next()))
+        broadcast.send_order(self._slot.averaging.begin(broadcast.next(), self._slot.planner.round.begun))
         text = f"step {context.step}: not all members reported their stage's average"
         context.timeouts.start(context.now, ("prepared",), "prepared", text, 3)
         return self.name
@@ -30,7 +30,7 @@ class AveragePhase(Phase):
     def consider(self) -> LeaderPhase:
         """Propose a view change if one is due: dead members leave the view at once."""
         context, slot = self._context, self._slot
-        if context.peers.stopping:
+        if slot.halts:
             return self._break_off("the run is being stopped")
         if not context.has_quorum:
             slot.pause(PauseReason.NO_QUORUM, context.why_no_quorum())
@@ -87,7 +87,7 @@ class AveragePhase(Phase):
             return self.name
         context.timeouts.done(context.now, ("prepared",), 3)
         planner = self._slot.planner
-        outcome = averaging.outcome(planner.validated, closing=planner.closing)
+        outcome = averaging.outcome(planner.validated, closing=planner.closing, step_losses=planner.round.losses)
         if outcome.decision is not None:
             self._slot.proposal = outcome.decision
             self._slot.broadcast.averages = {peer: one.signed for peer, one in averaging.reports.items() if one.signed}

@@ -75,6 +75,7 @@ class GatherPhase(Phase):
             reports.take(peer, report)
             if report.last_plan[:2] < (context.paxos.slot, context.paxos.promised):  # else no plan could replace it
                 context.adopt_plan(report.last_plan, report.routes)
+        self._slot.planner.take_over()
         self._slot.exclude_unreachable()
         self._slot.broadcast.order = None
         return LeaderPhase.WORK

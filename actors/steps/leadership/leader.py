@@ -14,7 +14,13 @@ import math
 
 from actors.run_events.leadership import LeaderChanged, LeaderSteppedDown
 from actors.steps.consensus.acceptor_state import Proposal
-from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit, ReportUpdate, ResendOrder
+from actors.steps.consensus.leader_messages import (
+    AveragingStalled,
+    ReadyToCommit,
+    ReportUpdate,
+    ResendOrder,
+    SpeedChanged,
+)
 from actors.steps.consensus.membership_messages import AdmissionRequest, LeaveRequest, StageRequest, StateAttestation
 from actors.steps.consensus.messages import Decided, Endorsed, Promise
 from actors.steps.consensus.proof import ProvenDecision, Vote
@@ -32,7 +38,7 @@ from actors.steps.leadership.work_phase import WorkPhase
 from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
 from actors.steps.view_change.admission_queue import AdmissionQueue
 
-TIMERS = ("gather", "done", "straggler", "prepared", "heartbeat", "start", "lost", "saving")
+TIMERS = ("gather", "done", "straggler", "prepared", "heartbeat", "start", "lost", "saving", "absence")
 
 
 class Leader(Part):
@@ -175,6 +181,11 @@ class Leader(Part):
                 self._phase.averaging_advances(sender, message)
             self._continue(self._phase.report(sender, message.report))
 
+    @on_message(SpeedChanged)
+    def speed_changed(self, sender: str, message: SpeedChanged) -> None:
+        """A member has measured another speed in a step of the round."""
+        self._slot.member_reports.speed_changed(sender, message.tokens_per_s)
+
     @on_message(StageRequest, LeaveRequest, StateAttestation)
     def request(self, sender: str, message: AdmissionRequest | StageRequest | LeaveRequest | StateAttestation) -> None:
         """A participant asks for a vote, for a stage, or to leave; or a replica confirms the state of a joiner."""
@@ -254,7 +265,8 @@ class Leader(Part):
         steps_down = slot.should_step_down()
         if not steps_down and slot.broadcast.repeat():
             return
-        slot.broadcast.heartbeat(wants_reports=slot.paused is not None, steps_down=steps_down)
+        wants_reports = slot.paused is not None or slot.planner.round.misses_workers
+        slot.broadcast.heartbeat(wants_reports=wants_reports, steps_down=steps_down)
         if steps_down:
             why = "too few voters endorse its proposal" if slot.is_refused else self.why_paused
             context.notify(LeaderSteppedDown(context.me.name, context.step, why or context.why_no_quorum()))

@@ -19,6 +19,8 @@ A higher value keeps a leader that only some members cannot reach; a lower one r
 """
 SUCCESSOR_HEARTBEATS = 2
 """The member that should take over has this many heartbeat intervals before the next one does."""
+TURNS = 3
+"""If voters may lie, a leader gets more time for each step of a round, up to this often: lost work is done again."""
 
 
 class LeaderElection(Part):
@@ -41,10 +43,13 @@ class LeaderElection(Part):
         """Ballot whose time to decide the slot is running."""
         self._patience = 1.0
         """Factor on the time that the next leader gets."""
+        self._planned, self._extensions = 0, 0
+        """The step of the last plan, as its place in the round, and how often the slot's leaders have got more time."""
 
     def decided(self, change: DecisionChange) -> None:
         """The next slot has another leader."""
         self._expected, self._given_up, self._patience = 0, -1, 1.0
+        self._planned = self._extensions = 0
         self._context.timeouts.done(self._context.now, ("slot",))
 
     def slot_begun(self) -> None:
@@ -60,6 +65,16 @@ class LeaderElection(Part):
         if context.view.tolerated and context.paxos.is_voter:
             text = f"step {context.step}: {context.named(context.leader.peer_id)} has decided nothing"
             context.timeouts.start(context.now, ("slot",), "slot", text, times=self._patience)
+
+    def planned(self) -> None:
+        """A plan has come. With local steps, a leader's time is for one step, and begins again with the next."""
+        context = self._context
+        if context.plan.first_index is None:
+            return
+        place = context.plan.first_index // context.setup.num_microbatches
+        if place != self._planned and self._extensions < TURNS * context.setup.rounds.length(context.step):
+            self._planned, self._extensions = place, self._extensions + 1
+            context.timeouts.restart(context.now, ("slot",))
 
     @on_timer("slot")
     def undecided(self, timer: str, text: str) -> None:

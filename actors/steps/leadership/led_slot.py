@@ -89,6 +89,17 @@ class LedSlot:
             self.context.notify(StepResumed(self.context.step))
         self.paused, self.planner.planned = None, False
 
+    @property
+    def halts(self) -> bool:
+        """Whether the run stops without another commit. Complete local steps are committed first, if they can be."""
+        context, reports, progress = self.context, self.member_reports, self.planner.round
+        if not context.peers.stopping:
+            return False
+        has_halted = self.paused is not None and self.paused.reason is PauseReason.STOPPING
+        if has_halted or not (progress.is_local and progress.losses) or context.now >= context.times.round_ends_by:
+            return True
+        return bool(reports.missing_stages()) or not (reports.origins() and reports.has_route)
+
     def exclude(self, peer: str, why: str) -> None:
         """Leave a member out of this step; what it counted is computed again by others."""
         self.member_reports.exclude(peer)

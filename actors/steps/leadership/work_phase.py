@@ -11,6 +11,7 @@ from actors.steps.leadership.leader_phase import LeaderPhase, Phase
 from actors.steps.leadership.led_slot import LedSlot, PauseReason
 from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
 from actors.steps.view_change.rollback import lost_stages
+from actors.steps.view_change.view_change import lets_leave
 
 START_TIMEOUTS = 6.0
 """The first step waits for members that build their stage for this many minimum timeouts."""
@@ -35,7 +36,7 @@ class WorkPhase(Phase):
         if not context.has_quorum:
             slot.pause(PauseReason.NO_QUORUM, context.why_no_quorum())
             return self.name
-        if context.peers.stopping:
+        if slot.halts:
             return self._halt()
         if slot.propose_view_change(averaging=False):
             return LeaderPhase.VOTE
@@ -100,15 +101,28 @@ class WorkPhase(Phase):
         if slot.paused is not None:
             return self.name
         planner, broadcast = slot.planner, slot.broadcast
+        if (seconds := planner.round.absence_s()) > 0:
+            context.timeouts.after(context.now, ("absence",), seconds, "")
+            return self.name
         planner.reset_double_counts(broadcast.number + 1)
         left = planner.remaining()
+        if not left and not slot.member_reports.resetting and self._round_continues():
+            slot.disruptions.begin_step()
+            left = planner.begin_step()
         if not left and not slot.member_reports.resetting:
             return LeaderPhase.AVERAGE if not planner.closing or self._last_is_saved() else self.name
         if not planner.planned:
             broadcast.send_order(planner.plan(broadcast.next(), left))
-            text = f"step {context.step}: no microbatch came through"
+            text = f"step {planner.step}: no microbatch came through"
             context.timeouts.start(context.now, ("done",), "done", text, 4, times=planner.timeout_factor)
         return self.name
+
+    def _round_continues(self) -> bool:
+        """Whether another local step follows. A stop, or a member that could leave, does not wait for more."""
+        context, slot = self._context, self._slot
+        if slot.planner.round.begun >= slot.planner.round.length or context.peers.stopping:
+            return False
+        return not lets_leave(context, slot.admission_queue, slot.member_reports)
 
     def _last_is_saved(self) -> bool:
         """Whether the run's last checkpoint is complete, or was awaited for long enough."""
@@ -171,7 +185,7 @@ class WorkPhase(Phase):
             return self._after_exclusions()
         if timer != "done":
             return self.consider()
-        self._context.notify(NoMicrobatchDone(self._context.step, text))
+        self._context.notify(NoMicrobatchDone(self._slot.planner.step, text))
         self._slot.planner.stalled()
         self._slot.disruptions.overdue(self._slot.member_reports.workers())
         for peer in list(self._slot.member_reports.resetting):

@@ -97,7 +97,8 @@ class PaxosAcceptor(Part):
             endorsed = ProvenDecision(decision, message.endorsement)
             if not context.proofs.proves(context.view, endorsed, Vote.ENDORSE):
                 return "no quorum has endorsed it"
-        wrong = rollback_error(known.rollbacks, known.step, decision.rollbacks, decision.step)
+        longest = context.setup.rounds.length(max(0, known.step))
+        wrong = rollback_error(known.rollbacks, known.step, decision.rollbacks, decision.step, longest)
         wrong = wrong or assignments_error(context.setup, known.assignments, decision.assignments)
         wrong = wrong or tickets_error(known.tickets, decision.tickets) or groups_error(context.setup, known, decision)
         members = [member.peer_id for member in decision.members]

@@ -36,7 +36,7 @@ class DecisionLog(Part):
     def begin(self) -> None:
         """Begin with the decision that this process has from the one before it, which may not have reported it."""
         if self._context.decision.record is not None:
-            self._context.out.append(Committed(self._context.decision.record))
+            self._context.out += map(Committed, self._context.decision.record.single_steps())
         if self._context.decision.finished:
             self._finish()
         else:
@@ -107,7 +107,7 @@ class DecisionLog(Part):
             if 0 <= known.slot < missed.decision.slot:
                 context.out.append(DecisionTaken(missed))
                 if missed.decision.record is not None:
-                    context.out.append(Committed(missed.decision.record))
+                    context.out += map(Committed, missed.decision.record.single_steps())
         context.proofs.learn(message.proven, before)
         context.out.append(DecisionTaken(message.proven))
         if decision.record is not None:
@@ -140,7 +140,7 @@ class DecisionLog(Part):
         context.times.decided_at = context.now
         by_name = {member.name: member.peer_id for member in decision.members}
         context.speeds.learn({by_name[name]: v for name, v in record.throughput.items() if name in by_name})
-        context.out.append(Committed(record))
+        context.out += map(Committed, record.single_steps())
 
     def _note_change(self, known: Decision, decision: Decision) -> None:
         """Note when members or their stages change."""

@@ -73,7 +73,7 @@ class PlanFollower(Part):
         plan = self._context.plan
         plan.last_order = (self._context.paxos.slot, 0, 0)
         if change.next_step or change.rolled_back:
-            plan.last_plan, plan.routes = (0, 0, 0), {}
+            plan.last_plan, plan.routes, plan.losses, plan.validated = (0, 0, 0), {}, (), ()
             expected = () if change.rolled_back else self._context.without_idle_spares(change.decision.holders)
             plan.workers = frozenset(expected)
 
@@ -141,6 +141,7 @@ class PlanFollower(Part):
             self._self_report.send()
         elif self._misjudged():
             self._self_report.send()
+        self._election.planned()
         self._worker.follow_plan()
         self._origin.follow_plan()
 
@@ -148,7 +149,7 @@ class PlanFollower(Part):
         context = self._context
         if context.step >= context.setup.steps:
             self.send_prepared(order, "", 0.0)
-        elif set(order.counted.get(context.me.peer_id, ())) != set(self._worker.counted):
+        elif set(order.work.get(context.me.peer_id, ())) != set(self._worker.counted):
             self._self_report.send()
         else:
             self._worker.pause()
@@ -160,11 +161,11 @@ class PlanFollower(Part):
         order = self._averaging.order
         if order is None or event.step != self._context.step or not self._averaging.awaits(event.number):
             return
-        if event.counted != set(order.counted.get(self._context.me.peer_id, ())):
+        if event.counted != set(order.work.get(self._context.me.peer_id, ())):
             self._averaging.stop()
             if event.counted != set(self._worker.counted):  # the shards do not hold what was counted here: count again
                 self._worker.reset()
-                if not order.counted.get(self._context.me.peer_id):
+                if not order.work.get(self._context.me.peer_id):
                     self._averaging.begin(order)
                     return
             self._worker.resume()
@@ -200,11 +201,11 @@ class PlanFollower(Part):
     ) -> None:
         """Tell the leader that the average is here and can be applied."""
         context, worker = self._context, self._worker
-        confirmed = digest and worker.confirms(order.counted)
+        confirmed = digest and worker.confirms(order.work)
         signed = None
         if digest and context.view.tolerated:
             group = order.groups[context.me.stage]
-            signed = sign_average(context, statement(digest, sum_of_squares, group, order.counted))
+            signed = sign_average(context, statement(digest, sum_of_squares, group, order.work))
         report = ReadyToCommit(
             slot=order.slot,
             ballot=order.ballot,
@@ -216,9 +217,10 @@ class PlanFollower(Part):
             tokens_per_s=worker.measure(),
             traffic=self._traffic(),
             profile=self._profile(),
-            receipt=context.proofs.confirm(order.slot, order.counted) if confirmed else b"",
+            receipt=context.proofs.confirm(order.slot, order.work) if confirmed else b"",
             signed=signed,
             sums=sums,
+            passes=worker.passes,
             snapshots=context.rollback_candidates if order.signed else (),
         )
         self._ready, self._heartbeats = report, 0

@@ -10,13 +10,13 @@ from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
 from actors.steps.core.stage_assignment import may_hold
 from actors.steps.core.step_state import StepContext
-from actors.steps.planning.commit_proposal import clip_factor
-from actors.steps.planning.record_bounds import is_record
+from actors.steps.planning.commit_proposal import step_clip_factor
+from actors.steps.planning.record_bounds import is_record, is_round
 from actors.steps.planning.signed_averages import averages_error
 from actors.steps.schema.signed_sum import SignedSum
 from actors.steps.view_change.admission_queue import AdmissionQueue
 
-CARRIED = ("averages", "holders", "clip_factor", "resumed_from")
+CARRIED = ("averages", "holders", "clip_factor", "resumed_from", "codec_learns")
 
 
 class ProposalCheck:
@@ -89,7 +89,10 @@ class ProposalCheck:
         )
         if not same:
             return "it changes members or assignments with a commit"
-        if record.step != known.step or decision.step != known.step + (not decision.finished) or decision.resumed_from:
+        if not is_round(context, record):
+            return "its record does not have the steps of a round"
+        length = len(record.local_steps.losses) if record.local_steps is not None else int(not decision.finished)
+        if record.step != known.step or decision.step != known.step + length or decision.resumed_from:
             return "its record is about another step"
         if decision.finished:
             return ""
@@ -99,7 +102,7 @@ class ProposalCheck:
         if stages != decision.averages.keys():
             return "no participant holds the average of some stage"
         norm = record.grad_norm if record.grad_norm is not None else -1.0
-        if not norm >= 0 or decision.clip_factor != clip_factor(norm, context.setup.max_grad_norm):
+        if not norm >= 0 or decision.clip_factor != step_clip_factor(context, norm):
             return "its clip factor does not follow from the norm"
         return ""
 

@@ -3,8 +3,9 @@
     a user asks ─> Stopping (to all) ─> the leader commits nothing more: Halted
         ─> Stopping(save) (to all) ─> the checkpoint exists, fails or is late ─> Abort (to all)
 
-The step under way is given up. Without a quorum nothing can be committed, so no leader is awaited. As with `Abort`,
-members follow when more voters say so than may lie, and guests have no say.
+The step under way is given up, but a round of local steps ends with it and is committed first. Without a quorum nothing
+can be committed, so no leader is awaited. As with `Abort`, members follow when more voters say so than may lie, and
+guests have no say.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ class RunStop(Part):
         """Begin to stop; end at once if there is nothing to save, or nowhere."""
         context = self._context
         has_nowhere = not (has_store(context, context.me.peer_id) or others_have_store(context))
-        if has_nowhere or 0 <= context.step <= context.setup.first_commit:
+        if has_nowhere or (0 <= context.step <= context.setup.first_commit and not context.plan.losses):
             context.fail(event.reason, stopped=True)
         elif not self._is_asked:
             self._is_asked, self._whole_at = True, context.now
@@ -68,6 +69,8 @@ class RunStop(Part):
         context = self._context
         if self._since == math.inf:
             self._reason, self._since = reason, context.now
+            limit_s = last_save_s(context.setup.min_timeout_s, context.setup.stage_bytes)
+            context.times.round_ends_by = context.now + limit_s / 2
             context.notify(RunStopping(reason))
         context.timeouts.after(context.now, ("stop",), context.setup.heartbeat_s, "")
 
@@ -149,7 +152,8 @@ class RunStop(Part):
             self._end("too few voters were asked to stop the run")
         else:
             self._announce()
-            if timeouts > 1 or not context.has_quorum:
+            ends_round = context.plan.losses and context.now < context.times.round_ends_by
+            if (timeouts > 1 and not ends_round) or not context.has_quorum:
                 self._order()
 
     def _unreachable_stages(self) -> list[int]:

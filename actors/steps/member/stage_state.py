@@ -110,7 +110,7 @@ class StageState(Part):
         elif change.rolled_back:
             self._roll_back(change.before.rollbacks)
         elif change.next_step:
-            self._apply(change.decision, change.before.step)
+            self._apply(change.decision, change.before)
 
     def _roll_back(self, before: Returns) -> None:
         """Keep what the shards hold if it is on the present timeline; else build new shards."""
@@ -128,16 +128,18 @@ class StageState(Part):
         context.out.append(effects.RestartShards(reason))
         self._lose(reason)
 
-    def _apply(self, decision: Decision, before: int) -> None:
+    def _apply(self, decision: Decision, known: Decision) -> None:
         """Update the parameters if the shards hold those of the previous commit, and the average is here."""
         context, held = self._context, self._context.held
         done = self._averaging.known(decision.averages.get(context.me.stage, ""))
-        if held.applying is None and held.commit == before == decision.step - 1 and done is not None:
-            factor = decision.clip_factor
-            held.applying = PendingUpdate(decision.step, done.average, factor, done.hashes, done.replicas)
+        before, factor, learns = known.step, decision.clip_factor, decision.codec_learns
+        length = decision.step - before
+        if held.applying is None and held.commit == before and done is not None and done.length == length:
+            update = (decision.step, done.average, factor, done.hashes, done.replicas)
+            held.applying = PendingUpdate(*update, length=length, codec_learns=learns)
             text = f"step {before}: the shards of {context.me.name} did not apply the update"
             context.timeouts.start(context.now, ("apply",), "apply", text)
-            context.out.append(effects.ApplyUpdate(before, done.average, factor))
+            context.out.append(effects.ApplyUpdate(before, done.average, factor, length, learns))
         elif held.applying is None and held.built:
             context.out.append(effects.Discard())
 
@@ -147,10 +149,10 @@ class StageState(Part):
         context, applying = self._context, self._context.held.applying
         if not event.parameter_hash:
             self._request_hash()
-        if applying is not None and applying.commit == event.step + 1:
+        if applying is not None and applying.commit == event.step + applying.length:
             context.held.applying = None
             context.timeouts.done(context.now, ("apply",))
-            context.held.commit, context.held.parameter_hash = event.step + 1, event.parameter_hash
+            context.held.commit, context.held.parameter_hash = applying.commit, event.parameter_hash
             self._provider.applied(applying)
         elif not self._fetcher.applied(event.step, event.parameter_hash):
             return

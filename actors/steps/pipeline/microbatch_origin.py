@@ -67,7 +67,7 @@ class MicrobatchOrigin(Part):
     def overdue(self, timer: str, purpose: Purpose, index: int, text: str) -> None:
         """A microbatch did not come back in time: the leader may choose another route."""
         context, route = self._context, self._flying[purpose, index]
-        context.notify(MicrobatchOverdue(context.me.name, index, text))
+        context.notify(MicrobatchOverdue(context.me.name, context.place(index, purpose)[1], text))
         late = MicrobatchLate(context.step_id, index, purpose, route, route.replicas[0])
         context.send(context.leader.peer_id, late)
         self._backoff.expired((purpose, index))
@@ -84,12 +84,13 @@ class MicrobatchOrigin(Part):
             route = self._flying[key] = context.plan.routes[key]
             self._await_result(key, route)
             message = Forward(context.step_id, index, purpose, 0, route)
-            context.send(route.replicas[0], message, TokensOf(context.step, index, purpose))
+            context.send(route.replicas[0], message, TokensOf(*context.place(index, purpose), purpose))
 
     def _await_result(self, key: Key, route: PlannedRoute) -> None:
-        context, (purpose, index) = self._context, key
+        context, purpose = self._context, key[0]
+        step, index = context.place(key[1], purpose)
         text = (
-            f"step {context.step}, {purpose} microbatch {index}: {context.me.name} sent it into the pipeline through "
+            f"step {step}, {purpose} microbatch {index}: {context.me.name} sent it into the pipeline through "
             f"{context.named(route.replicas[0])} and it did not come back"
         )
         times = self._backoff.factor(key)

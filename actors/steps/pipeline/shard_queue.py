@@ -6,7 +6,7 @@ import heapq
 from collections import deque
 from itertools import count
 
-from actors.steps.core.effects import Compute
+from actors.steps.core.effects import Compute, InnerStep
 from actors.steps.core.shard_jobs import Job, JobKind, Payload, Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.pipeline.schedules import MAX_RUNNING, SCHEDULES
@@ -21,7 +21,7 @@ class ShardQueue:
         """Urgency, number and job, as a heap."""
         self._weights: deque[Job] = deque()
         """Weight gradients that are still to be computed."""
-        self._stashed: set[int] = set()
+        self._stashed: set[tuple[int, int]] = set()
         """Microbatches whose activations the shards keep."""
         self._running: set[int] = set()
         self._numbers = count(1)
@@ -31,9 +31,9 @@ class ShardQueue:
         """While averaging, no microbatch may be counted."""
 
     def add(self, kind: JobKind, index: int, purpose: Purpose, payload: Payload) -> int:
-        """Queue a job; return its number."""
+        """Queue a job for a microbatch that is numbered through the round; return the job's number."""
         number = next(self._numbers)
-        job = Job(kind, self._context.step, index, purpose, payload, number)
+        job = Job(kind, *self._context.place(index, purpose), purpose, payload, number)
         if kind is JobKind.WEIGHTS:
             self._weights.append(job)
         else:
@@ -61,9 +61,9 @@ class ShardQueue:
         context = self._context
         self._running.add(job.number)
         if job.kind is JobKind.WEIGHTS:
-            self._stashed.discard(job.index)
+            self._stashed.discard((job.step, job.index))
         elif self._schedule.weights_apart and job.purpose is Purpose.TRAIN:
-            self._stashed.add(job.index)
+            self._stashed.add((job.step, job.index))
         text = (
             f"step {job.step}, {job.purpose} microbatch {job.index}: the shard of {context.me.name} "
             f"(stage {context.me.stage}) did not finish its {job.kind}"
@@ -74,6 +74,14 @@ class ShardQueue:
     def pause(self) -> None:
         """Begin no more passes. What is left of counted microbatches is computed now."""
         self.paused = True
+        self._finish_weights()
+
+    def inner_step(self, step: int) -> None:
+        """Let the shards take an inner step, after all that they have been given and what is left of that."""
+        self._finish_weights()
+        self._context.out.append(InnerStep(step))
+
+    def _finish_weights(self) -> None:
         while self._weights:
             self._give(self._weights.popleft())
 

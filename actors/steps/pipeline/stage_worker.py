@@ -10,24 +10,31 @@ count it again.
 from __future__ import annotations
 
 import math
+import zlib
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from actors.run_events.planning import MicrobatchOverdue
 from actors.steps.consensus.committed_view import Route
+from actors.steps.consensus.leader_messages import SpeedChanged
+from actors.steps.consensus.planned_route import PlanNumber
 from actors.steps.core.effects import Discard
 from actors.steps.core.events import Computed
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event, on_message, on_timer
+from actors.steps.core.round_bounds import has_local_steps
 from actors.steps.core.shard_jobs import COUNTED, JobKind, Payload, Purpose, Tensors
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.timers import Backoff
+from actors.steps.pipeline.inner_steps import InnerSteps
 from actors.steps.pipeline.messages import Backward, Forward, MicrobatchDone, MicrobatchLate, PipelineDone
 from actors.steps.pipeline.schedules import SCHEDULES
 from actors.steps.pipeline.shard_queue import ShardQueue
 
 PROBE_GROWTH = 1.25
 """Factor by which the assumed speed of a replica without work grows each step."""
+SPEED_CHANGE = 1.2
+"""Within a round of local steps, the leader is told when the speed has changed by this factor."""
 
 Key = tuple[Purpose, int]
 
@@ -43,7 +50,7 @@ class _Entry:
 
 
 class StageWorker(Part):
-    """The microbatches of the current step at this participant."""
+    """The microbatches of the current step, or of a round of local steps, at this participant."""
 
     def __init__(self, context: StepContext) -> None:
         super().__init__(context)
@@ -58,6 +65,12 @@ class StageWorker(Part):
         """Training microbatches of this step whose gradient the shards hold -> loss."""
         self._passed: dict[int, Route] = {}
         """Training microbatches that have come through here -> their last route."""
+        self._inner_steps = InnerSteps()
+        self._plans: dict[int, PlanNumber] = {}
+        """With local steps: job that may count a microbatch -> plan of the microbatch's route."""
+        self.passes = 0
+        """See `ReadyToCommit`."""
+        self._told_speed = 0.0
         self._tokens = 0
         self._busy = self._uploading = self._downloading = 0.0
         self.tokens_per_s = 0.0
@@ -92,7 +105,9 @@ class StageWorker(Part):
             self._forget(key)
         self._queue.discard()
         self._losses.clear()
+        self._plans.clear()
         self.counted, self._passed = {}, {}
+        self._inner_steps, self.passes = InnerSteps(), 0
 
     def _forget(self, key: Key) -> None:
         """Stop work on a microbatch. What the shards have begun is counted."""
@@ -105,6 +120,9 @@ class StageWorker(Part):
         for key, entry in list(self._entries.items()):
             if not self._context.plan.is_current(key, entry.message.route):
                 self._forget(key)
+        if (index := self._context.plan.first_index) is not None:
+            self._follow_step(self._context.plan.last_plan, index)
+        self._end_step_if_done()
         waiting, self._unplanned = self._unplanned, {}
         for (sender, _), (message, payload) in waiting.items() if self._context.ready else ():
             self.forward(sender, message, payload)
@@ -130,6 +148,8 @@ class StageWorker(Part):
                 context.ignore("a repeated activation")
                 return
             self._forget(key)
+        if message.purpose is Purpose.TRAIN:
+            self._follow_step(message.route.plan, message.index)
         entry = self._entries[key] = _Entry(message)
         kind = JobKind.FORWARD
         if context.me.stage == context.last_stage:
@@ -157,23 +177,65 @@ class StageWorker(Part):
         self._busy += event.seconds
         self._uploading += event.upload_seconds
         self._downloading += event.download_seconds
-        entry = self._entries.get((job.purpose, job.index))
-        loss = self._losses.pop(job.number, event.loss)
-        new = job.kind in COUNTED and self._queue.counts(job.number) and self._count(job.index, loss)
+        index = (job.step - self._context.step) * self._context.setup.num_microbatches + job.index
+        entry = self._entries.get((job.purpose, index))
+        loss, plan = self._losses.pop(job.number, event.loss), self._plans.pop(job.number, None)
+        new = job.kind in COUNTED and self._queue.counts(job.number) and self._count(index, loss)
         if entry is not None and entry.job == job.number:
             if job.kind in (JobKind.LOSS, JobKind.BACKWARD):
-                self._passed[job.index] = entry.message.route.replicas
+                self._passed[index] = entry.message.route.replicas
             self._pass_on(entry.message, event, loss)
         if new and SCHEDULES[self._context.setup.schedule].weights_apart:  # after the gradient of the input has left
-            self._queue.add(JobKind.WEIGHTS, job.index, Purpose.TRAIN, ())
+            self._queue.add(JobKind.WEIGHTS, index, Purpose.TRAIN, ())
         elif job.kind is JobKind.WEIGHTS:
             self._learn_speed()
+        if new and plan is not None:
+            self.passes += zlib.crc32(f"{index}/{plan}".encode())
+            self._inner_steps.count()
+            self._end_step_if_done()
         self._queue.start()
 
     def _compute(self, entry: _Entry, kind: JobKind, payload: Payload) -> None:
         entry.job = self._queue.add(kind, entry.message.index, entry.message.purpose, payload)
         if kind is JobKind.BACKWARD:
             self._losses[entry.job] = entry.loss
+        if kind in COUNTED and self._is_local:
+            self._plans[entry.job] = entry.message.route.plan
+
+    # Local steps; see `inner_steps.py`
+
+    @property
+    def _is_local(self) -> bool:
+        return has_local_steps(self._context.setup, self._context.step)
+
+    def _follow_step(self, plan: PlanNumber, index: int) -> None:
+        """A plan has this microbatch. If that is of another step, the step before is over."""
+        if not self._is_local:
+            return
+        steps, place = self._inner_steps, index // self._context.setup.num_microbatches
+        if steps.is_over(plan, place) and steps.place >= 0:
+            self._fade_speed(has_worked=steps.has_counted)
+            self._end_step()
+        steps.follow(plan, place)
+
+    def _end_step_if_done(self) -> None:
+        """End the step if all its microbatches that pass here are counted. A validation needs the weights unchanged."""
+        plan, me = self._context.plan, self._context.me.peer_id
+        if self._inner_steps.place < 0 or self._inner_steps.plan > plan.last_plan or self.paused:
+            return
+        if all(
+            purpose is Purpose.TRAIN and (index in self.counted or me not in route.replicas)
+            for (purpose, index), route in reversed(plan.routes.items())
+        ):
+            self._end_step()
+
+    def _end_step(self) -> None:
+        context, speed = self._context, self.tokens_per_s
+        if self._inner_steps.take():
+            self._queue.inner_step(context.step + self._inner_steps.place)
+        if not self._told_speed / SPEED_CHANGE <= speed <= self._told_speed * SPEED_CHANGE:
+            self._told_speed = speed
+            context.send(context.leader.peer_id, SpeedChanged(context.paxos.slot, speed))
 
     # What follows from it
 
@@ -199,8 +261,9 @@ class StageWorker(Part):
 
     def _await_gradient(self, message: Forward, peer: str) -> None:
         context = self._context
+        step, index = context.place(message.index, message.purpose)
         text = (
-            f"step {context.step}, {message.purpose} microbatch {message.index}: {context.me.name} "
+            f"step {step}, {message.purpose} microbatch {index}: {context.me.name} "
             f"(stage {context.me.stage}) sent the activation to {context.named(peer)} and got no gradient back"
         )
         key = ("hop", message.purpose, message.index)
@@ -210,7 +273,7 @@ class StageWorker(Part):
     def overdue(self, timer: str, purpose: Purpose, index: int, text: str) -> None:
         """No gradient came back in time: the leader may choose another route."""
         context, message = self._context, self._entries[purpose, index].message
-        context.notify(MicrobatchOverdue(context.me.name, index, text))
+        context.notify(MicrobatchOverdue(context.me.name, context.place(index, purpose)[1], text))
         peer = message.route.replicas[message.stage + 1]
         context.send(context.leader.peer_id, MicrobatchLate(message.step_id, index, purpose, message.route, peer))
         self._backoff.expired((timer, purpose, index))
@@ -251,17 +314,19 @@ class StageWorker(Part):
         )
 
     def measure(self) -> float:
-        """Return the measured tokens/s, and let older measurements fade.
+        """Return the measured tokens/s, and let older measurements fade."""
+        self._fade_speed(has_worked=bool(self.counted))
+        self._told_speed = self.tokens_per_s
+        return self.tokens_per_s
 
-        A replica without work is assumed to be a little faster each time, so that it gets work and is measured again.
-        """
-        if not self.counted:
+    def _fade_speed(self, *, has_worked: bool) -> None:
+        """A replica without work is assumed to be a little faster each step, so that it is measured again."""
+        if not has_worked:
             self.tokens_per_s *= PROBE_GROWTH
         self._tokens //= 2
         self._busy /= 2
         self._uploading /= 2
         self._downloading /= 2
-        return self.tokens_per_s
 
     # Averaging
 

@@ -5,21 +5,24 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit, StartAveraging
+from actors.steps.core.round_bounds import has_local_steps
 from actors.steps.core.step_state import StepContext
 from actors.steps.planning.commit_proposal import (
     commit_record,
     contradicting,
     disagreement,
     dissenters,
+    round_record,
     step_decision,
 )
 from actors.steps.planning.disputed_averages import disproved
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.planning.signed_averages import has_signed, statement
+from actors.steps.schema.bitmap import to_bitmap
 
 MAX_MISMATCHES = 2
 """A step is averaged again this often when the replicas' reports do not match. Then it continues without those that
@@ -71,8 +74,8 @@ class AveragingRounds:
         self._counted_at = 0.0
         """When every stage had counted every microbatch."""
 
-    def begin(self, number: int) -> StartAveraging:
-        """Begin a round; returns the order for its members."""
+    def begin(self, number: int, length: int = 1) -> StartAveraging:
+        """Begin to average what `length` steps have done; returns the order for the members."""
         context, member_reports = self._context, self._member_reports
         workers = member_reports.workers()
         groups = {
@@ -83,6 +86,9 @@ class AveragingRounds:
         self.reports, self._counted_at, self._advancing = {}, context.now, set()
         paxos = context.paxos
         self._order = StartAveraging(paxos.slot, paxos.promised, number, context.step, groups, counted, self._wrong > 0)
+        if has_local_steps(context.setup, context.step):
+            bitmaps = {peer: to_bitmap(indices) for peer, indices in counted.items()}
+            self._order = replace(self._order, counted={}, length=length, bitmaps=bitmaps)
         return self._order
 
     def stop(self) -> None:
@@ -112,7 +118,7 @@ class AveragingRounds:
 
     def expected(self, peer: str) -> set[int]:
         """Microbatches that a participant must have counted."""
-        return set(self._order.counted.get(peer, ())) if self._order is not None else set()
+        return set(self._order.work.get(peer, ())) if self._order is not None else set()
 
     def add(self, sender: str, message: ReadyToCommit) -> bool:
         """Add a report; returns whether all members are ready."""
@@ -149,12 +155,15 @@ class AveragingRounds:
         """Whether a member has stalled averaging too often."""
         return self._stuck[peer] >= MAX_STALLS
 
-    def outcome(self, validated: Sequence[float], *, closing: bool) -> AveragingOutcome:
+    def outcome(
+        self, validated: Sequence[float], *, closing: bool, step_losses: Sequence[float] = ()
+    ) -> AveragingOutcome:
         """Return what follows now that all are ready.
 
         Args:
             validated: losses of the validation microbatches.
             closing: nothing was trained in this step.
+            step_losses: with local steps, the loss of each.
         """
         context, member_reports, order, reports = self._context, self._member_reports, self._order, self.reports
         assert order is not None
@@ -170,11 +179,11 @@ class AveragingRounds:
         if context.view.tolerated and not closing and (unsigned := self._unsigned(order)):
             reasons = dict.fromkeys(unsigned, "it has not signed the average that it reports")
             return AveragingOutcome(error=f"{context.names(unsigned)} cannot take part", contradicting=reasons)
-        losses = (
-            [] if closing else [member_reports.counted.loss(index) for index in range(context.setup.num_microbatches)]
-        )
+        is_local, microbatches = order.bitmaps is not None, range(0 if closing else context.setup.num_microbatches)
+        losses = step_losses if is_local else [member_reports.counted.loss(index) for index in microbatches]
         sources = [context.name(peer) for peer in member_reports.workers() if member_reports.reports[peer].data_ok]
         record = commit_record(context, reports, norm, losses, validated, sources, self._counted_at)
+        record = round_record(context, record, losses) if is_local else record
         return AveragingOutcome(step_decision(context, order, reports, record, closing=closing))
 
     def _unsigned(self, order: StartAveraging) -> list[str]:
@@ -182,7 +191,7 @@ class AveragingRounds:
         for group in order.groups.values():
             for peer in group:
                 report = self.reports[peer]
-                said = statement(report.average_hash, report.sum_of_squares, group, order.counted)
+                said = statement(report.average_hash, report.sum_of_squares, group, order.work)
                 if not has_signed(self._context, peer, said, report.signed, 0.0):
                     found.append(peer)
         return found

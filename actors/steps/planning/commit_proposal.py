@@ -5,19 +5,27 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from heapq import nlargest
 
-from actors.steps.consensus.commit_record import CommitRecord, StepProfile
+from actors.steps.consensus.commit_record import CommitRecord, LocalSteps, StepProfile
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
 from actors.steps.consensus.room import MAX_PROFILES as MAX_PROFILES
 from actors.steps.core.arrays import same_squares
+from actors.steps.core.round_bounds import has_local_steps
 from actors.steps.core.step_state import StepContext
+from actors.steps.schema.bitmap import to_bitmap
 
 
 def clip_factor(norm: float, clip: float) -> float:
     """Return the factor that reduces the gradient's norm to at most `clip` (0: no clipping)."""
     return min(1.0, clip / (norm + 1e-6)) if clip > 0 else 1.0
+
+
+def step_clip_factor(context: StepContext, norm: float) -> float:
+    """Return that of the step under way. Local steps are clipped one by one, and their average is not."""
+    return 1.0 if has_local_steps(context.setup, context.step) else clip_factor(norm, context.setup.max_grad_norm)
 
 
 def step_decision(
@@ -30,11 +38,12 @@ def step_decision(
 ) -> Decision:
     """Return the decision that commits the current step or, if `closing`, ends the run."""
     decision = context.decision
+    passes = {sum(prepared[peer].passes for peer in group) for group in order.groups.values()}
     return Decision(
         decision.slot + 1,
         context.view.number,
         context.view.members,
-        context.step if closing else context.step + 1,
+        context.step if closing else context.step + order.length,
         record,
         {} if closing else {stage: prepared[group[0]].average_hash for stage, group in order.groups.items()},
         tuple(sorted(peer for group in order.groups.values() for peer in group)),
@@ -49,6 +58,7 @@ def step_decision(
         decision.tickets,
         {} if closing else _receipts(context, order, prepared),
         decision.liars_removed,
+        codec_learns=len(passes) == 1 or record.local_steps is None,
     )
 
 
@@ -60,7 +70,7 @@ def _receipts(context: StepContext, order: StartAveraging, prepared: Mapping[str
         for number, report in given.items()
         if report is not None
         and report.receipt
-        and context.proofs.is_receipt(order.slot, order.counted, context.view.members[number].peer_id, report.receipt)
+        and context.proofs.is_receipt(order.slot, order.work, context.view.members[number].peer_id, report.receipt)
     }
 
 
@@ -79,7 +89,7 @@ def disagreement(
     context: StepContext, order: StartAveraging, prepared: Mapping[str, ReadyToCommit], *, closing: bool
 ) -> str:
     """Return why the reports do not allow a commit; empty if they do."""
-    expected = {} if closing else dict.fromkeys(range(context.setup.num_microbatches), 1)
+    expected = {} if closing else dict.fromkeys(range(context.setup.num_microbatches * order.length), 1)
     for stage, group in order.groups.items():
         reports = [prepared[peer] for peer in group]
         names = " and ".join(context.name(peer) for peer in group)
@@ -127,7 +137,7 @@ def contradicting(context: StepContext, order: StartAveraging, prepared: Mapping
 
 
 def _miscounted(order: StartAveraging, peer: str, prepared: Mapping[str, ReadyToCommit]) -> bool:
-    return sorted(prepared[peer].counted) != sorted(order.counted.get(peer, ()))
+    return sorted(prepared[peer].counted) != sorted(order.work.get(peer, ()))
 
 
 def _average_of(report: ReadyToCommit) -> tuple[str, str, str]:
@@ -155,7 +165,7 @@ def commit_record(
         commit=context.step + trains,
         loss=_mean(losses),
         grad_norm=norm if trains else None,
-        clip_factor=clip_factor(norm, setup.max_grad_norm),
+        clip_factor=step_clip_factor(context, norm),
         lr=setup.learning_rate(context.step) if trains else 0.0,
         tokens=setup.num_microbatches * setup.tokens_per_microbatch if trains else 0,
         seconds=context.now - context.times.decided_at,
@@ -175,6 +185,14 @@ def commit_record(
         work_seconds=max(0.0, counted_at - context.times.decided_at),
         profiles=_highest_loads({name: report.profile for name, report in by_name.items()}),
     )
+
+
+def round_record(context: StepContext, record: CommitRecord, losses: Sequence[float]) -> CommitRecord:
+    """Return the record of a round of local steps with these losses, from what `commit_record` makes of it."""
+    setup, steps = context.setup, range(record.step, record.step + len(losses))
+    counted = {name: to_bitmap(indices) for name, indices in record.counted.items()}
+    local = LocalSteps(tuple(losses), tuple(map(setup.learning_rate, steps)), setup.num_microbatches, counted)
+    return replace(record, commit=steps.stop, tokens=record.tokens * len(steps), counted={}, local_steps=local)
 
 
 def _highest_loads(profiles: Mapping[str, StepProfile]) -> dict[str, StepProfile]:

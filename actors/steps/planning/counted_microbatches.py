@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 
 from actors.steps.consensus.committed_view import Route
@@ -26,11 +25,17 @@ class CountedMicrobatches:
         """Participants that have lost work since the last plan, also what they had begun."""
         self.ever_counted: set[int] = set()
         """Microbatches that any participant has counted in this step. If one is missing, its gradient was lost."""
+        self.formerly: dict[str, set[int]] = {}
+        """Peer -> microbatches that it had counted before it was cut off or reported otherwise."""
+        self._distinct: frozenset[str] | None = None
+        """Workers of which no two have counted the same, as long as nothing has changed that."""
 
     def report(self, peer: str, counted: Mapping[int, float]) -> None:
         """Replace what is known of a participant by its report."""
-        if self.counted.get(peer, {}).keys() - counted.keys():
+        if lost := self.counted.get(peer, {}).keys() - counted.keys():
             self.interrupted.add(peer)
+            self.formerly.setdefault(peer, set()).update(lost)
+        self._distinct = None
         self.counted[peer] = dict(counted)
         self.ever_counted.update(counted)
 
@@ -39,10 +44,12 @@ class CountedMicrobatches:
         self.ever_counted.add(index)
         for peer in route:
             self.counted.setdefault(peer, {}).setdefault(index, loss)
+        if sum(index in counted for counted in self.counted.values()) > self._stages or "" in self.holders(index):
+            self._distinct = None
 
     def forget(self, peer: str) -> None:
         """Remove what a participant has counted."""
-        self.counted.pop(peer, None)
+        self.formerly.setdefault(peer, set()).update(self.counted.pop(peer, ()))
         self.interrupted.add(peer)
 
     def holders(self, index: int) -> Route:
@@ -56,12 +63,14 @@ class CountedMicrobatches:
 
     def missing(self, indices: Iterable[int]) -> list[int]:
         """Return microbatches that at least one stage has not counted."""
-        have: list[set[int]] = [set() for _ in range(self._stages)]
+        wanted = list(indices)
+        lacking = [set(wanted) for _ in range(self._stages)]
         for peer, counted in self._relevant():
             stage = self._stage_of(peer)
             if stage is not None:
-                have[stage] |= set(counted)
-        return [index for index in indices if not all(index in stage for stage in have)]
+                lacking[stage] = lacking[stage].difference(counted)  # takes the time of a step, not of the round
+        missing = set[int]().union(*lacking)
+        return [index for index in wanted if index in missing]
 
     def to_reset(self, lateness: Callable[[str], int] = lambda peer: 0) -> set[str]:
         """Return workers that must discard what they counted, as another replica has counted some of it, too.
@@ -70,14 +79,17 @@ class CountedMicrobatches:
         avoid a late one: if it kept its gradients, the other one would count them again, without end.
         """
         chosen: set[str] = set()
+        if self._distinct == self.workers:  # asked after each microbatch, and a round has many
+            return chosen
         for stage in range(self._stages):
             peers = [peer for peer, _ in self._relevant() if self._stage_of(peer) == stage]
-            taken: Counter[int] = Counter()
+            taken: set[int] = set()
             for peer in sorted(peers, key=lambda peer: (lateness(peer), -len(self.counted[peer]), peer)):
-                if any(index in taken for index in self.counted[peer]):
+                if not taken.isdisjoint(self.counted[peer]):
                     chosen.add(peer)
                 else:
                     taken.update(self.counted[peer].keys())
+        self._distinct = None if chosen else self.workers
         return chosen
 
     def _relevant(self) -> list[tuple[str, dict[int, float]]]:

@@ -14,7 +14,7 @@ from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
 from actors.steps.planning.member_reports import MemberReports
 
 MAX_DISRUPTIONS = 12
-"""Of one member in one slot. With fewer, honest members are excluded on bad links; more let a liar waste time."""
+"""Of one member in one step. With fewer, honest members are excluded on bad links; more let a liar waste time."""
 FALSE_COMPLETION = 4
 """Disruptions that it counts for. So a member that reports one is excluded before those that correct it."""
 
@@ -35,6 +35,10 @@ class Disruptions:
         self._counts: Counter[str] = Counter()
         self._completed: dict[tuple[Purpose, int], tuple[str, object]] = {}
         """Microbatch -> who has reported it done last, and on which route."""
+
+    def begin_step(self) -> None:
+        """Another step of the round begins, in which honest members may again have bad luck."""
+        self._counts.clear()
 
     def count(self, peer: str, times: int = 1) -> None:
         """A member forces a new plan."""

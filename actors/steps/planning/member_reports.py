@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from dataclasses import replace
 
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.core.step_state import StepContext
@@ -52,7 +53,8 @@ class MemberReports:
     def take(self, peer: str, report: MemberReport) -> None:
         """Count what a member has counted, if it is of this step."""
         if report.commit == self._context.step:
-            self.counted.report(peer, report.counted)
+            most = self._context.most_microbatches
+            self.counted.report(peer, {index: loss for index, loss in report.counted.items() if index < most})
         else:
             self.counted.forget(peer)
 
@@ -63,6 +65,11 @@ class MemberReports:
             self.resetting.pop(peer, None)
         if peer not in self.resetting:
             self.take(peer, report)
+
+    def speed_changed(self, peer: str, tokens_per_s: float) -> None:
+        """Later plans count on another speed of a member."""
+        if peer in self.reports:
+            self.reports[peer] = replace(self.reports[peer], tokens_per_s=tokens_per_s)
 
     def known_of(self, peer: str) -> tuple[object, ...]:
         """Return what plans depend on: a report that does not change this does not change the plan."""

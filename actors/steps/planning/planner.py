@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from functools import cached_property
 from itertools import pairwise
 
 from actors.run_events.codec import codec_checked
@@ -11,11 +12,13 @@ from actors.run_events.planning import CountedTwice, MicrobatchesRepeated, Strag
 from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.leader_messages import Plan
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber, SlowLink
+from actors.steps.core.round_bounds import is_due
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.timers import MAX_DOUBLINGS
 from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
 from actors.steps.planning.member_reports import MAX_RESETS, MemberReports
+from actors.steps.planning.round_progress import RoundProgress
 from actors.steps.routing.connected_workers import connected
 from actors.steps.routing.route_choice import RouteChoice
 from actors.steps.routing.stragglers import Segment, Straggler, StragglerWatch, segments
@@ -46,6 +49,7 @@ class Planner:
 
     def __init__(self, context: StepContext, member_reports: MemberReports) -> None:
         self._context, self._member_reports = context, member_reports
+        self.round = RoundProgress(context, member_reports)
         self._late: Counter[str] = Counter()
         """Worker -> how often a microbatch did not come back from it, since one did."""
         self._finished: dict[Key, PlanNumber] = {}
@@ -64,6 +68,11 @@ class Planner:
         """Whether the last plan is still valid."""
 
     @property
+    def step(self) -> int:
+        """The single step that is planned."""
+        return self._context.step + max(0, self.round.place)
+
+    @property
     def closing(self) -> bool:
         """Whether only the last validation is left."""
         return self._context.step >= self._context.setup.steps
@@ -71,9 +80,21 @@ class Planner:
     @property
     def validated(self) -> list[float]:
         """Losses of the validation microbatches, ordered by index."""
-        setup = self._context.setup
-        due = setup.codec_steps.validates(self._context.step, setup.validate_every, closing=self.closing)
-        return self._losses()[: setup.validation_microbatches] if due else []
+        return self._losses()[: self._context.setup.validation_microbatches] if self._validates else []
+
+    @cached_property
+    def _validates(self) -> bool:
+        """Whether a validation is due at one of the round's steps. It has the weights with which the round begins."""
+        setup, step = self._context.setup, self._context.step
+        if not self.round.is_local:
+            return setup.codec_steps.validates(step, setup.validate_every, closing=self.closing)
+        return is_due(setup.validate_every, setup.codec_steps.updates_before(step), self.round.length)
+
+    def take_over(self) -> None:
+        """Continue with what the newest plan says about the round."""
+        if self.round.is_local:
+            self.round.take_over()
+            self._validated = dict(enumerate(self._context.plan.validated))
 
     def _losses(self) -> list[float]:
         return [self._validated[index] for index in sorted(self._validated)]
@@ -92,12 +113,28 @@ class Planner:
         return 2.0 ** min(self._stalls, MAX_DOUBLINGS)
 
     def remaining(self) -> RemainingWork:
-        """Return the microbatches that at least one stage has not completed."""
-        setup, step = self._context.setup, self._context.step
-        every, count = setup.validate_every, setup.validation_microbatches
-        validations = range(setup.codec_steps.validations(step, every, count, closing=self.closing))
-        train = [] if self.closing else self._member_reports.counted.missing(range(setup.num_microbatches))
-        return RemainingWork(train, [index for index in validations if index not in self._validated])
+        """Return the microbatches that at least one stage has not completed, of one of the steps that have begun."""
+        place = self.round.place
+        train = [] if self.closing else self.round.unfinished()
+        self.planned &= place in (-1, self.round.place)
+        return RemainingWork(train, self._unvalidated())
+
+    def _unvalidated(self) -> list[int]:
+        setup, steps = self._context.setup, self._context.setup.codec_steps
+        count = (
+            2 * steps.compared if steps.checks(self._context.step) else setup.validation_microbatches * self._validates
+        )
+        return [index for index in range(count) if index not in self._validated]
+
+    def begin_step(self) -> RemainingWork:
+        """Turn to the next step of the round. Those that were late get work again, as they do after a commit."""
+        for worker, tokens_per_s in self._slow_workers.items():
+            self._member_reports.speed_changed(worker, tokens_per_s)
+        self._late.clear()
+        self._slow_workers.clear()
+        self._finished.clear()
+        self._stalls, self.planned = 0, False
+        return RemainingWork(self.round.begin_step(), [])
 
     def completed(self, message: MicrobatchDone) -> None:
         """A microbatch was completed."""
@@ -105,6 +142,7 @@ class Planner:
         for peer in (route.origin, *route.replicas):
             self._late.pop(peer, None)
         self._finished[message.purpose, message.index] = route.plan
+        self.round.completed()
         if message.purpose is Purpose.VALIDATE:
             if message.index not in self._validated:
                 self._validated[message.index] = message.loss
@@ -148,12 +186,13 @@ class Planner:
         self._overdue.update(key for key, route in context.plan.routes.items() if straggler.segment in segments(route))
         self.planned = False
         names = tuple(map(context.named, straggler.segment))
-        context.notify(StragglerAvoided(context.step, names, seconds))
+        context.notify(StragglerAvoided(self.step, names, seconds))
 
     def late(self, message: MicrobatchLate) -> None:
         """A microbatch did not come back from a participant in time: others get what that one has."""
         if self._context.plan.routes.get((message.purpose, message.index)) == message.route:
-            self._late[message.peer] += 1
+            if not self.round.excuses(message.peer):
+                self._late[message.peer] += 1
             self._overdue.add((message.purpose, message.index))
             self.planned = False
 
@@ -167,15 +206,15 @@ class Planner:
             member_reports.resets += 1
             member_reports.counted.forget(peer)
             self.planned = False
-            context.notify(CountedTwice(context.step, context.named(peer)))
+            context.notify(CountedTwice(self.step, context.named(peer)))
 
     def stalled(self) -> None:
         """No microbatch was completed in time, so all start again, on other routes if possible."""
         self._stalls += 1
-        self.planned = False
+        self.planned, excused = False, self.round.excuses()
         for key, route in self._context.plan.routes.items():
             if self._finished.get(key) != route.plan:
-                self._late.update({route.origin, *route.replicas})
+                self._late.update(() if excused else {route.origin, *route.replicas})
                 self._overdue.add(key)
 
     def plan(self, number: int, left: RemainingWork) -> Plan:
@@ -189,15 +228,19 @@ class Planner:
             index for (purpose, index), route in routes.items() if purpose is Purpose.TRAIN and route.plan == place
         }
         if again := sorted(chosen & member_reports.counted.ever_counted):
-            context.notify(MicrobatchesRepeated(context.step, tuple(again)))
-        done = context.setup.num_microbatches - len(left.train)
-        self._watch = StragglerWatch(context.setup, context.times.decided_at, routes, done)
+            context.notify(MicrobatchesRepeated(self.step, tuple(context.place(index)[1] for index in again)))
+        done = self.round.begun * context.setup.num_microbatches - len(left.train)
+        self._watch = StragglerWatch(context.setup, context.times.decided_at, routes, done, self.round.begun)
         self.planned, self.straggler = True, None
         self._overdue.clear()
         member_reports.counted.interrupted.clear()
         reset = tuple(sorted(member_reports.resetting))
         slow = context.speeds.avoided_links(context.step), dict(self._slow_workers)
-        return Plan(*place, context.step, context.route_table(routes), tuple(workers), reset, *slow)
+        table = context.route_table(routes)
+        if self.round.is_local:
+            validated = () if left.validate else tuple(self._losses())
+            table = replace(table, losses=tuple(self.round.losses), validated=validated)
+        return Plan(*place, context.step, table, tuple(workers), reset, *slow)
 
     def _routes(self, place: PlanNumber, workers: list[str], left: RemainingWork) -> dict[Key, PlannedRoute]:
         context, member_reports, before = self._context, self._member_reports, self._context.plan.routes
@@ -248,4 +291,10 @@ class Planner:
             return nothing
         counted = self._member_reports.counted
         possible = [peer if peer not in counted.interrupted else "" for peer in before.replicas] if before else nothing
+        if (
+            self.round.is_local
+        ):  # one that was interrupted may still have it, and would lose its round by a double count
+            former = [peer for peer, indices in counted.formerly.items() if key[1] in indices]
+            able = [peer for peer in (*former, *(before.replicas if before else ())) if peer in counted.workers]
+            possible = [peers[-1] if peers else "" for peers in self._member_reports.by_stage(able)]
         return tuple(known or maybe for known, maybe in zip(counted.holders(key[1]), possible, strict=True))

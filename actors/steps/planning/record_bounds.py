@@ -6,7 +6,9 @@ from collections.abc import Iterable
 
 from actors.steps.consensus.commit_record import MAX_SLICES, SUMMED, CommitRecord, StepProfile, StepTimeline
 from actors.steps.consensus.decision import Decision
+from actors.steps.core.round_bounds import has_local_steps
 from actors.steps.core.step_state import StepContext
+from actors.steps.schema.bitmap import is_below
 
 MAX_COUNT = 2**48
 """Bytes that a participant sends in a step, and its tokens/s. The sum over all participants fits 64 bits."""
@@ -38,6 +40,19 @@ def _is_timeline(timeline: StepTimeline | None) -> bool:
     slices = timeline.devices + timeline.links
     small = len(timeline.devices) == len(timeline.links) <= MAX_SLICES and slices.isascii()
     return small and MIN_SLICE_S <= timeline.slice_s <= MAX_SLICE_S
+
+
+def is_round(context: StepContext, record: CommitRecord) -> bool:
+    """Whether a record has local steps just if the step under way begins a round of them, and can be split."""
+    setup, local = context.setup, record.local_steps
+    if local is None or not has_local_steps(setup, context.step):
+        return local is None and record.round is None and not has_local_steps(setup, context.step)
+    return (
+        0 < len(local.losses) == len(local.rates) <= setup.rounds.length(context.step)
+        and (local.microbatches, record.counted, record.round) == (setup.num_microbatches, {}, None)
+        and local.counted.keys() == record.stages.keys()
+        and all(is_below(one, len(local.losses) * local.microbatches) for one in local.counted.values())
+    )
 
 
 def is_record(context: StepContext, decision: Decision, record: CommitRecord) -> bool:

@@ -42,12 +42,13 @@ def averages_error(context: StepContext, leader: str, decision: Decision, signed
     """
     assert decision.record is not None
     enough, work, total = context.view.tolerated + 1, decision.work, 0.0
+    microbatches = list(range(context.setup.num_microbatches * (decision.step - context.step)))
     for stage, average_hash in decision.averages.items():
         replicas = context.view.replicas(stage)
         group = [one.peer_id for one in replicas if one.peer_id in decision.holders]
         if group == [leader] and len(replicas) > enough:
             return f"its leader would be the only holder of stage {stage}"
-        if sorted(index for peer in group for index in work.get(peer, ())) != [*range(context.setup.num_microbatches)]:
+        if sorted(index for peer in group for index in work.get(peer, ())) != microbatches:
             return f"stage {stage} has not counted each microbatch once"
         said = statement(average_hash, signed[group[0]].squares if group[0] in signed else 0.0, group, work)
         if not all(has_signed(context, peer, said, signed.get(peer), TOLERANCE) for peer in group[:enough]):

@@ -52,9 +52,13 @@ class StragglerWatch(Generic[Key]):
         began: when the step began.
         routes: of the plan, in the order in which origins begin them.
         done: microbatches of the step that were done before this plan.
+        steps: with local steps, those of the round so far, which all count as the step: a reset loses them all.
     """
 
-    def __init__(self, setup: StepSetup, began: float, routes: Mapping[Key, PlannedRoute], done: int = 0) -> None:
+    def __init__(
+        self, setup: StepSetup, began: float, routes: Mapping[Key, PlannedRoute], done: int = 0, steps: int = 1
+    ) -> None:
+        self._microbatches = steps * setup.num_microbatches
         self._setup, self._began, self._open, self._done = setup, began, dict(routes), done
         self._places: dict[Key, int] = {}
         """Microbatch -> how many have begun before it."""
@@ -97,7 +101,7 @@ class StragglerWatch(Generic[Key]):
     def _straggler(self, segment: Segment, share: float) -> Straggler:
         """After t seconds, each microbatch that waits is expected to take t / (those that have returned + 1)."""
         since, done = self._shared[segment]
-        step_s = (since - self._began) / done * self._setup.num_microbatches / share
+        step_s = (since - self._began) / done * self._microbatches / share
         waiting, returned = sum(segment in segments(route) for route in self._open.values()), self._done - done
         patience_s = max(PATIENCE * self._setup.min_timeout_s, step_s * (returned + 1) / waiting)
         return Straggler(segment, since, returned, since + patience_s)

@@ -9,6 +9,10 @@ from __future__ import annotations
 from enum import Enum
 from typing import ClassVar
 
+ADDED = {"omit_default": True}
+"""Metadata of a field that came after a release. At its default it is left out of messages, files and digests, so what
+that release has stored and signed stays valid."""
+
 
 class Channel(Enum):
     """How a message travels."""

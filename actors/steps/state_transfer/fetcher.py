@@ -130,7 +130,8 @@ class StateFetcher(Part):
         chunking = self._chunking(offer)
         abandoned = offer.timeline != context.timeline_of(offer.commit)
         needed = not self._here() and offer.commit > context.held.commit and not abandoned
-        if not needed or not chunking.fits(offer.chunks) or peer not in self._able():
+        fits = chunking.fits(offer.chunks) and 0 < offer.length <= context.setup.averaging.interval
+        if not needed or not fits or peer not in self._able():
             context.ignore("an offer that is not needed, or does not fit")
             return
         if offer.part is TransferKind.STATE:
@@ -158,8 +159,8 @@ class StateFetcher(Part):
 
     def _replays(self) -> bool:
         """Whether averages that lead on from the held parameters can be fetched, so that no state is needed."""
-        fetch = self._transfers.averages.get(self._context.held.commit + 1)
-        return self._context.held.commit >= 0 and fetch is not None and bool(fetch.providers)
+        fetch = self._transfers.following(self._context.held.commit)
+        return fetch is not None and bool(fetch.providers)
 
     def _join_in(self, fetch: ChunkFetch, peer: str, offer: StateOffer) -> None:
         """Add a provider of the same values."""
@@ -244,7 +245,7 @@ class StateFetcher(Part):
             context.send(provider, request)
         if self._busy is not None or context.held.applying is not None:
             return
-        following = averages.get(context.held.commit + 1) if context.held.commit >= 0 else None
+        following = self._transfers.following(context.held.commit)
         if state is not None and state.complete:
             self._load(state)
         elif following is not None and following.complete:
@@ -303,24 +304,33 @@ class StateFetcher(Part):
         average, decided = fetch.values, context.decision
         del self._transfers.averages[offer.commit]
         named = decided.averages.get(context.me.stage, offer.proof) if decided.step == offer.commit else offer.proof
-        other_factor = decided.step == offer.commit and decided.averages and decided.clip_factor != offer.clip_factor
-        if average_digest(offer.chunks) != offer.proof or offer.proof != named or other_factor:
+        first = decided.record.step if decided.record is not None and not decided.finished else context.held.commit
+        same = (decided.clip_factor, decided.codec_learns, first) == (
+            offer.clip_factor,
+            offer.codec_learns,
+            context.held.commit,
+        )
+        other_update = decided.step == offer.commit and decided.averages and not same
+        if average_digest(offer.chunks) != offer.proof or offer.proof != named or other_update:
             self._report_damage(offer.commit, "the average, which is not the decided one,", fetch.providers)
             self._bad |= set(fetch.providers)
             self._restart()
             return
         self._set_busy(fetch)
         context.timeouts.start(context.now, ("apply",), "apply", f"the shards of {context.me.name} did not apply")
-        context.out.append(ApplyUpdate(context.held.commit, average, offer.clip_factor))
+        context.out.append(
+            ApplyUpdate(context.held.commit, average, offer.clip_factor, offer.length, offer.codec_learns)
+        )
 
     def applied(self, step: int, parameter_hash: str) -> bool:
         """A fetched average is applied; return False if none was expected."""
         if self._busy is None:
             return False
+        commit = step + self._busy.offer.length
         self._set_busy(None)
         context = self._context
         context.timeouts.done(context.now, ("apply",))
-        context.held.commit, context.held.parameter_hash = step + 1, parameter_hash
+        context.held.commit, context.held.parameter_hash = commit, parameter_hash
         self._next()
         return True
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 
-from actors.steps.schema.message import Channel, Message
+from actors.steps.schema.message import ADDED, Channel, Message
 
 
 class TransferKind(StrEnum):
@@ -42,6 +42,10 @@ class StateOffer(Message):
     clip_factor: float
     replicas: int
     """Number of replicas that made the average; its hash is taken over their pieces."""
+    length: int = field(default=1, metadata=ADDED)
+    """Steps that the average stands for: it leads on from commit `commit - length`."""
+    codec_learns: bool = field(default=True, metadata=ADDED)
+    """See `Decision`."""
 
 
 @dataclass(frozen=True)

@@ -118,15 +118,18 @@ class StateProvider(Part):
 
     def _leads_here(self, commit: int) -> bool:
         """Whether the averages kept here lead from that commit to the held one."""
-        held = self._context.held.commit
-        return 0 <= commit <= held and all(number in self._averages for number in range(commit + 1, held + 1))
+        reached = self._context.held.commit
+        while reached > commit and reached in self._averages:
+            reached -= self._averages[reached].offer.length
+        return 0 <= commit == reached
 
     def _offer_averages(self, peer: str, since: int) -> None:
         context = self._context
         del self._asked[peer]
         context.send(peer, context.decided)
-        for commit in range(since + 1, context.held.commit + 1):
-            context.send(peer, self._averages[commit].offer)
+        for commit, kept in self._averages.items():
+            if since < commit <= context.held.commit:
+                context.send(peer, kept.offer)
         self._receivers[peer] = context.held.commit
 
     # What is provided
@@ -160,7 +163,7 @@ class StateProvider(Part):
         if self._receivers or self._asked:
             self._keep_last()
         for peer, commit in list(self._receivers.items()):
-            if commit == last.commit - 1 and last.commit in self._averages:
+            if commit == last.commit - last.length and last.commit in self._averages:
                 self._receivers[peer] = last.commit
                 context.send(peer, context.decided)
                 context.send(peer, self._averages[last.commit].offer)
@@ -177,7 +180,7 @@ class StateProvider(Part):
             return
         if isinstance(last.average, KeptGradient):
             return
-        if last.commit - 1 not in self._averages:
+        if last.commit - last.length not in self._averages:
             self._averages.clear()
         average = ChunksInMemory(last.average, chunk_size(len(last.average), last.replicas), last.hashes)
         offer = StateOffer(
@@ -188,6 +191,8 @@ class StateProvider(Part):
             average_digest(last.hashes),
             last.clip_factor,
             last.replicas,
+            length=last.length,
+            codec_learns=last.codec_learns,
         )
         self._averages[last.commit] = _Kept(average, offer)
         most = min(MAX_AVERAGES, max(2, MAX_AVERAGE_BYTES // last.average.nbytes))

@@ -25,6 +25,10 @@ class Transfers:
         """Return the transfer of a state or an average; None if it is not being fetched."""
         return next((one for one in self if (one.offer.part, one.offer.commit) == (part, commit)), None)
 
+    def following(self, commit: int) -> AverageFetch | None:
+        """Return the average that leads on from a commit; None if none is being fetched."""
+        return next((one for one in self.averages.values() if 0 <= commit == one.offer.commit - one.offer.length), None)
+
     def begin_state(self, fetch: ChunkFetch) -> None:
         """Fetch a state instead of an earlier one. Averages that lead to it are not needed."""
         self.state = fetch

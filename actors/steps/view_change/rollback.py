@@ -174,6 +174,7 @@ def rollback_to(
         newest_checkpoint=newest if newest[1] <= commit else checkpoint or NO_CHECKPOINT,
         rollbacks=(*decision.rollbacks, (context.step, commit)),
         receipts={},
+        codec_learns=True,
     )
 
 

@@ -208,8 +208,20 @@ def next_view(
         liars=decision.liars,
         tickets=draft.tickets,
         liars_removed=draft.liars,
+        codec_learns=decision.codec_learns,
     )
     return ViewChange(proposal, tuple(draft.events), denied)
+
+
+def lets_leave(context: StepContext, waiting: AdmissionQueue, member_reports: MemberReports) -> bool:
+    """Whether a member could leave, or get a successor, if nothing were counted."""
+    if not waiting.leaving:
+        return False
+    draft = _Draft(context, waiting, member_reports)
+    draft.release()
+    if draft.view == context.view.members:
+        draft.succeed()
+    return draft.view != context.view.members
 
 
 def _attested(context: StepContext, waiting: AdmissionQueue, peer: str, join: AdmissionRequest) -> bool:

@@ -18,7 +18,7 @@ from orchestrator.simulation.faults import WorldFault
 from orchestrator.simulation.lies.liar import DoubleVoter, RandomLiar, Tampering
 from orchestrator.simulation.network import Quality
 from orchestrator.simulation.seeds import parser, run_seeds
-from orchestrator.simulation.steps.seeds import SETTLE_S, names_of
+from orchestrator.simulation.steps.seeds import SETTLE_S, names_of, with_rounds
 from orchestrator.simulation.steps.world import StepWorld
 from orchestrator.simulation.trace import Trace
 from orchestrator.simulation.world import Node
@@ -106,5 +106,6 @@ def _honest_state_lost(world: StepWorld) -> bool:
 if __name__ == "__main__":
     options = parser(__doc__, 1000)
     options.add_argument("--moves", action="store_true", help="longer runs in which replicas change their stage")
+    options.add_argument("--interval", type=int, default=1, help="as averaging.interval")
     given = options.parse_args()
-    sys.exit(run_seeds(partial(one, moves=given.moves), given))
+    sys.exit(run_seeds(partial(with_rounds, partial(one, moves=given.moves), given.interval), given))

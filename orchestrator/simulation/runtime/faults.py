@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import partial
 
-from actors.faults.trigger import Trigger, phases_of
+from actors.faults.trigger import Trigger, phases_of, step_of
 from actors.interface.fault_schedule import Fault, StepPhase
 from actors.steps.core import effects
 from orchestrator.simulation.faults import Place, ScheduledFaults, WorldFault
@@ -110,7 +110,7 @@ class RuntimeSchedule:
         participant = home.participant
         assert participant is not None
         trigger = self._triggers.setdefault(home.peer, Trigger(self._faults.faults, *_place(home)))
-        step = getattr(effect, "step", participant.step)
+        step = step_of(effect, participant.step)
         phases = (*phases_of(effect), *((StepPhase.BEGIN,) if participant.context.plan.workers else ()))
         for phase in phases:
             for number, _ in trigger.due(step, phase, leads=participant.is_leader):

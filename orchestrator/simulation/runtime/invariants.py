@@ -5,11 +5,13 @@ quorum of the view before it accepted.
 Work: each stage counts each microbatch of a step exactly once. A process that was cut off learns the records of
 the steps that it missed. Only a restarted one may not know them, and tell nobody.
 Parameters: only decided steps are applied, and all replicas of a stage hold the same bits. Losses, gradient norms and
-parameters are those of a training of the same model in one process.
+parameters are those of a training of the same model in one process. With local steps, parameters and validation losses
+are those of `RoundOracle`.
 """
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -22,12 +24,13 @@ from actors.steps.consensus.acceptor_state import AcceptorState, Proposal
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.messages import Accepted, Promise
-from actors.steps.consensus.timeline import timeline_of
+from actors.steps.consensus.timeline import Returns, timeline_of
 from actors.steps.core import effects
 from actors.steps.protocol import StepProtocol
 from orchestrator.simulation.runtime.home import Home
 from orchestrator.simulation.runtime.numpy_engine import NumpyEngine
-from orchestrator.simulation.runtime.numpy_model import Reference
+from orchestrator.simulation.runtime.numpy_model import CountingTokens, Reference, held_out
+from orchestrator.simulation.runtime.round_oracle import RoundOracle
 from orchestrator.simulation.world import Condition
 
 TOLERANCE = 1e-5
@@ -74,6 +77,7 @@ class RunInvariants:
         """(Stage, timeline, step) -> the average that was applied first, and its clip factor."""
         self._parameters: dict[tuple[int, int, int], str] = {}
         """(Stage, timeline, commit) -> hash of the parameters."""
+        self._rounds = RoundOracle(spec, broken) if spec.averaging.has_local_steps else None
         self.notes: Counter[str] = Counter()
 
     # --- effects ---------------------------------------------------------------------------------------------------
@@ -152,6 +156,8 @@ class RunInvariants:
             return
         self.decisions[slot] = decision
         self.decided_at[slot] = self._now()
+        if self._rounds is not None and decision.record is not None and not decision.finished:
+            self._rounds.decided(decision.record, decision.rollbacks)
         before = self.decisions.get(slot - 1)
         if slot == 0:
             return
@@ -194,7 +200,8 @@ class RunInvariants:
             return
         self.steps[record.step] = record
         if record.validation_loss is not None:
-            self._near(record.step, "validation loss", record.validation_loss, self._reference.validation[record.step])
+            wanted = self._validation(participant.context.decision.rollbacks[: record.era], record.step)
+            self._near(record.step, "validation loss", record.validation_loss, wanted)
         if not record.tokens:
             return
         everything = list(range(self._spec.train.num_microbatches))
@@ -206,11 +213,18 @@ class RunInvariants:
             hashes = {record.hashes[name] for name in names if record.hashes.get(name)}
             if len(hashes) != 1:
                 self._broken(f"step {record.step}: replicas of stage {stage} held {len(hashes)} different parameters")
-        self._near(record.step, "loss", record.loss, self._reference.losses[record.step])
-        self._near(record.step, "gradient norm", record.grad_norm, self._reference.norms[record.step])
+        if self._rounds is None:
+            self._near(record.step, "loss", record.loss, self._reference.losses[record.step])
+            self._near(record.step, "gradient norm", record.grad_norm, self._reference.norms[record.step])
+
+    def _validation(self, rollbacks: Returns, commit: int) -> float:
+        if self._rounds is None:
+            return self._reference.validation[commit]
+        values = self._rounds.parameters(rollbacks, commit)
+        return math.inf if values is None else held_out(values, self._spec, CountingTokens(self._spec))
 
     def _near(self, step: int, what: str, found: float | None, wanted: float) -> None:
-        if found is None or abs(found - wanted) > TOLERANCE * abs(wanted):
+        if found is None or not math.isclose(found, wanted, rel_tol=TOLERANCE):
             self._broken(f"step {step}: the {what} is {found} and not {wanted}")
 
     # --- shards ------------------------------------------------------------------------------------------------------
@@ -223,11 +237,21 @@ class RunInvariants:
         digest = engine.parameter_hash()
         if self._parameters.setdefault((stage, timeline_of(rollbacks, commit), commit), digest) != digest:
             self._broken(f"{name} holds other bits of commit {commit} than its replicas")
-        wanted = self._reference.commits[commit]
+        if self._rounds is not None and commit == self._spec.checkpoint.first_commit > 0:
+            self._rounds.resumed(engine)
+        wanted = self._reference.commits[commit] if self._rounds is None else self._rounds.parameters(rollbacks, commit)
+        if wanted is None:
+            self._broken(f"{name} holds commit {commit}, at which no round ends")
+            return
         for key, value in engine.values().items():
             error = _error(value, wanted[key])
             if error > TOLERANCE:
                 self._broken(f"{name} holds {key} of commit {commit} with an error of {error:.1e}")
+
+    def exports(self, engine: NumpyEngine) -> None:
+        """Note what a participant's shards have exported."""
+        if self._rounds is not None:
+            self._rounds.exported(engine)
 
     def missing(self) -> list[int]:
         """Steps that are not committed yet."""

@@ -22,6 +22,7 @@ from orchestrator.simulation.runtime.numpy_model import (
     parameter_shapes,
     sgd,
 )
+from sharding.plan.rounds import outer_rule, stage_clip_factor
 
 if TYPE_CHECKING:
     from sharding.engine.named_state import SliceAddress
@@ -53,6 +54,9 @@ class NumpyEngine:
         self._rng = np.random.default_rng(seed)
         self._values: Values = initial_values(spec.model, spec.stage, spec.train.seed)
         self._momenta: Values = {name: np.zeros_like(value) for name, value in self._values.items()}
+        self._start = dict(self._values)
+        """The parameters of the commit. Inner steps replace the arrays of `_values`, and do not write to them."""
+        self.outer_momenta = dict(self._momenta)
         self._names = list(self._values)
         self._stash: dict[Key, Pass] = {}
         self.commit = 0
@@ -92,6 +96,7 @@ class NumpyEngine:
         """Add the gradients of a microbatch, once in a step; returns the input's gradient, none on stage 0."""
         if key not in self.counted:
             self.counted.add(key)
+            self._open += 1
             flat = flatten(gradients, self._names)
             noise = self._rng.normal(size=flat.shape).astype(np.float32) * np.float32(ROUNDING)
             self._accumulated += flat * (1 + noise)
@@ -104,7 +109,8 @@ class NumpyEngine:
         return self._accumulated.copy()
 
     def discard(self) -> None:
-        """Reset stashes and accumulated gradients."""
+        """Reset stashes and accumulated gradients, and return to the parameters of the commit."""
+        self._values, self._open = dict(self._start), 0
         self._stash.clear()
         self.counted: set[Key] = set()
         self._accumulated = np.zeros(self.parameters_count, np.float32)
@@ -114,7 +120,40 @@ class NumpyEngine:
         spec = self.spec
         clipped = self._split(average.astype(np.float32) * np.float32(clip_factor))
         sgd(self._values, self._momenta, clipped, spec.optimizer, step, spec.train.steps)
-        self.commit = step + 1
+        self._start, self.commit = dict(self._values), step + 1
+        self.discard()
+
+    # One round of local steps
+
+    def inner_step(self, step: int) -> float | None:
+        """Update this replica's weights with the mean of what was counted since the last time; return its norm."""
+        spec = self.spec
+        if not self._open:
+            return None
+        gradient = self._accumulated * np.float32(spec.train.num_microbatches / self._open)
+        norm = float(np.linalg.norm(gradient))
+        factor = stage_clip_factor(norm, spec.optimizer.max_grad_norm, spec.layout.stages)
+        sgd(self._values, self._momenta, self._split(gradient * factor), spec.optimizer, step, spec.train.steps)
+        self._accumulated, self._open = np.zeros_like(gradient), 0
+        return norm
+
+    def moved(self) -> Values:
+        """The weights with which the round began, less those of this replica."""
+        return {name: self._start[name] - self._values[name] for name in self._names}
+
+    def export_round(self, step: int, length: int) -> Array:
+        """How far this replica has moved, times its share of the round's microbatches."""
+        self.inner_step(step + length - 1)
+        share = len(self.counted) / (self.spec.train.num_microbatches * length)
+        return flatten(self.moved(), self._names) * np.float32(share)
+
+    def apply_round(self, average: Array, step: int, length: int, learn: bool = True) -> None:
+        """Take the outer Nesterov step."""
+        rate, momentum = map(np.float32, outer_rule(self.spec.averaging, length))
+        for name, difference in self._split(average).items():
+            self.outer_momenta[name] = momentum * self.outer_momenta[name] + difference
+            self._start[name] = self._start[name] - rate * (difference + momentum * self.outer_momenta[name])
+        self.commit = step + length
         self.discard()
 
     # Its state
@@ -134,12 +173,12 @@ class NumpyEngine:
         return values
 
     def values(self) -> Values:
-        """The parameters by name."""
-        return dict(self._values)
+        """The parameters of the commit by name."""
+        return dict(self._start)
 
     def parameter_hash(self) -> str:
         """Hash of all parameters."""
-        return hashlib.blake2b(flatten(self._values, self._names).tobytes(), digest_size=16).hexdigest()
+        return hashlib.blake2b(flatten(self._start, self._names).tobytes(), digest_size=16).hexdigest()
 
     def state_inventory(self) -> tuple[TensorSlice, ...]:
         """The slices that `named_state` yields, without values."""
@@ -153,11 +192,18 @@ class NumpyEngine:
             if names is None or box.name in names:
                 yield box, torch.from_numpy(np.array(value, np.float32))
 
+    @property
+    def _shared_momenta(self) -> tuple[str, Values]:
+        """Name and values of those that are equal on all replicas."""
+        is_local = self.spec.averaging.has_local_steps
+        return ("outer_momentum", self.outer_momenta) if is_local else ("momentum", self._momenta)
+
     def _named(self) -> Iterator[tuple[TensorSlice, Array]]:
-        for name, value in self._values.items():
+        kind, momenta = self._shared_momenta
+        for name, value in self._start.items():
             shape = value.shape
             yield TensorSlice(f"model.{name}", "float32", shape, (0, 0), shape), value
-            yield TensorSlice(f"optimizer.momentum.{name}", "float32", shape, (0, 0), shape), self._momenta[name]
+            yield TensorSlice(f"optimizer.{kind}.{name}", "float32", shape, (0, 0), shape), momenta[name]
             yield TensorSlice(f"optimizer.step.{name}", "float32", (), (), ()), np.array(self.commit)
 
     def load_named_state(self, tensors: Iterable[tuple[SliceAddress, Any]] | None) -> None:
@@ -167,5 +213,6 @@ class NumpyEngine:
         if missing := {box.name for box in self.state_inventory()} - given.keys():
             raise ValueError(f"the state lacks {sorted(missing)[0]}")
         self._values = {name: given[f"model.{name}"] for name in self._names}
-        self._momenta = {name: given[f"optimizer.momentum.{name}"] for name in self._names}
+        self._start, (kind, momenta) = dict(self._values), self._shared_momenta
+        momenta |= {name: given[f"optimizer.{kind}.{name}"] for name in self._names}
         self.commit = int(given[f"optimizer.step.{self._names[0]}"])

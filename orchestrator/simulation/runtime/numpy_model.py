@@ -140,7 +140,7 @@ def reference(spec: ParticipantSpec, tokens: TokenSource) -> Reference:
     values = initial_values(model, stage, train.seed)
     values = {name: array.astype(np.float64) for name, array in values.items()}
     momenta: Values = {name: np.zeros_like(array) for name, array in values.items()}
-    losses, commits, norms, validation = [], [dict(values)], [], [_held_out(values, spec, tokens)]
+    losses, commits, norms, validation = [], [dict(values)], [], [held_out(values, spec, tokens)]
     for step in range(train.steps):
         total: Values = {name: np.zeros_like(array) for name, array in values.items()}
         loss_sum, scale = 0.0, StepSamples(tokens, train).scale(step, Purpose.TRAIN)
@@ -158,11 +158,12 @@ def reference(spec: ParticipantSpec, tokens: TokenSource) -> Reference:
         losses.append(loss_sum / train.num_microbatches)
         commits.append(dict(values))
         norms.append(norm)
-        validation.append(_held_out(values, spec, tokens))
+        validation.append(held_out(values, spec, tokens))
     return Reference(losses, commits, norms, validation)
 
 
-def _held_out(values: Values, spec: ParticipantSpec, tokens: TokenSource) -> float:
+def held_out(values: Values, spec: ParticipantSpec, tokens: TokenSource) -> float:
+    """Mean loss of the whole model over the held-out microbatches."""
     losses = []
     for index in range(spec.train.validation_microbatches):
         ids = tokens.validation(index)

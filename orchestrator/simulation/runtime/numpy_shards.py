@@ -41,6 +41,7 @@ class NumpyShardGroup:
         rng: of the world.
         compute_s: time for a microbatch, forward and backward.
         holds: called with the engine whenever its parameters have changed.
+        exports: called with the engine whenever it has exported.
     """
 
     def __init__(
@@ -50,8 +51,10 @@ class NumpyShardGroup:
         rng: random.Random,
         compute_s: float,
         holds: Callable[[NumpyEngine], None] = lambda engine: None,
+        exports: Callable[[NumpyEngine], None] = lambda engine: None,
     ) -> None:
         self._spec, self._on_lost, self._rng, self._compute_s, self._holds = spec, on_lost, rng, compute_s, holds
+        self._exports = exports
         self._loop = asyncio.get_running_loop()
         self._free_at = self._paused_until = 0.0
         self._waiting: dict[asyncio.Future[Any], None] = {}  # ordered, so that a seed replays
@@ -161,6 +164,8 @@ class NumpyShardGroup:
         answer = self._shard.execute(operation)
         if isinstance(answer, events.Applied | events.StateLoaded | events.StateRestored):
             self._holds(self.engine)
+        elif isinstance(answer, events.GradientExported):
+            self._exports(self.engine)
         return answer
 
     async def _write(self, operation: Operation, executed: Awaitable[Answer]) -> Answer:

@@ -1,6 +1,6 @@
 """Seeded runs of whole participants with random faults.
 
-    python -m orchestrator.simulation.runtime.seeds [--seeds N] [--first K] [--jobs J]
+    python -m orchestrator.simulation.runtime.seeds [--seeds N] [--first K] [--jobs J] [--interval H]
 
 Gossip and step protocol run together in the runtime of real processes. `invariants` lists what must hold.
 After the last fault a run has to commit all its steps, unless a majority of the votes is lost.
@@ -11,7 +11,8 @@ from __future__ import annotations
 import random
 import sys
 from collections import Counter
-from functools import cache
+from dataclasses import replace
+from functools import cache, partial
 
 from orchestrator.simulation.faults import EFFECTS_BEFORE_DEATH, WorldFault
 from orchestrator.simulation.network import Quality
@@ -21,6 +22,7 @@ from orchestrator.simulation.runtime.world import RuntimeWorld
 from orchestrator.simulation.seeds import TOTAL, parser, run_seeds
 from orchestrator.simulation.steps.seeds import names_of
 from orchestrator.simulation.trace import Trace
+from sharding.config import AveragingConfig
 
 LAYOUTS = ((1, 1), (3,), (2, 2), (2, 2), (1, 1, 1), (3, 3), (3, 3), (2, 2, 2))
 FAULTS_S = 40.0
@@ -58,7 +60,7 @@ def layout_of(seed: int) -> tuple[int, ...]:
     return random.Random(f"layout {seed}").choice(LAYOUTS)
 
 
-def build(seed: int) -> RuntimeWorld:
+def build(seed: int, interval: int = 1) -> RuntimeWorld:
     """The world of a seed."""
     rng, layout = random.Random(seed), layout_of(seed)
     steps, microbatches = rng.choice(STEPS), rng.choice(MICROBATCHES)
@@ -70,6 +72,8 @@ def build(seed: int) -> RuntimeWorld:
         validate_every=rng.choice([0, 3]),
         local_snapshot_interval=rng.choice([1, 2, 3]),
     )
+    if interval > 1:
+        spec = replace(spec, averaging=AveragingConfig(interval, growth=seed % 2))
     quality = Quality(rng.choice([0.005, 0.02, 0.1]), rng.choice([0.0, 0.02, 0.1]), rng.choice([0.0, 0.0, 0.02]))
     known = _reference(len(layout), steps, microbatches)
     return RuntimeWorld(seed, layout, spec, quality, rng.choice([0.4, 0.8]), Trace(), known)
@@ -117,9 +121,9 @@ def _fault(rng: random.Random, names: list[str]) -> WorldFault:
     return WorldFault(at, kind, who, length, value)
 
 
-def one(seed: int) -> Counter[str]:
+def one(seed: int, interval: int = 1) -> Counter[str]:
     """Run the world of a seed. Returns what was reached. Raises Violation."""
-    return play(build(seed), plan(seed))
+    return play(build(seed, interval), plan(seed))
 
 
 def play(world: RuntimeWorld, faults: list[WorldFault]) -> Counter[str]:
@@ -154,7 +158,10 @@ def _is_last_copy(world: RuntimeWorld, fault: WorldFault) -> bool:
 
 def main() -> int:
     """Run worlds and print how many seeds reached what."""
-    return run_seeds(one, parser(__doc__, 500).parse_args())
+    options = parser(__doc__, 500)
+    options.add_argument("--interval", type=int, default=1, help="as averaging.interval")
+    given = options.parse_args()
+    return run_seeds(partial(one, interval=given.interval), given)
 
 
 if __name__ == "__main__":

@@ -181,6 +181,7 @@ class RuntimeWorld:
                 random.Random(self.kernel.rng.getrandbits(64)),
                 self.compute_s / self.speeds.get(home.name, 1.0),
                 lambda engine: self.invariants.holds(home.participant, engine),
+                self.invariants.exports,
             )
             return made
 

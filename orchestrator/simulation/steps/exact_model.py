@@ -2,6 +2,9 @@
 
 Microbatch i contributes a vector of whole numbers at stage s in step t that no other (t, s, i) contributes. One element
 is random in each computation, as rounding is on real devices: it shows whether replicas hold the same bits.
+
+An inner step adds what was counted to the replica's own weights, and the outer step adds how far all replicas have
+moved to the common ones. So the parameters after a round do not depend on its routes, and are known exactly.
 """
 
 from __future__ import annotations
@@ -50,7 +53,11 @@ class Engine:
 
     parameters: Vector = field(default_factory=lambda: np.zeros(LENGTH, np.float32))
     accumulated: Vector = field(default_factory=lambda: np.zeros(LENGTH, np.float32))
+    moved: Vector = field(default_factory=lambda: np.zeros(LENGTH, np.float32))
+    """By the inner steps of the round."""
+    inner_steps: int = 0
     counted: set[int] = field(default_factory=set)
+    """Numbered through the round."""
     fetched: dict[int, Vector] = field(default_factory=dict)
     """Chunks of a state that arrives from other participants."""
     kept: dict[int, Vector] = field(default_factory=dict)
@@ -63,22 +70,28 @@ class Engine:
     speed: float = 1.0
     """Factor on the time of every job."""
 
-    def count(self, step: int, stage: int, index: int, rng: random.Random) -> None:
-        """Add a microbatch's gradient, once."""
-        if index not in self.counted:
-            self.counted.add(index)
+    def count(self, step: int, stage: int, index: int, rng: random.Random, before: int = 0) -> None:
+        """Add a microbatch's gradient, once. `before`: microbatches of the round's earlier steps."""
+        if before + index not in self.counted:
+            self.counted.add(before + index)
             self.accumulated += gradient(step, stage, index)
             self.accumulated[NOISE] += rng.randint(1, 1000)
 
-    def discard(self) -> None:
-        """Reset the accumulated gradient."""
+    def inner_step(self) -> None:
+        """Move this replica's own weights, if anything was counted since the last time."""
+        self.inner_steps += bool(self.accumulated.any())
+        self.moved += self.accumulated
         self.accumulated[:] = 0
+
+    def discard(self) -> None:
+        """Reset the accumulated gradient, and return to the common weights."""
+        self.accumulated[:] = self.moved[:] = self.inner_steps = 0
         self.counted.clear()
 
-    def apply(self, average: Vector) -> None:
+    def apply(self, average: Vector, length: int = 1) -> None:
         """Update the parameters."""
         self.parameters = self.parameters + average
-        self.commit += 1
+        self.commit += length
         self.kept.clear()
         self.discard()
 

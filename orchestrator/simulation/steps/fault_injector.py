@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from actors.faults.lies import Liar
-from actors.faults.trigger import Trigger, phases_of
+from actors.faults.trigger import Trigger, phases_of, step_of
 from actors.interface.fault_schedule import Fault, StepPhase
 from actors.steps.core import events
 from actors.steps.leadership.leader_phase import LeaderPhase
@@ -165,7 +165,7 @@ class ScheduleInjector:
     def before_effect(self, node: Node[StepProtocol], effect: Any) -> None:
         """A node is about to do something that may begin a phase of its step."""
         for phase in phases_of(effect):
-            step = getattr(effect, "step", node.core.step)
+            step = step_of(effect, node.core.step)
             record = self._invariants.decided.get(step)
             led = record is not None and record.leader == node.name
             self._enter(node, step, phase, leads=led or node.core.is_leader)

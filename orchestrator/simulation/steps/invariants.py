@@ -4,6 +4,7 @@ Agreement: a slot has one decision and a step one record; a promise or a vote is
 Work: each stage counts each microbatch of a step exactly once, with the parameters of the commit before the step.
 Parameters: only decided steps are applied, and after each commit all replicas of a stage hold the same bits, which are
 those of a failure-free run.
+Rounds: a replica takes at most n inner steps for a round's n-th step, and a validation meets none.
 Stages: no participant receives more of the model than its share; one replica moves at a time, and none empties a stage.
 
 `CheckpointStore` checks that checkpoints are whole. `StepWorld.settle` checks progress: a run commits to its end.
@@ -11,6 +12,7 @@ Stages: no participant receives more of the model than its share; one replica mo
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 
 from actors.steps.consensus.commit_record import CommitRecord
@@ -98,12 +100,16 @@ class Invariants:
         self.decided[record.step] = known
         if known != record:
             raise self._violation(f"{node.name} commits another step {record.step} than others did")
-        if self._records.setdefault(record.slot, record) != record:
+        begins = record.round is None or record.round[0] == record.step
+        if begins and self._records.setdefault(record.slot, record) != record:
             raise self._violation(f"{node.name} has another decision for slot {record.slot} than others have")
         if record.tokens:
             self._check_record(record)
 
     def _check_record(self, record: CommitRecord) -> None:
+        first = record.step if record.round is None else record.round[0]
+        if record.validation_loss == math.inf and not self._liar:
+            raise self._violation(f"step {record.step}: its validation has met weights that were not common")
         for stage in range(self._setup.stages):
             names = [name for name, hashed in record.hashes.items() if stage_of(hashed) == stage]
             counted = sorted(index for name in names for index in record.counted.get(name, []))
@@ -111,7 +117,7 @@ class Invariants:
                 raise self._violation(f"step {record.step}: stage {stage} counted {counted}")
             hashes = {record.hashes[name] for name in names}
             if len(hashes) != 1 or not self.model.matches(
-                stage, record.step, parameters_of(hashes.pop()), self.rollbacks[: record.era]
+                stage, first, parameters_of(hashes.pop()), self.rollbacks[: record.era]
             ):
                 raise self._violation(f"step {record.step}: stage {stage} does not hold the parameters of its commit")
 
@@ -121,6 +127,11 @@ class Invariants:
         """Shards hold the commit that a job is meant for."""
         if engine.commit != commit and node.name != self._liar:
             raise self._violation(f"{node.name} {action} commit {commit}, but its shards hold commit {engine.commit}")
+
+    def check_inner_step(self, node: Node[StepProtocol], engine: Engine, step: int) -> None:
+        """Repeats make no replica take more inner steps than the round has."""
+        if engine.inner_steps > step - engine.commit + 1 and node.name != self._liar:
+            raise self._violation(f"{node.name} takes inner step {engine.inner_steps} of a round in step {step}")
 
     def check_decided(self, node: Node[StepProtocol], step: int) -> None:
         """No participant applies a step that is not decided."""

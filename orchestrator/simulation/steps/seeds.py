@@ -1,6 +1,6 @@
 """Seeded runs of the step protocol with random faults.
 
-    python -m orchestrator.simulation.steps.seeds [--seeds N] [--first K] [--jobs J] [--liars F] [--schedule NAME]
+    python -m orchestrator.simulation.steps.seeds [--seeds N] [--first K] [--liars F] [--schedule NAME] [--interval H]
     python -m orchestrator.simulation.steps.seeds --faults "kill leader at step 2 averaging" [--layout 3,3] [--first K]
 
 `invariants` lists what must hold. After the last fault a run has to commit all its steps, unless a majority of the
@@ -12,7 +12,7 @@ from __future__ import annotations
 import random
 import sys
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -26,6 +26,7 @@ from orchestrator.simulation.seeds import TOTAL, parser, run_seeds
 from orchestrator.simulation.steps.shards import MAX_BUILD_S
 from orchestrator.simulation.steps.world import StepWorld
 from orchestrator.simulation.trace import Trace
+from sharding.config import AveragingConfig
 
 LAYOUTS = (
     *((1,), (3,), (5,), (1, 1, 1), (1, 2), (2, 1), (1, 2, 1), (2, 2), (2, 2), (3, 3), (3, 3)),
@@ -40,6 +41,23 @@ SETTLE_S = 3000.0
 def names_of(layout: Sequence[int]) -> list[str]:
     """Names of the first participants, from the number of replicas of each stage."""
     return [f"s{stage}r{replica}" for stage, count in enumerate(layout) for replica in range(count)]
+
+
+def local_steps(seed: int, interval: int) -> dict[str, Any]:
+    """Return changes to the setup for a run of several rounds with this interval; none for 1."""
+    rng = random.Random(f"rounds {seed}")
+    changes = {
+        "averaging": AveragingConfig(interval, growth=rng.choice([0.0, 1.0])),
+        "steps": 3 * interval,
+        "validate_every": rng.choice([0, 2, 2 * interval + 1]),
+        "checkpoint_interval": rng.choice([0, interval + 1, 2 * interval]),
+    }
+    return changes if interval > 1 else {}
+
+
+def with_rounds(play_seed: Callable[..., Counter[str]], interval: int, seed: int) -> Counter[str]:
+    """Run the world of a seed with `local_steps`."""
+    return play_seed(seed, **local_steps(seed, interval))
 
 
 def random_faults(rng: random.Random, names: list[str], seconds: float, most: int = 4) -> list[WorldFault]:
@@ -123,9 +141,13 @@ def play(world: StepWorld, faults: Sequence[WorldFault], seconds: float) -> Coun
     return reached
 
 
-def scheduled(seed: int, layout: Sequence[int], faults: Sequence[Scheduled], steps: int) -> StepWorld:
+def scheduled(
+    seed: int, layout: Sequence[int], faults: Sequence[Scheduled], steps: int, interval: int = 1
+) -> StepWorld:
     """Run a world with the faults of a user's schedule. Raises Violation, also for faults that never happen."""
-    world = StepWorld(seed, layout, trace=Trace(), steps=steps, validate_every=0)
+    world = StepWorld(
+        seed, layout, trace=Trace(), steps=steps, validate_every=0, averaging=AveragingConfig(interval, growth=0.0)
+    )
     world.run(MAX_BUILD_S)
     world.schedule(faults)
     outcome = world.settle(SETTLE_S)
@@ -142,13 +164,15 @@ def main() -> int:
     options.add_argument("--faults", default="", help="a schedule as for `tessera simulate faults=`, separated by `;`")
     options.add_argument("--liars", type=int, default=0, help="as consensus.liars; no participant lies")
     options.add_argument("--schedule", type=ScheduleName, choices=ScheduleName, default=ScheduleName.ONE_F_ONE_B)
+    options.add_argument("--interval", type=int, default=1, help="as averaging.interval")
     given = options.parse_args()
     if not given.faults:
-        return run_seeds(partial(one, liars=given.liars, schedule=given.schedule), given)
+        play_seed = partial(one, liars=given.liars, schedule=given.schedule)
+        return run_seeds(partial(with_rounds, play_seed, given.interval), given)
     layout = [int(count) for count in given.layout.split(",")]
     places = [(f"s{stage}r{number}", stage, number) for stage, count in enumerate(layout) for number in range(count)]
     faults = parse_all([text.strip() for text in given.faults.split(";")], places, given.steps)
-    world = scheduled(given.first, layout, faults, given.steps)
+    world = scheduled(given.first, layout, faults, given.steps, given.interval)
     for at, name, kind, detail in world.said:
         sys.stdout.write(f"{at:8.2f} {name} {kind}: {detail}\n")
     sys.stdout.write(f"all {len(faults)} faults happened, and all {given.steps} steps were committed\n")

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection
 
 import numpy as np
 
 from actors.steps.core import effects, events
 from actors.steps.core.arrays import KeptGradient, digest
-from actors.steps.core.shard_jobs import Job, JobKind
+from actors.steps.core.shard_jobs import Job, JobKind, Purpose
 from actors.steps.protocol import StepProtocol
 from actors.steps.state_transfer.chunks import ChunksInMemory
 from orchestrator.simulation.steps.disks import Disks
@@ -18,11 +19,14 @@ from orchestrator.simulation.world import DOWN, Condition, Node, World
 
 MAX_BUILD_S = 2.0
 """Building a stage takes up to this long."""
+MOVED = ("tensor of weights that an inner step has moved",)
+"""A validation that meets such weights gets an infinite loss."""
 LOAD_S = 0.3
 HASH_S = 0.1
 
 ShardEffect = (
     effects.Compute
+    | effects.InnerStep
     | effects.ExportGradient
     | effects.Discard
     | effects.ApplyUpdate
@@ -142,6 +146,8 @@ class Shards:
                 self._compute(node, engine, job)
             case effects.ExportGradient():
                 self.submit(node, 0.02, lambda: _gradient(engine, effect))
+            case effects.InnerStep(step):
+                self.submit(node, 0.05, lambda: self._inner_step(node, engine, step))
             case effects.Discard():
                 self.submit(node, 0.0, engine.discard)
             case effects.ApplyUpdate():
@@ -158,14 +164,22 @@ class Shards:
 
     def _compute(self, node: Node[StepProtocol], engine: Engine, job: Job) -> None:
         seconds, speed, stage = self.job_seconds(job), engine.speed, node.core.stage
+        first = node.core.context.step
+        before = (job.step - first) * node.core.context.setup.num_microbatches
 
         def work() -> events.Event:
-            if job.kind in (JobKind.LOSS, JobKind.BACKWARD) and job.index not in engine.counted:
-                self._invariants.check_commit(node, engine, job.step, "counts a microbatch with")
-                engine.count(job.step, stage, job.index, self._world.kernel.rng)
+            if job.kind in (JobKind.LOSS, JobKind.BACKWARD) and before + job.index not in engine.counted:
+                self._invariants.check_commit(node, engine, first, "counts a microbatch with")
+                engine.count(job.step, stage, job.index, self._world.kernel.rng, before)
+            if job.purpose is Purpose.VALIDATE and (engine.inner_steps or job.payload == MOVED):
+                return events.Computed(job, MOVED, math.inf, seconds * speed)
             return events.Computed(job, ("tensor",), float(job.index), seconds * speed)
 
         self.submit(node, seconds, work)
+
+    def _inner_step(self, node: Node[StepProtocol], engine: Engine, step: int) -> None:
+        engine.inner_step()
+        self._invariants.check_inner_step(node, engine, step)
 
     def _apply(self, node: Node[StepProtocol], engine: Engine, effect: effects.ApplyUpdate) -> None:
         context = node.core.context
@@ -175,8 +189,8 @@ class Shards:
 
         def work() -> events.Event:
             average = effect.average
-            engine.apply(engine.kept[average.number] if isinstance(average, KeptGradient) else average)
-            self._invariants.check_parameters(node, engine, effect.step + 1, rollbacks)
+            engine.apply(engine.kept[average.number] if isinstance(average, KeptGradient) else average, effect.length)
+            self._invariants.check_parameters(node, engine, effect.step + effect.length, rollbacks)
             late = (effect.step + context.me.stage) % 2  # as with large stages
             return events.Applied(effect.step, "" if late else parameter_hash(context.me.stage, engine.parameters))
 
@@ -206,7 +220,7 @@ class Shards:
 
 
 def _gradient(engine: Engine, request: effects.ExportGradient) -> events.Event:
-    values, counted = engine.accumulated.copy(), frozenset(engine.counted)
+    values, counted = engine.moved + engine.accumulated, frozenset(engine.counted)
     if not request.alone:
         return events.GradientExported(request.step, request.number, values, counted)
     number = next((number for number, kept in engine.kept.items() if np.array_equal(kept, values)), request.number)

@@ -254,6 +254,7 @@ class StepWorld(World[StepProtocol]):
                 self._send(node, effect)
             case (
                 effects.Compute()
+                | effects.InnerStep()
                 | effects.ExportGradient()
                 | effects.Discard()
                 | effects.ApplyUpdate()

@@ -245,4 +245,4 @@ def step_entry(record: CommitRecord, at: float) -> dict[str, Any]:
         "counted": record.counted,
         "hashes": record.hashes,
         "throughput": record.throughput,
-    }
+    } | ({} if record.round is None else {"round": list(record.round)})

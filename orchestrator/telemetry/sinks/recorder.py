@@ -15,6 +15,7 @@ from actors.run_events.driver import EventsSkipped
 from actors.shards.profiler import TIMELINE_EVERY
 from actors.steps.consensus.commit_record import CommitRecord, StepProfile, StepTimeline
 from actors.steps.consensus.proof import ProvenDecision
+from actors.steps.core.round_bounds import is_due
 from checkpoint.storage.retry import RetryPolicy
 from orchestrator.ledger.genesis import Genesis
 from orchestrator.ledger.ledger_file import LedgerFile
@@ -75,9 +76,12 @@ class Recorder:
     def _line(self, record: CommitRecord) -> dict[str, Any]:
         """Profiles are most of a line, so a long run writes those of the steps with timelines only."""
         self._commits += 1
-        has_profiles = self._commits <= MAX_POINTS or record.step % TIMELINE_EVERY == 1
+        first = record.step if record.round is None else record.round[0]
+        has_profiles = self._commits <= MAX_POINTS or is_due(TIMELINE_EVERY, first - 1, record.step - first + 1)
         profiles = {name: asdict(profile) for name, profile in record.profiles.items()} if has_profiles else {}
-        return vars(record) | {"profiles": profiles, "time": time.time()}
+        unused = ("local_steps", "round") if record.round is None else ("local_steps",)
+        values = {name: value for name, value in vars(record).items() if name not in unused}
+        return values | {"profiles": profiles, "time": time.time()}
 
     def begin(self, genesis: Genesis) -> None:
         """Begin the ledger of the run. Raises OutputDelayedError."""
@@ -189,6 +193,8 @@ def record_from(line: Mapping[str, Any]) -> CommitRecord:
     values["boundary_bytes"] = {int(boundary): sent for boundary, sent in values["boundary_bytes"].items()}
     profiles = values.get("profiles", {})
     values["profiles"] = {name: _profile_from(profile) for name, profile in profiles.items()}
+    if values.get("round") is not None:
+        values["round"] = tuple(values["round"])
     return CommitRecord(**values)
 
 

@@ -1,0 +1,38 @@
+"""Where rounds of local steps meet checkpoints, validations and snapshots. Pure functions.
+
+Replicas have common weights only between two rounds. A checkpoint always ends a round. A validation does if it is
+rare; a frequent one, like a snapshot, moves to the beginning of the round in which it is due.
+"""
+
+from __future__ import annotations
+
+import math
+
+from actors.steps.core.setup import StepSetup
+
+RARE_ROUNDS = 2
+"""Validations that are at least so many rounds apart end a round, which makes at most half as many rounds more."""
+
+
+def has_local_steps(setup: StepSetup, step: int) -> bool:
+    """Whether a round of local steps begins at a step. Steps that calibrate or close average as without them."""
+    return setup.averaging.has_local_steps and step < setup.steps and not setup.codec_steps.calibrates(step)
+
+
+def planned_length(setup: StepSetup, step: int, *, saves: bool) -> int:
+    """Return the steps of the round that begins at `step`. `saves`: whether the run writes checkpoints."""
+    longest, saved_every = setup.rounds.length(step), setup.checkpoint_interval or setup.checkpoint.interval
+    left = [saved_every - step % saved_every] if saves else []
+    if setup.validate_every >= RARE_ROUNDS * longest:
+        left.append(setup.validate_every - setup.codec_steps.updates_before(step) % setup.validate_every)
+    return equal_length(min(left), longest) if left else longest
+
+
+def equal_length(steps: int, longest: int) -> int:
+    """Return the length of the first round, if `steps` are divided equally into as few rounds as possible."""
+    return math.ceil(steps / math.ceil(steps / longest))
+
+
+def is_due(every: int, first: int, length: int) -> bool:
+    """Whether one of `length` steps, beginning with `first`, is a multiple of `every`; never if that is 0."""
+    return every > 0 and -first % every < length

@@ -1,0 +1,132 @@
+"""The leader's view of a round of local steps: which step it plans, when the round ends, and whom it waits for.
+
+The microbatches of a round are numbered through: number n is microbatch n % M of its step n // M. A plan has those of
+one step, so plans stay small. The step under way is completed first, as only the plan remembers who may have counted
+its microbatches. Then comes the earliest step that lacks any, because a replica was lost, and else the next one.
+
+Without local steps, a round is one step.
+"""
+
+from __future__ import annotations
+
+import math
+
+from actors.steps.core.round_bounds import has_local_steps, planned_length
+from actors.steps.core.step_state import StepContext
+from actors.steps.core.store_access import has_store, others_have_store
+from actors.steps.planning.member_reports import MemberReports
+
+
+class RoundProgress:
+    """How far the round is, in one slot. A new leader continues from the newest plan and from what members hold.
+
+    Args:
+        context: shared state.
+        member_reports: who works in this slot, and what they have counted.
+    """
+
+    def __init__(self, context: StepContext, member_reports: MemberReports) -> None:
+        self._context, self._member_reports = context, member_reports
+        self.place = -1
+        """Place in the round of the step that is planned, from 0 on; -1 before the first plan."""
+        self.begun = 1
+        """Steps of which a microbatch was planned or counted. The round cannot end with fewer."""
+        self.losses: list[float] = []
+        """Of the first steps, as they were when each was complete. Repeats meet later weights, and change none."""
+        self._progress_at = math.inf
+        """When a microbatch was last completed, or planning began."""
+        self._awaited: set[str] = set()
+        """Workers that have been late for longer than it was worth waiting."""
+        self._absent_since = math.inf
+
+    @property
+    def is_local(self) -> bool:
+        """Whether replicas take local steps."""
+        return has_local_steps(self._context.setup, self._context.step)
+
+    @property
+    def length(self) -> int:
+        """Steps of the round, unless it ends early."""
+        context = self._context
+        if not self.is_local:
+            return 1
+        saves = has_store(context, context.me.peer_id) or others_have_store(context)
+        return max(self.begun, planned_length(context.setup, context.step, saves=saves))
+
+    def take_over(self) -> None:
+        """Continue the round of the newest plan."""
+        context = self._context
+        self.losses = list(context.plan.losses)
+        if context.plan.first_index is not None:
+            self.place = context.plan.first_index // context.setup.num_microbatches
+        self.begun = max(self.begun, self.place + 1, len(self.losses))
+
+    def unfinished(self) -> list[int]:
+        """Return what the step under way lacks; if nothing, what the earliest step that has begun lacks."""
+        counted, size = self._member_reports.counted, self._context.setup.num_microbatches
+        self._progress_at = min(self._progress_at, self._context.now)
+        if self.place >= 0 and (missing := self._missing(self.place)):
+            return missing
+        self.begun = max(self.begun, max(counted.ever_counted, default=0) // size + 1)
+        for place in range(self.begun):
+            if missing := self._missing(place):
+                self.place = place
+                return missing
+            if place == len(self.losses):
+                self.losses.append(sum(counted.loss(index) for index in self._indices(place)) / size)
+        return []
+
+    def begin_step(self) -> list[int]:
+        """Turn to the next step; return its microbatches."""
+        self.place, self.begun = self.begun, self.begun + 1
+        return list(self._indices(self.place))
+
+    def _indices(self, place: int) -> range:
+        size = self._context.setup.num_microbatches
+        return range(place * size, (place + 1) * size)
+
+    def _missing(self, place: int) -> list[int]:
+        return self._member_reports.counted.missing(self._indices(place))
+
+    # Other routes can cost a replica all its work of the round. So the leader first waits as long as that work took.
+
+    def completed(self) -> None:
+        """A microbatch was completed."""
+        self._progress_at = self._context.now
+
+    def excuses(self, peer: str = "") -> bool:
+        """Whether late microbatches take the same route again. `peer`: who is late, if that is known."""
+        if peer not in self._awaited and self._context.now - self._progress_at < self._work_s():
+            return self.begun > 1
+        self._awaited.add(peer)
+        return False
+
+    def absence_s(self) -> float:
+        """Return how much longer to wait for workers of the last plan that are cut off, but not declared dead."""
+        context, reports = self._context, self._member_reports
+        if self.begun == 1 or not any(map(self._may_return, context.plan.workers.difference(reports.workers()))):
+            self._absent_since = math.inf
+            return 0.0
+        self._absent_since = min(self._absent_since, context.now)
+        return max(0.0, self._absent_since + min(self._work_s(), context.setup.min_timeout_s) - context.now)
+
+    @property
+    def misses_workers(self) -> bool:
+        """Whether workers of the last plan were absent when that was last looked at."""
+        return self._absent_since < math.inf
+
+    def _may_return(self, peer: str) -> bool:
+        context, reports = self._context, self._member_reports
+        if context.view.member(peer) is None or peer in context.peers.gone or peer in reports.excluded:
+            return False
+        return peer not in reports.reports or reports.reports[peer].commit == context.step
+
+    def _work_s(self) -> float:
+        """Estimate how long the slowest stage has computed for the complete steps."""
+        context, setup = self._context, self._context.setup
+        speeds = (
+            sum(context.speeds.of(member.peer_id) for member in context.view.replicas(stage)) or 1.0
+            for stage in range(setup.stages)
+        )
+        tokens = (self.begun - 1) * setup.num_microbatches * setup.tokens_per_microbatch
+        return min(tokens / min(speeds), max(0.0, self._progress_at - context.times.decided_at))
