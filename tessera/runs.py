@@ -1,4 +1,4 @@
-"""Runs `simulate`, `train` and `reference` in this process, which they own: the command line's, or a call's child."""
+"""Runs `simulate`, `train`, `reference` and `join` in a process that they own: a command's, or a call's child."""
 
 from __future__ import annotations
 
@@ -7,12 +7,13 @@ import json
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import IO, Any, cast
+from typing import IO, Any, Literal, cast
 
 from rich.console import Console
 from rich.file_proxy import FileProxy
 
-from actors.interface import status
+from actors.interface.status import Event as ReportedEvent
+from actors.interface.status import MeshStatus
 from actors.steps.consensus.commit_record import CommitRecord
 from checkpoint.catalog import CheckpointState, catalog
 from checkpoint.storage.store import Store
@@ -20,10 +21,13 @@ from orchestrator.config.checks import check_not_emulated
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.checkpoints.final_checkpoint import has_store, why_not_saved
 from orchestrator.run.local.local_cluster import use_token
-from orchestrator.telemetry.sinks.base import Sink
+from orchestrator.telemetry.incidents.incident import Incident
 from orchestrator.telemetry.telemetry import Telemetry
 from tessera.callbacks import CallbackList, Event, Result, Step
 from tessera.registry import named_callback
+
+OUTCOMES: dict[int, Literal["finished", "stopped", "failed"]] = {0: "finished", 1: "failed", 130: "stopped"}
+"""By exit code."""
 
 
 def run(command: str, config: RunConfig, command_line: str, console: Console, watcher: Watcher | None = None) -> int:
@@ -35,7 +39,7 @@ def run(command: str, config: RunConfig, command_line: str, console: Console, wa
 
         code = run_reference_command(config, command_line, console, watcher.watch)
     else:
-        starts_cluster = command == "simulate" and not (config.ray.address or os.environ.get("RAY_ADDRESS"))
+        starts_cluster = command != "train" and not (config.ray.address or os.environ.get("RAY_ADDRESS"))
         if starts_cluster:
             use_token()  # before Ray is imported
         from orchestrator.run import driver
@@ -76,7 +80,7 @@ def check_command(command: str, config: RunConfig) -> None:
         check_not_emulated(config)
 
 
-class Watcher(Sink):
+class Watcher:
     """The output of a run's telemetry that feeds callbacks, and makes the result.
 
     Args:
@@ -107,6 +111,15 @@ class Watcher(Sink):
         if self._run is not None:
             self._run[2].stop_requested = True
 
+    def phase(self, text: str) -> None:
+        """Callbacks do not see it."""
+
+    def status(self, status: MeshStatus) -> None:
+        """Callbacks do not see it."""
+
+    def incident(self, incident: Incident) -> None:
+        """Callbacks see the events of which it consists."""
+
     def commit(self, record: CommitRecord) -> None:
         """Take a committed step. The closing one only validates."""
         self.trains = True
@@ -120,7 +133,7 @@ class Watcher(Sink):
             self._steps.append(step)
             self._tell(step)
 
-    def event(self, event: status.Event) -> None:
+    def event(self, event: ReportedEvent) -> None:
         """Take an event."""
         self._tell(
             Event(event.kind, event.detail, event.participant, cast(Any, event.severity), event.time, event.data)
@@ -149,7 +162,7 @@ class Watcher(Sink):
         report: dict[str, Any] = {}
         with contextlib.suppress(OSError, ValueError):  # `failure` says it
             report = json.loads((folder / "report.json").read_bytes())
-        outcome = "failed" if code == 1 else "stopped" if code else "finished"
+        outcome = OUTCOMES[code]
         store = _store_with_model(config) if has_store(config, telemetry.events()) else None
         self._tell(Result(config.run_id, outcome, store, folder, self._validation_loss, tuple(self._steps), report))
         if self._callbacks.error is not None:

@@ -10,12 +10,13 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from orchestrator.cli.joining import consent, join
+from orchestrator.cli.joining import join
 from orchestrator.cli.main import main
 from orchestrator.config.loading import config_hash, load
 from orchestrator.config.run_config import RunConfig
 from orchestrator.run.participants.tickets import Ticket
 from sharding.parts import PartError, find_part, load_part
+from tessera import consent
 from tests.orchestrator.run.test_tickets import GIVEN, issue, network, state_home  # noqa: F401 (fixtures)
 
 

@@ -40,7 +40,6 @@ from orchestrator.cli.joining.background import (
     start_again,
     start_in_background,
 )
-from orchestrator.cli.joining.consent import check_consent
 from orchestrator.cli.joining.join_lock import joined_folder, only_join
 from orchestrator.compat.setting_names import NEW_NAMES
 from orchestrator.config.given import from_argument
@@ -53,11 +52,12 @@ from orchestrator.doctor.greeting import Greeter, check_reachable
 from orchestrator.doctor.reachability import reachable
 from orchestrator.output.standard_streams import finish_output
 from orchestrator.run.interrupts import end_with_terminal
-from orchestrator.run.local.local_cluster import use_loopback, use_token
 from orchestrator.run.participants.invitations import write_roster
 from orchestrator.run.participants.run_settings import check_free, may_share, with_own_source
 from orchestrator.run.participants.tickets import Settings, Ticket
 from orchestrator.run.resolve import resolve_data
+from tessera import runs
+from tessera.consent import check_consent
 
 REPORTS = "outputs/joined"
 """Reports of joined runs, so that the run's own driver may use the same working folder."""
@@ -127,25 +127,13 @@ def _take_part(
             address, found = stack.enter_context(reachable(config, greeter(ticket, folder), accepting))
             console.print(f"{found.text[0].upper()}{found.text[1:]}.", highlight=False, markup=False, soft_wrap=True)
             config = dataclasses.replace(config, mesh=dataclasses.replace(config.mesh, advertise=address or NOWHERE))
-        code, outcome = _work(ticket, config, command_line, console)
-    if comes_back(folder, outcome, time.monotonic() - began):
+        console.print(f"Joining run {ticket.run_id} as {ticket.name}. Ctrl+C leaves it.", highlight=False)
+        console.print(WHAT_IS_SENT, highlight=False, soft_wrap=True)
+        code = runs.run("join", with_corpus_if_there(config, console), command_line, console)
+    if comes_back(folder, runs.OUTCOMES[code], time.monotonic() - began):
         finish_output(console)
         start_again()
     return code
-
-
-def _work(ticket: Ticket, config: RunConfig, command_line: str, console: Console) -> tuple[int, str]:
-    """Take part; return the exit code, and `finished`, `failed` or `stopped`."""
-    starts_cluster = not (config.ray.address or os.environ.get("RAY_ADDRESS"))
-    if starts_cluster:
-        use_token()
-        use_loopback()
-    from orchestrator.run import driver
-
-    console.print(f"Joining run {ticket.run_id} as {ticket.name}. Ctrl+C leaves it.", highlight=False)
-    console.print(WHAT_IS_SENT, highlight=False, soft_wrap=True)
-    code = driver.run(with_corpus_if_there(config, console), command_line, local=starts_cluster, console=console)
-    return code, next(outcome for outcome, known in driver.EXIT_CODES.items() if known == code)
 
 
 def is_renewed(ticket: Ticket) -> bool:

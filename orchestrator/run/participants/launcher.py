@@ -81,7 +81,7 @@ def check_unused(config: RunConfig) -> None:
     prefix = f"tessera/{config.run_id}/"
     actors = [actor["name"] for actor in list_named_actors(all_namespaces=True)]
     there = {name.split("/")[3] for name in actors if name.startswith(prefix)}
-    if there and not config.mesh.invitation_dir:
+    if there and config.mesh.mode.is_whole:
         raise RunIdTakenError(
             f"Run {config.run_id} is already under way on this Ray cluster. Choose another run_id, or stop that run "
             f"with `tessera stop {config.run_id}`."
@@ -107,7 +107,7 @@ def launch(
     Raises ConfigError for settings that do not fit the Ray cluster or the invitation.
     """
     members: list[Member] | None = None
-    if config.mesh.invitation_dir:
+    if config.mesh.mode.has_other_sites:
         _, members = read_invitation(config)
         specs = invited_specs(config, members)
     else:
@@ -157,7 +157,7 @@ def _check_invited(config: RunConfig, specs: list[ParticipantSpec], found: list[
     names = [spec.name for spec, has_certificate in zip(specs, found, strict=True) if not has_certificate]
     if names:
         raise ConfigError(
-            f"mesh.invitation_dir: there is no certificate in {config.mesh.invitation_dir} for {', '.join(names)} on "
+            f"mesh.invitation_dir: there is no certificate in {config.mesh.mode.folder} for {', '.join(names)} on "
             "the machine that Ray has chosen. Copy the invitation to every machine of the Ray cluster, or put it into "
             "a folder that they share."
         )

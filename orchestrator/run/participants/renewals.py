@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import time
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import Any
 
 import ray
@@ -44,8 +43,8 @@ class PeriodicRenewal:
     """Called often, with a MeshActor that answers. Does nothing on machines without the owner's key."""
 
     def __init__(self, config: RunConfig) -> None:
-        invitation = config.mesh.invitation_dir
-        self._folder = Path(invitation, "owner") if invitation else owner_folder(config.run_id)
+        mode = config.mesh.mode
+        self._folder = owner_folder(config.run_id) if mode.is_whole else mode.folder / "owner"
         self._due_at = time.monotonic() + INTERVAL_S
 
     def __call__(self, actor: Any) -> None:

@@ -64,7 +64,7 @@ def test_the_command_starts_a_participant_with_its_limits_and_an_address_that_wo
     monkeypatch.chdir(tmp_path)
     owner, started = Owner.create(tmp_path / "owner"), list[RunConfig]()
 
-    def run(config: RunConfig, command_line: str, *, local: bool, console: object) -> int:
+    def run(config: RunConfig, command_line: str, *, local: bool, console: object, watch: object) -> int:
         assert command_line.startswith("tessera join TICKET --up"), "reports are not secret"
         started.append(config)
         return 0
