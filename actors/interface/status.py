@@ -177,3 +177,5 @@ class MeshStatus:
     """`Decision.reference` of the newest change of view, for tickets; empty if none is known."""
     processor_waits: dict[str, float] = field(default_factory=dict)
     """Name of a participant of this site whose machine is short of processors -> share of the time that it waits."""
+    round_losses: dict[int, float] = field(default_factory=dict)
+    """Step -> loss, of the steps that are complete in the round of local steps under way. They are not committed."""

@@ -82,6 +82,7 @@ def describe_run(runtime: DescribedRuntime, protocol: StepProtocol | None) -> Me
         latest=runtime.log.records[-1] if runtime.log.records else None,
         profiles=_profiles(list(runtime.log.records)[-MAX_STEPS_PROFILED:]),
         codec=spec.codec,
+        round_losses=dict(enumerate(protocol.context.plan.losses, protocol.context.step)) if protocol else {},
         view_decision=changes[-1].decision.reference if changes else "",
     )
 

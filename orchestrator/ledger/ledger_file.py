@@ -22,8 +22,9 @@ from orchestrator.telemetry.format.files import Journal, placed_lines
 from orchestrator.telemetry.format.ranges import Ranges
 
 NAME = "decisions.jsonl"
-FORMAT = 2
-"""Version of the file. Goes up with every change of `Decision`, as signatures are about all of its fields."""
+FORMAT, ROUNDS_FORMAT = 2, 3
+"""Versions of the file. Each change of `Decision` needs a new one, as signatures are about all of its fields. Format 3
+is that of a run with local steps, whose decisions have more fields."""
 _CONVERTER = converter_for(ProvenDecision)
 
 
@@ -47,7 +48,8 @@ class LedgerFile:
     def begin(self, genesis: Genesis) -> None:
         """A run begins, or begins again. Raises OSError; the line is then written later."""
         self._slots = Ranges()
-        self._journal.append({"format": FORMAT, "genesis": genesis.to_dict()})
+        has_rounds = genesis.settings.get("averaging", {}).get("interval", 1) > 1
+        self._journal.append({"format": ROUNDS_FORMAT if has_rounds else FORMAT, "genesis": genesis.to_dict()})
 
     def add(self, proven: ProvenDecision) -> None:
         """Add a decision of the run that has begun last. Raises OSError; the line is then written later."""
@@ -87,10 +89,10 @@ class Ledger:
                 f"{self._path} does not begin with the run's first participants. Only a site that has begun the run "
                 "knows them: verify its report."
             )
-        if (found := first.get("format")) != FORMAT:
+        if (found := first.get("format")) not in (FORMAT, ROUNDS_FORMAT):
             raise LedgerError(
-                f"{self._path} has format {found}, and this Tessera reads format {FORMAT}. Use the version that has "
-                "trained the run."
+                f"{self._path} has format {found}, and this Tessera reads format {FORMAT} or {ROUNDS_FORMAT}. Use the "
+                "version that has trained the run."
             )
         self.genesis = Genesis.from_dict(first["genesis"])
 

@@ -102,6 +102,8 @@ class RunMonitor:
         self._answered_at = time.monotonic()
         self._order = CommitOrder(first_commit)
         self._status_at = 0.0
+        self._round_step = 0
+        """The step under way in a round of local steps, of which no commit tells yet."""
         self._ended_at: float | None = None
         """When the first participant reported the end of the run."""
         self._no_quorum_since: float | None = None
@@ -111,8 +113,9 @@ class RunMonitor:
         while True:
             self._poll()
             self._forward_commits()
-            self._faults.inject_due(self._order.step, self._telemetry.event)
-            self._churn.perform_due(self._order.step, self._telemetry.report)
+            step = max(self._order.step, self._round_step)
+            self._faults.inject_due(step, self._telemetry.event)
+            self._churn.perform_due(step, self._telemetry.report)
             self._forward_status()
             phases = {participant.phase for participant in self._polled}
             if self._end_is_reported():
@@ -235,6 +238,7 @@ class RunMonitor:
             if ready:
                 status = ray.get(call)
                 self._no_quorum_since = None if _has_quorum(status) else self._no_quorum_since or time.monotonic()
+                self._round_step = max(status.round_losses, default=-1) + 1
                 self._telemetry.status(status)
                 self._renew(present.launched.actor)
 

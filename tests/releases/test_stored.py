@@ -12,6 +12,7 @@ import pytest
 import yaml
 
 from actors.participant.checkpoints import _clean_up, whole_checkpoints
+from actors.participant.storage.acceptor_file import AcceptorFile
 from actors.run_events.driver import SettingChanged
 from actors.shards.storage.part_saver import load_checkpoint
 from actors.steps.planning.commit_proposal import clip_factor
@@ -31,6 +32,7 @@ from orchestrator.config.paths import with_absolute_paths
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.installation.versions import VERSION
 from orchestrator.ledger.genesis import Genesis
+from orchestrator.ledger.ledger_file import read_ledger
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.founding import genesis_of
 from orchestrator.run.participants.invitations import invited_specs, read_founding, read_invitation
@@ -216,3 +218,10 @@ def test_a_report_has_all_fields_of_the_release(release: Path) -> None:
 
 def test_the_handshake_names_the_version_of_the_package() -> None:
     assert SOFTWARE == VERSION
+
+
+@only("4e95974")
+def test_the_vote_file_has_the_decisions_that_were_signed(release: Path) -> None:
+    vote, (_, proven) = AcceptorFile(release / "vote" / "vote", "fixture").read(), read_ledger(release)
+    assert (vote.decision, vote.proof, vote.view_changes) == (proven[3].decision, proven[3].proof, (proven[0],))
+    assert vote.accepted.decision.digest == proven[4].decision.digest

@@ -25,7 +25,8 @@ from actors.transport.wire.fields import Budget, Converter, converter_for
 from checkpoint.storage.atomic_file import atomic_write, fsync_folder
 
 FORMAT = 5
-"""Version of the files' content. Goes up with every change of `AcceptorState` or `Decision`."""
+"""Version of the files' content. Goes up with every change of `AcceptorState` or `Decision`, but for `ADDED` fields:
+only a run with settings that an older Tessera refuses has any."""
 _STATE, _CHANGE = converter_for(AcceptorState), converter_for(ProvenDecision)
 _HASH_BYTES = 16
 

@@ -19,7 +19,7 @@ from actors.steps.core import effects, events
 from actors.steps.core.shard_jobs import Job, JobKind
 from actors.steps.pipeline.schedules import schedule_of
 from checkpoint.format.names import CheckpointId, PartPlace
-from checkpoint.format.slices import part_of
+from checkpoint.format.slices import TensorSlice, part_of
 from checkpoint.storage.store import Store
 from checkpoint.write_part import write_in_steps
 from orchestrator.simulation.runtime.numpy_engine import NumpyEngine
@@ -129,7 +129,7 @@ class NumpyShardGroup:
     async def build(self) -> BuiltStage:
         """Build the stage."""
         engine = self.engine
-        count, state = engine.parameters_count, engine.state_inventory()
+        count, state = engine.parameters_count, tuple(map(TensorSlice.of, engine.state_inventory()))
         return await self._do(
             self._rng.uniform(0.1, BUILD_S), lambda: BuiltStage(engine.parameter_hash(), count, count, state)
         )

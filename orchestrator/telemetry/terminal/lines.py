@@ -54,25 +54,33 @@ class LineProgress:
             self._print(f"· {text}")
 
     def commit(self, record: CommitRecord) -> None:
-        """Print a step."""
+        """Print a step, unless that was done during its round of local steps."""
+        is_printed = record.loss is not None and self._stats.uncommitted.get(record.step) == record.loss
         self._stats.add(record)
         parts = []
-        if record.tokens or record.loss is not None:
-            total = f"/{self._stats.steps}" if self._stats.steps else ""
-            parts += [
-                f"step {record.step + 1}{total}",
-                f"loss {loss(record.loss)}",
-                f"{count(self._stats.tokens_per_s)} tokens/s",
-                f"boundaries {size(sum(record.boundary_bytes.values()))}",
-                f"averaging {size(record.averaging_bytes)}",
-                f"{duration(self._stats.remaining_s)} left",
-            ]
+        if (record.tokens or record.loss is not None) and not is_printed:
+            traffic = [f"boundaries {size(sum(record.boundary_bytes.values()))}"]
+            traffic.append(f"averaging {size(record.averaging_bytes)}")
+            if record.round is not None:
+                steps = record.round[1] - record.round[0]
+                ends = record.commit == record.round[1]
+                traffic = [f"round of {steps} averaged, {size(steps * record.averaging_bytes)}"] if ends else []
+            parts += self._step(record.step, record.loss, traffic)
         if record.validation_loss is not None:
             parts.append(f"validation at commit {record.step}: {loss(record.validation_loss)}")
-        self._print(" | ".join(parts))
+        if parts or not is_printed:
+            self._print(" | ".join(parts))
 
     def status(self, status: MeshStatus) -> None:
-        """Print nothing: a log cannot be redrawn."""
+        """Print the steps of a round of local steps as they are completed."""
+        for step in self._stats.add_round(status.round_losses):
+            self._print(" | ".join(self._step(step, status.round_losses[step], [])))
+
+    def _step(self, step: int, step_loss: float | None, traffic: list[str]) -> list[str]:
+        stats = self._stats
+        total = f"/{stats.steps}" if stats.steps else ""
+        speed, left = f"{count(stats.tokens_per_s)} tokens/s", f"{duration(stats.remaining_s)} left"
+        return [f"step {step + 1}{total}", f"loss {loss(step_loss)}", speed, *traffic, left]
 
     def event(self, event: Event) -> None:
         """Print an event if the user wants details."""

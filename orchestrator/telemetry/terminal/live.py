@@ -72,6 +72,7 @@ class LiveProgress:
         """Show the mesh."""
         self._check()
         self._status = status
+        self._stats.add_round(status.round_losses)
 
     def event(self, event: Event) -> None:
         """Print an event above the display if the user wants details."""
@@ -112,11 +113,11 @@ class LiveProgress:
     def _picture(self) -> RenderableType:
         lines: list[RenderableType] = [self._bar()]
         last = self._stats.last
-        if last is None:
+        if last is None and not self._stats.uncommitted:
             waited = Text(f"{duration(self._clock() - self._began)}  ", "dim", no_wrap=True, overflow="ellipsis")
             lines.append(waited.append(self._phase, "default"))
         else:
-            lines += [self._losses(last), self._traffic(last)]
+            lines += [self._losses(), *([] if last is None else [self._traffic(last)])]
         if self._status is not None:
             lines.append(stage_map(self._status))
         return Group(*lines)
@@ -127,16 +128,16 @@ class LiveProgress:
         table.add_column(no_wrap=True)
         table.add_column(ratio=1)
         table.add_column(no_wrap=True, justify="right")
-        right = f"{stats.committed_steps}/{stats.steps} steps" if stats.steps else f"{stats.committed_steps} steps"
+        right = f"{stats.complete_steps}/{stats.steps} steps" if stats.steps else f"{stats.complete_steps} steps"
         if stats.remaining_s:
             right += f"  {duration(stats.remaining_s)} left"
-        bar = ProgressBar(total=max(1, stats.steps), completed=stats.committed_steps)
+        bar = ProgressBar(total=max(1, stats.steps), completed=stats.complete_steps)
         table.add_row(Text(f"tessera {shorten(self._run_id, 26)}", "bold"), bar, Text(right))
         return table
 
-    def _losses(self, last: CommitRecord) -> Text:
+    def _losses(self) -> Text:
         line = Text(no_wrap=True, overflow="ellipsis")
-        line.append("loss ", "dim").append(loss(last.loss), "bold").append(" ")
+        line.append("loss ", "dim").append(loss(self._stats.loss), "bold").append(" ")
         line.append(sparkline(self._stats.sampled_losses(), 20), "cyan")
         line.append("  validation ", "dim").append(loss(self._stats.validation), "bold")
         return line.append("  ").append(f"{count(self._stats.tokens_per_s)} tokens/s", "bold")

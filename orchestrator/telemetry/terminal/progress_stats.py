@@ -31,6 +31,8 @@ class ProgressStats:
         self.validation: float | None = None
         self.losses: list[float] = []
         """Of every `_stride`-th step."""
+        self.uncommitted: dict[int, float] = {}
+        """Step -> loss, of complete steps in the round under way."""
         self._stride = 1
         self._recent: list[tuple[int, float]] = []
         self._count = 0
@@ -47,6 +49,7 @@ class ProgressStats:
         if record.loss is None and record.tokens == 0:
             return
         self.last = record
+        self.uncommitted = {step: loss for step, loss in self.uncommitted.items() if step > record.step}
         self._profile.add(record)
         if record.loss is not None and self._count % self._stride == 0:
             self.losses = [*self.losses, record.loss]
@@ -58,6 +61,13 @@ class ProgressStats:
         self._tokens += record.tokens
         self._seconds += record.seconds
 
+    def add_round(self, losses: Mapping[int, float]) -> list[int]:
+        """Take the complete steps of the round under way, if it follows on the last commit; return the new ones."""
+        if not losses or (self.last is not None and min(losses) != self.committed_steps):
+            return []
+        known, self.uncommitted = self.uncommitted, {**self.uncommitted, **losses}
+        return [step for step in losses if step not in known]
+
     def add_event(self, event: Event) -> None:
         """Take an event; some of them show the bottleneck."""
         self._profile.add_event(event)
@@ -66,6 +76,18 @@ class ProgressStats:
     def committed_steps(self) -> int:
         """Number of committed steps."""
         return 0 if self.last is None else self.last.step + 1
+
+    @property
+    def complete_steps(self) -> int:
+        """The same, with those of the round under way."""
+        return max(self.uncommitted, default=self.committed_steps - 1) + 1
+
+    @property
+    def loss(self) -> float | None:
+        """Of the newest complete step."""
+        if uncommitted := self.uncommitted:
+            return uncommitted[max(uncommitted)]
+        return None if self.last is None else self.last.loss
 
     @property
     def tokens_per_s(self) -> float | None:
@@ -78,11 +100,11 @@ class ProgressStats:
         """Remaining seconds at that speed; None if the speed or the number of steps is unknown."""
         if not self._recent or self.steps <= 0:
             return None
-        return max(self.steps - self.committed_steps, 0) * sum(s for _, s in self._recent) / len(self._recent)
+        return max(self.steps - self.complete_steps, 0) * sum(s for _, s in self._recent) / len(self._recent)
 
     def sampled_losses(self, max_points: int = 400) -> list[float]:
         """Return the losses of the whole run, reduced to about `max_points` evenly spaced ones."""
-        losses = self.losses
+        losses = [*self.losses, *list(self.uncommitted.values())[:: self._stride]]
         return losses[:: max(1, len(losses) // max_points)]
 
     def summary(self, outcome: str, failure: str) -> list[str]:

@@ -44,7 +44,9 @@ class FakeActor:
     def __init__(self, clock: Clock, answer: Callable[[float, int], PollAnswer | None]) -> None:
         self._clock, self._answer = clock, answer
         self.poll = types.SimpleNamespace(remote=lambda era, step, event, slot: (self._ask, step))
-        self.status = types.SimpleNamespace(remote=lambda: (lambda step: types.SimpleNamespace(votes=self.votes), 0))
+        self.status = types.SimpleNamespace(
+            remote=lambda: (lambda step: types.SimpleNamespace(round_losses={}, votes=self.votes), 0)
+        )
 
     def _ask(self, step: int) -> PollAnswer | None:
         return self._answer(self._clock.now - 1000.0, step)

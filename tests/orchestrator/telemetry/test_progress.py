@@ -16,6 +16,7 @@ from rich.console import Console
 
 from actors.interface.status import Event
 from actors.run_events.base import Severity
+from actors.steps.consensus.commit_record import LocalSteps
 from orchestrator.output.standard_streams import others_write_to
 from orchestrator.telemetry.incidents.incident import Notice
 from orchestrator.telemetry.terminal.lines import LineProgress
@@ -139,6 +140,34 @@ def test_line_progress_prints_one_line_per_step() -> None:
     assert lines[4] == "! hana: lost: no answer [bold] [2J"
     assert lines[5] == "validation at commit 3: 1.4700"
     assert lines[-2] == "stopped: from outside"
+
+
+def test_the_steps_of_a_round_are_shown_while_it_runs_and_once(live: tuple[LiveProgress, Console]) -> None:
+    (display, screen), console, (first, second) = live, terminal(200), runs.commits(2, [])
+    lines, during = (
+        LineProgress(console, 20),
+        dataclasses.replace(runs.status([], 3, 20), round_losses={1: 3.0, 2: 2.5}),
+    )
+    local = LocalSteps((3.0, 2.5, 2.0), (0.1,) * 3, 1, {})
+    whole = dataclasses.replace(second, commit=4, local_steps=local, validation_loss=2.75, averaging_bytes=3000)
+    for one in (display, lines):
+        one.commit(first)
+        one.status(during)
+        one.status(during)
+    display.close()
+    shown = "\n".join(written(screen))
+    assert "3/20 steps" in shown and "loss 2.5" in shown
+    for record in whole.single_steps():
+        lines.commit(record)
+    lines.status(during)
+    printed = [line.split(" | ") for line in written(console) if line]
+    assert [line[0] for line in printed[1:]] == [
+        "step 2/20",
+        "step 3/20",
+        "validation at commit 1: 2.7500",
+        "step 4/20",
+    ]
+    assert printed[-1][1] == "loss 2.0000" and printed[-1][3].startswith("round of 3 averaged, 3")
 
 
 def test_auto_chooses_the_display_by_the_console() -> None:
