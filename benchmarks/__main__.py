@@ -14,7 +14,7 @@ scripts/bench finetune [--only FIGURE ...] [--repeats N] [--json PATH]
 scripts/bench tickets [--json PATH] [section.key=value ...]
 scripts/bench soak [--steps N] [--output FOLDER] [--json PATH]
 scripts/bench local [--only FIGURE ...] [--json PATH]
-scripts/bench gpu [--preset PRESET ...] [--device cpu] [--json PATH]
+scripts/bench gpu [--preset PRESET ...] [--device cpu|pretended] [--json PATH]
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""What a stage costs on a GPU: scripts/bench gpu [--device cpu --preset tiny-1.5m].
+"""The proof on a real card, and what a stage costs there: scripts/bench gpu [--device pretended --preset tiny-1.5m].
 
-Each figure is that of one participant that serves the middle stage of a pipeline. The presets 1b and 8b have stages of
-four and of two layers.
+Each figure of a preset is that of one participant that serves the middle stage of a pipeline. The presets 1b and 8b
+have stages of four and of two layers.
 """
 
 from __future__ import annotations
@@ -13,42 +13,65 @@ from dataclasses import replace
 from statistics import median
 from typing import Any, get_args
 
+from benchmarks.devices import gpu_proof
 from benchmarks.devices.rank_process import Ranks
 from benchmarks.devices.rank_settings import RankSettings
 from sharding.config import ModelConfig, PresetName
+from sharding.devices import UnusableGpuError
 from sharding.local_config import DeviceKind, LocalConfig
+from sharding.measurement.nvidia import find_driver
 from sharding.plan.presets import PRESETS
 
 STAGES = {"1b": 4, "8b": 16}
 """Others have 4."""
+NEEDED_GB = {"1b": 20, "8b": 60}
+"""Free memory of a card from which a preset is measured by default. Attention without a fused kernel takes most."""
 TOKENS, BATCH = 2048, 4
 ROUNDS = 5
 
 
 def options(parser: argparse.ArgumentParser) -> None:
     """Add the options of this benchmark."""
-    parser.add_argument("--device", choices=("cuda", "cpu"), default="cuda", help="cpu: only to try the benchmark")
-    parser.add_argument("--preset", nargs="+", choices=get_args(PresetName), default=["1b", "8b"], metavar="PRESET")
+    devices = ("cuda", "cpu", "pretended")
+    parser.add_argument("--device", choices=devices, default="cuda", help="cpu, pretended: only to try the benchmark")
+    presets = "default: those that fit the card; none: only the proof"
+    parser.add_argument("--preset", nargs="*", choices=get_args(PresetName), metavar="PRESET", help=presets)
 
 
 def run(given: argparse.Namespace) -> dict[str, float]:
     """Run the benchmark."""
+    device: DeviceKind = "cpu" if given.device == "cpu" else "cuda"
+    pretended = given.device == "pretended"
+    cards, fitting = _cards() if given.device == "cuda" else (2, ["tiny-1.5m"])
+    figures = dict(gpu_proof.figures(device, cards, pretended=pretended))
+    for preset in fitting if given.preset is None else given.preset:
+        figures |= {f"{name}_{preset}": value for name, value in _figures(preset, device, pretended=pretended)}
+    return figures
+
+
+def _cards() -> tuple[int, list[Any]]:
+    """Return the number of cards, and the presets that fit the first one. Exits if torch can use none."""
     import torch
 
-    if given.device == "cuda" and not torch.cuda.is_available():
-        raise SystemExit(
-            "torch finds no GPU here. To try the benchmark without one, use `--device cpu --preset tiny-1.5m`."
-        )
-    return {f"{name}_{preset}": value for preset in given.preset for name, value in _figures(preset, given.device)}
+    from sharding.engine.device_choice import check_gpu
+
+    if not torch.cuda.is_available() and find_driver() is None:
+        raise SystemExit("This machine has no NVIDIA GPU; `--device pretended` tries the benchmark without one.")
+    try:
+        check_gpu()
+    except UnusableGpuError as error:
+        raise SystemExit(str(error)) from None
+    free, _ = torch.cuda.mem_get_info()
+    return torch.cuda.device_count(), [name for name, gb in NEEDED_GB.items() if free > gb * 1e9] or ["125m"]
 
 
-def _figures(preset: PresetName, device: DeviceKind) -> Iterator[tuple[str, float]]:
+def _figures(preset: PresetName, device: DeviceKind, *, pretended: bool) -> Iterator[tuple[str, float]]:
     """Yield the figures of one preset."""
     values: dict[str, Any] = {"preset": preset, **PRESETS[preset], "dtype": "bf16"}
     values["vocab_size"] = values["vocab_size"] or 256
-    tokens = TOKENS if device == "cuda" else 64
+    tokens = TOKENS if device == "cuda" and not pretended else 64
     local = LocalConfig(zero_stage=0, device=device)
-    settings = RankSettings(ModelConfig(**values), STAGES.get(preset, 4), local, BATCH, tokens)
+    settings = RankSettings(ModelConfig(**values), STAGES.get(preset, 4), local, BATCH, tokens, pretended=pretended)
     with Ranks("stage_speed", settings) as ranks:
         found = [ranks.round()[0] for _ in range(ROUNDS)]
     for name in ("mfu", "tokens_per_s", "peak_memory_gb"):
@@ -67,3 +90,5 @@ def _figures(preset: PresetName, device: DeviceKind) -> Iterator[tuple[str, floa
     yield "offload_bytes_ratio", held[0] / held[1]
     with Ranks("difference_to_fp32", replace(settings, batch=1)) as ranks:
         yield "gradient_error", float(ranks.round()[0]["error"])
+    with Ranks("muon_speed", settings) as ranks:
+        yield "muon_s_per_billion", min(float(ranks.round()[0]["seconds"]) for _ in range(2))

@@ -248,6 +248,8 @@ class _Operators(TorchDispatchMode):
                 args = (args[0], 1 / float(args[1]))
         result = func(*args, **kwargs)
         if on_device:
+            if name == "sqrt" and args[0].dtype is torch.float32:  # CUDA rounds it correctly, and MKL does not
+                result.copy_(args[0].double().sqrt())
             if not func.is_view:
                 gpu.launch(name, operands)
             for tensor in _tensors((result,)):

@@ -13,6 +13,7 @@ import os
 import subprocess
 import sys
 import tempfile
+import warnings
 from collections.abc import Callable, Mapping
 from dataclasses import asdict
 from pathlib import Path
@@ -87,11 +88,16 @@ class Ranks:
 
 def main(arguments: list[str]) -> None:
     """Build a task, then do a round for each line."""
-    from benchmarks.devices import tasks
-
     task, rank, text = arguments
     given = json.loads(text)
     settings = RankSettings(**given | {"model": ModelConfig(**given["model"]), "local": LocalConfig(**given["local"])})
+    warnings.simplefilter("ignore", FutureWarning)  # torch's, about DeepSpeed's calls
+    if settings.pretended:
+        from benchmarks.devices.pretended_gpu import pretend
+
+        pretend()
+    from benchmarks.devices import tasks
+
     run: Callable[[], dict[str, Any]] = getattr(tasks, task)(settings, int(rank))
     _say({})
     for _ in sys.stdin:

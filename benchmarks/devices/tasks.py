@@ -19,6 +19,7 @@ from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.measurement.device import peak_memory as peak_memory_of
 from sharding.measurement.device import synchronize
 from sharding.model.stage import build_stage
+from sharding.optimizers.exact_products import orthogonalized
 from sharding.plan.flops import BACKWARD_COST, forward_flops
 from sharding.plan.partition import StageSpec, partition
 
@@ -26,21 +27,20 @@ Round = Callable[[], dict[str, Any]]
 STEPS = 100
 
 
-def build_engine(settings: RankSettings, rank: int) -> StageEngine:
-    """Return the engine of one rank."""
-    return StageEngine(
-        EngineSpec(
-            model=settings.model,
-            stage=served_stage(settings),
-            optimizer=OptimizerConfig(warmup_steps=0),
-            seed=1,
-            total_steps=STEPS,
-            local=settings.local,
-            rank=rank,
-            rendezvous=settings.rendezvous,
-            codec=DENSE,
-        )
+def build_engine(settings: RankSettings, rank: int, **sections: Any) -> StageEngine:
+    """Return the engine of one rank. `sections` replace those of its `EngineSpec`."""
+    spec = EngineSpec(
+        model=settings.model,
+        stage=served_stage(settings),
+        optimizer=OptimizerConfig(warmup_steps=0),
+        seed=1,
+        total_steps=STEPS,
+        local=settings.local,
+        rank=rank,
+        rendezvous=settings.rendezvous,
+        codec=DENSE,
     )
+    return StageEngine(replace(spec, **sections))
 
 
 def served_stage(settings: RankSettings) -> StageSpec:
@@ -240,3 +240,25 @@ def updated_parameters(settings: RankSettings, rank: int) -> Round:
     from benchmarks.devices.equal_bits import write_updates
 
     return lambda: {"file": write_updates(settings.rendezvous)}
+
+
+def proof(settings: RankSettings, rank: int) -> Round:
+    """Return what `gpu_proof` compares."""
+    from benchmarks.devices.gpu_proof import results
+
+    return lambda: results(settings, rank)
+
+
+def muon_speed(settings: RankSettings, rank: int) -> Round:
+    """Return the seconds in which Muon orthogonalises a billion parameters in matrices of the feed-forward."""
+    device = settings.local.device
+    matrix = torch.randn(settings.model.hidden_size, settings.model.intermediate_size).to(device)
+
+    def run() -> dict[str, Any]:
+        synchronize(device)
+        began = time.perf_counter()
+        orthogonalized(matrix)
+        synchronize(device)
+        return {"seconds": (time.perf_counter() - began) * 1e9 / matrix.numel()}
+
+    return run

@@ -12,6 +12,7 @@ from benchmarks.devices.equal_bits import unequal_share
 from benchmarks.devices.local import PIPELINE
 from benchmarks.devices.rank_process import Ranks
 from benchmarks.devices.rank_settings import RankSettings
+from tests.effort import by_effort
 
 
 def test_an_element_is_unequal_if_any_bit_differs_in_any_file(tmp_path: Path) -> None:
@@ -29,8 +30,16 @@ def test_an_element_is_unequal_if_any_bit_differs_in_any_file(tmp_path: Path) ->
 
 def test_a_machine_without_a_gpu_gets_one_sentence(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("torch.cuda.is_available", lambda: False)
-    with pytest.raises(SystemExit, match=r"^torch finds no GPU here. To try the benchmark without one, use `--device"):
+    monkeypatch.setattr("benchmarks.devices.gpu.find_driver", lambda: None)
+    with pytest.raises(SystemExit, match=r"^This machine has no NVIDIA GPU; [^.]*\.$"):
         main(["gpu"])
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(by_effort(quick=True, usual=True, long=False), reason="belongs to --long")
+def test_the_proof_for_a_card_runs_on_a_pretended_one(capfd):
+    assert main(["gpu", "--device", "pretended"]) == 0
+    assert "has the CPU's bits in all updates; two ranks were started" in capfd.readouterr().err
 
 
 def test_unknown_figures_are_refused(capsys: pytest.CaptureFixture[str]) -> None:

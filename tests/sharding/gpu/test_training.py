@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-from sharding.config import CodecConfig, OptimizerConfig
+from sharding.config import AveragingConfig, CodecConfig, OptimizerConfig
 from sharding.local_config import LocalConfig
 from sharding.model import blocks
 from sharding.plan.codec_steps import CodecSteps
@@ -34,13 +34,13 @@ WORDS = {
     "tensor": {"tensor_parallel": 2},
     "sequence": {"tensor_parallel": 2, "sequence_parallel": True},
 }
-"""A case is a line of words: these, a codec, an optimizer, `stash`, `lora` and `calibrated`."""
+"""A case is a line of words: these, a codec, an optimizer, `stash`, `local` steps, `lora` and `calibrated`."""
 COMBINED = [
     "zero0 dense sgd stash",
     "zero2 bf16 cpu channels muon recompute",
     "zero1 disk lora calibrated",
     "data zero3 cpu int4 muon",
-    "sequence zero2 bf16",
+    "sequence zero2 bf16 local",
 ]
 GRID = [
     " ".join(filter(None, (ranks, zero, offload, *others)))
@@ -49,6 +49,7 @@ GRID = [
         itertools.cycle(CODECS),
         itertools.cycle(("adamw", "sgd", "muon", "adamw bf16", "sgd bf16", "muon bf16", "lora")),
         itertools.cycle(("", "stash", "", "recompute")),
+        itertools.cycle(("", "local", "", "", "local", "local", "", "local", "", "", "local")),
     )
     if not (zero == "zero0" and offload)
 ]
@@ -69,6 +70,7 @@ def setting_of(case, request):
         LocalConfig(offload_dir=str(request.getfixturevalue("tmp_path")), **local),
         next((CODECS[word] for word in words if word in CODECS), CodecConfig()),
         OptimizerConfig(name=name, warmup_steps=0, momentum=0.9, lr=0.1 if name == "sgd" else 3e-3),
+        averaging=AveragingConfig(interval=2 if "local" in words else 1),
         stashes="stash" in words,
     )
     if "lora" in words:

@@ -8,7 +8,7 @@ from unittest import mock
 
 import numpy as np
 
-from sharding.config import CodecConfig, ModelConfig, OptimizerConfig
+from sharding.config import AveragingConfig, CodecConfig, ModelConfig, OptimizerConfig
 from sharding.engine import host_stash
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.local_config import LocalConfig
@@ -27,6 +27,7 @@ class Setting:
     model: ModelConfig = MODEL
     stages: int = 2
     codec_steps: CodecSteps = field(default_factory=CodecSteps)
+    averaging: AveragingConfig = field(default_factory=AveragingConfig)
     stashes: bool = False
     """The device counts as nearly full."""
 
@@ -43,7 +44,7 @@ class Training:
 
 def engines_of(setting, device, rank=0, rendezvous=""):
     local = replace(setting.local, device=device)
-    common = (setting.optimizer, 0, 10, local, rank, rendezvous, setting.codec, setting.codec_steps)
+    common = (setting.optimizer, 0, 10, local, rank, rendezvous, setting.codec, setting.codec_steps, setting.averaging)
     return [StageEngine(EngineSpec(setting.model, one, *common)) for one in partition(setting.model, setting.stages)]
 
 
@@ -88,6 +89,13 @@ def train(gpu, rank, rendezvous, setting):
 
 
 def _update(engine, step):
+    interval = engine.spec.averaging.interval
+    if interval > 1:
+        engine.inner_step(step)
+        if (step + 1) % interval == 0:
+            first = step + 1 - interval
+            engine.apply_round(engine.export_round(first, interval), first, interval)
+        return engine.parameter_hash()
     calibrates = engine.spec.codec_steps.calibrates(step)
     engine.apply(engine.export_calibration() if calibrates else engine.export_gradient(), 1.0, step)
     return engine.parameter_hash()
