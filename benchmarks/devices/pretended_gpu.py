@@ -87,6 +87,8 @@ class PretendedGpu:
         self.used_bytes = self.peak_bytes = 0
         self.backend = "gloo"
         """What the process group was asked to be. It is always gloo."""
+        self.gloo_groups: set[str] = set()
+        """Names of further groups that were asked to be gloo."""
         self._counting: list[Counts] = []
         self._registered: dict[int, int] = {}
 
@@ -233,7 +235,8 @@ class _Operators(TorchDispatchMode):
         operands = list(_tensors((*args, *kwargs.values())))
         places = [gpu.holds(one) for one in operands]
         if func.namespace == "c10d":
-            self._collective(name, operands, places)
+            group = next(dist.ProcessGroup.unbox(one) for one in args if isinstance(one, torch.ScriptObject))
+            self._collective(name, operands, places, "gloo" if group.group_name in gpu.gloo_groups else gpu.backend)
             return func(*args, **kwargs)
         if self._target.is_named or not operands or name == "lift_fresh":
             on_device = self._target.on_device
@@ -273,10 +276,10 @@ class _Operators(TorchDispatchMode):
         elif name in PRODUCTS and not operands[-1].is_floating_point():
             raise RuntimeError(f"{name} is not implemented for {operands[-1].dtype} on CUDA")
 
-    def _collective(self, name: str, operands: list[Tensor], places: list[bool]) -> None:
-        if self._gpu.backend == "nccl" and not all(places) and name != "barrier":
+    def _collective(self, name: str, operands: list[Tensor], places: list[bool], backend: str) -> None:
+        if backend == "nccl" and not all(places) and name != "barrier":
             raise RuntimeError(f"No backend type associated with device type cpu ({name})")
-        if "nccl" not in self._gpu.backend:  # gloo works on copies in the host
+        if "nccl" not in backend:  # gloo works on copies in the host
             for tensor in (one for one, there in zip(operands, places, strict=True) if there):
                 self._gpu.copy(tensor.nbytes, to_device=False, pinned=True)
                 self._gpu.copy(tensor.nbytes, to_device=True, pinned=True)
@@ -423,12 +426,19 @@ def _replace_cuda(gpu: PretendedGpu) -> None:
 
 
 def _replace_nccl(gpu: PretendedGpu) -> None:
-    start = dist.init_process_group
+    start, form = dist.init_process_group, dist.new_group
 
     def start_gloo(backend: str, **options: Any) -> None:
         gpu.backend = backend
         start("gloo", **options | {"device_id": None})
 
+    def form_group(*args: Any, **options: Any) -> Any:
+        group = form(*args, **options)
+        if options.get("backend") == "gloo":
+            gpu.gloo_groups.add(group.group_name)
+        return group
+
+    vars(dist)["new_group"] = form_group
     vars(dist).update(
         init_process_group=start_gloo, get_backend=lambda group=None: gpu.backend, is_nccl_available=lambda: True
     )

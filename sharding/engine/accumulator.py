@@ -12,12 +12,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 
+import numpy as np
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
 from sharding.engine.rank_parts import RankParts
-from sharding.optimizers.reproducible import chunks
+from sharding.optimizers.reproducible import CHUNK, chunks
 from sharding.parallel.local_ranks import LocalRanks
 from sharding.parallel.slices import ParameterSlice
 
@@ -36,17 +37,25 @@ class Accumulator:
         sizes = {name: one.sizes for name, one in slices.items()}
         self._held = RankParts(sizes, ranks.data_parallel, ranks.data_rank, ranks.same_slices)
         self._exported = RankParts({name: one.shape for name, one in slices.items()}, ranks.world_size, ranks.rank)
-        self._sum = torch.zeros(self._held.length, dtype=torch.float32, device=device)
+        self._sum = torch.empty(self._held.length, dtype=torch.float32, device=device)
+        self._cleared = set(slices)
+        """Parameters whose sum is zero, although that is not written yet: their first gradient overwrites it."""
 
     def add(self, name: str, gradient: Tensor) -> None:
         """Add one microbatch's gradient of what this rank holds of a parameter. A collective call."""
-        self._held.add(self._sum, name, gradient.reshape(-1).float())
+        self._held.add(self._sum, name, gradient.detach().reshape(-1), to_zero=name in self._cleared)
+        self._cleared.discard(name)
 
     def export(self) -> Tensor:
-        """Return this rank's part of the vector of whole parameters; a copy. A collective call."""
+        """Return this rank's part of the vector of whole parameters. A collective call.
+
+        It may be the sum itself: do not write to it, and copy it before the sum changes.
+        """
+        while self._cleared:
+            self._sum[self._held.common(self._cleared.pop())[0]].zero_()
         tensor = self._ranks.tensor
         if tensor.size == 1:
-            return self._sum.clone()
+            return self._sum
         part = torch.empty(self._exported.length, dtype=torch.float32, device=self._sum.device)
         for name, gradient in self._held.all_gather(self._sum):
             held = self._slices[name]
@@ -81,5 +90,13 @@ class Accumulator:
 
     def clear(self, names: Iterable[str] | None = None) -> None:
         """Set the sum to zero: that of these parameters, or all of it."""
-        for place in [slice(None)] if names is None else (self._held.common(name)[0] for name in names):
-            self._sum[place].zero_()
+        self._cleared.update(self._slices if names is None else names)
+
+
+def sum_of_squares(values: Tensor) -> float:
+    """Return the sum of the squares of a flat tensor, computed in float64 where the tensor is."""
+    if values.is_cpu:  # numpy's operations start faster, so that its chunks can stay in the cache
+        array, size = values.numpy(), CHUNK["cpu"]
+        wide = (array[begin : begin + size].astype(np.float64) for begin in range(0, len(array), size))
+        return sum((float(np.dot(one, one)) for one in wide), 0.0)
+    return float(sum(torch.linalg.vector_norm(chunk, dtype=torch.float64).square() for (chunk,) in chunks(values)))

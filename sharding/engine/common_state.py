@@ -12,6 +12,7 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
+from sharding.engine.host_copies import moved
 from sharding.engine.named_state import MODEL, STEP, NamedState, SliceAddress, StateSlice, tensor_name
 from sharding.engine.rank_parts import RankParts
 from sharding.optimizers.outer import outer_step
@@ -58,8 +59,22 @@ class CommonState:
         """Return the start weights of a parameter, on the CPU. Do not write to them."""
         return self._whole(self._start, name)
 
+    @property
+    def is_partitioned(self) -> bool:
+        """Whether each rank has a part of the start weights only."""
+        return self._parts.is_divided
+
+    def own_weights(self, name: str) -> Tensor:
+        """Return this rank's start weights of a parameter, as `parameter_hash.Weights` asks."""
+        here, there = self._parts.common(name)
+        if not self.is_partitioned:
+            return self._start[here]
+        whole = torch.full(self._shapes[name], -0.0).view(-1)
+        whole[there] = self._start[here]
+        return whole
+
     def _whole(self, part: Tensor, name: str) -> Tensor:
-        return self._parts.whole(part, name, self._device).cpu()
+        return moved(self._parts.whole(part, name, self._device), "cpu")
 
     def _take_own_weights(self) -> None:
         for name in self._shapes:

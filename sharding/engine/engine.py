@@ -5,8 +5,7 @@ gradient accumulation is not used: it assumes that each forward is followed by i
 several microbatches in flight; gradients would be wrong, in part without an error. Instead:
 
 1. Forward passes call `engine.module`, and `torch.autograd.grad` gives the gradients to the accumulator.
-2. At a commit, one backward pass of zeros makes the engine allocate gradients at an accumulation boundary.
-3. `safe_set_full_grad` writes the averaged gradients, and `engine.step()` updates the parameters.
+2. At a commit, `WeightUpdate` applies the average to the engine's master weights and optimizer state.
 
 With local steps, `inner_step` does that with the replica's own gradient, and a commit is `apply_round`.
 
@@ -15,8 +14,8 @@ Legend: B batch, T tokens, D hidden size.
 
 from __future__ import annotations
 
-import hashlib
 import math
+import os
 import warnings
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field, replace
@@ -31,14 +30,17 @@ from torch import Tensor
 from sharding.codecs.base import Array, Arrays, Known
 from sharding.codecs.shared_memory import share_memory
 from sharding.config import DENSE, CodecConfig
-from sharding.engine.accumulator import Accumulator
+from sharding.engine.accumulator import Accumulator, sum_of_squares
 from sharding.engine.broadcast import from_first_rank
 from sharding.engine.common_state import CommonState
 from sharding.engine.device_choice import choose_device, prepare_device
+from sharding.engine.host_copies import copy_values, moved
 from sharding.engine.host_stash import HostStash
 from sharding.engine.named_state import NamedState, SliceAddress, StateSlice
+from sharding.engine.parameter_hash import ParameterHash
 from sharding.engine.process_group import import_deepspeed, join_group
 from sharding.engine.stage_codecs import Messages, StageCodecs
+from sharding.engine.weight_update import WeightUpdate, groups_by_name
 from sharding.measurement.device import peak_flops, peak_memory, synchronize
 from sharding.measurement.stopwatch import Activity, Stopwatch
 from sharding.model.initial_values import InitialValues
@@ -56,9 +58,12 @@ from sharding.train_config import TrainConfig
 from sharding.zero.deepspeed_config import deepspeed_config
 from sharding.zero.disk_memory import keep_on_disk
 from sharding.zero.heap import trim_heap
+from sharding.zero.spare_buffers import free_spare_buffers
 
 Key = tuple[int, int]
 """(step, index) of a microbatch."""
+OFFLOAD_THREADS = 4
+"""That update offloaded weights while a GPU waits, unless `local.threads` are more. They use up the memory's bus."""
 
 
 @accepts_aliases(
@@ -128,7 +133,7 @@ class StageEngine:
         computed = replace(spec.model, dtype=compute_type)
         values = InitialValues(spec.model, spec.seed)
         stage = build_stage(computed, spec.stage, spec.seed, self.device, ranks.tensor, values)
-        self._frozen_hash = values.frozen_hash()
+        frozen_hash = values.frozen_hash()
         stage.activation_checkpointing = local.activation_checkpointing
         if local.compile:
             stage.compile_blocks()
@@ -139,20 +144,21 @@ class StageEngine:
         self._slices = {name: slices[name] for name in self._parameters}
         self._trained_count = trained_parameters(spec.model, spec.stage)
         optimizer = build_optimizer(self._parameters.items(), spec.optimizer)
+        groups = groups_by_name(self._parameters, optimizer)
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
             self._engine, self._optimizer, _, _ = deepspeed.initialize(
                 model=stage,
                 optimizer=optimizer,
-                config=deepspeed_config(local, compute_type, self._trained_count),
+                config=deepspeed_config(local, compute_type),
                 dist_init_required=False,
                 mpu=ModelParallelUnit(ranks) if ranks.tensor.size > 1 else None,
             )
-        if local.world_size > 1:  # DeepSpeed has formed groups, too
-            calm_gloo_threads()
-        if local.offload == "disk":
-            keep_on_disk(self._optimizer, Path(local.offload_dir))
-        self._utils: Any = deepspeed.utils
+        disk = keep_on_disk(self._optimizer, Path(local.offload_dir)) if local.offload == "disk" else None
+        free_spare_buffers(self._optimizer, ranks.data_rank, offloads=local.offload != "none")
+        spare_cores = 1 if self.device == "cpu" else min(OFFLOAD_THREADS, (os.cpu_count() or 1) // local.world_size)
+        threads, release = max(local.threads, spare_cores), disk.release if disk else lambda: None
+        self._updater = WeightUpdate(self._parameters, groups, self._optimizer, self._slices, ranks, threads, release)
         self._codecs = StageCodecs(spec.codec, spec.model, spec.stage, compute_type, self.device)
         shapes = {name: one.shape for name, one in self._slices.items()}
         self._matrices = build_matrix_updates(shapes, spec.optimizer, ranks, self.device)
@@ -177,6 +183,13 @@ class StageEngine:
         """So many of them have gone into inner steps."""
         local_steps = spec.averaging.has_local_steps
         self._common = CommonState(self._named, shapes, self._accumulator.parts, self.device) if local_steps else None
+        self._kept: Tensor | None = None
+        """See `keep_gradient`."""
+        hashed = self._named if self._common is None else self._common
+        self._hash = ParameterHash(hashed, self._parameters, frozen_hash, self._trained_count, self.device)
+        if local.world_size > 1:  # all process groups are formed by now
+            calm_gloo_threads()
+        trim_heap(self._trained_count)
 
     def _tensor_weights(self) -> tuple[float, ...]:
         """Return the share of each tensor parallel rank: as configured, or by the measured speed of unlike GPUs."""
@@ -304,65 +317,72 @@ class StageEngine:
         """Microbatches whose gradients are exported."""
         return frozenset(self._counted)
 
-    def export_gradient(self) -> Array:
-        """Return a copy of this rank's part of the flat gradient, fp32; see `Accumulator`. A collective call."""
+    def export_gradient(self, out: Array | None = None) -> Array:
+        """Return a copy of this rank's part of the flat gradient, fp32; see `Accumulator`. A collective call.
+
+        out: takes the copy.
+        """
         self._weights.finish()
-        trim_heap(self._trained_count)
-        flat: Array = self._accumulator.export().cpu().numpy()
-        return flat
+        return _to_host(self._accumulator.export(), out)
 
-    def export_calibration(self) -> Array:
-        """Return the same of the sums that take its place in a step that calibrates. A collective call."""
-        flat: Array = self._calibration_sums().export().cpu().numpy()
-        return flat
+    def keep_gradient(self) -> float:
+        """Return the sum of the squares of that part, and leave it on the device for `apply`. A collective call."""
+        self._weights.finish()
+        self._kept = self._accumulator.export()
+        return sum_of_squares(self._kept)
 
-    def apply(self, average: Array, clip_factor: float, step: int) -> None:
-        """Update the parameters with this rank's part of the averaged flat gradient, then clear the step."""
-        steps = self.spec.codec_steps
+    @property
+    def gradient_length(self) -> int:
+        """Number of elements of this rank's part of the flat gradient."""
+        return self._accumulator.parts.length
+
+    def export_calibration(self, out: Array | None = None) -> Array:
+        """Return the sums that take the gradient's place in a step that calibrates. A collective call."""
+        return _to_host(self._calibration_sums().export(), out)
+
+    def apply(self, average: Array | None, clip_factor: float, step: int) -> None:
+        """Update the parameters with this rank's part of the averaged flat gradient, then clear the step.
+
+        None stands for the gradient of `keep_gradient`, after which nothing may have been counted or discarded.
+        """
+        steps, flat = self.spec.codec_steps, self._kept if average is None else share_memory(average)
+        assert flat is not None
         if steps.calibrates(step):
             with self.stopwatch.during(Activity.CODEC):
-                sums = self._calibration_sums().all_gather(share_memory(average).to(self.device))
+                sums = self._calibration_sums().all_gather(moved(flat, self.device))
                 self._codecs.calibrate(sums, finish=not steps.calibrates(step + 1))
             self.discard()
             return
-        flat = share_memory(average).to(self.device)
         with self.stopwatch.during(Activity.OPTIMIZER):
             self._update(flat, clip_factor, step)
             self._learn(flat)
         self._clear()
-        trim_heap(self._trained_count)
 
     def _update(self, flat: Tensor, factor: float, step: int) -> None:
         """Let the optimizer take a step with `factor` times a flat gradient, of which `flat` is this rank's part."""
         updates = self.spec.codec_steps.updates_before(step)
         set_learning_rate(self._optimizer, learning_rate(self.spec.optimizer, updates, self.spec.total_steps))
-        self._open_boundary()
+        self._updater.begin()
         for name in self._parameters:
-            take = self._matrices.take if name in self._matrices else self._set_gradient
-            take(name, self._accumulator.parts.whole(flat, name) * factor)
+            whole = self._accumulator.parts.whole(flat, name, self.device)
+            if name in self._matrices:
+                self._matrices.take(name, moved(whole, self.device) * factor)
+                if self._ranks.world_size == 1:  # several ranks compute at the same time, each its own matrices
+                    self._update_matrices()
+            else:
+                self._named.complete_moments(name, whole, factor)
+                self._updater.update(name, whole, factor)
+        self._update_matrices()
+        self._updater.end()
+
+    def _update_matrices(self) -> None:
         for name, update in self._matrices.compute():
-            self._set_gradient(name, update)
-        trim_heap(self._trained_count)
-        self._engine.step()
+            self._updater.update(name, update)
 
     def _learn(self, average: Tensor) -> None:
         """Give the codecs their sums, which follow the parameters in the flat gradient."""
         for name in self._codecs.slices:
-            self._codecs.take(name, self._accumulator.parts.whole(average, name, self.device).to(self.device))
-
-    def _set_gradient(self, name: str, whole: Tensor) -> None:
-        self._named.complete_moments(name, whole)
-        self._utils.safe_set_full_grad(self._parameters[name], self._slices[name].of(whole).contiguous())
-
-    def _open_boundary(self) -> None:
-        """Run one backward pass of zeros, so that the engine allocates gradients at an accumulation boundary."""
-        stage = self.spec.stage
-        shape = (1, 1) if stage.embedding else (1, 1, self.spec.model.hidden_size)
-        dtype = torch.int64 if stage.embedding else next(iter(self._parameters.values())).dtype
-        with self._weights.by_autograd():
-            y = self._engine(torch.zeros(shape, dtype=dtype, device=self.device))
-            self._engine.set_gradient_accumulation_boundary(True)
-            self._engine.backward((y * 0.0).sum())
+            self._codecs.take(name, moved(self._accumulator.parts.whole(average, name, self.device), self.device))
 
     def discard(self) -> None:
         """Clear kept activations and accumulated gradients. A collective call.
@@ -380,7 +400,7 @@ class StageEngine:
         self._stepped = 0
         self._weights.clear()
         self._accumulator.clear()
-        self._calibration = None
+        self._calibration = self._kept = None
 
     # One round of local steps
 
@@ -404,7 +424,7 @@ class StageEngine:
         self._stepped += fresh
         return norm
 
-    def export_round(self, step: int, length: int) -> Array:
+    def export_round(self, step: int, length: int, out: Array | None = None) -> Array:
         """Return what takes the place of `export_gradient` in the round of `length` steps that `step` begins.
 
         That is (start weights - own weights) times this replica's share of the round's microbatches. What is counted
@@ -412,7 +432,9 @@ class StageEngine:
         """
         assert self._common is not None
         self.inner_step(step + length - 1)
-        flat = self._accumulator.export().cpu()
+        flat, sums = _host_tensor(self.gradient_length, out), self._accumulator.export()
+        for here, _ in map(self._accumulator.parts.common, self._codecs.slices):
+            copy_values(flat[here], sums[here])
         self._common.write_difference(flat, len(self._counted) / (self.spec.num_microbatches * length))
         array: Array = flat.numpy()
         return array
@@ -430,7 +452,6 @@ class StageEngine:
             if learn:
                 self._learn(flat)
         self._clear()
-        trim_heap(self._trained_count)
 
     # The whole state by tensor name. It is the same on all replicas, so with local steps it has no inner moments,
     # unless `moments` asks for those of this replica.
@@ -502,12 +523,20 @@ class StageEngine:
         return ((name, whole(name)) for name in sorted(self._parameters))
 
     def parameter_hash(self) -> str:
-        """Return a hash of all parameters in fp32. It does not depend on the layout."""
-        digest = hashlib.blake2b(self._frozen_hash, digest_size=16)
-        for name, value in self.full_parameters():
-            digest.update(name.encode())
-            digest.update(value.numpy().data)
-        return digest.hexdigest()
+        """Return a hash of `full_parameters` and the frozen ones, in any layout. A collective call.
+
+        Another thread may compute microbatches and take inner steps meanwhile.
+        """
+        return self._hash()
+
+
+def _host_tensor(length: int, out: Array | None) -> Tensor:
+    return torch.empty(length, dtype=torch.float32) if out is None else torch.from_numpy(out)
+
+
+def _to_host(flat: Tensor, out: Array | None) -> Array:
+    array: Array = copy_values(_host_tensor(len(flat), out), flat).numpy()
+    return array
 
 
 class CheckpointState:

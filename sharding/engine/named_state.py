@@ -17,6 +17,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from sharding.config import OptimizerConfig
+from sharding.engine.host_copies import copy_values, moved
 from sharding.engine.zero_fragments import Fragment, find_fragments
 from sharding.optimizers.builder import state_kinds
 from sharding.optimizers.matrix_updates import MatrixUpdates
@@ -128,20 +129,36 @@ class NamedState:
         """
         if kind != MODEL and name in self._matrices:
             return self._matrices.momentum(name)
+        if not self._partitioned:
+            return moved(self._own(name, kind), "cpu")
+        whole = self._own(name, kind, self._parameters[name].device)
+        dist.all_reduce(whole.view(torch.int32), dist.ReduceOp.MAX)
+        return moved(whole, "cpu")
+
+    @property
+    def is_partitioned(self) -> bool:
+        """Whether any rank lacks some of the master weights."""
+        return self._partitioned
+
+    def own_weights(self, name: str) -> Tensor:
+        """Return this rank's master weights of a parameter, as `parameter_hash.Weights` asks."""
+        return self._own(name, MODEL)
+
+    def _own(self, name: str, kind: str, device: torch.device | str = "cpu") -> Tensor:
+        """Return a whole tensor: where it is, or, if ranks have parts, on `device` with -0.0 for what others have."""
         fragment, held = self._fragments.get(name), self._slices[name]
         source = None
         if fragment is not None:
             state = fragment.master if kind == MODEL else self._inner.state.get(fragment.master, {}).get(kind)
             source = fragment.of_master(state) if isinstance(state, Tensor) else torch.zeros(fragment.count)
         if not self._partitioned and source is not None:
-            return source.to("cpu", torch.float32).reshape(held.shape)
-        whole = torch.full(held.shape, -0.0, dtype=torch.float32, device=self._parameters[name].device)
+            return source.reshape(held.shape)
+        whole = torch.full(held.shape, -0.0, dtype=torch.float32, device=device)
         if fragment is not None and source is not None:
             values = held.of(whole).contiguous()
-            fragment.of_parameter(values).copy_(source)
+            copy_values(fragment.of_parameter(values), source)
             held.of(whole).copy_(values)
-        dist.all_reduce(whole.view(torch.int32), dist.ReduceOp.MAX)
-        return whole.cpu()
+        return whole
 
     @torch.no_grad()
     def load(self, tensors: Iterable[tuple[SliceAddress, Tensor]], *, moments: bool = True) -> float | None:
@@ -190,11 +207,14 @@ class NamedState:
                 self._put(name, kind, torch.full(one.shape, UNKNOWN if kind == SECOND_MOMENT else 0.0))
 
     @torch.no_grad()
-    def complete_moments(self, name: str, gradient: Tensor) -> None:
-        """Estimate what is `UNKNOWN` of a second moment. Call it with the whole gradient before each update."""
+    def complete_moments(self, name: str, gradient: Tensor, scale: float = 1.0) -> None:
+        """Estimate what is `UNKNOWN` of a second moment from `scale` times the whole gradient.
+
+        Call it in each update, when the step is counted and the parameter is not updated yet.
+        """
         if name in self._unknown and (fragment := self._fragments.get(name)) is not None:
             state = self._optimizer_state(name)
-            estimate = self._slices[name].of(second_moment_from(gradient, self._beta2, float(state[STEP])))
+            estimate = self._slices[name].of(second_moment_from(gradient * scale, self._beta2, float(state[STEP]) - 1))
             fill_unknown(fragment.of_master(state[SECOND_MOMENT]), fragment.of_parameter(estimate))
         self._unknown.discard(name)
 
@@ -229,7 +249,8 @@ class NamedState:
         fragment, values = self._fragments.get(name), self._slices[name].of(values)
         if fragment is not None:
             target = fragment.master if kind == MODEL else self._optimizer_state(name)[kind]
-            fragment.of_master(target).copy_(fragment.of_parameter(values))
+            values = moved(values, target.device) if kind == MODEL and not target.is_cpu else values  # for both copies
+            copy_values(fragment.of_master(target), fragment.of_parameter(values))
         if kind == MODEL:
             self._put_parameter(self._parameters[name], fragment, values)
 
@@ -237,7 +258,7 @@ class NamedState:
         """Write the values that the module computes with, rounded to bf16 where the model is bf16."""
         if hasattr(parameter, "ds_tensor"):  # ZeRO 3: this rank's partition of the parameter
             if fragment is not None:
-                parameter.ds_tensor.data.reshape(-1)[: fragment.count].copy_(fragment.of_parameter(values))
+                copy_values(parameter.ds_tensor.data.view(-1)[: fragment.count], fragment.of_parameter(values))
             if parameter.data.numel() != values.numel():
                 return
-        parameter.data.copy_(values.reshape(parameter.data.shape))
+        copy_values(parameter.data, values)

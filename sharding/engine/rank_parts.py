@@ -9,6 +9,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from sharding.engine.host_copies import copy_values
+
 
 class RankParts:
     """Rank r holds elements r*ceil(n/world_size) to (r+1)*ceil(n/world_size).
@@ -43,6 +45,11 @@ class RankParts:
         start, end = self._parts[self._rank]
         return end - start
 
+    @property
+    def is_divided(self) -> bool:
+        """Whether there are several ranks."""
+        return self._world_size > 1
+
     def common(self, name: str, rank: int | None = None) -> tuple[slice, slice]:
         """Return where a rank's part and a parameter have common elements: in the part, and in the flat parameter."""
         start, end = self._parts[self._rank if rank is None else rank]
@@ -51,16 +58,20 @@ class RankParts:
         last = max(first, min(begin + math.prod(self._shapes[name]), end))
         return slice(first - start, last - start), slice(first - begin, last - begin)
 
-    def add(self, part: Tensor, name: str, values: Tensor) -> None:
-        """Add the flat values that all ranks have for a parameter to the parts of the ranks. A collective call."""
+    def add(self, part: Tensor, name: str, values: Tensor, *, to_zero: bool = False) -> None:
+        """Add the flat values that all ranks have for a parameter to the parts of the ranks. A collective call.
+
+        to_zero: the parts count as zero, whatever they hold.
+        """
         for rank in range(self._world_size):
             of_part, of_parameter = self.common(name, rank)
             piece = values[of_parameter]
             if len(piece) and self._world_size > 1:
-                piece = piece.clone()  # the sum is built in place
+                piece = piece.to(part.dtype, copy=True)  # the sum is built in place
                 dist.reduce(piece, group=self._processes, group_dst=rank)
             if rank == self._rank:
-                part[of_part] += piece
+                own = part[of_part]
+                torch.add(piece, 0.0 if to_zero else own, out=own)
 
     def all_gather(self, part: Tensor) -> Iterator[tuple[str, Tensor]]:
         """Yield each parameter in full, given this rank's part of the vector. A collective call."""
@@ -80,6 +91,6 @@ class RankParts:
             piece = full[of_parameter]
             if len(piece):
                 if rank == self._rank:
-                    piece.copy_(part[of_part])
+                    copy_values(piece, part[of_part])
                 dist.broadcast(piece, group=self._processes, group_src=rank)
         return full.view(shape)

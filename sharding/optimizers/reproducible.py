@@ -9,15 +9,20 @@ float64. So replicas on unlike machines, which apply the same averaged gradient,
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
-CHUNK = {"cpu": 1 << 16, "cuda": 1 << 24}
+CHUNK = {"cpu": 1 << 15, "cuda": 1 << 22}
 """Elements that are updated at once. Larger chunks take more temporary memory and, on a CPU, leave its cache."""
+PER_THREAD = 1 << 18
+"""Elements for which it pays to start a thread."""
+Values = Any
+"""A chunk: a numpy array on the CPU, whose operations start faster than torch's, and else a tensor."""
 
 
 class UpdateRule:
@@ -30,8 +35,11 @@ class UpdateRule:
         """Return the factors of this step for one parameter, and count the step where they depend on it."""
         raise NotImplementedError
 
-    def update(self, *values: Any) -> None:
-        """Update some elements in place, from parameter, gradient, state of each kind, and factors."""
+    def update(self, parameter: Values, gradient: Values, spare: Values, *others: Any) -> None:
+        """Update a chunk in place. `others`: its state of each kind, then the factors.
+
+        It allocates nothing, and may write to `gradient` and `spare`.
+        """
         raise NotImplementedError
 
 
@@ -53,17 +61,63 @@ class ReproducibleOptimizer(torch.optim.Optimizer):
     def step(self, closure: None = None) -> None:  # type: ignore[override]
         """Update all parameters that have a gradient."""
         for group in self.param_groups:
-            rule: UpdateRule = group["rule"]
             for parameter in group["params"]:
-                if parameter.grad is None:
-                    continue
-                state: dict[str, Any] = self.state[parameter]
-                for kind in rule.kinds:
-                    if kind not in state:
-                        state[kind] = self.allocate(parameter)
-                factors = rule.factors(group, state)
-                for values in chunks(parameter, parameter.grad, *(state[kind] for kind in rule.kinds)):
-                    rule.update(*values, *factors)
+                if parameter.grad is not None:
+                    rule, factors = group["rule"], self.begin_step(parameter, group)
+                    state = [self.state[parameter][kind] for kind in rule.kinds]
+                    update_elements(rule, factors, parameter, parameter.grad, state, threads=torch.get_num_threads())
+
+    def begin_step(self, parameter: Tensor, group: dict[str, Any]) -> tuple[float, ...]:
+        """Return the factors of a parameter's next update, which is counted. Its state exists afterwards."""
+        rule: UpdateRule = group["rule"]
+        state: dict[str, Any] = self.state[parameter]
+        for kind in rule.kinds:
+            if kind not in state:
+                state[kind] = self.allocate(parameter)
+        return rule.factors(group, state)
+
+
+def update_elements(
+    rule: UpdateRule,
+    factors: Sequence[float],
+    parameter: Tensor,
+    gradient: Tensor,
+    state: Sequence[Tensor],
+    scale: float = 1.0,
+    threads: int = 1,
+) -> None:
+    """Update a parameter, or a part of it, and its state with `scale` times a gradient, which is only read.
+
+    All operations of a chunk work in the processor's cache, so each element passes the memory's bus once.
+    """
+    flat = [one.detach().view(-1) for one in (parameter, gradient, *state)]
+    if not parameter.is_cpu:
+        _update_chunks(rule, factors, scale, flat, CHUNK["cuda"])
+        return
+
+    def update(arrays: Sequence[Values]) -> None:
+        with np.errstate(all="ignore"):  # as torch
+            _update_chunks(rule, factors, scale, arrays, CHUNK["cpu"])
+
+    whole, parts = [one.numpy() for one in flat], min(threads, parameter.numel() // PER_THREAD)
+    if parts <= 1:
+        update(whole)
+        return
+    with ThreadPoolExecutor(parts) as pool:
+        list(pool.map(update, zip(*(np.array_split(one, parts) for one in whole), strict=True)))
+
+
+def _update_chunks(rule: UpdateRule, factors: Sequence[float], scale: float, flat: Sequence[Values], size: int) -> None:
+    library = _library(flat[0])
+    buffers = [library.empty_like(flat[0][:size]) for _ in range(2)]
+    for begin in range(0, len(flat[0]), size):
+        parameter, gradient, *state = (one[begin : begin + size] for one in flat)
+        scaled, spare = (one[: len(parameter)] for one in buffers)
+        rule.update(parameter, library.multiply(gradient, scale, out=scaled), spare, *state, *factors)
+
+
+def _library(values: Values) -> Any:
+    return np if isinstance(values, np.ndarray) else torch
 
 
 def chunks(*tensors: Tensor) -> Iterator[list[Tensor]]:
@@ -74,12 +128,14 @@ def chunks(*tensors: Tensor) -> Iterator[list[Tensor]]:
         yield [one[begin : begin + size] for one in flat]
 
 
-def square_root(tensor: Tensor) -> Tensor:
+def square_root(values: Values, out: Values = None) -> Values:
     """Return the correctly rounded square root of each element.
 
     On a CPU, torch calls MKL, whose last bit can differ from run to run; numpy uses the processor's instruction.
     """
-    return torch.from_numpy(np.sqrt(tensor.numpy())) if tensor.device.type == "cpu" else tensor.sqrt()
+    if isinstance(values, Tensor) and values.is_cpu:
+        return torch.from_numpy(np.sqrt(values.numpy(), out=None if out is None else out.numpy()))
+    return _library(values).sqrt(values, out=out)
 
 
 class SGD(UpdateRule):
@@ -88,8 +144,12 @@ class SGD(UpdateRule):
     def factors(self, group: dict[str, Any], state: dict[str, Any]) -> tuple[float, ...]:
         return group["lr"], group["weight_decay"], group["momentum"]
 
-    def update(self, parameter: Tensor, gradient: Tensor, lr: float, decay: float, _: float) -> None:
-        parameter -= (gradient + parameter * decay if decay else gradient) * lr
+    def update(self, parameter: Values, gradient: Values, spare: Values, *others: Any) -> None:
+        lr, decay, _ = others
+        if decay:
+            gradient += _library(spare).multiply(parameter, decay, out=spare)
+        gradient *= lr
+        parameter -= gradient
 
 
 class MomentumSGD(SGD):
@@ -97,12 +157,13 @@ class MomentumSGD(SGD):
 
     kinds = ("momentum_buffer",)
 
-    def update(  # type: ignore[override]
-        self, parameter: Tensor, gradient: Tensor, buffer: Tensor, lr: float, decay: float, momentum: float
-    ) -> None:
+    def update(self, parameter: Values, gradient: Values, spare: Values, *others: Any) -> None:
+        (buffer, lr, decay, momentum), multiply = others, _library(spare).multiply
+        if decay:
+            gradient += multiply(parameter, decay, out=spare)
         buffer *= momentum
-        buffer += gradient + parameter * decay if decay else gradient
-        parameter -= buffer * lr
+        buffer += gradient
+        parameter -= multiply(buffer, lr, out=spare)
 
 
 class AdamW(UpdateRule):
@@ -118,26 +179,21 @@ class AdamW(UpdateRule):
         scale = 1.0 / math.sqrt(1.0 - beta2**step)
         return beta1, beta2, rate, scale, group["eps"], 1.0 - group["lr"] * group["weight_decay"]
 
-    def update(
-        self,
-        parameter: Tensor,
-        gradient: Tensor,
-        mean: Tensor,
-        square: Tensor,
-        beta1: float,
-        beta2: float,
-        rate: float,
-        scale: float,
-        eps: float,
-        kept: float,
-    ) -> None:
+    def update(self, parameter: Values, gradient: Values, spare: Values, *others: Any) -> None:
+        (mean, square, beta1, beta2, rate, scale, eps, kept), library = others, _library(spare)
         mean *= beta1
-        mean += gradient * (1.0 - beta1)
+        mean += library.multiply(gradient, 1.0 - beta1, out=spare)
+        gradient *= gradient
+        gradient *= 1.0 - beta2
         square *= beta2
-        square += gradient * gradient * (1.0 - beta2)
-        denominator = square_root(square) * scale + eps
+        square += gradient
+        denominator = square_root(square, out=gradient)
+        denominator *= scale
+        denominator += eps
+        change = library.divide(mean, denominator, out=spare)
+        change *= rate
         parameter *= kept
-        parameter -= mean / denominator * rate
+        parameter -= change
 
 
 class Muon(UpdateRule):
@@ -146,6 +202,8 @@ class Muon(UpdateRule):
     def factors(self, group: dict[str, Any], state: dict[str, Any]) -> tuple[float, ...]:
         return group["lr"], 1.0 - group["lr"] * group["weight_decay"]
 
-    def update(self, parameter: Tensor, update: Tensor, lr: float, kept: float) -> None:
+    def update(self, parameter: Values, gradient: Values, spare: Values, *others: Any) -> None:
+        lr, kept = others
+        gradient *= lr
         parameter *= kept
-        parameter -= update * lr
+        parameter -= gradient

@@ -7,12 +7,8 @@ from typing import Any
 
 from sharding.local_config import LocalConfig
 
-MAX_BUCKET_SIZE = 500_000_000
-"""DeepSpeed's default `reduce_bucket_size`, in elements. It allocates the whole bucket even for a small stage."""
-MIN_BUCKET_SIZE = 250_000
-"""Smaller buckets save no memory that matters, and each costs a collective call."""
-BUCKETS = 16
-"""Parts in which DeepSpeed reduces a smaller stage's gradients. Fewer take more memory, which ZeRO 3 keeps."""
+BUCKET_SIZE = 250_000
+"""DeepSpeed's `reduce_bucket_size`, in elements. It allocates a bucket, although it reduces no gradients here."""
 OWN_SETTINGS = {
     "train_batch_size": "train.microbatch_size",
     "train_micro_batch_size_per_gpu": "train.microbatch_size",
@@ -64,22 +60,21 @@ def _paths(given: Mapping[str, Any], prefix: str = "") -> Iterator[str]:
             yield from _paths(value, f"{prefix}{name}.")
 
 
-def deepspeed_config(local: LocalConfig, dtype: str, parameters: int) -> dict[str, Any]:
+def deepspeed_config(local: LocalConfig, dtype: str, parameters: int = 0) -> dict[str, Any]:
     """Return the config that `deepspeed.initialize` takes.
 
     Args:
         local: the devices of the participant.
         dtype: that the shard computes with, fp32 or bf16.
-        parameters: number of the stage's parameters.
+        parameters: not used.
     """
-    # At lower stages, DeepSpeed rounds the averaged gradient to bf16 before the fp32 weights are updated.
+    # At lower stages, DeepSpeed has other optimizers for bf16, with buffers for whole gradients.
     stage = max(2, local.zero_stage) if dtype == "bf16" else local.zero_stage
-    bucket = min(MAX_BUCKET_SIZE, max(MIN_BUCKET_SIZE, -(-parameters // BUCKETS)))
-    zero: dict[str, Any] = {"stage": stage, "reduce_bucket_size": bucket}
+    zero: dict[str, Any] = {"stage": stage, "reduce_bucket_size": BUCKET_SIZE}
     if local.zero_stage == 3:
         zero["stage3_param_persistence_threshold"] = 0
     if local.offload != "none":
-        zero["offload_optimizer"] = {"device": "cpu", "pin_memory": local.offload == "cpu"}
+        zero["offload_optimizer"] = {"device": "cpu", "pin_memory": False}  # see `host_copies`
         if local.zero_stage == 3:
             zero["offload_param"] = {"device": "cpu"}
     config = {

@@ -52,14 +52,14 @@ class DiskMemory:
             area.madvise(mmap.MADV_DONTNEED)
 
 
-def keep_on_disk(zero_optimizer: Any, folder: Path) -> None:
+def keep_on_disk(zero_optimizer: Any, folder: Path) -> DiskMemory:
     """Let an optimizer that DeepSpeed has offloaded to the CPU keep master weights and state in files.
 
     Args:
         zero_optimizer: what `deepspeed.initialize` has returned for ZeRO 1, 2 or 3.
         folder: for the files.
 
-    Raises OSError if the disk has no room for the master weights.
+    Returns their memory, to be released after each update. Raises OSError if the disk has no room.
     """
     memory = DiskMemory(folder)
     for attribute in ("single_partition_of_fp32_groups", "fp32_partitioned_groups_flat"):
@@ -67,6 +67,5 @@ def keep_on_disk(zero_optimizer: Any, folder: Path) -> None:
             master.data = memory.copy(master.data)
     if hasattr(zero_optimizer, "_link_all_hp_params"):  # ZeRO 1 and 2 keep views of the master weights
         zero_optimizer._link_all_hp_params()
-    inner = zero_optimizer.optimizer
-    inner.allocate = memory.zeros_like
-    inner.register_step_post_hook(lambda *_: memory.release())
+    zero_optimizer.optimizer.allocate = memory.zeros_like
+    return memory

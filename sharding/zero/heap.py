@@ -6,7 +6,7 @@ import contextlib
 import ctypes
 
 MIN_PARAMETERS = 1 << 23
-"""Smaller stages keep their heap: they would save little, and getting it back takes time in each step."""
+"""Smaller stages keep their heap: they would save little."""
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3
 """Parameters of glibc's `mallopt`."""
 
@@ -20,11 +20,7 @@ def keep_heap() -> None:
 
 
 def trim_heap(parameters: int) -> None:
-    """Call between the passes and the update of a stage with this many parameters.
-
-    glibc keeps the memory of freed activations, but maps new memory for the large tensors of an update. Without this, a
-    shard needs both at once.
-    """
+    """Call when a stage with this many parameters is built: glibc keeps the memory of copies that were freed."""
     if parameters >= MIN_PARAMETERS:
         with contextlib.suppress(AttributeError):  # another C library
             ctypes.CDLL(None).malloc_trim(0)

@@ -41,14 +41,16 @@ def test_parameters_are_those_of_torch_within_rounding(config: OptimizerConfig) 
         assert not torch.equal(parameter, parameters()[name])
 
 
-def test_square_roots_are_correctly_rounded() -> None:
-    values = torch.from_numpy(np.random.default_rng(0).random(4096).astype(np.float32))
-    exact = values.double().sqrt().float()
-    memory = torch.empty(4096 + 16)
-    for begin in range(16):
-        moved = memory[begin : begin + 4096]
-        moved.copy_(values)
-        assert torch.equal(reproducible.square_root(moved), exact)
+@pytest.mark.parametrize("threads", [1, 3])
+def test_adamw_rounds_each_operation_of_its_formula_once(threads: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reproducible, "PER_THREAD", 1000)
+    p, g, m, v = torch.from_numpy(np.random.default_rng(0).random((4, 4099)).astype(np.float32))
+    beta1, beta2, rate, scale, eps, kept = factors = 0.9, 0.95, 0.01, 1.3, 1e-8, 0.999
+    clipped = g * 0.7
+    mean, square = m * beta1 + clipped * (1 - beta1), v * beta2 + clipped * clipped * (1 - beta2)
+    expected = p * kept - mean / (square.double().sqrt().float() * scale + eps) * rate
+    reproducible.update_elements(reproducible.AdamW(), factors, p, g, [m, v], 0.7, threads)
+    assert all(map(torch.equal, (p, m, v, g * 0.7), (expected, mean, square, clipped)))
 
 
 @pytest.mark.slow

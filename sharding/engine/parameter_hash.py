@@ -1,0 +1,79 @@
+"""The hash by which replicas prove that they hold the same parameters. It does not depend on the layout."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterable, Iterator
+from typing import Protocol
+
+import torch
+import torch.distributed as dist
+from blake3 import blake3
+from torch import Tensor
+
+from sharding.engine.host_copies import host_blocks
+from sharding.engine.process_group import COLLECTIVE_TIMEOUT
+
+HASH_BYTES = 16
+MAX_THREADS = 4
+"""They hash about as fast as a bus copies."""
+THREADS_FROM = 1 << 22
+"""Parameters of a stage. With fewer, starting threads takes longer than it saves."""
+
+
+class Weights(Protocol):
+    """fp32 weights of which a rank may have a part only."""
+
+    @property
+    def is_partitioned(self) -> bool:
+        """Whether any rank lacks some of them."""
+
+    def own_weights(self, name: str) -> Tensor:
+        """Return a whole parameter, on any device. If they are partitioned, a copy on the CPU, with -0.0 for the
+        elements that this rank lacks: its bits are the smallest int32."""
+
+
+class ParameterHash:
+    """Hashes with BLAKE3, also while another thread computes microbatches. All ranks must make the same calls.
+
+    Args:
+        weights: they must not change meanwhile.
+        names: of the trained parameters.
+        frozen: a hash of the others.
+        count: of the trained elements.
+        device: that computes.
+    """
+
+    def __init__(self, weights: Weights, names: Iterable[str], frozen: bytes, count: int, device: str) -> None:
+        self._weights, self._names, self._frozen = weights, sorted(names), frozen
+        self._card = None if device == "cpu" else torch.cuda.current_device()
+        """A new thread does not know it."""
+        self._threads = min(MAX_THREADS, os.cpu_count() or 1) if count >= THREADS_FROM else 1
+        self._group = dist.new_group(backend="gloo", timeout=COLLECTIVE_TIMEOUT) if weights.is_partitioned else None
+        """Its own, because the calls of two threads have no common order on all ranks."""
+
+    def __call__(self) -> str:
+        """Return the hash."""
+        total, one = blake3(self._frozen), blake3(max_threads=self._threads)
+        with self._own_stream():
+            for name in self._names:
+                values = self._weights.own_weights(name).reshape(-1)
+                if self._group is not None:
+                    dist.all_reduce(values.view(torch.int32), dist.ReduceOp.MAX, self._group)
+                one.reset()
+                for block in host_blocks(values):
+                    one.update(block.numpy().data.cast("B"))
+                total.update(name.encode() + one.digest())
+        return total.hexdigest(length=HASH_BYTES)
+
+    @contextlib.contextmanager
+    def _own_stream(self) -> Iterator[None]:
+        """On a GPU, copy beside the kernels of the microbatches, but after those of the update."""
+        if self._card is None:
+            yield
+            return
+        stream = torch.cuda.Stream(self._card)  # type: ignore[no-untyped-call]
+        stream.wait_stream(torch.cuda.default_stream(self._card))
+        with torch.cuda.stream(stream):
+            yield
