@@ -242,7 +242,9 @@ class ParticipantRuntime:
     def _from_shards(self, event: events.Event) -> None:
         if isinstance(event, events.ShardsReady):
             if self.gossip.core.record.state is MemberState.JOINING:
-                self.gossip.update(state=MemberState.ACTIVE)
+                self.gossip.update(state=MemberState.ACTIVE, devices=event.devices)
+            elif self.gossip.core.record.devices != event.devices:
+                self.gossip.update(devices=event.devices)
             self._admission.gradient_length = event.gradient_length
             self._admission.state_length = event.state_length
         self.handle(event)

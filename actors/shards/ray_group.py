@@ -83,8 +83,9 @@ class RayShardGroup:
         self._gradient_length = sum(one.gradient_length for one in built)
         processes = tuple(process for one in built for process in one.processes)
         peak_flops = sum(one.peak_flops for one in built)
+        devices = tuple(device for one in built for device in one.devices)
         return dataclasses.replace(
-            built[0], gradient_length=self._gradient_length, processes=processes, peak_flops=peak_flops
+            built[0], gradient_length=self._gradient_length, processes=processes, peak_flops=peak_flops, devices=devices
         )
 
     async def run(self, job: Job, tensors: tuple[Array, ...]) -> JobResult:

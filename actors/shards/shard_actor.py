@@ -11,6 +11,7 @@ import importlib
 import os
 import threading
 import time
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -24,6 +25,7 @@ from actors.steps.core.effects import ApplyUpdate, ExportGradient
 from actors.steps.core.shard_jobs import JobKind
 from actors.steps.pipeline.schedules import schedule_of
 from checkpoint.format.slices import TensorSlice
+from sharding.local_config import DeviceKind
 from sharding.measurement.stopwatch import Activity, Stopwatch
 from sharding.sections import Sections
 
@@ -51,6 +53,12 @@ class ShardActor:
     def __init__(self, spec: ParticipantSpec, rank: int, rendezvous: str) -> None:
         lower_priority()
         self._spec, self._rank, self._rendezvous = spec, rank, rendezvous
+        reserved: DeviceKind = "cuda" if spec.needs.gpus else "cpu"  # a GPU that torch cannot use is an error
+        self._local = dataclasses.replace(
+            spec.local,
+            device=reserved if spec.local.device == "auto" else spec.local.device,
+            offload_dir=spec.local.offload_dir or str(Path(spec.folder) / "offload"),
+        )
         self._engine: Any = None
         self._shard: Any = None
         self._stopwatch = Stopwatch()
@@ -63,7 +71,8 @@ class ShardActor:
         os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")  # torch takes huge pages for large tensors: fewer faults
         gc.disable()  # importing torch and DeepSpeed makes a million objects that stay: a fifth of the time
         try:
-            return self._build()
+            with self._explaining_memory():
+                return self._build()
         finally:
             gc.freeze()
             gc.enable()
@@ -74,10 +83,7 @@ class ShardActor:
         spec = self._spec
         if spec.checkpoint.url:  # it takes seconds, in which the first checkpoint would be overtaken by the next
             importlib.import_module("torch.distributed.checkpoint")
-        device = "cpu" if spec.local.device == "auto" and not spec.needs.gpus else spec.local.device
-        offload_dir = spec.local.offload_dir or str(Path(spec.folder) / "offload")
-        local = dataclasses.replace(spec.local, device=device, offload_dir=offload_dir)
-        sections = Sections.taken_from(spec, local=local)
+        sections = Sections.taken_from(spec, local=self._local)
         engine = self._engine = StageEngine(
             EngineSpec(
                 **sections, stage=spec.stage, rank=self._rank, rendezvous=self._rendezvous, codec_steps=spec.codec_steps
@@ -86,12 +92,17 @@ class ShardActor:
         self._shard, self._stopwatch = Shard(spec, self._rank, engine), engine.stopwatch
         state = tuple(TensorSlice.of(one) for one in engine.state_inventory())
         length, hash_, peak = len(engine.export_gradient()), engine.parameter_hash(), engine.peak_flops()
-        return BuiltStage(hash_, engine.parameters_count, length, state, (os.getpid(),), peak)
+        return BuiltStage(hash_, engine.parameters_count, length, state, (os.getpid(),), peak, (engine.computes_on,))
+
+    def _explaining_memory(self, *, in_pass: bool = False) -> AbstractContextManager[None]:
+        from sharding.engine.device_choice import explaining_memory
+
+        return explaining_memory(self._local, in_pass=in_pass)
 
     def run(self, job: Job, tensors: tuple[np.ndarray, ...]) -> JobResult:
         """Run a job on this rank's slice of a microbatch."""
         began, codec_s = time.perf_counter(), self._stopwatch.seconds[Activity.CODEC]
-        with self._stopwatch.during(ACTIVITIES[job.kind]):
+        with self._explaining_memory(in_pass=True), self._stopwatch.during(ACTIVITIES[job.kind]):
             out, loss = self._shard.compute(job, tensors)
         with self._stopwatch.during(ACTIVITIES[job.kind]):  # by now, it has waited for the GPU
             self._pace(job, began + self._stopwatch.seconds[Activity.CODEC] - codec_s)
@@ -119,7 +130,7 @@ class ShardActor:
 
         part: takes the gradient or has the average, in the place of the answer's or the operation's own.
         """
-        with self._stopwatch.during(Activity.OTHER):
+        with self._explaining_memory(), self._stopwatch.during(Activity.OTHER):
             if part is None:
                 if isinstance(operation, ExportGradient):
                     self._vectors.keep_only()

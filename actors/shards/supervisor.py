@@ -11,10 +11,16 @@ from pathlib import Path
 from typing import Any
 
 from actors.interface.counted_tokens import StepSamples
-from actors.interface.errors import reason
+from actors.interface.errors import innermost_cause, reason
 from actors.interface.spec import ParticipantSpec
 from actors.run_events.base import RunEvent
-from actors.run_events.participant import CorpusDiffers, CorpusUnreadable
+from actors.run_events.participant import (
+    Bf16Emulated,
+    CheckpointingTurnedOn,
+    CorpusDiffers,
+    CorpusUnreadable,
+    DevicesChosen,
+)
 from actors.run_events.storage import SnapshotDamaged, SnapshotNotSaved
 from actors.shards.group import BuiltStage, ShardGroup, ShardLostError
 from actors.shards.operations import Operation, Outcome, SnapshotFailed, StateWritten
@@ -28,6 +34,7 @@ from actors.transport.wire.values import Array
 from checkpoint.states.shared_state import ProvidedState
 from checkpoint.states.snapshot_folder import SnapshotFolder
 from sharding.codecs.formats import token_dtype
+from sharding.devices import Device, PassMemoryError, describe_devices
 
 log = logging.getLogger("tessera.shards")
 BUILD_DELAYS_S = (0.0, 0.0, 1.0, 5.0, 30.0)
@@ -94,6 +101,8 @@ class ShardSupervisor:
         """Writes the state that is fetched from other replicas."""
         self._saving = 0
         """Snapshots that the present group is writing."""
+        self._recomputes = False
+        """A pass has run out of memory, so shards get activation checkpointing."""
 
     async def open(self) -> None:
         """Open the run's corpus, which may take minutes; then build the shards of the stage, if there is one already.
@@ -130,16 +139,33 @@ class ShardSupervisor:
         prepared = await self._prepare(required=self._founds and number == 0)
         if prepared is None or number != self._number - 1:
             return
-        group = self._group = self._make(prepared.spec, lambda reason: self._lost(number, reason), number)
+        spec = prepared.spec
+        if self._recomputes:
+            spec = dataclasses.replace(spec, local=dataclasses.replace(spec.local, activation_checkpointing=True))
+        group = self._group = self._make(spec, lambda reason: self._lost(number, reason), number)
         built = await group.build()
         if self._group is group:
+            if self._built is None or self._built.devices != built.devices:
+                self._name_devices(built.devices)
             self._built = built
             self._chunks = ChunkWriter(self._spec, built.state, self._tell, self._add_event)
             self._profiler.built(self._spec, built.peak_flops)
             self._list_snapshots()
             lengths = (built.gradient_length, built.state_length)
-            origin = (prepared.initial, prepared.fetched)
-            self._tell(events.ShardsReady(built.parameter_hash, built.parameters, self._data_ok, *lengths, *origin))
+            about = (prepared.initial, prepared.fetched, describe_devices(built.devices))
+            self._tell(events.ShardsReady(built.parameter_hash, built.parameters, self._data_ok, *lengths, *about))
+
+    def _name_devices(self, devices: tuple[Device, ...]) -> None:
+        """Tell the user what the shards compute on, and whether another type would be faster."""
+        if not devices:
+            return
+        name, is_bf16 = self._spec.name, devices[0].compute_type == "bf16"
+        could_be_faster = not is_bf16 and self._spec.local.dtype == "model" and all(one.has_bf16 for one in devices)
+        advice = "local.dtype=auto would use its tensor cores" if could_be_faster else ""
+        self._add_event(DevicesChosen(name, describe_devices(devices), advice))
+        old = next((one for one in devices if one.capability and not one.has_bf16), None)
+        if is_bf16 and old is not None:
+            self._add_event(Bf16Emulated(name, old.name))
 
     async def _prepare(self, *, required: bool) -> Prepared | None:
         """Get the weights of a pretrained model, which may take hours; None if another stage is served by then."""
@@ -345,11 +371,21 @@ class ShardSupervisor:
         if number != self._number - 1:  # of a group that is closed already
             return
         text = describe_failure(self._spec, error)
+        if _lacks_memory_in_a_pass(error) and not (self._recomputes or self._spec.local.activation_checkpointing):
+            self._recomputes = True
+            self._add_event(CheckpointingTurnedOn(self._spec.name))
+            self._lost(number, f"{self._spec.name} ran out of memory; new shards are being built")
+            return
         if self._built is None or self._errors >= MAX_ERRORS:
             self._fail(text)
             return
         self._errors += 1
         self._lost(number, f"{text}; new shards are being built")
+
+
+def _lacks_memory_in_a_pass(error: BaseException) -> bool:
+    """Whether that is the error of the only shard, or of one of several."""
+    return any(isinstance(innermost_cause(one), PassMemoryError) for one in (error, error.__cause__) if one)
 
 
 def _exported(written: StateWritten) -> events.StateExported | events.StateNotExported:

@@ -15,7 +15,6 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.doctor.finding import Finding, Level
 from orchestrator.doctor.greeting import Greeter, greet_all
 from orchestrator.doctor.machine import (
-    NVIDIA_DRIVER,
     check_devices,
     check_folders,
     check_memory,
@@ -26,6 +25,7 @@ from orchestrator.doctor.machine import (
     check_ray_token,
     check_route,
     check_shared_memory,
+    has_nvidia_gpu,
 )
 from orchestrator.doctor.participants import check_participant, other_addresses
 from orchestrator.doctor.path import check_path, check_speed, measure_speed, observe
@@ -64,7 +64,7 @@ def examine(config: RunConfig, addresses: Sequence[str], greeter: Greeter | None
 
 def check_before_joining(config: RunConfig, console: Console) -> None:
     """Do the quick checks, and print what is wrong. Raises ConfigError for a folder that is full or not writable."""
-    devices = check_devices() if NVIDIA_DRIVER.exists() else ()  # it imports torch
+    devices = check_devices() if config.local.device != "cpu" and has_nvidia_gpu() else ()  # it imports torch
     for one in (*check_packages(), *devices, *check_memory(), *check_shared_memory(config), *check_open_files()):
         if one.level is not Level.GOOD:
             _say(one, console)

@@ -23,6 +23,8 @@ from orchestrator.data.tokens.tokenised import cache_folder
 from orchestrator.doctor.finding import Finding, Level, good
 from orchestrator.installation.versions import version_line
 from orchestrator.telemetry.format.text import size
+from sharding.devices import BF16_CAPABILITY, UnusableGpuError
+from sharding.measurement.nvidia import find_driver
 
 MIN_MEMORY = 2_000_000_000
 """Bytes. The processes of a participant take about one GB before they have any part of a model."""
@@ -153,21 +155,32 @@ def check_packages() -> Iterator[Finding]:
 
 
 def check_devices() -> Iterator[Finding]:
-    """Say with what torch computes."""
+    """Say with what torch computes, after a product on each GPU."""
     try:
         import torch
     except (ImportError, OSError) as error:
         yield Finding("devices", Level.PROBLEM, f"torch cannot be imported: {error}", "Install torch again")
         return
-    if torch.cuda.is_available():
-        for index in range(torch.cuda.device_count()):
-            device = torch.cuda.get_device_properties(index)
-            yield good("devices", f"{device.name}, {size(device.total_memory)}")
-    elif NVIDIA_DRIVER.exists():
-        text = f"there is an NVIDIA GPU, but torch {torch.__version__} cannot use it"
-        yield Finding("devices", Level.PROBLEM, text, "Install a build of torch for CUDA, and check `nvidia-smi`")
-    else:
+    from sharding.engine.device_choice import check_gpu
+
+    count = torch.cuda.device_count() if torch.cuda.is_available() else int(has_nvidia_gpu())
+    if not count:
         yield good("devices", f"no GPU: shards compute on the processor ({platform.machine()})")
+    for index in range(count):
+        try:
+            check_gpu(index)
+        except UnusableGpuError as error:
+            yield Finding("devices", Level.PROBLEM, error.problem, error.remedy)
+            continue
+        card = torch.cuda.get_device_properties(index)
+        fastest = "bf16" if (card.major, card.minor) >= BF16_CAPABILITY else "fp32"
+        yield good("devices", f"{card.name}, {size(card.total_memory)}: a product is right; it is fastest in {fastest}")
+
+
+def has_nvidia_gpu() -> bool:
+    """Whether the driver has a card for this process, or is there and does not answer."""
+    driver = find_driver()
+    return NVIDIA_DRIVER.exists() if driver is None else bool(driver.visible_cards())
 
 
 def check_ray_token(address: str) -> Iterator[Finding]:

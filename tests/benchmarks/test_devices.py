@@ -12,7 +12,6 @@ from benchmarks.devices.equal_bits import unequal_share
 from benchmarks.devices.local import PIPELINE
 from benchmarks.devices.rank_process import Ranks
 from benchmarks.devices.rank_settings import RankSettings
-from tests.effort import by_effort
 
 
 def test_an_element_is_unequal_if_any_bit_differs_in_any_file(tmp_path: Path) -> None:
@@ -35,8 +34,7 @@ def test_a_machine_without_a_gpu_gets_one_sentence(monkeypatch: pytest.MonkeyPat
         main(["gpu"])
 
 
-@pytest.mark.slow
-@pytest.mark.skipif(by_effort(quick=True, usual=True, long=False), reason="belongs to --long")
+@pytest.mark.long
 def test_the_proof_for_a_card_runs_on_a_pretended_one(capfd):
     assert main(["gpu", "--device", "pretended"]) == 0
     assert "has the CPU's bits in all updates; two ranks were started" in capfd.readouterr().err

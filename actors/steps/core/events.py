@@ -23,6 +23,8 @@ class ShardsReady:
     """Whether they have the values of commit 0. Those of a pretrained model are only read where they are needed."""
     fetched_weights: str = ""
     """Digest of their frozen weights, if those are from replicas."""
+    devices: str = ""
+    """What they compute on, for people."""
 
 
 @dataclass(frozen=True)

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from actors.transport.wire.schema import Lane, MessageRegistry
 
-PROTOCOL = 7
+PROTOCOL = 8
 """Raised when messages change. Neighbouring versions understand each other; see "Upgrades" in docs/paths.md."""
 FIRST_UPGRADABLE = 5
 """Earlier versions work only with themselves."""

@@ -77,6 +77,7 @@ def render_status(status: MeshStatus) -> RenderableType:
         waits = _first([f"{name} waits {share(wait)}" for name, wait in status.processor_waits.items()])
         parts.append(Text(f"SHORT OF PROCESSORS: {waits} of the time for one", "bold yellow"))
     parts += [Text(), _participants(status)]
+    parts += device_lines(status)
     other = sorted(member.name for member in status.participants if not member.data_ok)
     if other:
         names = ", ".join(shorten(name, 40) for name in other)
@@ -143,6 +144,15 @@ def _participants(status: MeshStatus) -> Table:
                 Text(member.state, colour),
             )
     return table
+
+
+def device_lines(status: MeshStatus) -> list[Text]:
+    """Return a line for each kind of device, with the participants that compute on it."""
+    names: dict[str, list[str]] = defaultdict(list)
+    for member in status.participants:
+        if member.devices and member.state not in ("dead", "left"):
+            names[member.devices].append(member.name)
+    return [Text("on ", "dim").append(f"{kind}: {_first(who, MAX_MEMBERS)}", "default") for kind, who in names.items()]
 
 
 def vote_lines(status: MeshStatus) -> list[Text]:

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 from importlib import metadata
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -22,6 +23,7 @@ from orchestrator.doctor import machine, participants
 from orchestrator.doctor.finding import Finding, Level
 from orchestrator.doctor.machine import check_folders, check_proxy, check_ray_token
 from orchestrator.doctor.participants import check_participant
+from sharding.measurement.nvidia import Card, Driver
 
 
 @pytest.fixture
@@ -104,11 +106,17 @@ def test_a_gpu_that_torch_cannot_use_is_a_problem(tmp_path: Path, monkeypatch: p
     import torch
 
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    monkeypatch.setattr(machine, "NVIDIA_DRIVER", tmp_path / "none")
+    monkeypatch.setattr(machine, "find_driver", lambda: None)
     (found,) = machine.check_devices()
     assert found.level is Level.GOOD
-    monkeypatch.setattr(machine, "NVIDIA_DRIVER", tmp_path)
+    driver = Driver("570.1", (12, 8), (Card("RTX 4090", "GPU-a", (8, 9), 1),))
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    monkeypatch.setattr(machine, "find_driver", lambda: driver)
+    monkeypatch.setattr("sharding.engine.device_choice.find_driver", lambda: driver)
+    monkeypatch.setattr(torch, "ones", mock.Mock(side_effect=RuntimeError("The NVIDIA driver is too old")))
     (found,) = machine.check_devices()
-    assert found.level is Level.PROBLEM and "cannot use it" in found.text
+    assert found.level is Level.PROBLEM and "cannot use RTX 4090 (capability 8.9) with driver 570.1" in found.text
 
 
 def test_folders_that_cannot_be_written_are_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -108,3 +108,17 @@ def test_a_full_card_is_an_error_with_remedies_that_help():
     assert str(in_pass).startswith("Pretended GPU (0.0 GiB")
     assert "Use local.activation_checkpointing=true, a smaller train.microbatch_size" in str(in_pass)
     assert "local.offload=cpu" in str(at_start) and "microbatch" not in str(at_start)
+
+
+def examine(gpu, *_):
+    from orchestrator.doctor.machine import check_devices
+
+    with gpu.counting() as counts:
+        return [one.text for one in check_devices()], counts.product_flops[torch.float32]
+
+
+@pytest.mark.slow
+def test_the_doctor_computes_a_product_on_each_card():
+    ((texts, flops),) = on_gpus(examine, card=Card("T4", (7, 5), 16 * 10**9, visible=2))
+    assert len(texts) == 2 and texts[0].startswith("T4, 16") and texts[0].endswith("fastest in fp32")
+    assert flops == 2 * 2 * 8**3
