@@ -43,6 +43,10 @@ NAMES = {
     "orchestrator.config.as_dict": "orchestrator.config.loading.as_dict",
     "orchestrator.config.as_yaml": "orchestrator.config.loading.as_yaml",
     "orchestrator.config.load": "orchestrator.config.loading.load",
+    "orchestrator.data.corpus.rows.begins_with_row": "orchestrator.data.corpus.json_rows.begins_with_row",
+    "orchestrator.data.corpus.rows.read_csv": "orchestrator.data.corpus.tables.read_csv",
+    "orchestrator.data.corpus.rows.read_json": "orchestrator.data.corpus.json_rows.read_json",
+    "orchestrator.data.corpus.rows.read_parquet": "orchestrator.data.corpus.parquet.read_parquet",
     "orchestrator.telemetry.report.report.validates_only": "orchestrator.telemetry.report.totals.validates_only",
 }
 """Old name -> new name, where `MODULES` does not say it."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import difflib
 import os
 from dataclasses import dataclass
-from typing import Annotated
+from typing import Annotated, Literal
 
 from annotated_types import Interval
 
@@ -52,3 +52,11 @@ class DataConfig:
     """Hash of documents, tokens and samples, set by the launcher. With data of another hash, a run does not start."""
     tokenizer_revision: str = ""
     """Branch, tag or commit of a `data.tokenizer` of the Hub. Empty: its main branch."""
+    encoding: str = ""
+    """Of files that are not UTF-8 and have no byte order mark, such as `cp1252`, `cp1251`, `gbk` or `shift_jis`.
+    Empty: they are refused. `utf-8` accepts text files with any number of invalid bytes."""
+    format: Literal["auto", "text", "json", "csv"] = "auto"
+    """How files of text are read. `auto`: by their names and content."""
+    split_at_marks: bool = True
+    """`<|endoftext|>` and the tokenizer's own end-of-text token end a document where a text has them. Otherwise they
+    are plain text."""

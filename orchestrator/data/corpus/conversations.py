@@ -9,10 +9,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from orchestrator.data.corpus.reading import too_deep
 from orchestrator.data.errors import DataError
 
 Turn = dict[str, Any]
 
+MAX_CONVERSATION_BYTES = 2 * 2**20
+"""A conversation is encoded whole, which takes about 200 times its size."""
 _TURN_LISTS = ("messages", "conversations", "conversation")
 _PAIRS = (("prompt", "completion"), ("instruction", "output"), ("instruction", "response"), ("prompt", "response"))
 """Fields of a question and of its answer."""
@@ -59,6 +62,23 @@ class _BadRowError(Exception):
     """Says what is wrong with a row, as the rest of a sentence that begins with its place."""
 
 
+class _NullError(_BadRowError):
+    """What is wrong is a null."""
+
+
+class NullTextError(DataError):
+    """A text of a conversation is null. Such a row is left out."""
+
+
+def turns_in(value: object) -> list[Any] | None:
+    """Return the list that a value is, or that a table's cell has, if it has turns."""
+    found = parsed_list(value)
+    if not isinstance(found, list):
+        return None
+    keys = (one.keys() for one in found if isinstance(one, Mapping))
+    return found if any({"role", "content"} <= each or {"from", "value"} <= each for each in keys) else None
+
+
 def field_name(name: Any) -> Any:
     """Return a field's name as it is in FIELDS, if it differs only in letter case or in spaces around it."""
     return plain if isinstance(name, str) and (plain := name.strip().lower()) in FIELDS else name
@@ -81,8 +101,6 @@ def conversation_in(row: Mapping[Any, Any], field: str, place: str) -> Conversat
         return None
     row = {field_name(name): value for name, value in row.items()} | dict(row)
     try:
-        if None in row:  # where the reader of CSV puts cells without a column
-            raise _BadRowError("has more cells than the table has columns; put texts with commas in quotes")
         context, taught = ([], _turns(named, field)) if is_named else _context_and_taught(row)
         turns = [*context, *taught]
         if (system := _first_text(row, _SYSTEM)) and not any(turn["role"] == "system" for turn in turns):
@@ -94,9 +112,15 @@ def conversation_in(row: Mapping[Any, Any], field: str, place: str) -> Conversat
         ]
         tools = _list(row["tools"], "tools") if row.get("tools") else None
         # Tokenizers refuse half a surrogate pair, which JSON allows. Parquet has values that JSON lacks.
-        plain = json.loads(json.dumps([turns, tools], ensure_ascii=False, default=str).encode("utf-8", "replace"))
+        written = json.dumps([turns, tools], ensure_ascii=False, default=str).encode("utf-8", "replace")
+        if len(written) > MAX_CONVERSATION_BYTES:
+            raise _BadRowError(f"is a conversation above the limit of {MAX_CONVERSATION_BYTES >> 20} MiB; shorten it")
+        plain = json.loads(written)
     except _BadRowError as error:
-        raise DataError(f"{place} {error}, or remove the row.") from None
+        kind = NullTextError if isinstance(error, _NullError) else DataError
+        raise kind(f"{place} {error}, or remove the row.") from None
+    except RecursionError:
+        raise too_deep(place) from None
     return Conversation(plain[0], answers, plain[1] or None, place)
 
 
@@ -107,7 +131,7 @@ def _context_and_taught(row: Mapping[str, Any]) -> tuple[list[Turn], list[Turn]]
             return [], _turns(row[name], name)
     pairs = [pair for pair in _PAIRS if pair[0] in row and pair[1] in row]
     if not pairs:
-        raise _BadRowError(f"has nothing in '{next(name for name in _TURN_LISTS if name in row)}'; add its turns")
+        raise _NullError(f"has nothing in '{next(name for name in _TURN_LISTS if name in row)}'; add its turns")
     question, answer = next((pair for pair in pairs if row[pair[1]] is not None), pairs[0])
     if question == "prompt":
         prompt, completion = _side(row, question, "user"), _side(row, answer, "assistant")
@@ -119,7 +143,7 @@ def _context_and_taught(row: Mapping[str, Any]) -> tuple[list[Turn], list[Turn]]
 
 def _side(row: Mapping[str, Any], name: str, role: str) -> list[Turn]:
     """Return a prompt or a completion, which is a text or a list of turns."""
-    value = _parsed(row[name])
+    value = parsed_list(row[name])
     if isinstance(value, list) and any(isinstance(one, Mapping) and ("role" in one or "from" in one) for one in value):
         return _turns(value, name)
     return [_cell(row, name, role)]
@@ -154,6 +178,8 @@ def _turns(value: object, name: str) -> list[Turn]:
             raise _BadRowError(f"has the role {str(speaker)[:40]!r} in {where}; use system, user, assistant or tool")
         if turn.get("weight", 1) not in (0, 1):
             raise _BadRowError(f"has a weight other than 0 and 1 in {where}; use one of these")
+        if not {"content", "value", "tool_calls"} & given.keys():
+            raise _BadRowError(f"has no 'content' in {where}; give its text that name")
         content = _text(turn.get("content", turn.get("value", "" if turn.get("tool_calls") else None)), where)
         others = {key: turn[key] for key in sorted(turn, key=str) if key not in _READ_KEYS and turn[key] != []}
         turns.append(_turn(role, content) | others | {"weight": turn.get("weight", 1)})
@@ -177,7 +203,7 @@ def _text(value: object, where: str) -> str:
     if isinstance(value, int | float) and value == value:  # NaN stands for an empty cell
         return json.dumps(value)
     if not isinstance(value, list):
-        raise _BadRowError(f"has no text in {where}; add it")
+        raise (_NullError if value is None or value != value else _BadRowError)(f"has no text in {where}; add it")
     parts = [part.get("text") if isinstance(part, Mapping) else part for part in value]
     if not all(isinstance(part, str) for part in parts):
         raise _BadRowError(f"has a part that is no text, such as an image, in {where}; take it out")
@@ -185,12 +211,12 @@ def _text(value: object, where: str) -> str:
 
 
 def _list(value: object, name: str) -> list[Any]:
-    if not isinstance(found := _parsed(value), list):
+    if not isinstance(found := parsed_list(value), list):
         raise _BadRowError(f"has no list in '{name}'; write it as a JSON array")
     return found
 
 
-def _parsed(value: object) -> object:
+def parsed_list(value: object) -> object:
     """Return the list that a table's cell has as JSON, or as pandas writes it; any other value as it is."""
     if not (isinstance(value, str) and value.lstrip().startswith("[")):
         return value

@@ -9,9 +9,11 @@ from orchestrator.data.config import EXAMPLE_FACTS, STANDARD_LIBRARY, DataConfig
 from orchestrator.data.corpus.conversations import Document
 from orchestrator.data.corpus.files import TextFiles
 from orchestrator.data.corpus.hub import HubDataset
+from orchestrator.data.corpus.reading import Reading
 from orchestrator.data.corpus.standard_library import StandardLibrary
 from orchestrator.data.digest import digest_all
 from orchestrator.data.errors import DataError
+from orchestrator.data.notes import Notes
 from orchestrator.installation.run_configs import FACTS
 
 
@@ -25,8 +27,8 @@ class Corpus(Protocol):
         """Return a value that changes with the content, without reading it; None if the source has no reliable one."""
 
 
-def open_corpus(config: DataConfig) -> Corpus:
-    """Return the corpus that `config.source` names.
+def open_corpus(config: DataConfig, notes: Notes | None = None) -> Corpus:
+    """Return the corpus that `config.source` names. `notes` receives what it leaves out, now and when read.
 
     Raises DataError when the source does not exist. Errors inside the source are raised during iteration.
     """
@@ -34,11 +36,12 @@ def open_corpus(config: DataConfig) -> Corpus:
         raise DataError("data.source is empty; name a corpus, or leave the setting out to use Python's source code.")
     if config.source == STANDARD_LIBRARY:
         return StandardLibrary()
+    reading = Reading(config.encoding, config.format, config.split_at_marks, notes or Notes())
     if config.source == EXAMPLE_FACTS:
-        return TextFiles(str(FACTS), config.field)
+        return TextFiles(str(FACTS), config.field, reading)
     if config.source.startswith("hf:"):
-        return HubDataset.parse(config.source, config.field)
-    return TextFiles(config.source, config.field)
+        return HubDataset.parse(config.source, config.field, notes)
+    return TextFiles(config.source, config.field, reading)
 
 
 def content_hash(corpus: Corpus) -> str:

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
+from collections import defaultdict, deque
 from collections.abc import Iterator
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from glob import escape
+from glob import escape, has_magic
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
 from checkpoint.storage.urls import local_path, open_place
+from orchestrator.data.corpus.selection import Selection
 from orchestrator.data.errors import DataError
 
 _CONTENT_MARKS = ("ETag", "etag", "md5Hash", "content_md5")
@@ -30,16 +34,54 @@ class FoundFile:
     """Changes whenever the content does; empty if the file system has nothing reliable."""
 
 
+@dataclass(frozen=True)
+class Listing:
+    """The files of a source. It keeps only their names, as a corpus may have millions."""
+
+    file_system: Any
+    folder: str
+    """The beginning of all paths, with its last slash."""
+    names: list[str]
+    """The rest of each path, sorted."""
+    remote: dict[str, FoundFile] | None = None
+    """By path; None on this machine."""
+
+    def describe(self, name: str) -> FoundFile:
+        """Return one of the files. Raises OSError."""
+        path = self.folder + name
+        if self.remote is not None:
+            return self.remote[path]
+        status = os.stat(path)
+        return FoundFile(path, status.st_size, content_mark(status))
+
+
 def find_files(source: str) -> tuple[Any, list[FoundFile]]:
-    """Return the fsspec file system of a source, and its files sorted by path.
+    """Return the fsspec file system of a source, and all its files sorted by path; see `list_files`."""
+    listing = list_files(source)
+    return listing.file_system, [listing.describe(name) for name in listing.names]
+
+
+def list_files(source: str, selection: Selection | None = None) -> Listing:
+    """Return the files of a source, without those that `selection` leaves out of a folder or pattern.
 
     A source is a file, a folder (all files below it) or a pattern with `*`, `?`, `[...]` and `**`. What exists under a
     name is taken literally: a folder `a[1]` is no pattern. Hidden files match only a pattern that begins with a dot.
     Raises DataError or an error of the file system.
     """
     files, path = open_place(source)
-    local = local_path(source)
-    return files, sorted(_find_remote(files, path) if local is None else set(_find_local(local)))
+    if (local := local_path(source)) is None:
+        return _list_remote(files, path, selection)
+    folder, parts = _literal_beginning(str(Path(local).absolute()))
+    if not parts and not os.path.isdir(folder):
+        if not stat.S_ISREG(os.stat(folder).st_mode):
+            raise DataError(
+                f"{folder} is a device, pipe or socket, which cannot be read several times; write its content to a "
+                "file and name that in data.source."
+            )
+        return Listing(files, "", [folder])
+    walk = _Walk(os.path.join(folder, ""), selection)
+    names = walk.matches([*parts, "*"] if parts[-1:] == ["**"] else parts or _EVERYTHING)
+    return Listing(files, walk.root, selection.of_dataset(walk.root, names) if selection else names)
 
 
 def content_mark(status: os.stat_result) -> str:
@@ -49,21 +91,6 @@ def content_mark(status: os.stat_result) -> str:
     status change.
     """
     return f"{status.st_mtime_ns} {status.st_ctime_ns}"
-
-
-def _find_local(pattern: str) -> Iterator[FoundFile]:
-    folder, parts = _literal_beginning(str(Path(pattern).absolute()))
-    if not parts and not os.path.isdir(folder):
-        if not stat.S_ISREG(os.stat(folder).st_mode):
-            raise DataError(
-                f"{folder} is a device, pipe or socket, which cannot be read several times; write its content to a "
-                "file and name that in data.source."
-            )
-        yield _describe(folder)
-        return
-    for path in _matches(folder, [*parts, "*"] if parts[-1:] == ["**"] else parts or _EVERYTHING):
-        if stat.S_ISREG(os.stat(path).st_mode):
-            yield _describe(path)
 
 
 def _literal_beginning(path: str) -> tuple[str, list[str]]:
@@ -81,31 +108,110 @@ def _literal_beginning(path: str) -> tuple[str, list[str]]:
     return there, parts
 
 
-def _matches(folder: str, parts: list[str]) -> Iterator[str]:
-    """Yield the paths below a folder that match the parts of a pattern. Raises OSError for an unreadable folder.
+class _Walk:
+    """Matches a pattern below a folder. Paths are relative to it, and those of folders end with a slash."""
 
-    `**` does not follow links to folders, as they may form a loop.
-    """
-    part, rest = parts[0], parts[1:]
-    if part == "**":
-        yield from _matches(folder, rest)
-    with os.scandir(folder) as entries:
-        for entry in entries:
-            if entry.name.startswith(".") and not part.startswith("."):
-                continue
+    def __init__(self, root: str, selection: Selection | None) -> None:
+        self.root, self._selection = root, selection
+        self._left: set[str] = set()
+
+    def matches(self, parts: list[str]) -> list[str]:
+        """Return the files that match the parts of a pattern, sorted. Raises OSError for an unreadable folder."""
+        folders = [""]
+        for part in parts[:-1]:
             if part == "**":
-                if entry.is_dir(follow_symlinks=False):
-                    yield from _matches(entry.path, parts)
-            elif fnmatchcase(entry.name, part):
-                if not rest:
-                    yield entry.path
-                elif entry.is_dir():
-                    yield from _matches(entry.path, rest)
+                folders = list(self._all_below(folders))
+            else:
+                folders = [below for folder in folders for below in self._entries(folder, part, folders=True)]
+        return sorted(file for folder in folders for file in self._entries(folder, parts[-1], folders=False))
+
+    def _all_below(self, folders: list[str]) -> Iterator[str]:
+        """Yield these folders and all below them, each once. Links come last, so a folder keeps its own name."""
+        waiting, links = deque(folders), deque[str]()
+        above = {str(parent) for folder in folders for parent in Path(self.root + folder).resolve().parents}
+        seen: set[str] = set()
+        while waiting or links:
+            folder = (waiting or links).popleft()
+            real = os.path.realpath(self.root + folder)
+            if real in seen or (real in above and folder not in folders):
+                if os.path.islink(self.root + folder[:-1]):
+                    self._leave(folder, "a link to a folder that is read already, or above it")
+                continue
+            seen.add(real)
+            yield folder
+            for below in sorted(self._entries(folder, "*", folders=True)):
+                (links if os.path.islink(self.root + below[:-1]) else waiting).append(below)
+
+    def _entries(self, folder: str, part: str, *, folders: bool) -> Iterator[str]:
+        """Yield the folders, or the files, in a folder that match one part of a pattern."""
+        try:
+            entries = os.scandir(self.root + folder)
+        except FileNotFoundError:  # a run deletes its old checkpoints
+            return
+        with entries:
+            for entry in entries:
+                if (part == "*" or fnmatchcase(entry.name, part)) and self._is_folder(entry, folder) is folders:
+                    path = folder + entry.name + "/" * folders
+                    if entry.name.startswith(".") and not part.startswith("."):
+                        self._leave(path, "hidden")
+                    elif self._is_taken(path) and (folders or entry.is_file() or _is_file(entry.path)):
+                        yield path
+
+    def _is_folder(self, entry: os.DirEntry[str], folder: str) -> bool | None:
+        """Return None for a link that leads to itself."""
+        try:
+            return entry.is_dir()
+        except OSError as error:
+            if error.errno != errno.ELOOP:
+                raise
+        self._leave(folder + entry.name, "a loop of links")
+        return None
+
+    def _is_taken(self, path: str) -> bool:
+        if self._selection is None:
+            return True
+        if path.endswith("/"):
+            reason = self._selection.of_folder(self.root, path, lambda: os.listdir(self.root + path))
+        else:
+            reason = self._selection.of_file(self.root, path)
+        if reason:
+            self._leave(path, reason)
+        return not reason
+
+    def _leave(self, path: str, reason: str) -> None:
+        if self._selection is not None and path not in self._left:
+            self._left.add(path)
+            self._selection.leave(path, reason)
 
 
-def _describe(path: str) -> FoundFile:
-    status = os.stat(path)
-    return FoundFile(path, status.st_size, content_mark(status))
+def _is_file(path: str) -> bool:
+    """Raises OSError for a broken link: the text behind it is missing."""
+    return stat.S_ISREG(os.stat(path).st_mode)
+
+
+def _list_remote(files: Any, path: str, selection: Selection | None) -> Listing:
+    found = {file.path: file for file in _find_remote(files, path)}
+    if selection is None or list(found) == [path]:
+        return Listing(files, "", sorted(found), found)
+    root = "".join(f"{part}/" for part in takewhile(lambda part: not has_magic(part), path.rstrip("/").split("/")))
+    root = root if all(name.startswith(root) for name in found) else ""
+    names = sorted(name.removeprefix(root) for name in found)
+    entries: dict[str, set[str]] = defaultdict(set)
+    for name in names:
+        for folder in _folders_of(name):
+            entries[folder].add(name.removeprefix(folder).partition("/")[0])
+    reasons = {folder: selection.of_folder(root, folder, inside.copy) for folder, inside in entries.items()}
+    taken = []
+    for name in names:
+        if reason := next(filter(None, map(reasons.get, _folders_of(name))), "") or selection.of_file(root, name):
+            selection.leave(name, reason)
+        else:
+            taken.append(name)
+    return Listing(files, root, selection.of_dataset(root, taken), found)
+
+
+def _folders_of(name: str) -> list[str]:
+    return [name[: place + 1] for place, character in enumerate(name) if character == "/"]
 
 
 def _find_remote(files: Any, path: str) -> Iterator[FoundFile]:

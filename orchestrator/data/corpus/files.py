@@ -1,41 +1,82 @@
-"""Files of text, JSON and Parquet, also compressed, from this machine or any fsspec URL."""
+"""Files of text, JSON, CSV and Parquet, also compressed, from this machine or any fsspec URL."""
 
 from __future__ import annotations
 
+import dataclasses
+import io
+import os
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import BinaryIO, cast
 
+from checkpoint.storage.urls import open_place
 from orchestrator.data.corpus.conversations import Document
-from orchestrator.data.corpus.file_search import find_files
+from orchestrator.data.corpus.encodings import check_encoding
+from orchestrator.data.corpus.file_search import find_files, list_files
 from orchestrator.data.corpus.formats import check_name, read_file
-from orchestrator.data.digest import digest, digest_all
+from orchestrator.data.corpus.reading import Reading
+from orchestrator.data.corpus.selection import Selection
+from orchestrator.data.digest import RunningDigest
 from orchestrator.data.errors import DataError
+from orchestrator.data.notes import Topic
+
+_SMALL_FILE = 2**16
+"""Bytes up to which a file is read at once, which is ten times faster than through a stream."""
 
 
 class TextFiles:
-    """The files that a source names, sorted by path. `formats.FORMATS` says how each is read."""
+    """The files that a source names, sorted by path. `selection` says which, and `formats.FORMATS` how each is read."""
 
-    def __init__(self, source: str, field: str) -> None:
+    def __init__(self, source: str, field: str, reading: Reading | None = None) -> None:
         """Find the files. Raises DataError when there are none, or one is of a format that cannot be read."""
-        self._field = field
+        self._source, self._field, self._reading = source, field, reading or Reading()
+        check_encoding(self._reading.encoding)
         with readable(f"data.source '{source}'"):
-            self._file_system, self._found = find_files(source)
-        if not self._found:
+            listing = list_files(source, Selection(open_place(source)[0], self._reading.notes))
+        if not listing.names:
+            if left := self._reading.notes.of(Topic.LEFT):
+                files = ", ".join(f"{example} ({reason})" for reason, _, example in left)
+                raise DataError(f"data.source '{source}' has only what is left out: {files}; name a file to read it.")
             raise DataError(f"data.source '{source}' matches no file; check the path.")
-        for file in self._found:
-            check_name(file.path)
+        for name in listing.names:
+            check_name(listing.folder + name)
+        self._names = "\0".join(listing.names)
+        """In one string, as a list takes 60 bytes more for each."""
+        self._listing = dataclasses.replace(listing, names=[])
 
     def __iter__(self) -> Iterator[Document]:
         """Yield the documents file by file. Raises DataError when a file cannot be read or parsed."""
-        for file in self._found:
-            with readable(file.path), self._file_system.open(file.path, "rb") as stream:
-                yield from filter(None, read_file(stream, self._field, file.path))
+        for name in self._each_name():
+            path = self._listing.folder + name
+            with readable(path), self._open(path) as stream:
+                yield from read_file(stream, self._field, path, self._reading)
 
     def stamp(self) -> str | None:
         """Hash path, size and content mark of every file; None if one has no mark (HTTP, memory)."""
-        if not all(file.mark for file in self._found):
-            return None
-        return digest(self._field, digest_all(f"{file.path} {file.size} {file.mark}" for file in self._found))
+        running, reading = RunningDigest(), self._reading
+        running.add(repr((self._field, reading.encoding, reading.format, reading.split_at_marks)))
+        with readable(f"data.source '{self._source}'"):
+            for file in map(self._listing.describe, self._each_name()):
+                if not file.mark:
+                    return None
+                if file.size:  # the log of a run is empty at first, and then left out
+                    running.add(f"{file.path} {file.size} {file.mark}")
+        return running.hex()
+
+    def _each_name(self) -> Iterator[str]:
+        return (found[0] for found in re.finditer(r"[^\0]+", self._names))
+
+    def _open(self, path: str) -> BinaryIO:
+        if self._listing.remote is not None:
+            return cast(BinaryIO, self._listing.file_system.open(path, "rb"))
+        handle = os.open(path, os.O_RDONLY)
+        try:
+            content = os.read(handle, _SMALL_FILE)
+            is_whole = not os.read(handle, 1)
+        finally:
+            os.close(handle)
+        return io.BytesIO(content) if is_whole else open(path, "rb")
 
 
 def read_whole(source: str) -> bytes:

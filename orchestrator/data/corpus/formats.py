@@ -13,13 +13,24 @@ from dataclasses import dataclass
 from typing import Any, BinaryIO
 
 from orchestrator.data.corpus.conversations import Document
-from orchestrator.data.corpus.rows import begins_with_row, read_csv, read_json, read_parquet
+from orchestrator.data.corpus.encodings import as_utf8
+from orchestrator.data.corpus.json_rows import begins_like_json, begins_with_row, json_documents
+from orchestrator.data.corpus.parquet import read_parquet
+from orchestrator.data.corpus.reading import Reading
+from orchestrator.data.corpus.selection import OWN, OWN_BEGINNING
 from orchestrator.data.corpus.streams import split_beginning
-from orchestrator.data.corpus.text import read_text
+from orchestrator.data.corpus.tables import begins_like_table, table_documents
+from orchestrator.data.corpus.text import read_utf8_text
+from orchestrator.data.corpus.unpacking import Unpacking
 from orchestrator.data.errors import DataError
+from orchestrator.data.notes import Topic
 
 _BEGINNING_BYTES = 2**16
-"""Read to recognise a format. A JSON row longer than this is not recognised in a file without its ending."""
+"""Read to recognise a format."""
+_POINTER = re.compile(rb"version https://(git-lfs|hawser)\.github\.com/spec/v1\s+oid |/annex/objects/\w+-s\d+")
+_WEB_PAGE = re.compile(rb"\s*<(!doctype html|html)", re.IGNORECASE)
+_SAYS_NOTHING = re.compile(r"[^.]*|.*\.(txt|text|dat|data|raw|train|out|\d+)", re.DOTALL)
+"""Names of files that may have any content."""
 
 
 @dataclass(frozen=True)
@@ -32,8 +43,8 @@ class Format:
     """With which every file of the format begins; None for formats without such a mark."""
     unpack: Callable[[BinaryIO], Any] | None = None
     """Returns the decompressed stream. Raises ImportError without the format's package."""
-    read: Callable[[BinaryIO, str, str], Iterator[Document]] | None = None
-    """Yields the documents of a stream, given `data.field` and the path."""
+    read: Callable[[BinaryIO, str, str, Reading], Iterator[Document]] | None = None
+    """Yields the documents of a stream, given `data.field` and the path. A format without a `beginning` gets UTF-8."""
     advice: str = ""
     """What to do with a file that is not read."""
 
@@ -53,57 +64,90 @@ _DECOMPRESS = "decompress it, or compress it with gzip or zstd"
 _EXPORT = "save its text as a text file"
 _ZIP = _begins(rb"PK(\x03\x04|\x05\x06)")
 
-TEXT = Format("text", (), read=lambda stream, field, path: read_text(stream, path))
+TEXT = Format("text", (), read=lambda stream, field, path, reading: read_utf8_text(stream, path, reading))
 """Everything that is not in the table."""
-JSON = Format("JSON", (".jsonl", ".ndjson", ".json"), read=read_json)
+JSON = Format("JSON", (".jsonl", ".ndjson", ".json", ".jsonlines"), read=json_documents)
+TABLE = Format("a table", (".csv", ".tsv"), read=table_documents)
 FORMATS = (
     Format("gzip", (".gz",), _begins(rb"\x1f\x8b"), unpack=gzip.open),
     Format("bzip2", (".bz2",), _begins(rb"BZh[1-9](1AY&SY|\x17rE8P\x90)"), unpack=bz2.open),
     Format("xz", (".xz",), _begins(rb"\xfd7zXZ\0"), unpack=lzma.open),
     Format("Zstandard", (".zst", ".zstd"), _ZSTANDARD_FRAME, unpack=_open_zstandard),
     JSON,
-    Format("a table", (".csv", ".tsv"), read=read_csv),
+    TABLE,
     Format("Parquet", (".parquet",), _begins(rb"PAR1"), read=read_parquet),
     Format("a tar archive", (".tar", ".tgz", ".tbz2", ".txz"), _begins(rb".{257}ustar"), advice=_UNPACK),
     Format("a zip archive", (".zip",), _ZIP, advice=_UNPACK),
     Format("a 7z archive", (".7z",), _begins(rb"7z\xbc\xaf\x27\x1c"), advice=_UNPACK),
     Format("a rar archive", (".rar",), _begins(rb"Rar!\x1a\x07"), advice=_UNPACK),
-    Format("an office document", (".docx", ".xlsx", ".pptx", ".odt", ".epub"), _ZIP, advice=_EXPORT),
+    Format("an office document", (".docx", ".pptx", ".odt", ".epub", ".pages"), _ZIP, advice=_EXPORT),
+    Format("a spreadsheet", (".xlsx", ".xlsm", ".ods", ".numbers"), _ZIP, advice="export it as CSV in UTF-8"),
+    Format("an old office file", (".xls", ".ppt"), _begins(rb"\xd0\xcf\x11\xe0"), advice="export it as text or CSV"),
+    Format("rich text", (".rtf",), _begins(rb"\{\\rtf1"), advice=_EXPORT),
     Format("a PDF document", (".pdf",), _begins(rb"%PDF-"), advice=_EXPORT),
     Format("compressed with lz4", (".lz4",), _begins(rb"\x04\x22\x4d\x18"), advice=_DECOMPRESS),
     Format("compressed with compress", (".z",), _begins(rb"\x1f\x9d"), advice=_DECOMPRESS),
     Format("compressed with brotli", (".br",), advice=_DECOMPRESS),
     Format("an Arrow file", (".arrow", ".feather"), _begins(rb"ARROW1"), advice="save its table as Parquet"),
 )  # fmt: skip
+_CHOSEN = {"text": TEXT, "json": JSON, "csv": TABLE}
+"""By `data.format`."""
+_BY_ENDING = {ending: each for each in FORMATS for ending in each.endings}
+_MARKED = [(each, each.beginning) for each in FORMATS if each.beginning is not None]
+_ANY_MARK = _begins(b"|".join(beginning.pattern for _, beginning in _MARKED))
 
 
-def read_file(stream: BinaryIO, field: str, path: str) -> Iterator[Document]:
-    """Yield the documents of an open file; some may be empty. Raises DataError when it has none that can be read."""
-    yield from _read(stream, field, path, path.lower())
-
-
-def _read(stream: BinaryIO, field: str, path: str, name: str) -> Iterator[Document]:
-    """Read a file, or what was compressed in it, whose lower-case name is `name`."""
-    beginning, stream = split_beginning(stream, _BEGINNING_BYTES)
-    if not beginning:
-        return
-    found = _recognise(beginning, path, name)
-    if found is TEXT and begins_with_row(beginning, field):
-        found = JSON
-    if found.unpack is not None:
-        inner = next((name.removesuffix(ending) for ending in found.endings if name.endswith(ending)), name)
+def read_file(stream: BinaryIO, field: str, path: str, reading: Reading | None = None) -> Iterator[Document]:
+    """Yield the documents of an open file. Raises DataError when it has none that can be read."""
+    reading, file = reading or Reading(), path.rpartition("/")[2]
+    name, unpacking, raw = file.lower(), Unpacking(path), stream
+    while True:
+        beginning, stream = split_beginning(stream, _BEGINNING_BYTES)
+        if not beginning:
+            return
+        found = _recognise(beginning, path, name)
+        if found.unpack is None:
+            break
+        name = next((name.removesuffix(ending) for ending in found.endings if name.endswith(ending)), name)
         try:
-            unpacked = found.unpack(stream)
+            raw = stream = unpacking.unpacked(stream, found.unpack)
         except ImportError as error:
             raise DataError(
                 f"{path} is compressed with {found.name}, which needs the package `{_ZSTANDARD}`: pip install "
                 f"{_ZSTANDARD}."
             ) from error
-        yield from _read(unpacked, field, path, inner)
-    elif found.read is not None:
-        yield from found.read(stream, field, path)
-    else:
+    if found.read is not None and found.beginning is None:
+        beginning, stream = split_beginning(as_utf8(stream, path, reading.encoding), _BEGINNING_BYTES)
+        if found is TEXT and OWN_BEGINNING.match(beginning):
+            reading.notes.add(Topic.LEFT, OWN, file)
+            return
+        found = _CHOSEN.get(reading.format) or _kind_of_text(found, beginning, field, path, name)
+    elif raw.seekable():
+        stream = raw
+    if found.read is None:
         raise _unreadable(found, path)
+    reading.notes.add(Topic.TAKEN, found.name, file)
+    try:
+        yield from found.read(stream, field, path, reading)
+    except DataError as error:
+        if found in (JSON, TABLE) and reading.format == "auto" and _named(name) is None:
+            raise DataError(
+                f"{str(error)[:-1]} (it looks like {found.name}; data.format=text reads it as text)."
+            ) from None
+        raise
+
+
+def _kind_of_text(named: Format, beginning: bytes, field: str, path: str, name: str) -> Format:
+    """Return the format of a file in UTF-8. Rows are not taken for text, whatever the name says."""
+    if named is not TEXT and _WEB_PAGE.match(beginning):
+        raise DataError(f"{path} is a web page, not {named.name}; download the file itself, by its raw link.")
+    if named is JSON or begins_with_row(beginning, field):
+        return JSON
+    if named is TEXT and _SAYS_NOTHING.fullmatch(name):
+        if begins_like_json(beginning, len(beginning) < _BEGINNING_BYTES):
+            return JSON
+        return TABLE if begins_like_table(beginning, field) else TEXT
+    return named
 
 
 def check_name(path: str) -> None:
@@ -113,11 +157,19 @@ def check_name(path: str) -> None:
         raise _unreadable(found, path)
 
 
+def check_pointer(beginning: bytes, place: str) -> None:
+    """Raise DataError for what a clone of a repository has in place of a large file."""
+    if _POINTER.match(beginning):
+        kind, fetch = ("git-annex", "git annex get") if beginning.startswith(b"/") else ("Git LFS", "git lfs pull")
+        raise DataError(f"{place} is a {kind} pointer, not the file itself; run `{fetch}` in its repository.")
+
+
 def _recognise(beginning: bytes, path: str, name: str) -> Format:
     """Return the format by the content, or else by the name. Raises DataError when the name is wrong."""
+    check_pointer(beginning, path)
     named = _named(name)
-    fitting = [each for each in FORMATS if each.beginning is not None and each.beginning.match(beginning)]
-    if fitting:
+    if _ANY_MARK.match(beginning):
+        fitting = [each for each, mark in _MARKED if mark.match(beginning)]
         return named if named in fitting else fitting[0]
     if named is not None and named.beginning is not None:
         raise DataError(
@@ -127,7 +179,7 @@ def _recognise(beginning: bytes, path: str, name: str) -> Format:
 
 
 def _named(name: str) -> Format | None:
-    return next((each for each in FORMATS if name.endswith(each.endings)), None)
+    return _BY_ENDING.get(name[name.rfind(".") :])
 
 
 def _unreadable(found: Format, path: str) -> DataError:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import importlib
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -9,9 +10,10 @@ from functools import cached_property
 from typing import Any
 
 from orchestrator.data.corpus.conversations import Document
-from orchestrator.data.corpus.rows import document_in
+from orchestrator.data.corpus.rows import documents_in
 from orchestrator.data.digest import digest
 from orchestrator.data.errors import DataError
+from orchestrator.data.notes import Notes
 
 
 @dataclass(frozen=True)
@@ -21,20 +23,20 @@ class HubDataset:
     name: str
     configuration: str | None
     field: str
+    notes: Notes = dataclasses.field(default_factory=Notes, compare=False)
 
     @classmethod
-    def parse(cls, source: str, field: str) -> HubDataset:
+    def parse(cls, source: str, field: str, notes: Notes | None = None) -> HubDataset:
         """Read `hf:NAME` or `hf:NAME:CONFIG`. Raises DataError when there is no name."""
         name, _, configuration = source.removeprefix("hf:").partition(":")
         if not name:
             raise DataError(f"data.source '{source}' names no dataset; write hf:NAME or hf:NAME:CONFIG.")
-        return cls(name, configuration or None, field)
+        return cls(name, configuration or None, field, notes or Notes())
 
     def __iter__(self) -> Iterator[Document]:
         """Yield one document per row. Raises DataError when a row has no text in the field and no conversation."""
         for number, row in enumerate(self._rows):
-            if document := document_in(row, self.field, f"{self._source}: row {number}"):
-                yield document
+            yield from documents_in(row, self.field, f"{self._source}: row {number}", self.notes)
 
     def stamp(self) -> str | None:
         """Return the fingerprint that the library has for the rows on disk."""

@@ -1,143 +1,122 @@
-"""Reads documents from rows: lines of JSON, a JSON array, a table in CSV or Parquet, a dataset."""
+"""Finds the document in a row of JSON, a table or a dataset: the text in one field, or a conversation."""
 
 from __future__ import annotations
 
-import csv
-import importlib
-import io
-import json
-import sys
-from collections.abc import Iterator, Mapping
-from typing import BinaryIO
+import os
+import re
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any
 
-from orchestrator.data.corpus.conversations import FIELDS, Document, conversation_in, field_name, has_conversation
-from orchestrator.data.corpus.text import as_utf8
+from checkpoint.compat.moved import moved_name
+from orchestrator.data.corpus.conversations import (
+    FIELDS,
+    Document,
+    NullTextError,
+    conversation_in,
+    has_conversation,
+    turns_in,
+)
 from orchestrator.data.errors import DataError
+from orchestrator.data.notes import Notes, Topic
 
-_ROWS_AT_ONCE = 1024
+USUAL_FIELDS = ("text", "content", "body", "document", "sentence", "story", "article", "review", "tweet", "code")
+"""Names that people give to the field with the text."""
+_LIST_OF_OBJECTS = re.compile(r"\[\s*\{")
+_SHOWN_NAMES = 12
+_KINDS = {bool: "true or false", int: "a number", float: "a number", list: "a list", dict: "an object", str: "a text"}
+
+
+def __getattr__(name: str) -> Any:
+    return moved_name(__name__, name)
+
+
+def matching_names(names: Collection[Any], field: str) -> list[str]:
+    """Return `field` if it is among the names; else those that differ from it only in letter case or spaces."""
+    if not field:
+        return []
+    wanted = field.strip().casefold()
+    return [field] if field in names else [name for name in names if str(name).strip().casefold() == wanted]
+
+
+def has_document(names: Collection[Any], field: str) -> bool:
+    """Whether rows with these fields have a text or a conversation."""
+    return bool(matching_names(names, field)) or has_conversation(list(names))
+
+
+def documents_in(row: object, field: str, place: str, notes: Notes) -> Iterator[Document]:
+    """Yield the document of a row, or count the row as one without text. Raises DataError."""
+    if document := document_in(row, field, place):
+        yield document
+    else:
+        notes.add(Topic.SKIPPED, "with an empty or null text", os.path.basename(place))
 
 
 def document_in(row: object, field: str, place: str) -> Document:
-    """Return the text in a row's field, or else its conversation. Raises DataError when it has neither."""
-    if isinstance(row, Mapping) and not isinstance(row.get(field), str):
-        if has_conversation(row) and _is_blank(row):
-            return b""
+    """Return the text in a row's field, or else its conversation; nothing if it is empty or null.
+
+    Raises DataError, which begins with `place`, when the row has neither.
+    """
+    if row is None or row == {}:
+        return b""
+    if not isinstance(row, Mapping):
+        if turns_in(row) is None:
+            raise DataError(f"{place} is {_kind(row)}, not an object with the field '{field}'; repair or remove it.")
+        row = {"messages": row}
+    text = row.get(field) if field else None
+    if isinstance(text, str):
+        if not _LIST_OF_OBJECTS.match(text) or (turns := turns_in(text)) is None:
+            return text.encode("utf-8", "replace")
+        row = {**row, field: turns}
+    if _is_blank(row) and has_conversation(row):
+        return b""
+    try:
         if (conversation := conversation_in(row, field, place)) is not None:
             return conversation
-        if FIELDS & row.keys():
-            raise DataError(
-                f"{place} has no text in the field '{field}' (it has: {', '.join(sorted(map(str, row)))}); set "
-                "data.field, or for a conversation give it messages, prompt and completion, or instruction and output."
-            )
+    except NullTextError:
+        return b""
+    names = matching_names(row, field)
+    if len(names) == 1 and names != [field]:
+        return document_in(row, names[0], place)
     return text_in(row, field, place)
 
 
 def _is_blank(row: Mapping[object, object]) -> bool:
-    """Whether this is an empty row of a table, or a line of spaces in it."""
-    cells = [cell for cell in row.values() if cell is not None]
-    return bool(cells) and all(isinstance(cell, str) and not cell.strip() for cell in cells)
+    return all(cell is None or (isinstance(cell, str) and not cell.strip()) for cell in row.values())
 
 
 def text_in(row: object, field: str, place: str) -> bytes:
-    """Return the text in a row's field as UTF-8. Raises DataError, which begins with `place`, when there is none."""
-    text = row.get(field) if isinstance(row, Mapping) else None
-    if not isinstance(text, str):
-        known = f" (it has: {', '.join(sorted(map(str, row)))})" if isinstance(row, Mapping) and row else ""
-        raise DataError(f"{place} has no text in the field '{field}'{known}; set data.field, or leave it out.")
-    return text.encode("utf-8", "replace")
+    """Return the text in a row's field as UTF-8; nothing if it is null. Raises DataError when there is none."""
+    if not isinstance(row, Mapping) or field not in row:
+        raise no_field(place, field, list(row) if isinstance(row, Mapping) else [])
+    text = row[field]
+    if isinstance(text, str):
+        return text.encode("utf-8", "replace")
+    if text is None or text != text:  # pandas writes NaN for an empty cell
+        return b""
+    mend = "set data.field to a field with text, or repair the row"
+    if isinstance(text, list):
+        mend = "join its parts into one text, or write each as a turn with 'role' and 'content'"
+    elif isinstance(text, Mapping) and all(str(key).isdigit() for key in text):
+        mend = "if pandas has written it, use to_json(orient='records')"
+    raise DataError(f"{place} has no text in the field '{field}', but {_kind(text)}; {mend}.")
 
 
-def read_json(stream: BinaryIO, field: str, path: str) -> Iterator[Document]:
-    """Yield the document of each row.
-
-    A row is a line with a JSON object, or an element of the JSON array that the file consists of, or the file's only
-    object. Only the first form is read in bounded memory. Raises DataError with file and line number when something is
-    not valid JSON, or is an object without text in the field or a conversation.
-    """
-    stream, is_first = as_utf8(stream), True
-    for number, line in enumerate(stream, start=1):
-        text = line.strip()
-        if is_first and (text.startswith(b"[") or _continues(text)):
-            yield from _whole(line + stream.read(), field, path, number)
-        elif text:
-            yield document_in(_parsed(text, path, number), field, f"{path}, line {number}")
-        is_first &= not text
-
-
-def begins_with_row(beginning: bytes, field: str) -> bool:
-    """Whether the first line of a file is a JSON object with text in `field`, whatever the file's name says."""
-    line = as_utf8(io.BytesIO(beginning)).read().lstrip().partition(b"\n")[0]
-    if not line.startswith(b"{"):
-        return False
-    try:
-        row = json.loads(line)
-    except (ValueError, RecursionError):
-        return False
-    return isinstance(row, dict) and isinstance(row.get(field), str)
-
-
-def _continues(line: bytes) -> bool:
-    """Whether a JSON object begins in this line and goes on in the next one."""
-    if not line.startswith(b"{"):
-        return False
-    try:
-        json.loads(line)
-    except json.JSONDecodeError as error:
-        return error.pos >= len(error.doc)
-    except ValueError:
-        return False
-    return False
-
-
-def _whole(content: bytes, field: str, path: str, first_line: int) -> Iterator[Document]:
-    """Yield the documents of a JSON array, or of one object over several lines."""
-    value = _parsed(content, path, first_line)
-    if isinstance(value, list):
-        for number, row in enumerate(value, start=1):
-            yield document_in(row, field, f"{path}, element {number}")
+def no_field(place: str, field: str, names: Collection[Any], more: str = "") -> DataError:
+    """Return the error for a row or table with these names of fields. `more` is another possible mend."""
+    listed = sorted(map(str, names))
+    shown = [name if name.isprintable() and len(name) <= 40 else repr(name[:40]) for name in listed[:_SHOWN_NAMES]]
+    known = f" (it has: {', '.join(shown)}{', ...' * (len(listed) > _SHOWN_NAMES)})" if listed else ""
+    usual = next((name for one in USUAL_FIELDS for name in matching_names(listed, one) if name != field), "")
+    if usual:
+        mend = f"set data.field={usual.strip()}"
+    elif FIELDS & set(listed):
+        mend = (
+            "set data.field, or for a conversation give it messages, prompt and completion, or instruction and output"
+        )
     else:
-        yield document_in(value, field, path)
+        mend = f"set data.field{more}, or leave it out"
+    return DataError(f"{place} has no text in the field '{field}'{known}; {mend}.")
 
 
-def _parsed(text: bytes, path: str, first_line: int) -> object:
-    try:
-        return json.loads(text)
-    except ValueError as error:
-        line = first_line + (error.lineno - 1 if isinstance(error, json.JSONDecodeError) else 0)
-        convert = ", or convert the file to UTF-8" if isinstance(error, UnicodeDecodeError) else ""
-        raise DataError(
-            f"{path}, line {line} is not valid JSON ({error}); repair the line or remove it{convert}."
-        ) from error
-
-
-def read_csv(stream: BinaryIO, field: str, path: str) -> Iterator[Document]:
-    """Yield the document of each row of a table whose first row has the names of its columns.
-
-    Raises DataError when it has neither the column `field` nor conversations, or a row is shorter.
-    """
-    text = io.TextIOWrapper(as_utf8(stream), newline="")
-    csv.field_size_limit(sys.maxsize >> 32)  # the default of 128 kB is less than a long document
-    table = csv.DictReader(text, delimiter="\t" if ".tsv" in path.lower() else ",")
-    for row in table:
-        yield document_in(row, field, f"{path}, line {table.line_num}")
-
-
-def read_parquet(stream: BinaryIO, field: str, path: str) -> Iterator[Document]:
-    """Yield the document of each row of a Parquet file, which is read into memory.
-
-    Raises DataError when the field or the package is missing.
-    """
-    try:
-        parquet = importlib.import_module("pyarrow.parquet")
-    except ImportError as error:
-        raise DataError(f"{path} is a Parquet file, which needs the package `pyarrow`: pip install pyarrow.") from error
-    table = parquet.ParquetFile(io.BytesIO(stream.read()))
-    names = table.schema_arrow.names
-    if field not in names and not has_conversation(names):
-        document_in(dict.fromkeys(names), field, path)
-    columns = [name for name in names if name == field or (field_name(name) in FIELDS and has_conversation(names))]
-    number = 0
-    for batch in table.iter_batches(_ROWS_AT_ONCE, columns=columns):
-        for row in batch.to_pylist():
-            number += 1
-            yield document_in(row, field, f"{path}, row {number}")
+def _kind(value: object) -> str:
+    return _KINDS.get(type(value), f"a value of the type {type(value).__name__}")

@@ -48,6 +48,10 @@ def blocks_of(stream: BinaryIO) -> Iterator[bytes]:
 
 def split_beginning(stream: BinaryIO, size: int) -> tuple[bytes, BinaryIO]:
     """Return the first `size` bytes, or fewer if there are no more, and a stream that still has them."""
+    if type(stream) is io.BytesIO:  # a small file; a corpus may have millions
+        beginning = stream.read(size)
+        stream.seek(-len(beginning), io.SEEK_CUR)
+        return beginning, stream
     beginning = b""
     while len(beginning) < size and (block := stream.read(size - len(beginning))):
         beginning += block

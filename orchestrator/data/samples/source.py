@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 
@@ -13,17 +14,31 @@ from actors.steps.core.setup import TrainConfig
 from orchestrator.data.config import NO_CORPUS, DataConfig
 from orchestrator.data.errors import DataError
 from orchestrator.data.fingerprint import data_fingerprint
+from orchestrator.data.notes import Notes
 from orchestrator.data.samples.conversations import ConversationCounts, ConversationSamples, plan_conversations
+from orchestrator.data.samples.kept import Passage, locate, passages, with_held_out
+from orchestrator.data.samples.leaks import Samples, is_enough, without_leaks
 from orchestrator.data.samples.permutation import Permutation
-from orchestrator.data.samples.windows import Windows, plan_windows
+from orchestrator.data.samples.windows import plan_windows
 from orchestrator.data.tokens.id_store import Tokens
-from orchestrator.data.tokens.tokenised import Tokenised, open_tokenised
-from orchestrator.data.tokens.tokenizer import Tokenizer
+from orchestrator.data.tokens.tokenised import Tokenised, open_tokenised, without_copies
+from orchestrator.data.tokens.tokenizer import SubwordTokenizer, Tokenizer
 
 _BEGINNING_TOKENS = 200
 """Decoded to show a user what the run trains on."""
 
-Samples = Windows | ConversationSamples
+
+@dataclass(frozen=True)
+class Copies:
+    """Documents that are equal to an earlier one, and what was done about them."""
+
+    count: int = 0
+    left_out: bool = False
+    """Each document is used once, as otherwise too little could be held out."""
+    unused: int = 0
+    """Held-out samples that are not validated on, because training has their text."""
+    leak: bool = False
+    """Validation has text of the training: without the copies, the corpus would be too small."""
 
 
 @dataclass(frozen=True)
@@ -52,6 +67,11 @@ class DataDescription:
     """None for plain text."""
     has_own_template: bool = False
     """Whether the tokenizer has a chat template."""
+    notes: Notes = field(default_factory=Notes, hash=False)
+    """What was taken, left out and changed."""
+    has_separator: bool = True
+    """Whether the tokenizer has a token for the end of a document."""
+    copies: Copies = Copies()
 
 
 @dataclass(frozen=True)
@@ -62,6 +82,8 @@ class FirstSample:
     """First step of the run."""
     sample: int = 0
     """First sample of that step."""
+    held_out: str = ""
+    """`checkpoint.held_out`."""
 
 
 class CorpusTokens:
@@ -83,7 +105,7 @@ class CorpusTokens:
         self._train = train
         self._begin = begin
         self.description = description
-        self.every_token_counts = isinstance(windows, Windows)
+        self.every_token_counts = not isinstance(windows, ConversationSamples)
 
     @property
     def fingerprint(self) -> str:
@@ -94,6 +116,14 @@ class CorpusTokens:
     def tokenizer(self) -> Tokenizer:
         """The tokenizer of the corpus."""
         return self._corpus.tokenizer
+
+    def held_out(self) -> list[Passage]:
+        """Return hashes of the held-out text."""
+        return passages(self._corpus.ids, self._windows)
+
+    def locate(self, held_out: Sequence[Passage]) -> str:
+        """Return `checkpoint.held_out` for what an earlier run has held out; empty if this corpus has none of it."""
+        return locate(held_out, self._corpus.ids, self._windows)
 
     def microbatch(self, step: int, index: int) -> Int32:
         """Return token ids of shape [B, T + 1] for training microbatch `index` of `step`, both counted from 0."""
@@ -151,13 +181,24 @@ class OpenTokens:
                 "or train.validate_every to 0."
             )
         corpus = open_tokenised(self.data, on_build)
+        planned, copies = self._planned(corpus), Copies(corpus.record.copies)
+        if not is_enough(without_leaks(planned, corpus.repeats), planned):
+            once = without_copies(corpus, self.data)
+            with suppress(DataError):  # too small
+                planned, corpus, copies = self._planned(once), once, replace(copies, left_out=True)
+        if self.begin.held_out:
+            planned = with_held_out(planned, self.begin.held_out, corpus.record.tokens)
+        windows = without_leaks(planned, corpus.repeats)
+        if planned.validation and not windows.validation:
+            windows, copies = planned, replace(copies, leak=True)
+        copies = replace(copies, unused=planned.validation - windows.validation)
+        return CorpusTokens(corpus, windows, self.train, self.begin, _description(corpus, windows, self.data, copies))
+
+    def _planned(self, corpus: Tokenised) -> Samples:
         seq_len, holdout, source = self.train.seq_len, self.data.holdout, self.data.source
-        windows: Samples = (
-            plan_windows(corpus.record.tokens, seq_len, holdout, source)
-            if corpus.index is None
-            else plan_conversations(corpus.index, seq_len, holdout, corpus.tokenizer.separator or 0, source)
-        )
-        return CorpusTokens(corpus, windows, self.train, self.begin, _description(corpus, windows, self.data))
+        if corpus.index is None:
+            return plan_windows(corpus.record.tokens, seq_len, holdout, source)
+        return plan_conversations(corpus.index, seq_len, holdout, corpus.tokenizer.separator or 0, source)
 
 
 def tokens_opener(data: DataConfig, train: TrainConfig, begin: FirstSample) -> TokenSourceOpener:
@@ -174,10 +215,8 @@ def describe(data: DataConfig, train: TrainConfig, on_build: Callable[[], None] 
     return OpenTokens(data, train).open(on_build).description
 
 
-def _description(corpus: Tokenised, windows: Samples, data: DataConfig) -> DataDescription:
+def _description(corpus: Tokenised, windows: Samples, data: DataConfig, copies: Copies) -> DataDescription:
     record = corpus.record
-    first = corpus.ids if isinstance(windows, Windows) else windows.train_sample(corpus.ids, 0)
-    shown = first[:_BEGINNING_TOKENS] if isinstance(windows, Windows) else first[first >= 0][:_BEGINNING_TOKENS]
     return DataDescription(
         fingerprint=data_fingerprint(record.fingerprint, windows.seq_len, data.holdout),
         tokenizer=corpus.tokenizer.fingerprint,
@@ -187,7 +226,22 @@ def _description(corpus: Tokenised, windows: Samples, data: DataConfig) -> DataD
         validation_windows=windows.validation,
         documents=record.documents,
         bytes=record.bytes,
-        beginning=corpus.tokenizer.decode(shown),
-        conversations=None if isinstance(windows, Windows) else windows.counts,
+        beginning=_beginning(corpus, windows),
+        conversations=windows.counts if isinstance(windows, ConversationSamples) else None,
         has_own_template="chat_template" in record.tokenizer_settings,
+        notes=corpus.notes,
+        has_separator=corpus.tokenizer.separator is not None,
+        copies=copies,
     )
+
+
+def _beginning(corpus: Tokenised, windows: Samples) -> str:
+    """Return the first text as the model gets it: with unknown tokens, but without the other special ones."""
+    tokenizer, shown = corpus.tokenizer, corpus.ids[:_BEGINNING_TOKENS]
+    if isinstance(windows, ConversationSamples):
+        first = windows.train_sample(corpus.ids, 0)
+        shown = first[first >= 0][:_BEGINNING_TOKENS]
+    if isinstance(tokenizer, SubwordTokenizer) and tokenizer.unknown not in (None, tokenizer.separator):
+        plain = [token for token in shown if token == tokenizer.unknown or token not in tokenizer.special_ids]
+        return tokenizer.decode(plain, special=True)
+    return tokenizer.decode(shown)

@@ -67,6 +67,55 @@ class Windows:
         start = self.validation_start(window)
         return ids[start : start + self.seq_len + 1]
 
+    def chosen(self) -> ChosenWindows:
+        """Return the same windows, with a list of the held-out ones."""
+        numbers = np.add.outer(np.array(self.held, np.int64) * self.block, np.arange(self.block - 1)).ravel()
+        skipped = np.arange(len(self.held) + 1) * self.block
+        return ChosenWindows(self.seq_len, self.train, numbers * self.seq_len + 1, self.train_before, skipped)
+
+
+@dataclass(frozen=True)
+class ChosenWindows:
+    """Like `Windows`, but the held-out ones are listed, and the gaps in the training windows have any length."""
+
+    seq_len: int
+    train: int
+    starts: npt.NDArray[np.int64]
+    """First token of each held-out window, ascending."""
+    train_before: npt.NDArray[np.int64]
+    """Number of training windows before each gap."""
+    skipped: npt.NDArray[np.int64]
+    """Number of windows in the first 0, 1, ... gaps."""
+
+    @property
+    def validation(self) -> int:
+        """Number of held-out windows."""
+        return len(self.starts)
+
+    def train_sample(self, ids: Tokens, window: int) -> Tokens:
+        """Return a training window, shape [T + 1]."""
+        start = (window + int(self.skipped[np.searchsorted(self.train_before, window, side="right")])) * self.seq_len
+        return ids[start : start + self.seq_len + 1]
+
+    def validation_sample(self, ids: Tokens, window: int) -> Tokens:
+        """Return a held-out window, shape [T + 1]."""
+        return ids[self.starts[window] : self.starts[window] + self.seq_len + 1]
+
+
+def windows_around(held: list[tuple[int, int]], tokens: int, seq_len: int) -> ChosenWindows:
+    """Hold out these ranges (first token and length, ascending), and train on the windows that do not touch them."""
+    total = (tokens - 1) // seq_len
+    starts: list[int] = []
+    before, skipped, end = [], [0], 0
+    for start, length in held:
+        starts += range(start, start + length - seq_len, seq_len)
+        first = max(end, (start - 1) // seq_len)
+        end = max(first, min(total, (start + length - 1) // seq_len + 1))
+        before.append(first - skipped[-1])
+        skipped.append(skipped[-1] + end - first)
+    arrays = (np.array(numbers, np.int64) for numbers in (sorted(starts), before, skipped))
+    return ChosenWindows(seq_len, total - skipped[-1], *arrays)
+
 
 def plan_windows(tokens: int, seq_len: int, holdout: float, source: str) -> Windows:
     """Split `tokens` tokens of `source` into windows of T = `seq_len`, with a share `holdout` of them held out.

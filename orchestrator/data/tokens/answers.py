@@ -9,6 +9,7 @@ the model's, and is searched in the real text; the answers are the rest.
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import takewhile
@@ -57,14 +58,28 @@ class ConversationEncoder:
 
         An answer is all that the model would write itself, up to and with the end of its turn. Raises DataError.
         """
+        return self.encode_batch([conversation])[0]
+
+    def encode_batch(self, conversations: Sequence[Conversation]) -> list[Int32]:
+        """Return the same for each conversation."""
+        texts = [self._written(conversation) for conversation in conversations]
+        encoded = zip(conversations, texts, self._tokenizer.batch_with_offsets(texts), strict=True)
+        return [self._counted(conversation, text, *tokens) for conversation, text, tokens in encoded]
+
+    def _written(self, conversation: Conversation) -> str:
         if not conversation.answers:
-            return np.empty(0, np.int32)
+            return ""
         try:
-            text = self._template.render(conversation.messages, tools=conversation.tools)
+            return self._template.render(conversation.messages, tools=conversation.tools)
         except TemplateError as error:
             raise DataError(f"{conversation.place}: {error}; repair the row or remove it.") from error
+
+    def _counted(
+        self, conversation: Conversation, text: str, tokens: list[int], offsets: list[tuple[int, int]]
+    ) -> Int32:
+        if not conversation.answers:
+            return np.empty(0, np.int32)
         spans = self._spans(conversation, text)
-        tokens, offsets = self._tokenizer.encode_with_offsets(text)
         ids, (starts, ends) = np.array(tokens, np.int32), np.array(offsets, np.int64).reshape(-1, 2).T
         counts = np.zeros(len(ids), np.bool_)
         for start, end in (spans[number] for number in conversation.answers if number in spans):

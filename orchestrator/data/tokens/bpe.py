@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator
 
 import tokenizers
 from tokenizers import decoders, models, pre_tokenizers, trainers
 
 from orchestrator.data.errors import DataError
+from orchestrator.data.tokens.pieces import PIECE
 from orchestrator.data.tokens.tokenizer import SubwordTokenizer
 
 TRAINING_BYTES = 256 * 2**20
 """The vocabulary is trained on this many bytes from the beginning of the corpus, which limits time and memory."""
 _SEPARATOR = "<|endoftext|>"
 _MIN_VOCAB_SIZE = 257
+_WORD_END = re.compile(r"(?<=\w)[ \n\u3002]")
+"""GPT-2's rule divides words there, so the pieces have the words of the whole text."""
 
 
 def check_vocab_size(vocab_size: int) -> None:
@@ -52,4 +56,8 @@ def _sample(documents: Iterable[bytes]) -> Iterator[str]:
         if left <= 0:
             return
         left -= len(document)
-        yield document.decode("utf-8", "replace")
+        text, start = document.decode("utf-8", "replace"), 0
+        while found := _WORD_END.search(text, start + PIECE):  # the library needs 200 times the size of a text
+            yield text[start : found.start()]
+            start = found.start()
+        yield text[start:]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
 from typing import Any
 
@@ -57,8 +57,15 @@ class ChatTokenizer:
 
     def encode_with_offsets(self, text: str) -> tuple[list[int], list[tuple[int, int]]]:
         """Return the ids of exactly this text, and the range of characters of each."""
-        encoded = self._library.encode(text, add_special_tokens=False)
+        with self._subwords.explained():
+            encoded = self._library.encode(text, add_special_tokens=False)
         return encoded.ids, encoded.offsets
+
+    def batch_with_offsets(self, texts: Sequence[str]) -> Iterator[tuple[list[int], list[tuple[int, int]]]]:
+        """Yield the same for each text, after encoding them on all cores."""
+        with self._subwords.explained():
+            encoded = self._library.encode_batch(texts, add_special_tokens=False)
+        return ((one.ids, one.offsets) for one in encoded)
 
     def prompt(self, messages: Sequence[Message]) -> list[int]:
         """Return the ids of a conversation, up to where the next answer begins. Raises DataError."""

@@ -17,6 +17,7 @@ import numpy.typing as npt
 
 from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.data.digest import digest
+from orchestrator.data.tokens.repeats import REPEAT
 
 Tokens = npt.NDArray[Any]
 
@@ -60,7 +61,13 @@ class CorpusRecord:
     tokenizer_settings: dict[str, Any] = field(default_factory=dict)
     """The tokenizer's `settings`."""
     conversations: bool = False
-    """Whether the documents are conversations. Then the file ends with two more numbers for each."""
+    """Whether the documents are conversations. Then the ids are followed by two more numbers for each."""
+    repeats: int = 0
+    """Documents that have an equal one. At its very end, the file has a `repeats.REPEAT` for each."""
+    copies: int = 0
+    """Those of them that come after an equal one."""
+    notes: dict[str, Any] = field(default_factory=dict)
+    """`Notes.counts` of reading and encoding."""
 
 
 def dtype_for(vocab_size: int) -> np.dtype[Any]:
@@ -88,12 +95,12 @@ def paths(folder: Path, key: str) -> tuple[Path, Path]:
 
 
 def load(folder: Path, key: str) -> tuple[CorpusRecord, Tokens]:
-    """Return the record, and the whole file as a read-only memory map. Raises CacheMissError."""
+    """Return the record, and the ids with their index as a read-only memory map. Raises CacheMissError."""
     ids, sidecar = paths(folder, key)
     if not (ids.exists() and sidecar.exists()):
         raise CacheMissError(f"{ids} does not exist", damaged=ids.exists() or sidecar.exists())
     try:
-        stored = json.loads(sidecar.read_text())
+        stored = json.loads(sidecar.read_bytes())
         record = CorpusRecord(**stored["record"])
         valid = stored["check"] == _record_check(record) and record.check == file_check(ids)
     except (ValueError, TypeError, KeyError, OSError) as error:
@@ -104,6 +111,14 @@ def load(folder: Path, key: str) -> tuple[CorpusRecord, Tokens]:
     length = record.tokens + 2 * record.documents * record.conversations
     mapped = np.memmap(ids, dtype=record.dtype, mode="r", shape=(length,))
     return record, mapped.view(np.ndarray)
+
+
+def load_repeats(folder: Path, key: str, record: CorpusRecord) -> Tokens:
+    """Return the documents that have an equal one, in order, as a read-only memory map of `REPEAT`."""
+    if not record.repeats:
+        return np.empty(0, REPEAT)
+    path = paths(folder, key)[0]
+    return np.memmap(path, REPEAT, "r", path.stat().st_size - record.repeats * REPEAT.itemsize).view(np.ndarray)
 
 
 def _mark_used(*files: Path) -> None:

@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 import array
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from itertools import chain
+from itertools import chain, islice
 from typing import BinaryIO
 
 import numpy as np
 
+from actors.interface.counted_tokens import plain_ids
 from orchestrator.data.corpus.conversations import Conversation, Document
 from orchestrator.data.digest import RunningDigest
 from orchestrator.data.errors import DataError
+from orchestrator.data.notes import Notes
 from orchestrator.data.tokens import id_store
 from orchestrator.data.tokens.answers import ConversationEncoder
+from orchestrator.data.tokens.batches import BATCH_CHARACTERS, encoded_texts
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
+from orchestrator.data.tokens.fit import Fit
+from orchestrator.data.tokens.repeats import finding_repeats
 from orchestrator.data.tokens.tokenizer import Tokenizer
 
 
@@ -32,30 +37,38 @@ class WrittenIds:
     """Hash of the ids. It differs between library versions that tokenise differently."""
     dtype: str
     conversations: bool
+    repeats: int = 0
+    """See `CorpusRecord`."""
+    copies: int = 0
 
 
-def write_ids(corpus: Iterable[Document], tokenizer: Tokenizer, file: BinaryIO) -> WrittenIds:
-    """Write the ids of all documents. The first one decides whether they are texts or conversations.
+def write_ids(
+    corpus: Iterable[Document], tokenizer: Tokenizer, file: BinaryIO, notes: Notes | None = None
+) -> WrittenIds:
+    """Write the ids of all documents, then the index of conversations, then the documents that have an equal one.
 
-    Raises DataError when the corpus has both.
+    The first document decides whether they are texts or conversations. Raises DataError when the corpus has both.
     """
     documents = iter(corpus)
-    first = next(documents, None)
-    encoder = _Conversations(tokenizer, first) if isinstance(first, Conversation) else _Texts(tokenizer)
-    content, ids = RunningDigest(), RunningDigest()
-    written = count = size = 0
-    for document in chain([] if first is None else [first], documents):
-        encoded = encoder.encode(document)
-        content.add(bytes(document))
-        ids.add(encoded)
-        file.write(encoded)
-        written += len(encoded)
-        count += 1
-        size += len(text_of(document))
-    if isinstance(encoder, _Conversations):
-        file.write(np.asarray(encoder.index, encoder.dtype).tobytes())
-    tokens, dtype = written // encoder.dtype.itemsize, encoder.dtype.str
-    return WrittenIds(tokens, count, size, content.hex(), ids.hex(), dtype, isinstance(encoder, _Conversations))
+    first = list(islice(documents, 1))
+    are_conversations = bool(first) and isinstance(first[0], Conversation)
+    dtype = np.dtype("<i4") if are_conversations else id_store.dtype_for(tokenizer.vocab_size)
+    encode = conversation_ids if are_conversations else text_ids
+    content, hashed, index = RunningDigest(), RunningDigest(), array.array("i")
+    tokens = count = size = 0
+    with finding_repeats() as repeats:
+        for document, ids in encode(chain(first, documents), tokenizer, notes or Notes()):
+            raw, length = bytes(document), len(ids) // dtype.itemsize
+            content.add(raw)
+            hashed.add(ids)
+            file.write(ids)
+            repeats.add(count, raw, tokens, tokens + length)
+            tokens, count, size = tokens + length, count + 1, size + len(text_of(document))
+            if are_conversations:  # see `Tokenised.index`
+                index.extend((length, int(np.argmax(np.append(np.frombuffer(ids, dtype), 0) >= 0))))
+        file.write(np.asarray(index, "<i4").tobytes())
+        found = repeats.write(file)
+    return WrittenIds(tokens, count, size, content.hex(), hashed.hex(), dtype.str, are_conversations, *found)
 
 
 def text_of(document: Document) -> bytes:
@@ -63,40 +76,49 @@ def text_of(document: Document) -> bytes:
     return document.text() if isinstance(document, Conversation) else document
 
 
-class _Texts:
-    """Each text is followed by the separator, and preceded by a model's first token."""
-
-    def __init__(self, tokenizer: Tokenizer) -> None:
-        self._tokenizer = tokenizer
-        self.dtype = id_store.dtype_for(tokenizer.vocab_size)
-        self._beginning, self._separator = (
-            np.array([] if token is None else [token], dtype=self.dtype).tobytes()
-            for token in (tokenizer.beginning, tokenizer.separator)
-        )
-
-    def encode(self, document: Document) -> bytes:
-        if isinstance(document, Conversation):
-            raise _mixed(document, "before")
-        ids = self._tokenizer.encode(document).astype(self.dtype, copy=False)
-        return self._beginning + ids.tobytes() + self._separator
+def text_ids(documents: Iterable[Document], tokenizer: Tokenizer, notes: Notes) -> Iterator[tuple[Document, bytes]]:
+    """Yield each text with its ids as `id_store.dtype_for` has them: a model's first token, the text, the separator."""
+    dtype, fit = id_store.dtype_for(tokenizer.vocab_size), Fit(tokenizer, notes)
+    beginning, separator = (
+        np.array([] if token is None else [token], dtype).tobytes()
+        for token in (tokenizer.beginning, tokenizer.separator)
+    )
+    for document, ids in encoded_texts(map(_as_text, documents), tokenizer):
+        fit.add(document, ids)
+        yield document, beginning + ids.astype(dtype, copy=False).tobytes() + separator
+    fit.finish()
 
 
-class _Conversations:
-    """A conversation has only the tokens that its template writes; the index says where it ends."""
+def conversation_ids(
+    documents: Iterable[Document], tokenizer: Tokenizer, notes: Notes
+) -> Iterator[tuple[Document, bytes]]:
+    """Yield each conversation with the ids that its template writes, as `<i4`; those that do not count are `~id`."""
+    encoder, fit = ConversationEncoder(ChatTokenizer(tokenizer)), Fit(tokenizer, notes)
+    for batch in _conversation_batches(documents):
+        for conversation, ids in zip(batch, encoder.encode_batch(batch), strict=True):
+            fit.add(conversation.text(), plain_ids(ids), names_are_text=False)
+            yield conversation, ids.astype("<i4", copy=False).tobytes()
+    fit.finish()
 
-    dtype = np.dtype("<i4")
 
-    def __init__(self, tokenizer: Tokenizer, first: Conversation) -> None:
-        self._encoder, self._latest = ConversationEncoder(ChatTokenizer(tokenizer)), first
-        self.index = array.array("i")
-        """See `Tokenised.index`."""
+def _as_text(document: Document) -> bytes:
+    if isinstance(document, Conversation):
+        raise _mixed(document, "before")
+    return document
 
-    def encode(self, document: Document) -> bytes:
+
+def _conversation_batches(documents: Iterable[Document]) -> Iterator[list[Conversation]]:
+    batch: list[Conversation] = []
+    size = 0
+    for document in documents:
         if not isinstance(document, Conversation):
-            raise _mixed(self._latest, "after")
-        self._latest, ids = document, self._encoder.encode(document)
-        self.index.extend((len(ids), int(np.argmax(np.append(ids, 0) >= 0))))
-        return ids.astype(self.dtype, copy=False).tobytes()
+            raise _mixed(batch[-1], "after")
+        if size >= BATCH_CHARACTERS // 2:  # their tokens have offsets, too
+            yield batch
+            batch, size = [], 0
+        batch.append(document)
+        size += len(bytes(document))
+    yield batch
 
 
 def _mixed(conversation: Conversation, side: str) -> DataError:

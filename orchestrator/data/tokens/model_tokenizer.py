@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
+import re
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
 from checkpoint.storage.urls import local_path, open_place
 from orchestrator.data.config import is_hub_name
+from orchestrator.data.corpus.encodings import as_utf8
 from orchestrator.data.corpus.files import read_whole, readable
+from orchestrator.data.corpus.formats import check_pointer
 from orchestrator.data.digest import digest
 from orchestrator.data.errors import DataError
 from orchestrator.data.tokens.tokenizer import DEFINITION_FILE, SETTINGS_FILE, SubwordTokenizer
@@ -20,6 +24,16 @@ ReadFile = Callable[[str], bytes | None]
 """Name of a model's file -> its content, or None if the model lacks it."""
 
 _KEPT_SETTINGS = ("model_max_length", "clean_up_tokenization_spaces", "padding_side")
+_HAS_MODEL = re.compile(r'"model"\s*:\s*\{')
+_CONVERT = (
+    "name a model that has one, or write it with transformers: "
+    "AutoTokenizer.from_pretrained(MODEL).save_pretrained(FOLDER)"
+)
+_OTHER_FILES = {
+    r"vocab\.\w+|encoder\.json|merges\.txt|.*\.tiktoken": "only a vocabulary, ",
+    r".*\.(model|spm)": "a model of SentencePiece, ",
+    r".*config\.json|special_tokens_map\.json": "a file of settings, ",
+}
 
 
 @dataclass(frozen=True)
@@ -48,13 +62,30 @@ def read_tokenizer(source: str, revision: str = "") -> TokenizerFiles:
         return model_tokenizer(source, lambda name: _hub_file(source, revision, name))
     if not source.lower().endswith(".json") and _is_model_folder(source):
         return model_tokenizer(source, lambda name: _folder_file(source, name))
+    if (path := local_path(source)) is not None and os.path.isdir(path):
+        return model_tokenizer(source, lambda name: _folder_file(source, name))
     try:
-        return TokenizerFiles(source, _text(read_whole(source)), {})
+        content = read_whole(source)
     except DataError as error:
         raise DataError(
             f"data.tokenizer '{source}' is neither 'bytes' nor 'bpe' nor a tokenizer.json, a model's folder or "
             f"OWNER/MODEL of the Hub: {error}"
         ) from error
+    return TokenizerFiles(source, _definition(source, content), {})
+
+
+def _definition(source: str, content: bytes) -> str:
+    """Return the text of a tokenizer.json. Raises DataError for the files that are taken for one."""
+    check_pointer(content, f"data.tokenizer '{source}'")
+    text = _text(content)
+    if _HAS_MODEL.search(text):
+        return text
+    folder, _, name = source.rpartition("/")
+    mend = _CONVERT
+    if folder and name != DEFINITION_FILE and _exists(folder, DEFINITION_FILE):
+        mend = f"name its folder, which has one: data.tokenizer={folder}"
+    kind = next((kind for names, kind in _OTHER_FILES.items() if re.fullmatch(names, name.lower())), "")
+    raise DataError(f"data.tokenizer '{source}' is {kind}not a valid {DEFINITION_FILE}; {mend}.")
 
 
 def _hub_file(source: str, revision: str, name: str) -> bytes | None:
@@ -86,10 +117,8 @@ def model_tokenizer(source: str, read: ReadFile) -> TokenizerFiles:
     """Return the tokenizer of a model, from the several files that transformers reads. Raises DataError."""
     definition = read(DEFINITION_FILE)
     if definition is None:
-        raise DataError(
-            f"data.tokenizer '{source}' has no {DEFINITION_FILE}; name a model that has one, or write it with "
-            "transformers: AutoTokenizer.from_pretrained(MODEL).save_pretrained(FOLDER)."
-        )
+        raise DataError(f"data.tokenizer '{source}' has no {DEFINITION_FILE}; {_CONVERT}.")
+    check_pointer(definition, f"{DEFINITION_FILE} of data.tokenizer '{source}'")
     config = _json_object(source, SETTINGS_FILE, read)
     # Newer versions of transformers write `added_tokens_decoder`, and then ignore the older file.
     older = {} if "added_tokens_decoder" in config else _json_object(source, "special_tokens_map.json", read)
@@ -157,4 +186,4 @@ def _as_its_class_splits(source: str, definition: str, config: dict[str, Any], r
 
 
 def _text(content: bytes) -> str:
-    return content.decode("utf-8-sig", "replace")
+    return as_utf8(io.BytesIO(content)).read().decode("utf-8", "replace")

@@ -6,27 +6,33 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
+
+import numpy as np
 
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.user_folders import user_folder
 from orchestrator.data.config import DataConfig
+from orchestrator.data.corpus.conversations import Document
 from orchestrator.data.corpus.corpus import Corpus, identity, open_corpus
 from orchestrator.data.digest import digest
 from orchestrator.data.errors import DataError
 from orchestrator.data.fingerprint import corpus_fingerprint
+from orchestrator.data.notes import Notes, Topic
 from orchestrator.data.tokens import id_store
 from orchestrator.data.tokens.bpe import check_vocab_size, train_bpe
 from orchestrator.data.tokens.building import one_builder
 from orchestrator.data.tokens.id_writing import text_of, write_ids
+from orchestrator.data.tokens.marks import split_at_marks
 from orchestrator.data.tokens.model_tokenizer import TokenizerFiles, read_tokenizer
-from orchestrator.data.tokens.tokenizer import ByteTokenizer, Tokenizer, restore
+from orchestrator.data.tokens.repeats import REPEAT
+from orchestrator.data.tokens.tokenizer import ByteTokenizer, SubwordTokenizer, Tokenizer, restore
 
 log = logging.getLogger(__name__)
 
-_FORMAT = "4"
+_FORMAT = "5"
 """Format version of the cache. Increase it when the same corpus gives other ids or another record."""
 
 
@@ -40,6 +46,12 @@ class Tokenised:
     index: id_store.Tokens | None = None
     """Of conversations, shape [documents, 2]: the length of each, and the place of its first counted token, which is
     the length if it has none."""
+    repeats: id_store.Tokens = field(default_factory=lambda: np.empty(0, REPEAT))
+    """The documents that have an equal one, in order."""
+    notes: Notes = field(default_factory=Notes)
+    """What was taken, left out and changed."""
+    key: str = ""
+    """In the cache."""
 
     @cached_property
     def tokenizer(self) -> Tokenizer:
@@ -55,27 +67,70 @@ def open_tokenised(config: DataConfig, on_build: Callable[[], None] = lambda: No
     Many processes may call this at the same time; one of them does the work. If the corpus has no `stamp`, the source
     is read completely each time to identify it. Raises DataError.
     """
-    corpus = open_corpus(config)
+    notes = Notes()
+    corpus = open_corpus(config, notes)
+    left = notes + Notes()  # not cached: files that are left out come and go without changing the key
     choice = _TokenizerChoice(config)
-    key = digest(_FORMAT, identity(corpus), choice.identity())
-    folder = cache_folder(config)
+    key = digest(_FORMAT, identity(corpus), choice.identity(), str(config.split_at_marks))
+
+    def build() -> None:
+        tokenizer = choice.make(map(text_of, documents_of(corpus, config, Notes())))
+        notes.counts.clear()  # of earlier passes
+        _build(documents_of(corpus, config, notes, tokenizer), tokenizer, notes, config, key)
+
+    return _cached(cache_folder(config), key, left, on_build, build)
+
+
+def without_copies(whole: Tokenised, config: DataConfig, on_build: Callable[[], None] = lambda: None) -> Tokenised:
+    """Return the corpus that has only the first one of equal documents, with the same tokenizer. Raises DataError."""
+    key = digest(whole.key, "without copies")
+
+    def build() -> None:
+        documents = enumerate(documents_of(open_corpus(config), config, Notes(), whole.tokenizer))
+        _build(_not_copies(documents, whole.repeats), whole.tokenizer, Notes(), config, key)
+
+    return replace(_cached(cache_folder(config), key, Notes(), on_build, build), notes=whole.notes)
+
+
+def documents_of(
+    corpus: Corpus, config: DataConfig, notes: Notes, tokenizer: Tokenizer | None = None
+) -> Iterable[Document]:
+    """Return the documents that are encoded: those of the corpus, divided at end-of-text marks."""
+    if not config.split_at_marks:
+        return corpus
+    own = tokenizer.special_tokens.get("eos_token", "") if isinstance(tokenizer, SubwordTokenizer) else ""
+    return split_at_marks(corpus, notes, own)
+
+
+def _not_copies(documents: Iterable[tuple[int, Document]], repeats: id_store.Tokens) -> Iterator[Document]:
+    copies = (int(repeat["number"]) for repeat in repeats if repeat["is_copy"])
+    copy = next(copies, None)
+    for number, document in documents:
+        if number == copy:
+            copy = next(copies, None)
+        else:
+            yield document
+
+
+def _cached(folder: Path, key: str, left: Notes, on_build: Callable[[], None], build: Callable[[], None]) -> Tokenised:
     with suppress(id_store.CacheMissError):
-        return _load(folder, key)
+        return _load(folder, key, left)
     on_build()
     with _writable(folder), one_builder(folder / f"{key}.lock"):
         try:
-            return _load(folder, key)
+            return _load(folder, key, left)
         except id_store.CacheMissError as miss:
             if miss.damaged:
                 log.warning("cached corpus is damaged, building it again: %s", miss)
-        _build(corpus, choice, folder, key)
-        return _load(folder, key)
+        build()
+        return _load(folder, key, left)
 
 
-def _load(folder: Path, key: str) -> Tokenised:
+def _load(folder: Path, key: str, left: Notes) -> Tokenised:
     record, values = id_store.load(folder, key)
     index = values[record.tokens :].reshape(-1, 2) if record.conversations else None
-    return Tokenised(record, values[: record.tokens] if record.conversations else values, index)
+    ids = values[: record.tokens] if record.conversations else values
+    return Tokenised(record, ids, index, id_store.load_repeats(folder, key, record), left + Notes(record.notes), key)
 
 
 def cache_folder(config: DataConfig) -> Path:
@@ -112,17 +167,19 @@ class _TokenizerChoice:
         return read_tokenizer(self.config.tokenizer, self.config.tokenizer_revision)
 
 
-def _build(corpus: Corpus, choice: _TokenizerChoice, folder: Path, key: str) -> None:
-    """Tokenise the corpus into the cache."""
+def _build(documents: Iterable[Document], tokenizer: Tokenizer, notes: Notes, config: DataConfig, key: str) -> None:
+    """Tokenise the documents into the cache."""
+    folder, started = cache_folder(config), time.monotonic()
     id_store.delete_unused(folder)
-    started = time.monotonic()
-    tokenizer = choice.make(map(text_of, corpus))
     ids_path, _ = id_store.paths(folder, key)
     with atomic_write(ids_path, 0o644) as file:
-        stream = write_ids(corpus, tokenizer, file)
-    if not stream.documents:
+        stream = write_ids(documents, tokenizer, file, notes)
+    if not stream.tokens and not stream.conversations:
         ids_path.unlink(missing_ok=True)
-        raise DataError(f"data.source '{choice.config.source}' is empty; name a corpus with text in it.")
+        rows = "".join(
+            f" ({number:,} of its rows are left out: {why})" for why, number, _ in notes.of(Topic.SKIPPED)[-1:]
+        )
+        raise DataError(f"data.source '{config.source}' is empty{rows}; name a corpus with text in it.")
     record = id_store.CorpusRecord(
         tokens=stream.tokens,
         documents=stream.documents,
@@ -134,6 +191,9 @@ def _build(corpus: Corpus, choice: _TokenizerChoice, folder: Path, key: str) -> 
         check=id_store.file_check(ids_path),
         tokenizer_settings=dict(tokenizer.settings),
         conversations=stream.conversations,
+        repeats=stream.repeats,
+        copies=stream.copies,
+        notes=notes.counts,
     )
     id_store.save_record(folder, key, record)
     log.info(

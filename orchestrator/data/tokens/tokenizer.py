@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping
+import re
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from types import MappingProxyType
 from typing import Any, Protocol
 
@@ -18,6 +20,11 @@ Ids = npt.NDArray[Any]
 SEPARATORS = ("<|endoftext|>", "</s>", "<|end_of_text|>", "<eos>")
 """Names of the token that separates documents. The first one in the vocabulary is used, unless a model names
 its own."""
+_LIKE_SEPARATORS = [
+    re.compile(names, re.IGNORECASE)
+    for names in (r"\W+(eos|end.?of.?(text|sentence|sequence|document)|eod|/s)\W+", r"\W+(sep|eot(_id)?|(im_)?end)\W+")
+]
+"""For a vocabulary without those: names of special tokens that end a text, the likelier ones first."""
 DEFINITION_FILE = "tokenizer.json"
 SETTINGS_FILE = "tokenizer_config.json"
 
@@ -97,7 +104,8 @@ class ByteTokenizer:
 class SubwordTokenizer:
     """A vocabulary of the `tokenizers` library.
 
-    If a document contains the name of a separator, it is encoded as plain text.
+    The name of a special token in a document is encoded as plain text. Truncation, padding and dropout are off, so a
+    text has the same ids everywhere.
 
     Args:
         definition: content of a tokenizer.json.
@@ -107,28 +115,53 @@ class SubwordTokenizer:
 
     def __init__(self, definition: str, name: str, settings: Mapping[str, Any] | None = None) -> None:
         """Raise DataError when the definition is invalid."""
-        try:
-            self._library: Any = tokenizers.Tokenizer.from_str(definition)
-        except Exception as error:  # the library raises plain Exception
-            raise DataError(f"data.tokenizer '{name}' is not a valid tokenizer.json: {error}") from error
-        self._library.no_truncation()
-        self._library.no_padding()
+        self._name, self._library = name, _library_of(definition, name)
         self._library.encode_special_tokens = True
         self._definition = definition
         self.settings: Mapping[str, Any] = dict(settings or {})
-        known = (self._library.token_to_id(token) for token in (self.settings.get("eos_token"), *SEPARATORS) if token)
-        self.separator: int | None = next((token for token in known if token is not None), None)
+        added = self._library.get_added_tokens_decoder()
+        self.special_ids = [token for token in sorted(added) if added[token].special]
+        self.special_names = [added[token].content for token in self.special_ids]
+        self.separator: int | None = self._first_known(
+            self.settings.get("eos_token"),
+            *SEPARATORS,
+            self.settings.get("sep_token"),
+            *(name for names in _LIKE_SEPARATORS for name in self.special_names if names.fullmatch(name)),
+        )
+        if self.separator is None:
+            self.separator = self._added_end()
         self.beginning = self._added_beginning()
         ids = self._library.get_vocab(with_added_tokens=True).values()
         self.vocab_size = max(ids, default=-1) + 1
-        self.fingerprint = digest("subwords", json.dumps(json.loads(definition), sort_keys=True))
+        parsed = json.loads(definition)
+        self.fingerprint = digest("subwords", json.dumps(parsed, sort_keys=True))
+        self.unknown: int | None = parsed["model"].get("unk_id", self._first_known(parsed["model"].get("unk_token")))
+        """The id for text that the vocabulary does not have."""
+
+    def _first_known(self, *names: str | None) -> int | None:
+        known = (self._library.token_to_id(name) for name in names if name)
+        return next((token for token in known if token is not None), None)
+
+    def _added_end(self) -> int | None:
+        """Return the token that the tokenizer itself puts after a text."""
+        if not self._library.num_special_tokens_to_add(False):
+            return None
+        encoded = self._with_added_tokens()
+        return int(encoded.ids[-1]) if encoded.special_tokens_mask[-1] and 0 in encoded.special_tokens_mask else None
+
+    def _with_added_tokens(self) -> Any:
+        """Return the encoding of a text that the vocabulary has, with what the tokenizer adds around it."""
+        names = (self._library.id_to_token(token) for token in range(self._library.get_vocab_size()))
+        text = "a" if self._library.token_to_id("a") is not None else next((n for n in names if n and n.isalnum()), "a")
+        with self.explained():
+            return self._library.encode(text, add_special_tokens=True)
 
     def _added_beginning(self) -> int | None:
         """Return the model's `bos_token` if transformers puts it before a text. Many models name one and do not."""
         if "bos_token" not in self.settings:
             return None
         token: int | None = self._library.token_to_id(self.settings["bos_token"])
-        encoded = self._library.encode("a", add_special_tokens=True)
+        encoded = self._with_added_tokens()
         return token if (encoded.ids[:1], encoded.special_tokens_mask[:1]) == ([token], [1]) else None
 
     @property
@@ -141,9 +174,7 @@ class SubwordTokenizer:
 
     def with_special_tokens(self) -> Any:
         """Return a tokenizer of the library that reads the names of special tokens as those, and adds none."""
-        library: Any = tokenizers.Tokenizer.from_str(self._definition)
-        library.no_truncation()
-        library.no_padding()
+        library = _library_of(self._definition, self._name)
         library.post_processor = None  # it would also take spaces out of the tokens' offsets
         added = {token.content for token in library.get_added_tokens_decoder().values()}
         library.add_special_tokens(sorted(set(self.special_tokens.values()) - added))
@@ -151,12 +182,39 @@ class SubwordTokenizer:
 
     def encode(self, document: bytes) -> Ids:
         """Return the ids of the document's text, with replacement characters for invalid UTF-8."""
-        ids = self._library.encode(document.decode("utf-8", "replace"), add_special_tokens=False).ids
-        return np.array(ids, dtype=np.uint32)
+        return np.array(self.ids_of(document.decode("utf-8", "replace")), dtype=np.uint32)
 
-    def decode(self, ids: Iterable[int]) -> str:
-        """Return the text without separators."""
-        return str(self._library.decode([int(token) for token in ids]))
+    def ids_of(self, text: str) -> list[int]:
+        """Return the ids of a short text. Raises DataError."""
+        with self.explained():
+            ids: list[int] = self._library.encode(text, add_special_tokens=False).ids
+        return ids
+
+    def encode_batch(self, texts: Sequence[str]) -> list[Ids]:
+        """Return the ids of each text. It uses all cores, and lets other threads run. Raises DataError."""
+        with self.explained():
+            encoded = self._library.encode_batch_fast(texts, add_special_tokens=False)
+        return [np.array(one.ids, dtype=np.uint32) for one in encoded]
+
+    @contextmanager
+    def explained(self) -> Iterator[None]:
+        """Turn what the library raises while it encodes into a DataError."""
+        try:
+            yield
+        except BaseException as error:  # it raises plain Exception, and a BaseException for a panic
+            if type(error) is not Exception and type(error).__name__ != "PanicException":
+                raise
+            has_none = "unk" in str(error).lower()
+            cause = "it meets a character that it does not know, and has no token for that" if has_none else "it fails"
+            mend = "train it with its unknown token among the special tokens, or " if has_none else ""
+            raise DataError(
+                f"data.tokenizer '{self._name}' cannot encode the corpus: {cause} ({error}); {mend}use another, such "
+                "as data.tokenizer=bpe."
+            ) from error
+
+    def decode(self, ids: Iterable[int], *, special: bool = False) -> str:
+        """Return the text; with `special`, also the names of separators and other special tokens."""
+        return str(self._library.decode([int(token) for token in ids], skip_special_tokens=not special))
 
     def dump(self) -> str:
         """Return the content of the tokenizer.json."""
@@ -165,6 +223,19 @@ class SubwordTokenizer:
     def as_subwords(self) -> SubwordTokenizer:
         """Return itself."""
         return self
+
+
+def _library_of(definition: str, name: str) -> Any:
+    try:
+        library: Any = tokenizers.Tokenizer.from_str(definition)
+    except Exception as error:  # the library raises plain Exception
+        raise DataError(f"data.tokenizer '{name}' is not a valid tokenizer.json: {error}") from error
+    library.no_truncation()
+    library.no_padding()
+    for sampling in ("dropout", "alpha"):  # of BPE, and of Unigram
+        if getattr(library.model, sampling, None) is not None:
+            setattr(library.model, sampling, None)
+    return library
 
 
 def restore(dumped: str, settings: Mapping[str, Any] | None = None) -> Tokenizer:

@@ -161,7 +161,7 @@ def test_a_large_file_is_hashed_in_parts(tmp_path: Path, monkeypatch: pytest.Mon
 
 
 def test_an_error_leaves_no_files(tmp_path: Path) -> None:
-    (tmp_path / "rows.jsonl").write_text('{"text": "ab"}\n{}\n')
+    (tmp_path / "rows.jsonl").write_text('{"text": "ab"}\n{"id": 1}\n')
     with pytest.raises(DataError, match="line 2 has no text"):
         open_tokenised(DataConfig(source=str(tmp_path / "rows.jsonl"), cache=str(tmp_path / "cache")))
     assert {path.suffix for path in (tmp_path / "cache").iterdir()} <= {".lock"}

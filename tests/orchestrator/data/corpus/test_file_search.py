@@ -118,7 +118,7 @@ def test_a_folder_that_cannot_be_listed_is_not_left_out(tmp_path: Path, monkeypa
     scan = os.scandir
 
     def refuse(path: str) -> object:
-        if path.endswith("secret"):
+        if path.endswith("secret/"):
             raise PermissionError(13, "Permission denied", path)
         return scan(path)
 

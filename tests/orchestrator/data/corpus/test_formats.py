@@ -99,12 +99,6 @@ def test_a_json_file_may_be_one_document(tmp_path: Path) -> None:
     assert documents(tmp_path / "page.json") == [b"page"]
 
 
-def test_an_object_that_holds_the_rows_is_explained(tmp_path: Path) -> None:
-    (tmp_path / "set.json").write_text('{"version": 2, "data": [\n  {"text": "one"}\n]}\n')
-    with pytest.raises(DataError, match=r"has no text in the field 'text' \(it has: data, version\)"):
-        documents(tmp_path / "set.json")
-
-
 @pytest.mark.parametrize("name", ["part-00000", "rows.txt", "rows.gz"])
 def test_rows_of_json_are_recognised_without_their_ending(tmp_path: Path, name: str) -> None:
     (tmp_path / name).write_bytes(gzip.compress(ROWS) if name.endswith(".gz") else ROWS)
@@ -112,7 +106,7 @@ def test_rows_of_json_are_recognised_without_their_ending(tmp_path: Path, name: 
     for encoding in ("utf-8-sig", "utf-16"):
         (tmp_path / "marked").write_bytes(ROWS.decode().encode(encoding))
         assert documents(tmp_path / "marked") == [b"one", b"two"]
-    for other in (b'{"body": "x"}\n', b"{text}\n", b'{"text": "one"', b'{"text": 5}\n'):
+    for other in (b"{text}\n", b'{"text": "one"', b'{"a": 5} is an object\n', b"[1] A footnote\n"):
         (tmp_path / "other").write_bytes(other)
         assert documents(tmp_path / "other") == [other]
 
@@ -130,7 +124,7 @@ def test_tables_are_read_by_their_column(tmp_path: Path, ending: str, delimiter:
     with path.open("a", encoding=encoding.removesuffix("-sig"), newline="") as file:
         file.write("4\n")
     if encoding != "utf-16":
-        with pytest.raises(DataError, match=r"line 6 has no text in the field 'text'"):
+        with pytest.raises(DataError, match=r"line 6 has 1 cell, but the header has 2"):
             documents(path)
 
 
@@ -138,8 +132,8 @@ def test_tables_are_read_by_their_column(tmp_path: Path, ending: str, delimiter:
     ("content", "says"),
     [
         (b'[{"text": "one"}, {"body": "x"}]', ", element 2 has no text in the field 'text' (it has: body)"),
-        (b'["one"]', ", element 1 has no text in the field 'text'"),
-        (b'{\n"rows": [{"text": "one"}]\n}', "has no text in the field 'text' (it has: rows); set data.field"),
+        (b"[1]", ", element 1 is a number, not an object with the field 'text'"),
+        (b'{\n"tags": [{"name": "one"}]\n}', "has no text in the field 'text' (it has: tags); set data.field"),
         (b'\n[\n{"text": "one"},\n{"text": }\n]', ", line 4 is not valid JSON"),
         (b'[{"text": "one"}', ", line 1 is not valid JSON"),
     ],

@@ -48,21 +48,6 @@ def test_a_line_end_across_two_blocks_is_one(before: int) -> None:
     assert b"".join(read_text(file, "x")) == b"x" * before + b"\n\n\n\ny"
 
 
-@pytest.mark.parametrize(
-    ("encoding", "named"), [("latin-1", "WINDOWS-1252"), ("utf-16-le", "UTF-16LE"), ("utf-16-be", "UTF-16BE")]
-)
-def test_another_encoding_is_refused_with_the_command_that_converts_it(
-    tmp_path: Path, encoding: str, named: str
-) -> None:
-    path = tmp_path / "poem.txt"
-    path.write_bytes(("plain\n" * 100_000 + "Der Käse schmeckt schön süß, très délicieux.\n").encode(encoding))
-    with pytest.raises(DataError) as caught:
-        list(open_corpus(DataConfig(source=str(path))))
-    assert str(caught.value) == (
-        f"{path} is text, but not UTF-8; convert it, for example: iconv -f {named} -t UTF-8 FILE > NEW_FILE"
-    )
-
-
 @pytest.mark.parametrize("stray", [b"\xff", b"\xe4 \xf6 \xfc", b"\0", b"\x1b[31mred\x1b[0m", b"N\x08NA\x08A"])
 def test_a_few_stray_bytes_do_not_make_text_unreadable(tmp_path: Path, stray: bytes) -> None:
     content = TEXT.encode() * 10 + stray + b"\n"

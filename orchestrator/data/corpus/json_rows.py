@@ -1,0 +1,306 @@
+"""Reads rows of JSON in bounded memory: one after the other, in an array, or in a list inside one object."""
+
+from __future__ import annotations
+
+import codecs
+import json
+import os
+import re
+from collections.abc import Generator, Iterator
+from contextlib import suppress
+from typing import Any, BinaryIO
+
+from orchestrator.data.corpus.conversations import Document, parsed_list, turns_in
+from orchestrator.data.corpus.encodings import as_utf8, not_utf8
+from orchestrator.data.corpus.reading import MAX_NESTING, MAX_ROW_BYTES, Reading, row_too_large, too_deep
+from orchestrator.data.corpus.rows import documents_in, has_document, matching_names, no_field
+from orchestrator.data.corpus.selection import HELD_OUT_SPLITS
+from orchestrator.data.corpus.streams import BLOCK_BYTES
+from orchestrator.data.errors import DataError
+from orchestrator.data.notes import Topic
+
+_LIST_NAMES = frozenset({"data", "rows", "records", "items", "examples", "documents", "texts", "train"})
+"""Under which an object holds the rows."""
+_SMALL_OBJECT = 4 * 2**20
+"""Bytes of a file's first object up to which it is parsed whole, to see whether it is a row or holds the rows."""
+_MAX_MEMBERS = 10_000
+_LONG_TEXT = 200
+"""Characters of a member from which on it is likelier the text than a title."""
+_LONGEST_TOKEN = 32
+"""A number, word or escape that ends this near the end of what has been read may go on."""
+_SPACE = re.compile(r"[ \t\n\r\v\f\ufeff\x1a\x1e]*")
+"""With what joined files have between their rows."""
+_BEGINS_LIKE_ROWS = re.compile(rb"""\s*(\[\s*)?\{\s*["']""")
+_DECODER = json.JSONDecoder()
+
+
+def read_json(stream: BinaryIO, field: str, path: str) -> Iterator[Document]:
+    """Like `json_documents`, for a file in any encoding that needs no name."""
+    return json_documents(as_utf8(stream, path), field, path, Reading())
+
+
+def json_documents(stream: BinaryIO, field: str, path: str, reading: Reading) -> Iterator[Document]:
+    """Yield the document of each row of a file in UTF-8. Raises DataError with the file and the row's place."""
+    are_texts: bool | None = None
+    for row, place in _rows(_Scanner(stream, path), field, reading):
+        if are_texts is None and row is not None:
+            are_texts = isinstance(row, str)
+        _check_nesting(row, place)
+        name = field or "text"
+        is_text = are_texts and isinstance(row, str)
+        yield from documents_in({name: row} if is_text else row, name if is_text else field, place, reading.notes)
+
+
+def begins_with_row(beginning: bytes, field: str) -> bool:
+    """Whether a file in UTF-8 begins with a row that has a document, or with several objects, one to a line."""
+    first, rest = _first_object(beginning)
+    return first is not None and (has_document(first, field) or bool(re.match(r"\s*\n\s*\{", rest)))
+
+
+def begins_like_json(beginning: bytes, is_whole: bool) -> bool:
+    """Whether a file in UTF-8 is JSON with objects, or dictionaries as Python prints them, as far as it is known."""
+    if not _BEGINS_LIKE_ROWS.match(beginning):
+        return False
+    text = beginning.decode("utf-8", "replace").strip()
+    try:
+        end = _DECODER.raw_decode(text)[1]
+    except json.JSONDecodeError as error:
+        printed = parsed_list(f"[{text.splitlines()[0]}]")
+        return isinstance(printed, list) or (not is_whole and _may_go_on(error))
+    except (ValueError, RecursionError):
+        return True
+    return text[end:].lstrip()[:1] in ("", "{", "[", ",")
+
+
+def _first_object(beginning: bytes) -> tuple[dict[str, Any] | None, str]:
+    """Return the object with which a file, or its array, begins, and the text after it."""
+    if found := _BEGINS_LIKE_ROWS.match(beginning):
+        text = beginning[found.end(1) if found[1] else 0 :].decode("utf-8", "replace").lstrip()
+        with suppress(ValueError, RecursionError):
+            first, end = _DECODER.raw_decode(text)
+            return first, text[end:]
+    return None, ""
+
+
+def _rows(scanner: _Scanner, field: str, reading: Reading) -> Iterator[tuple[object, str]]:
+    """Yield each row with its place."""
+    if scanner.next() == "{" and not _is_row(scanner.peek(limit=_SMALL_OBJECT), field):
+        yield from _rows_in_object(scanner, field, reading)
+    elif scanner.next() == "[":
+        first = scanner.peek_element()
+        if turns_in([first]) is None or _is_row(first, field):  # otherwise each line is a conversation
+            yield from _elements(scanner)
+            while scanner.next() == "[":
+                if isinstance(first, str):
+                    raise DataError(f"{scanner.place} is another list; give each row a field '{field}' with its text.")
+                yield from _elements(scanner)
+    while scanner.next():
+        place = scanner.place
+        yield scanner.value(), place
+        scanner.take(",")  # lines that were copied out of an array
+
+
+def _is_row(value: object, field: str) -> bool:
+    """Whether this is an object with a document, and not one with a column of texts."""
+    if not isinstance(value, dict) or not has_document(value, field):
+        return False
+    return not any(isinstance(value[name], list) and not turns_in(value[name]) for name in matching_names(value, field))
+
+
+def _elements(scanner: _Scanner) -> Iterator[tuple[object, str]]:
+    scanner.take("[")
+    number = 0
+    while not scanner.take("]"):
+        number += 1
+        scanner.next()
+        place = f"{scanner.place}, element {number}"
+        yield scanner.value(), place
+        if not scanner.take(",") and scanner.next() != "]":
+            raise scanner.invalid("',' or ']' is missing" if scanner.next() else "the file ends inside its array")
+
+
+def _rows_in_object(scanner: _Scanner, field: str, reading: Reading) -> Iterator[tuple[object, str]]:
+    """Yield the rows of the list in the file's only object; or the object, if it has none."""
+    place, file = scanner.place, os.path.basename(scanner.path)
+    members, taken = yield from _members(scanner, field, reading)
+    if not taken:
+        yield members, place
+        return
+    has_text = taken not in _LIST_NAMES and any(isinstance(one, str) and one[_LONG_TEXT:] for one in members.values())
+    if scanner.next() or has_text or has_document(members, field):  # then the list is only a part of a row
+        if matching_names([taken], field):
+            yield {taken: [""]}, place
+        raise no_field(place, field, [*members, taken])
+    reading.notes.add(Topic.LIST, taken if taken in _LIST_NAMES else "", f"'{taken[:40]}' in {file}")
+
+
+def _members(
+    scanner: _Scanner, field: str, reading: Reading
+) -> Generator[tuple[object, str], None, tuple[dict[str, object], str]]:
+    """Yield the rows of an object's list. Return its other members, and the name of that list."""
+    place, taken, size = scanner.place, "", 0
+    members: dict[str, object] = {}
+    scanner.take("{")
+    while not scanner.take("}"):
+        name = scanner.value() if scanner.next() == '"' else None
+        if name is None or not scanner.take(":"):
+            raise scanner.invalid("a name in double quotes and ':' are missing", place)
+        if scanner.next() != "[" or _is_row(members, field) or not _holds_rows(name, scanner.peek_element(), field):
+            members[name] = scanner.value(place)
+            size += scanner.last_size
+        elif name.lower() in HELD_OUT_SPLITS:
+            members[name] = None
+            where = f"'{name}' in {os.path.basename(scanner.path)}"
+            reading.notes.add(Topic.SKIPPED, "of a test or validation split", where, sum(1 for _ in _elements(scanner)))
+        elif taken:
+            raise DataError(f"{place} has rows in '{taken[:40]}' and in '{name[:40]}'; keep one list in the file.")
+        else:
+            taken = name
+            yield from _elements(scanner)
+        if size > MAX_ROW_BYTES:
+            raise row_too_large(place)
+        if len(members) > _MAX_MEMBERS:
+            raise no_field(place, field, members)
+        if not scanner.take(",") and scanner.next() != "}":
+            raise scanner.invalid("',' or '}' is missing", place)
+    return members, taken
+
+
+def _holds_rows(name: str, first: object, field: str) -> bool:
+    """Whether a list with this name and first element is the list of rows."""
+    if isinstance(first, str):
+        return name in _LIST_NAMES or name.lower() in HELD_OUT_SPLITS or bool(matching_names([name], field))
+    return isinstance(first, dict) and turns_in([first]) is None and (name in _LIST_NAMES or _is_row(first, field))
+
+
+def _check_nesting(row: object, place: str) -> None:
+    level = [row]
+    for _ in range(MAX_NESTING + 1):
+        inside = [one.values() if isinstance(one, dict) else one for one in level if isinstance(one, dict | list)]
+        if not inside:
+            return
+        level = [value for values in inside for value in values if type(value) in (dict, list)]
+    raise too_deep(place)
+
+
+def _may_go_on(error: json.JSONDecodeError) -> bool:
+    """Whether more text could mend the error."""
+    return error.msg.startswith("Unterminated string") or error.pos > len(error.doc) - _LONGEST_TOKEN
+
+
+class _Scanner:
+    """Gives a stream to Python's JSON parser, one value at a time. Only the present value is in memory."""
+
+    def __init__(self, stream: BinaryIO, path: str) -> None:
+        self.path = path
+        self.last_size = 0
+        """Characters of the latest value."""
+        self._stream = stream
+        self._decoder = codecs.getincrementaldecoder("utf-8")("surrogatepass")
+        self._text, self._at, self._is_over = "", 0, False
+        self._line, self._line_end = 1, "\n"
+
+    @property
+    def place(self) -> str:
+        """File and present line."""
+        return f"{self.path}, line {self._line}"
+
+    def next(self) -> str:
+        """Skip space and return the next character; nothing at the end."""
+        while True:
+            self._move(self._after_space(self._at))
+            if self._at < len(self._text) or not self._read(BLOCK_BYTES):
+                return self._text[self._at : self._at + 1]
+
+    def take(self, character: str) -> bool:
+        """Skip this character if it is the next one."""
+        is_next = self.next() == character
+        self._at += is_next
+        return is_next
+
+    def value(self, place: str = "") -> Any:
+        """Return the next value, and move on. Errors name `place`, or else where the value begins."""
+        self.next()
+        found = self._parse(0, MAX_ROW_BYTES, place)
+        if found is None:
+            raise row_too_large(place or self.place)
+        self.last_size = found[1] - self._at
+        self._move(found[1])
+        return found[0]
+
+    def peek(self, limit: int) -> object:
+        """Return the next value; None if it has more than `limit` bytes."""
+        found = self._parse(0, limit, "")
+        return found and found[0]
+
+    def peek_element(self) -> object:
+        """Return the first element of the array that is next; None if it is empty, too large or invalid."""
+        with suppress(_InvalidJsonError):
+            found = self._parse(1, _SMALL_OBJECT, "")
+            return found and found[0]
+        return None
+
+    def invalid(self, why: str, place: str = "", lines_on: int = 0) -> DataError:
+        """Return the error for a row at `place` that is invalid here, or some lines further on."""
+        place, line = place or self.place, self._line + lines_on
+        where = "" if place == f"{self.path}, line {line}" else f", in line {line}"
+        return _InvalidJsonError(f"{place} is not valid JSON ({why}{where}); repair the line or remove it.")
+
+    def _parse(self, skip: int, limit: int, place: str) -> tuple[Any, int] | None:
+        """Return the value that begins after `skip` characters, and its end; None if it is beyond `limit` bytes."""
+        while True:
+            try:
+                value, end = _DECODER.raw_decode(self._text, self._after_space(self._at + skip))
+                if self._is_over or end <= len(self._text) - _LONGEST_TOKEN:
+                    return value, end
+                del value
+            except json.JSONDecodeError as error:
+                if self._is_over or not _may_go_on(error):
+                    raise self._explained(error, place) from None
+            except ValueError as error:
+                raise self.invalid("a number has thousands of digits", place) from error
+            except RecursionError:
+                raise too_deep(place or self.place) from None
+            self._text, self._at = self._text[self._at :], 0
+            size = len(self._text) if self._text.isascii() else len(self._text.encode("utf-8", "surrogatepass"))
+            if size > limit + _LONGEST_TOKEN:
+                return None
+            # Doubling keeps the time linear, although the value is parsed from its beginning each time.
+            self._read(max(BLOCK_BYTES, min(size, limit - size + BLOCK_BYTES)))
+
+    def _explained(self, error: json.JSONDecodeError, place: str) -> DataError:
+        why, found = error.msg.removesuffix(" at").removesuffix(" starting"), self._text[error.pos : error.pos + 1]
+        if found in ("'", "\u201c", "\u201d"):
+            why = f'it has {found} where JSON needs "'
+        elif found in ("\n", "\r"):
+            why = "a text is not closed in its line; line breaks in it are written \\n"
+        elif not found:
+            why = "the file ends inside a row"
+        return self.invalid(why, place, self._text.count(self._line_end, self._at, error.pos))
+
+    def _after_space(self, start: int) -> int:
+        space = _SPACE.match(self._text, start)
+        assert space is not None
+        return space.end()
+
+    def _move(self, end: int) -> None:
+        self._line += self._text.count(self._line_end, self._at, end)
+        self._at = end
+
+    def _read(self, size: int) -> bool:
+        """Read on; return False at the end."""
+        if self._is_over:
+            return False
+        block = self._stream.read(size)
+        if not self._text and b"\r" in block and b"\n" not in block:
+            self._line_end = "\r"
+        self._text, self._at, self._is_over = self._text[self._at :], 0, not block
+        try:
+            self._text += self._decoder.decode(block, final=not block)
+        except UnicodeDecodeError as error:
+            raise not_utf8(self.path, error.object, self._line + self._text.count("\n")) from None
+        return bool(block)
+
+
+class _InvalidJsonError(DataError):
+    """The text is no JSON."""

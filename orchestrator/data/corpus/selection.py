@@ -1,0 +1,156 @@
+"""Decides which files of a folder or pattern are no corpus. A file that `data.source` names itself is always read.
+
+Only names and content decide, never the settings of a run, so that all machines select the same files.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection
+from typing import Any
+
+from orchestrator.data.notes import Notes, Topic
+
+OWN = "Tessera's own"
+OWN_BEGINNING = re.compile(rb"\s*tessera1-[\w-]{40}|Tokenising .*, once on this machine|Training data: [\d,]+ \w+, \d")
+"""A ticket, which is a secret, or what a run has printed."""
+HELD_OUT_SPLITS = ("test", "testing", "validation", "valid", "val", "dev", "eval", "evaluation")
+"""As the Hugging Face Hub names them."""
+
+_LITTER, _MODEL, _CARD, _SPLIT = "system or backup file", "model file", "about the dataset", "test or validation split"
+_FILES = {
+    _LITTER: r".*[:\uf03a](zone\.identifier|com\.dropbox\.attr\w+)(:\$data)?|.*zone\.identifier|(eh)?thumbs\.db"
+    r"|desktop\.ini|icon\r|~\$.*|.*~|#.*#|_success|nohup\.out|.*\.(lnk|webloc|swp|bak|tmp|crc|crdownload|pyc)",
+    OWN: r"[0-9a-f]{32}\.(tokens|json|lock)|(conversations|held-out)-[0-9a-f]{32}\.(jinja|json)|.*\.addresses\.json",
+    _MODEL: r"(tokenizer|tokenizer_config)(\.\d+|-[0-9a-f]{32})?\.json|(special_tokens_map|added_tokens)\.json"
+    r"|(tokenizer|spiece)\.model|chat_template\.jinja|.*\.(safetensors|gguf|onnx|ckpt|pth?)",
+    "no text": r".*\.(png|jpe?g|gif|webp|bmp|ico|tiff?|heic|mp[34]|wav|flac|ogg|mov|woff2?|ttf|otf|so|dylib|dll|exe)",
+}
+"""Reason -> names, in lower case."""
+_ANY_FILE = re.compile("|".join(f"(?P<n{number}>{names})" for number, names in enumerate(_FILES.values())), re.DOTALL)
+_LITTER_FOLDERS = frozenset(
+    {"__macosx", "$recycle.bin", "system volume information", "lost+found", "@eadir", "__pycache__", "node_modules"}
+)
+_CHECKPOINT = re.compile(r"[ht]\d{4}-c\d{10}")
+_REPORT_FILES = frozenset({"events.jsonl", "report.json", "report.html", "decisions.jsonl"})
+_SECTIONS = frozenset(
+    b"run_id model optimizer train data layout consensus codec averaging checkpoint mesh local emulate faults churn "
+    b"telemetry limits ray".split()
+)
+_PEEKED_BYTES = 2**13
+_ROWS = re.compile(r".*\.(jsonl?|ndjson|jsonlines|csv|tsv|parquet|arrow)(\.\w{2,4})?", re.DOTALL)
+_PLAIN = re.compile(r"[^.]*|.*\.(txt|text|raw|tokens|train|valid|test|dev)(\.\w{2,4})?", re.DOTALL)
+_ABOUT = re.compile(
+    r"(readme|licen[cs]e|copying|notice|citation|changelog)([._-]\w+)?(\.(md|txt|rst))?|dataset_(infos?|dict)\.json"
+    r"|dataset-metadata\.json|(md5|sha\d*)sums(\.txt)?"
+)
+_CARD_BEGINNING = re.compile(
+    rb"(\xef\xbb\xbf)?---\s.*?^(license|configs|dataset_info|task_categories|size_categories|pretty_name):",
+    re.DOTALL | re.MULTILINE,
+)
+_TRAIN = re.compile(r"(?<![a-z])train(ing)?(?![a-z])")
+_HELD_OUT = re.compile(rf"(?<![a-z])({'|'.join(HELD_OUT_SPLITS)})(?![a-z])")
+
+
+class Selection:
+    """Each method takes the folder that is searched, with its last slash, and paths relative to it."""
+
+    def __init__(self, file_system: Any, notes: Notes) -> None:
+        self._file_system, self._notes = file_system, notes
+
+    def leave(self, path: str, reason: str) -> None:
+        """Note that a file or folder is left out."""
+        self._notes.add(Topic.LEFT, reason, path)
+
+    def of_file(self, root: str, path: str) -> str:
+        """Return why a file is left out; nothing if it is taken."""
+        name = path.rpartition("/")[2].lower()
+        if found := _ANY_FILE.fullmatch(name):
+            return list(_FILES)[int(str(found.lastgroup)[1:])]
+        if name.endswith((".yaml", ".yml")):
+            sections = set(re.findall(rb"^(\w+):", self._peek(root + path), re.MULTILINE))
+            is_config = sections <= _SECTIONS and sections - {b"model", b"data"}
+            return OWN if is_config or re.search(rb"^data:\s+\{?\s*source:", self._peek(root + path), re.M) else ""
+        if name.endswith((".log", ".out")):  # it grows while the run lasts
+            return OWN if OWN_BEGINNING.search(self._peek(root + path)) else ""
+        return _CARD if name == "readme.md" and _CARD_BEGINNING.match(self._peek(root + path)) else ""
+
+    def of_folder(self, root: str, path: str, entries: Callable[[], Collection[str]]) -> str:
+        """Return why a folder, whose path ends with a slash, is left out; nothing if it is searched."""
+        *above, name = (root + path)[:-1].split("/")
+        if name.lower() in _LITTER_FOLDERS:
+            return _LITTER
+        if _CHECKPOINT.fullmatch(name):
+            return OWN
+        inside = set(entries())
+        if above[-1:] == ["outputs"] and inside & {"metrics.jsonl", *_REPORT_FILES}:
+            return OWN
+        if ("metrics.jsonl" in inside and inside & _REPORT_FILES) or {"roster.json", "owner"} <= inside:
+            return OWN
+        if inside & {"libraries.log", "identity.key", "owner.key"}:
+            return OWN
+        if name == "runs" and any(b'"process_table"' in self._peek(root + path + one) for one in sorted(inside)[-3:]):
+            return OWN
+        if inside & {"pyvenv.cfg", "conda-meta"}:
+            return "Python environment"
+        is_model = any(one.endswith(".safetensors") or one == "tokenizer_config.json" for one in inside)
+        return _MODEL if is_model and not any(one.endswith((".jsonl", ".csv", ".parquet")) for one in inside) else ""
+
+    def of_dataset(self, root: str, paths: list[str]) -> list[str]:
+        """Return the paths without what a dataset has beside its training data: its card and its other splits."""
+        trained = {_shape(path, _TRAIN) for path in map(str.lower, paths) if "train" in path and _TRAIN.search(path)}
+        trained = {shape for shape in trained if _is_data(shape)}
+        others = (path for path in paths if not _is_about(path) and not _is_script(path))
+        only_rows = all(_ROWS.fullmatch(path.lower()) for path in others)
+        has_rows = only_rows and any(_ROWS.fullmatch(path.lower()) and not _is_about(path) for path in paths)
+        has_splits = bool(trained) and any(_is_held_out(path.lower(), trained) for path in paths)
+        if not (has_rows or has_splits):
+            return paths
+        taken = []
+        for path in paths:
+            if _is_about(path) or (has_rows and _is_script(path)):
+                self.leave(path, _CARD)
+            elif has_splits and _is_held_out(path.lower(), trained):
+                self.leave(path, _SPLIT)
+            else:
+                taken.append(path)
+        return taken
+
+    def _peek(self, path: str) -> bytes:
+        """Return the beginning of a file. Why one cannot be read is said when it is read."""
+        try:
+            return bytes(self._file_system.cat_file(path, 0, _PEEKED_BYTES)) if self._file_system.isfile(path) else b""
+        except OSError:
+            return b""
+
+
+def _is_about(path: str) -> bool:
+    return bool(_ABOUT.fullmatch(path.rpartition("/")[2].lower()))
+
+
+def _is_script(path: str) -> bool:
+    """Whether this may be the script that loads a dataset."""
+    return path.endswith(".py") and "/" not in path
+
+
+def _is_data(path: str) -> bool:
+    name = path.rpartition("/")[2]
+    return bool(_ROWS.fullmatch(name) or _PLAIN.fullmatch(name))
+
+
+def _shape(path: str, split: re.Pattern[str]) -> str:
+    """Return what the files of all splits have in common: `data/*-0-of-0.parquet`, or `data/*/.txt`."""
+    starred = split.sub("*", path)
+    folder, found, rest = f"/{starred}".partition("/*/")
+    if found:
+        return f"{folder}/*/{rest[rest.rfind('.') :] if '.' in rest else ''}"
+    return re.sub(r"[0-9a-f]{16}|\d+", "0", starred)
+
+
+def _is_held_out(path: str, trained: set[str]) -> bool:
+    """Whether a file is of another split. "test of time.txt" is not, even beside "train travel.txt"."""
+    if not _HELD_OUT.search(path) or not _is_data(path):
+        return False
+    if _shape(path, _HELD_OUT) in trained:
+        return True
+    return bool(_ROWS.fullmatch(path)) and not _TRAIN.search(path) and any(map(_ROWS.fullmatch, trained))
