@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from enum import StrEnum
 
+MAX_EXAMPLES = 3
+
 
 class Topic(StrEnum):
     """What is counted."""
@@ -31,21 +33,26 @@ class Topic(StrEnum):
 
 @dataclass
 class Notes:
-    """For each topic and kind, a count and the first example. There are few kinds, so it stays small."""
+    """For each topic and kind, a count and the first examples. There are few kinds, so it stays small."""
 
-    counts: dict[str, dict[str, tuple[int, str]]] = field(default_factory=dict)
+    counts: dict[str, dict[str, tuple[int, list[str]]]] = field(default_factory=dict)
     """Can be stored as JSON."""
 
     def add(self, topic: Topic, kind: str = "", example: str = "", number: int = 1) -> None:
         """Count something."""
         if number:
-            kinds = self.counts.setdefault(topic.value, {})
-            before, first = kinds.get(kind, (0, example))
-            kinds[kind] = (before + number, first)
+            self._add(topic.value, kind, number, [example])
 
-    def of(self, topic: Topic) -> list[tuple[str, int, str]]:
-        """Return kind, count and example of everything in a topic, sorted by kind."""
-        return sorted((kind, number, example) for kind, (number, example) in self.counts.get(topic, {}).items())
+    def _add(self, topic: str, kind: str, number: int, examples: list[str]) -> None:
+        kinds = self.counts.setdefault(topic, {})
+        before, known = kinds.get(kind, (0, []))
+        if len(known) < MAX_EXAMPLES:
+            known = list(dict.fromkeys([*known, *examples]))[:MAX_EXAMPLES]
+        kinds[kind] = (before + number, known)
+
+    def of(self, topic: Topic) -> list[tuple[str, int, list[str]]]:
+        """Return kind, count and examples of everything in a topic, sorted by kind."""
+        return sorted((kind, number, examples) for kind, (number, examples) in self.counts.get(topic, {}).items())
 
     def total(self, topic: Topic) -> int:
         """Return the sum of a topic's counts."""
@@ -55,6 +62,6 @@ class Notes:
         both = Notes()
         for notes in (self, other):
             for topic in Topic:
-                for kind, number, example in notes.of(topic):
-                    both.add(topic, kind, example, number)
+                for kind, number, examples in notes.of(topic):
+                    both._add(topic.value, kind, number, examples)
         return both

@@ -36,7 +36,7 @@ class TextFiles:
             listing = list_files(source, Selection(open_place(source)[0], self._reading.notes))
         if not listing.names:
             if left := self._reading.notes.of(Topic.LEFT):
-                files = ", ".join(f"{example} ({reason})" for reason, _, example in left)
+                files = ", ".join(f"{examples[0]} ({reason})" for reason, _, examples in left)
                 raise DataError(f"data.source '{source}' has only what is left out: {files}; name a file to read it.")
             raise DataError(f"data.source '{source}' matches no file; check the path.")
         for name in listing.names:
