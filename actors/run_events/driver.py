@@ -154,3 +154,30 @@ class EventsSkipped(RunEvent):
     lines: int
     hours: float
     template = "events.jsonl takes {lines:,} events a day, and lacks those of the next {hours:.1f} hours"
+
+
+@event("data")
+class DataFound(RunEvent):
+    """What the start has printed about the training data."""
+
+    lines: tuple[str, ...]
+
+    @property
+    def sentence(self) -> str:
+        """All lines."""
+        return " ".join(self.lines)
+
+
+@event("validation", Severity.WARNING)
+class ValidationRising(RunEvent):
+    """The validation loss has risen several times in a row."""
+
+    lowest_commit: int
+    lowest: float
+    commit: int
+    loss: float
+    template = (
+        "the validation loss keeps rising, from {lowest:.4f} at commit {lowest_commit} to {loss:.4f} at commit "
+        "{commit}: if the training loss falls, the model is overfitting and needs more data or fewer steps; if that "
+        "rises too, lower optimizer.lr"
+    )

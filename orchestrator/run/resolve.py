@@ -3,25 +3,27 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Callable
 
 from rich.console import Console
 
 from actors.membership.view import Member
+from actors.run_events.base import RunEvent
+from actors.run_events.driver import DataFound
 from orchestrator.config.checks import check_model_share
 from orchestrator.config.local_checks import check_deepspeed
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS, STANDARD_LIBRARY
 from orchestrator.data.fingerprint import difference
-from orchestrator.data.samples.conversations import ConversationCounts
-from orchestrator.data.samples.source import DataDescription, describe
+from orchestrator.data.samples.source import describe
 from orchestrator.run.checkpoints.format_1 import has_fingerprint
+from orchestrator.run.data_summary import beginning, data_lines
 from orchestrator.run.local.ray_job import job_run_id
 from orchestrator.run.participants.invitations import RunData, read_invitation, read_invited_data
 from orchestrator.run.participants.names import participant_names, run_name
 from orchestrator.run.participants.specs import check_overrides, churn_schedule, fault_schedule
 from orchestrator.run.pretrained_start import pinned, start_lines
 from orchestrator.scenarios.churn import ChurnAction
-from orchestrator.telemetry.format.text import count, shorten, size
 from sharding.codecs.narrow_boundaries import model_boundaries
 
 NO_PLAIN_LLAMA = (
@@ -30,10 +32,13 @@ NO_PLAIN_LLAMA = (
 )
 
 
-def resolve_config(config: RunConfig, console: Console | None = None) -> RunConfig:
+def resolve_config(
+    config: RunConfig, console: Console | None = None, report_event: Callable[[RunEvent], None] = lambda event: None
+) -> RunConfig:
     """Return the config with its run id, data fingerprint and vocabulary size, and check its schedules.
 
-    With a console, print one line about the data that was found. Raises ValueError (ConfigError, DataError).
+    With a console, print what data was found; `report_event` gets the same for the report.
+    Raises ValueError (ConfigError, DataError).
     """
     invited: list[Member] = []
     if config.mesh.invitation_dir:
@@ -45,13 +50,15 @@ def resolve_config(config: RunConfig, console: Console | None = None) -> RunConf
     started = participant_names(config.run_id, config.layout.stages * config.layout.replicas + joins)
     check_deepspeed(config.local)
     check_overrides(config, [member.name for member in invited] or started)
-    config = resolve_data(config, console)
+    config = resolve_data(config, console, report_event)
     if console is not None and model_boundaries(config.model, config.codec, config.layout):
         console.print(NO_PLAIN_LLAMA, markup=False, highlight=False, soft_wrap=True)
     return config
 
 
-def resolve_data(config: RunConfig, console: Console | None = None) -> RunConfig:
+def resolve_data(
+    config: RunConfig, console: Console | None = None, report_event: Callable[[RunEvent], None] = lambda event: None
+) -> RunConfig:
     """Read the corpus and return the config with its fingerprint and vocabulary size.
 
     Raises ValueError, also when the corpus is not that of the invitation, or of `data.fingerprint`.
@@ -71,7 +78,9 @@ def resolve_data(config: RunConfig, console: Console | None = None) -> RunConfig
         return _with_data(config, invited)
     source = config.data.source
     found = describe(config.data, config.train, lambda: say(f"Tokenising {source}, once on this machine ..."))
-    say(data_summary(found, config.train.seq_len))
+    lines = data_lines(found, config)
+    say("\n".join([f"{lines[0]} {beginning(found)}", *lines[1:]]))
+    report_event(DataFound(tuple(lines)))
     for expected in (config.data.fingerprint, invited.fingerprint if invited else ""):
         if expected and expected != found.fingerprint and not _is_old_fingerprint(config, expected):
             hint = " (stdlib needs the same Python release)" if source == STANDARD_LIBRARY else ""
@@ -110,29 +119,3 @@ def _with_data(config: RunConfig, data: RunData) -> RunConfig:
     )
     check_model_share(config)
     return config
-
-
-def data_summary(found: DataDescription, seq_len: int) -> str:
-    """Describe a corpus in one line; for conversations, a second one may say that their template is the plain one."""
-    amount, beginning = f"{size(found.bytes)}, {count(found.tokens)} tokens", shorten(found.beginning, 60)
-    if found.conversations is None:
-        documents = "1 document" if found.documents == 1 else f"{found.documents:,} documents"
-        return f"Training data: {documents}, {amount}. It begins with: {beginning}"
-    uses = [f"{found.train_windows:,} to train on", f"{found.validation_windows:,} held out"]
-    summary = (
-        f"Training data: {found.documents:,} conversations, {amount}: "
-        f"{', '.join(uses + _shortened(found.conversations, seq_len))} "
-        f"(the longest has {found.conversations.longest:,} tokens). Only answers count, such as: {beginning}"
-    )
-    if found.has_own_template:
-        return summary
-    return f"{summary}\nThe tokenizer has no chat template, so turns begin with the lines 'User:' and 'Assistant:'."
-
-
-def _shortened(counts: ConversationCounts, seq_len: int) -> list[str]:
-    reasons = (
-        (counts.unanswered, "left out without an answer"),
-        (counts.beyond, f"left out for no answer within train.seq_len={seq_len}"),
-        (counts.cut, f"cut at train.seq_len={seq_len}"),
-    )
-    return [f"{number:,} {reason}" for number, reason in reasons if number]

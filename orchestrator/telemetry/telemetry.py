@@ -19,6 +19,7 @@ from actors.steps.consensus.proof import ProvenDecision
 from orchestrator.ledger.genesis import Genesis
 from orchestrator.telemetry.config import TelemetryConfig
 from orchestrator.telemetry.incidents.incident import Incident
+from orchestrator.telemetry.incidents.rising_validation import RisingValidation
 from orchestrator.telemetry.incidents.start import awaited
 from orchestrator.telemetry.profile.bottleneck import codec_of
 from orchestrator.telemetry.report.report import Report
@@ -48,6 +49,7 @@ class Telemetry:
         self._delayed: set[str] = set()
         """Outputs whose delay was reported."""
         self._finished = False
+        self._validation = RisingValidation()
         self.outcome_shown = False
         """Whether the progress display has printed how the run ended."""
         self.last_commit = 0
@@ -128,6 +130,8 @@ class Telemetry:
         self._expected, self.last_commit = None, record.commit
         if self._report.add_commit(record):
             self._each(lambda sink: sink.commit(record))
+            if rising := self._validation.take(record.step, record.validation_loss):
+                self.report(rising)
         self._tell(self._report.incidents.advance)
 
     def begin(self, genesis: Genesis) -> None:

@@ -51,6 +51,8 @@ def _sections(report: Mapping[str, Any]) -> list[Markup]:
         hint = "Colour shows the stage; pale while joining, dotted after a loss. "
         hint += "✕ problem, ▲ problem that has passed, ◆ other event."
         parts.append(_section("Participants over time", hint, timeline(report)))
+    if lines := report.get("data"):
+        parts.append(_section("Data", "", join([tag("p", line) for line in lines])))
     return [*parts, _incidents(report), _details(report), _footer(report)]
 
 

@@ -11,6 +11,7 @@ from typing import Any
 
 from actors.interface.status import Event, ParticipantStatus
 from actors.run_events.codec import CodecChecked
+from actors.run_events.driver import DataFound
 from actors.run_events.membership import MemberDied, MemberJoined, MemberLeft
 from actors.run_events.participant import PeerUnreachable
 from actors.run_events.planning import RolledBack, ViewChanged
@@ -73,6 +74,7 @@ class Report:
         self._events: dict[tuple[float, str, str, str], Event] = {}
         self._events_dropped = 0
         self._codec_check: dict[str, Any] | None = None
+        self._data: list[str] = []
         self._heard: dict[int, None] = {}
         """Hashes of the keys of the newest events, those that are not kept included."""
         self._facts: dict[tuple[str, str], Event] = {}
@@ -118,6 +120,8 @@ class Report:
         self._profile.add_event(event)
         if event.kind == CodecChecked.kind:
             self._codec_check = {name: event.data.get(name) for name in ("step", "loss", "dense_loss")}
+        if event.kind == DataFound.kind:
+            self._data = [str(line) for line in event.data.get("lines", ())]
         # which participants say something may matter there; the clock of their machine may be ahead
         self.incidents.add(dataclasses.replace(event, time=min(event.time, self._clock())))
         if len(self._heard) > MAX_HEARD:
@@ -186,6 +190,7 @@ class Report:
             "participants": self._lanes.to_list(self._profile.participants),
             "max_model_share": self._lanes.max_share,
             "bottleneck": bottleneck.to_dict() if bottleneck is not None else None,
+            "data": self._data,
             "codec_check": self._codec_check,
             "timeline": newest_timeline(timed),
             "series": {

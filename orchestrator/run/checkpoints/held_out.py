@@ -1,0 +1,53 @@
+"""Hashes of the held-out text beside the checkpoints, so that it stays held out when a run resumes with more data."""
+
+from __future__ import annotations
+
+import json
+
+from checkpoint.format.errors import StoreError
+from checkpoint.format.manifest import Manifest
+from checkpoint.storage.store import Store
+from orchestrator.config.run_config import RunConfig
+from orchestrator.data.config import NO_CORPUS
+from orchestrator.data.digest import digest
+from orchestrator.data.samples.kept import MAX_PASSAGES, Passage
+from orchestrator.data.samples.source import FirstSample, OpenTokens
+from orchestrator.run.checkpoints.changed_settings import is_same_corpus, saved_settings
+
+MAX_BYTES = 1 << 20
+KEPT = "the held-out text of the checkpoint's run stays held out, and validation uses only that"
+NOT_CLEAN = (
+    "validation is no longer clean: it may have text that was trained on before the checkpoint, so its loss may be "
+    "too low"
+)
+
+
+def save_held_out(store: Store, config: RunConfig) -> None:
+    """Write the hashes of what the run holds out. Raises StoreError, DataError."""
+    if config.data.source == NO_CORPUS or not config.data.fingerprint:
+        return
+    held_out = config.checkpoint.held_out
+    tokens = OpenTokens(config.data, config.train, FirstSample(held_out=held_out))()
+    store.put(_file(tokens.fingerprint, held_out), json.dumps(tokens.held_out()).encode())
+
+
+def held_out_after(manifest: Manifest, config: RunConfig) -> str:
+    """Return `checkpoint.held_out` for a run that resumes from this checkpoint; empty for the usual split."""
+    before = str(saved_settings(manifest).get("checkpoint", {}).get("held_out") or "")
+    if is_same_corpus(manifest, config):
+        return before
+    if config.mesh.invitation_dir:  # all sites must have the same setting, and one without the corpus cannot search it
+        return ""
+    name = _file(str(manifest.data_position.get("fingerprint")), before)
+    try:
+        stored = json.loads(Store.open(config.checkpoint.resume).read(name, 0, MAX_BYTES))
+        wanted = [
+            Passage(int(length), int(first) % 2**64, str(whole)) for length, first, whole in stored[:MAX_PASSAGES]
+        ]
+    except (StoreError, ValueError, TypeError, LookupError):  # releases did not write it
+        return ""
+    return OpenTokens(config.data, config.train)().locate(wanted)
+
+
+def _file(fingerprint: str, held_out: str) -> str:
+    return f"held-out-{digest(fingerprint, held_out)}.json"

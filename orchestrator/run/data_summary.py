@@ -1,0 +1,134 @@
+"""What a run says about its data at the start, so that a user sees whether it is the right one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from orchestrator.config.run_config import RunConfig
+from orchestrator.data.notes import Notes, Topic
+from orchestrator.data.samples.conversations import ConversationCounts
+from orchestrator.data.samples.source import Copies, DataDescription
+from orchestrator.telemetry.format.text import count, shorten, size
+
+MAX_PASSES = 4
+"""Up to about four, repeated text is nearly as good as new text (Muennighoff et al. 2023)."""
+MANY_UNKNOWN = 0.01
+"""Share of the tokens."""
+
+
+def data_summary(found: DataDescription, seq_len: int) -> str:
+    """Describe a corpus in one line, with its beginning."""
+    return f"{_size_line(found, seq_len)} {beginning(found)}"
+
+
+def beginning(found: DataDescription) -> str:
+    """Quote the corpus. This is not for reports, which people pass on."""
+    introduction = "It begins with" if found.conversations is None else "Only answers count, such as"
+    return f"{introduction}: {shorten(found.beginning, 60)}"
+
+
+def data_lines(found: DataDescription, config: RunConfig) -> list[str]:
+    """Return a line on the size of the corpus and the passes over it, and one for each thing worth knowing."""
+    train, data = config.train, config.data
+    passes = train.steps * train.num_microbatches * train.microbatch_size / found.train_windows
+    lines = [f"{_size_line(found, train.seq_len)} The run makes {_passes(passes)} over them."]
+    lines += _taken_and_left(found.notes, data.source.rpartition("/")[2])
+    lines += _copies(found.copies, "conversation" if found.conversations else "document")
+    lines += _fit(found)
+    if passes > MAX_PASSES:
+        steps = int(train.steps * MAX_PASSES / passes)
+        fewer = f"train.steps={steps}" if steps else "smaller steps (train.num_microbatches, train.microbatch_size)"
+        lines.append(
+            f"Warning: with {_passes(passes)}, the model may learn the data by heart. For at most {MAX_PASSES}, use "
+            f"more data or {fewer}."
+        )
+    return lines
+
+
+def _size_line(found: DataDescription, seq_len: int) -> str:
+    amount = f"{size(found.bytes)}, {count(found.tokens)} tokens"
+    if found.conversations is None:
+        return f"Training data: {_many(found.documents, 'document')}, {amount}."
+    uses = [f"{found.train_windows:,} to train on", f"{found.validation_windows:,} held out"]
+    return (
+        f"Training data: {found.documents:,} conversations, {amount}: "
+        f"{', '.join(uses + _shortened(found.conversations, seq_len))} "
+        f"(the longest has {found.conversations.longest:,} tokens)."
+    )
+
+
+def _shortened(counts: ConversationCounts, seq_len: int) -> list[str]:
+    reasons = (
+        (counts.unanswered, "left out without an answer"),
+        (counts.beyond, f"left out for no answer within train.seq_len={seq_len}"),
+        (counts.cut, f"cut at train.seq_len={seq_len}"),
+    )
+    return [f"{number:,} {reason}" for number, reason in reasons if number]
+
+
+def _passes(passes: float) -> str:
+    written = f"{passes:,.0f}" if passes >= 10 else f"{passes:.2g}" if passes >= 0.001 else "less than 0.001"
+    return f"{written} pass{'es' * (written != '1')}"
+
+
+def _many(number: int, thing: str) -> str:
+    return f"{number:,} {thing}{'s' * (number != 1)}"
+
+
+def _examples(examples: list[str], of: int) -> str:
+    more = f" and {of - len(examples):,} more" if of > len(examples) else ""
+    return ", ".join(shorten(one, 80) for one in examples) + more
+
+
+def _taken_and_left(notes: Notes, source: str) -> Iterator[str]:
+    taken = notes.of(Topic.TAKEN)
+    is_evident = [(kind == "text" or not source.endswith(".txt"), names) for kind, _, names in taken] == [
+        (True, [source])
+    ]
+    if taken and not is_evident:
+        yield f"Files read: {'; '.join(f'{_examples(names, number)} (as {kind})' for kind, number, names in taken)}."
+    if lists := [example for _, _, examples in notes.of(Topic.LIST) for example in examples]:
+        yield f"The rows are those of {_examples(lists, notes.total(Topic.LIST))}."
+    left = [f"{_examples(names, number)} ({reason})" for reason, number, names in notes.of(Topic.LEFT)]
+    left += [f"{_many(number, 'row')} {why} ({places[0]})" for why, number, places in notes.of(Topic.SKIPPED)]
+    if left:
+        yield f"Left out: {'; '.join(left)}."
+    for _, number, names in notes.of(Topic.INVALID):
+        yield (
+            f"Warning: the text has {_many(number, 'byte')} of invalid UTF-8 ({', '.join(names)}). If these are letters "
+            "of another encoding, set data.encoding."
+        )
+    for mark, number, _ in notes.of(Topic.MARKS):
+        yield f"{mark} ends a document {_many(number, 'time')}; data.split_at_marks=false would make it plain text."
+
+
+def _copies(copies: Copies, thing: str) -> Iterator[str]:
+    if not copies.count:
+        return
+    equal = f"{_many(copies.count, thing)} {'is' if copies.count == 1 else 'are'} equal to an earlier one"
+    if copies.leak:
+        yield f"Warning: {equal}, and too little else is there: validation has text that is trained on. Add other data."
+    elif copies.left_out:
+        yield f"Warning: {equal} and left out, as training would otherwise see most of the held-out text."
+    elif copies.unused:
+        yield f"{equal}; validation leaves out {_many(copies.unused, 'sample')} with such text."
+    else:
+        yield f"{equal}."
+
+
+def _fit(found: DataDescription) -> Iterator[str]:
+    """Yield what says that the tokenizer does not fit the corpus."""
+    notes, advice = found.notes, "Use a tokenizer for its language, or data.tokenizer=bpe."
+    if found.conversations is not None and not found.has_own_template:
+        yield "The tokenizer has no chat template, so turns begin with the lines 'User:' and 'Assistant:'."
+    if not found.has_separator and found.conversations is None and found.documents > 1:
+        yield "Warning: the tokenizer has no end-of-text token, so nothing separates the documents."
+    unknown = notes.total(Topic.UNKNOWN)
+    if (share := unknown / max(1, found.tokens)) >= MANY_UNKNOWN:
+        yield f"Warning: {share * 100:.0f} % of the tokens are the tokenizer's unknown token; their text is lost. {advice}"
+    elif unknown:
+        yield f"The text has {_many(unknown, 'unknown token')}."
+    for _, thousandths, letters in notes.of(Topic.DROPPED):
+        yield f"Warning: the tokenizer drops {thousandths / 10:g} % of the first letters, such as {letters[0]}. {advice}"
+    for _, number, names in notes.of(Topic.SPECIAL):
+        yield f"Names of special tokens ({', '.join(names)}) are read as plain text, {_many(number, 'time')}."

@@ -1,0 +1,35 @@
+"""Notices a validation loss that keeps rising."""
+
+from __future__ import annotations
+
+import math
+
+from actors.run_events.driver import ValidationRising
+
+RISES = 2
+"""Validations in a row with a higher loss than the one before."""
+MARGIN = 0.02
+"""Above the lowest loss, as a share of it. Less would report the noise of a training that has converged."""
+
+
+class RisingValidation:
+    """Pure. It reports once for each lowest loss."""
+
+    def __init__(self) -> None:
+        self._latest = self._lowest = (-1, math.inf)
+        """Commit and loss."""
+        self._rises = 0
+        self._is_told = False
+
+    def take(self, commit: int, loss: float | None) -> ValidationRising | None:
+        """Take the validation loss of a commit, if it has one."""
+        if loss is None or not math.isfinite(loss):
+            return None
+        self._rises = self._rises + 1 if commit > self._latest[0] and loss > self._latest[1] else 0
+        self._latest = (commit, loss)
+        if loss < self._lowest[1] or commit <= self._lowest[0]:  # or a rollback has undone the lowest
+            self._lowest, self._is_told = self._latest, False
+        if self._is_told or self._rises < RISES or loss <= (1 + MARGIN) * self._lowest[1]:
+            return None
+        self._is_told = True
+        return ValidationRising(*self._lowest, commit, loss)
