@@ -40,6 +40,8 @@ class CheckpointConfig:
     keep_model: bool = False
     """Without `url`, write checkpoints to a folder of this training in `models/` of telemetry.output. The same command
     continues a training that was stopped; any other run gets a new folder."""
+    held_out: str = ""
+    """Ranges of tokens that stay held out after resuming with a corpus that has changed. The launcher sets it."""
 
     @property
     def resumed(self) -> CheckpointId | None:

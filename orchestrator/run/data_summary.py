@@ -95,8 +95,8 @@ def _taken_and_left(notes: Notes, source: str) -> Iterator[str]:
         yield f"Left out: {'; '.join(left)}."
     for _, number, names in notes.of(Topic.INVALID):
         yield (
-            f"Warning: the text has {_many(number, 'byte')} of invalid UTF-8 ({', '.join(names)}). If these are letters "
-            "of another encoding, set data.encoding."
+            f"Warning: the text has {_many(number, 'byte')} of invalid UTF-8 ({', '.join(names)}). If they are of "
+            "another encoding, set data.encoding."
         )
     for mark, number, _ in notes.of(Topic.MARKS):
         yield f"{mark} ends a document {_many(number, 'time')}; data.split_at_marks=false would make it plain text."
@@ -125,10 +125,10 @@ def _fit(found: DataDescription) -> Iterator[str]:
         yield "Warning: the tokenizer has no end-of-text token, so nothing separates the documents."
     unknown = notes.total(Topic.UNKNOWN)
     if (share := unknown / max(1, found.tokens)) >= MANY_UNKNOWN:
-        yield f"Warning: {share * 100:.0f} % of the tokens are the tokenizer's unknown token; their text is lost. {advice}"
+        yield f"Warning: {share * 100:.0f} % of the tokens are unknown to the tokenizer; that text is lost. {advice}"
     elif unknown:
         yield f"The text has {_many(unknown, 'unknown token')}."
     for _, thousandths, letters in notes.of(Topic.DROPPED):
-        yield f"Warning: the tokenizer drops {thousandths / 10:g} % of the first letters, such as {letters[0]}. {advice}"
+        yield f"Warning: the tokenizer drops {thousandths / 10:g} % of the letters, such as {letters[0]}. {advice}"
     for _, number, names in notes.of(Topic.SPECIAL):
         yield f"Names of special tokens ({', '.join(names)}) are read as plain text, {_many(number, 'time')}."

@@ -100,13 +100,14 @@ def _lines(stream: BinaryIO, path: str) -> Iterator[str]:
         yield line
 
 
-def _as_header(line: str, separator: str) -> _Header:
-    def names(is_spaced: bool) -> list[str]:
-        return next(csv.reader([line[:_MAX_HEADER]], delimiter=separator, skipinitialspace=is_spaced), [])
+def _cells(line: str, separator: str, is_spaced: bool) -> list[str]:
+    return next(csv.reader([line[:_MAX_HEADER]], delimiter=separator, skipinitialspace=is_spaced), [])
 
-    others = names(False)[1:]
+
+def _as_header(line: str, separator: str) -> _Header:
+    others = _cells(line, separator, False)[1:]
     is_spaced = bool(others) and all(name.startswith(" ") for name in others)
-    return _Header(names(is_spaced), separator, is_spaced, line[len(line.rstrip("\r\n")) :])
+    return _Header(_cells(line, separator, is_spaced), separator, is_spaced, line[len(line.rstrip("\r\n")) :])
 
 
 def _find_header(head: list[str], separators: list[str], field: str, path: str) -> tuple[int, _Header]:
@@ -123,7 +124,7 @@ def _find_header(head: list[str], separators: list[str], field: str, path: str) 
     number, header = fitting[0]
     if _filled(header.names) == 1 and field not in header.names:  # perhaps the title "Text"
         number, header = next(((at, one) for at, one in fitting[1:2] if field in one.names), fitting[0])
-    titles = [_as_header(line, header.separator).names for line in head[:number] if _is_filled(line)]
+    titles = [_cells(line, header.separator, header.is_spaced) for line in head[:number] if _is_filled(line)]
     is_apart = not titles or not _is_filled(head[number - 1])
     are_titles = all(_filled(cells) < max(2, _filled(header.names)) or _is_prose(cells) for cells in titles)
     if not (is_apart or (are_titles and (_filled(header.names) > 1 or len(titles) <= 3))):

@@ -38,7 +38,7 @@ def _batches(documents: Iterable[bytes], tokenizer: SubwordTokenizer) -> Iterato
     batch: _Batch = []
     size = 0
     for document in documents:
-        for piece in pieces(document.decode("utf-8", "replace"), tokenizer.ids_of):
+        for piece in pieces(document.decode("utf-8", "replace"), tokenizer.ids_of, tokenizer.word_ends):
             if size >= BATCH_CHARACTERS:
                 yield batch
                 batch, size = [], 0

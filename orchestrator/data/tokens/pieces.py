@@ -21,7 +21,8 @@ _CONTEXT = 128
 """Characters on either side of a cut: more than a token has, or a word of WordPiece."""
 _TRIES = 16
 _BEFORE_SPACE = re.compile(r"(?<=\S)\s")
-_BEFORE_OTHER = re.compile(r"(?<=\w)[^\w\s]")
+_BEFORE_PUNCTUATION = re.compile(r"(?<=\w)[^\w\s]")
+_BEFORE_CHANGE = re.compile(r"(?<=(\S))(?!\1)\D")
 
 Encode = Callable[[str], list[int]]
 
@@ -34,15 +35,19 @@ class Piece(NamedTuple):
     """Number of its first ids that belong to the piece before."""
 
 
-def pieces(text: str, encode: Encode, size: int = PIECE) -> Iterator[Piece]:
-    """Yield at least one piece. Raises DataError if `MAX_PIECE` characters cannot be cut anywhere."""
+def pieces(text: str, encode: Encode, word_ends: str | None = None, size: int = PIECE) -> Iterator[Piece]:
+    """Yield at least one piece. Raises DataError if `MAX_PIECE` characters cannot be cut anywhere.
+
+    With `word_ends`, a text is cut only before these characters, unless `MAX_PIECE` characters have none.
+    """
     start = context = 0
     for near in range(size, len(text) - size // 2, size):
-        if found := _cut(text, near, min(near + size // 2, len(text)), encode):
+        is_long = near - start > MAX_PIECE
+        if found := _cut(text, near, near + size // 2, encode, None if is_long else word_ends):
             cut, following = found
             yield Piece(text[start:cut], context)
             start, context = max(0, cut - _CONTEXT), following
-        elif near - start > MAX_PIECE:
+        elif is_long:
             raise DataError(
                 f"a document has more than {MAX_PIECE:,} characters that the tokenizer takes as one word "
                 f"({text[near : near + 20]!r}...), which is the limit; remove it."
@@ -50,22 +55,24 @@ def pieces(text: str, encode: Encode, size: int = PIECE) -> Iterator[Piece]:
     yield Piece(text[start:], context)
 
 
-def _cut(text: str, start: int, end: int, encode: Encode) -> tuple[int, int] | None:
+def _cut(text: str, start: int, end: int, encode: Encode, word_ends: str | None) -> tuple[int, int] | None:
     """Return a place in this range where a token ends, and the number of ids of the context before it."""
-    for pattern in (_BEFORE_SPACE, _BEFORE_OTHER):
-        for found in islice(pattern.finditer(text, start, end), _TRIES):
-            if (ids := _ids_before(text, found.start(), _CONTEXT, encode)) is not None:
-                return found.start(), ids
+    spaces = (found.start() for found in _BEFORE_SPACE.finditer(text, start, end))
+    for cut in islice((cut for cut in spaces if word_ends is None or text[cut] in word_ends), _TRIES):
+        if halves := _halves(text, cut, _CONTEXT, encode):
+            return cut, len(halves[0])
     # Inside a word, tokens may depend on where it began: digits go in threes, and equal characters in fours or eights.
-    for cut in range(start, min(start + _TRIES, end)):
-        ids = _ids_before(text, cut, _CONTEXT, encode)
-        if ids is not None and all(_ids_before(text, cut, _CONTEXT + more, encode) is not None for more in (1, 2, 3)):
-            return cut, ids
+    for pattern in (_BEFORE_PUNCTUATION, _BEFORE_CHANGE) if word_ends is None else ():
+        for cut in (found.start() for found in islice(pattern.finditer(text, start, end), _TRIES)):
+            halves = _halves(text, cut, _CONTEXT, encode)
+            others = (_halves(text, cut, _CONTEXT + more, encode) for more in (1, 2, 3))
+            if halves and all(other and other[1] == halves[1] for other in others):
+                return cut, len(halves[0])
     return None
 
 
-def _ids_before(text: str, cut: int, context: int, encode: Encode) -> int | None:
-    """Return the number of ids of the characters before a cut; None if what follows changes them."""
+def _halves(text: str, cut: int, context: int, encode: Encode) -> tuple[list[int], list[int]] | None:
+    """Return the ids before and after a cut; None if what follows changes those before."""
     start = max(0, cut - context)
-    before = encode(text[start:cut])
-    return len(before) if before and encode(text[start : cut + _CONTEXT])[: len(before)] == before else None
+    before, both = encode(text[start:cut]), encode(text[start : cut + _CONTEXT])
+    return (before, both[len(before) :]) if before and both[: len(before)] == before else None

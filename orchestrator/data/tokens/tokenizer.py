@@ -6,6 +6,7 @@ import json
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import cached_property
 from types import MappingProxyType
 from typing import Any, Protocol
 
@@ -137,6 +138,18 @@ class SubwordTokenizer:
         self.fingerprint = digest("subwords", json.dumps(parsed, sort_keys=True))
         self.unknown: int | None = parsed["model"].get("unk_id", self._first_known(parsed["model"].get("unk_token")))
         """The id for text that the vocabulary does not have."""
+
+    @cached_property
+    def word_ends(self) -> str | None:
+        """Of Unigram, the spaces at which it divides words; else None.
+
+        It chooses between equally good tokens by the rounding of a sum over the word, so a word must stay whole.
+        """
+        if not isinstance(self._library.model, tokenizers.models.Unigram):
+            return None
+        with self.explained():
+            words = [self._library.encode(f"a{space}a", add_special_tokens=False).word_ids for space in " \n"]
+        return "".join(space for space, numbers in zip(" \n", words, strict=True) if len(set(numbers)) > 1)
 
     def _first_known(self, *names: str | None) -> int | None:
         known = (self._library.token_to_id(name) for name in names if name)

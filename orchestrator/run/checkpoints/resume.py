@@ -23,6 +23,7 @@ from orchestrator.run.checkpoints.changed_settings import (
     next_sample,
     samples_per_step,
 )
+from orchestrator.run.checkpoints.held_out import KEPT, NOT_CLEAN, held_out_after
 
 
 def resolve_checkpoint(
@@ -101,6 +102,11 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
             f"Set train.steps to more than {updates}."
         )
     changes = list(changed_settings(manifest, config))
+    held_out = held_out_after(manifest, config)
+    if not is_same_corpus(manifest, config):  # that is the last change
+        changes[-1] = dataclasses.replace(
+            changes[-1], meaning=f"{changes[-1].meaning}; {KEPT if held_out else NOT_CLEAN}"
+        )
     for found in unusable:
         report_event(CheckpointSkipped(found.id.folder, found.problems[0] if found.problems else found.state.value))
     report_event(ResumedFromCheckpoint(manifest.id.folder, manifest.id.commit))
@@ -114,6 +120,7 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
         resume_timeline=manifest.id.timeline,
         resume_commit=manifest.id.commit,
         first_sample=first + left_out,
+        held_out=held_out,
     )
     return dataclasses.replace(config, checkpoint=settings)
 

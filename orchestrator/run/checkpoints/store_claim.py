@@ -26,6 +26,7 @@ from checkpoint.storage.run_claims import (
 )
 from checkpoint.storage.store import Store
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.run.checkpoints.held_out import save_held_out
 from orchestrator.run.checkpoints.saved_tokenizer import save_tokenizer
 from orchestrator.run.local.run_claim import is_under_way
 from orchestrator.telemetry.format.text import size
@@ -57,6 +58,7 @@ def claimed_store(config: RunConfig, say: Callable[[str], None]) -> Iterator[Non
             delete_if_allowed(store, claim.path)
             raise _refusal(config, f"run {min(started_now)} starts at this moment with the same folder")
         save_tokenizer(store, config)
+        save_held_out(store, config)
         delete_if_allowed(store, *(one.path for one in earlier.values() if one.run != claim.run))
     except StoreError as error:
         raise ConfigError(

@@ -115,7 +115,9 @@ def participant_spec(
         config_hash=config_hash(config),
         fingerprint=config.data.fingerprint,
         tokens=tokens_opener(
-            config.data, config.train, FirstSample(config.checkpoint.first_commit, config.checkpoint.first_sample)
+            config.data,
+            config.train,
+            FirstSample(config.checkpoint.first_commit, config.checkpoint.first_sample, config.checkpoint.held_out),
         ),
         needs=ShardNeeds(local.world_size, config.ray.cpus_per_shard or MIN_CPUS, gpus),
         config_text=as_yaml(config),
