@@ -119,7 +119,14 @@ def from_yaml(text: str) -> RunConfig:
 
 SHARED_SECTIONS = ("model", "optimizer", "train", "layout", "codec", "averaging", "data")
 """Sections that all participants of a run must share, except for the settings that `config_hash` leaves out."""
-SHARED_CHECKPOINT_SETTINGS = ("interval", "first_timeline", "resume_timeline", "resume_commit", "first_sample")
+SHARED_CHECKPOINT_SETTINGS = (
+    "interval",
+    "first_timeline",
+    "resume_timeline",
+    "resume_commit",
+    "first_sample",
+    "held_out",
+)
 
 
 def shared_values(config: RunConfig) -> dict[str, Any]:

@@ -94,8 +94,8 @@ def run(config: RunConfig, command_line: str, *, local: bool, console: Console, 
     Raises ValueError for a config that cannot be used, or if the run is already under way.
     """
     say = functools.partial(console.print, highlight=False, markup=False, soft_wrap=True)
-    config = with_store(resolve_config(config, console), say)
     news: list[RunEvent] = []
+    config = with_store(resolve_config(config, console, news.append), say)
     start = resolve_checkpoint(config, news.append)
     config = dataclasses.replace(config, codec=start.codec)  # with the steps that calibrate, for the run's length
     if local and config.mesh.mode.is_whole and (config.model.lora_rank or start.checkpoint.resumed is None):
@@ -132,7 +132,7 @@ class Driver:
 
         Args:
             start: the config with the exact checkpoint to begin with.
-            news: about the choice of that checkpoint.
+            news: about the data, and the choice of that checkpoint.
             terminal: None to connect to a Ray cluster; else a local one is started, and writes its last words there.
         """
         config, folder, telemetry = self._config, self._folder, self.telemetry

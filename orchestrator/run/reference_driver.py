@@ -6,6 +6,7 @@ import os
 
 from rich.console import Console
 
+from actors.run_events.base import RunEvent
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.samples.source import OpenTokens
@@ -34,7 +35,8 @@ def run_reference_command(config: RunConfig, command_line: str, console: Console
         raise ConfigError(
             "checkpoint.resume: `tessera reference` trains from the beginning. Empty it with `checkpoint.resume=`."
         )
-    config = resolve_config(config, console)
+    news: list[RunEvent] = []
+    config = resolve_config(config, console, news.append)
     folder = report_folder(config, "-reference")
     check_report_folder(folder)
     write_in_background(console)
@@ -42,6 +44,8 @@ def run_reference_command(config: RunConfig, command_line: str, console: Console
         telemetry = open_telemetry(config, folder, command_line, console)
         if watch is not None:
             watch(config, folder, telemetry)
+        for event in news:
+            telemetry.report(event)
         outcome = _train(config, telemetry)
     complete = show_report(telemetry, folder, console)
     say_model(console, "The model was not kept. To keep one, train with `tessera simulate checkpoint.keep_model=true`.")

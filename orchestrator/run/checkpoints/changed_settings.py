@@ -192,7 +192,9 @@ def _changed_corpus(before: dict[str, Any], now: dict[str, Any], first: int) -> 
         if key in before and before[key] != now[key]:
             meaning = f"the training goes on with {'' if first else 'the '}{sample} of this corpus"
             return SettingChanged(f"data.{key}", str(before[key]), str(now[key]), meaning)
-    meaning = f"its content has changed, so the training goes on with its {sample}"
+    meaning = (
+        f"its content has changed, or the earlier run read it otherwise, so the training goes on with its {sample}"
+    )
     return SettingChanged("data.source", str(now["source"]), str(now["source"]), meaning)
 
 

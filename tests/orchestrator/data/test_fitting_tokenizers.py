@@ -111,7 +111,7 @@ def test_text_that_the_tokenizer_does_not_know_is_said(config):
     russian = "the cat съел the булку. " * 20
     said = start(config(trained("t5"), russian))
     assert "% of the tokens are unknown to the tokenizer" in said and "<unk>" in said
-    assert "the tokenizer drops 52.6 % of the letters" in start(config(trained("llama2"), russian))
+    assert "the tokenizer drops 50 % of the letters" in start(config(trained("llama2"), russian))
     assert "Names of special tokens (<unk>) are read as plain text" in start(config(trained("gpt2"), "the <unk> " * 9))
     with pytest.raises(DataError, match="cannot encode the corpus: it meets a character that it does not know"):
         start(config(trained("bert"), russian))

@@ -92,7 +92,7 @@ class Scene:
         monkeypatch.setattr(driver, "share_cluster", lambda config, *_, **__: config)
         monkeypatch.setattr(driver, "launch", self._launch)
         monkeypatch.setattr(driver, "check_unused", lambda config: None)
-        monkeypatch.setattr(driver, "resolve_config", lambda config, console: config)
+        monkeypatch.setattr(driver, "resolve_config", lambda config, *_: config)
         monkeypatch.setattr(driver, "RunMonitor", self._monitor)
 
     def _monitor(self, *_: object) -> object:
