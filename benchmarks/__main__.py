@@ -4,6 +4,7 @@ scripts/bench pipeline [--json PATH] [--repeats N] [section.key=value ...]
 scripts/bench membership [--nodes N] [--kill K] [--simulate] [--json PATH] [--repeats N]
 scripts/bench elastic [--steps N] [--json PATH], or with --grid, --partitions, --kills MINUTES, --memory FAILURES
 scripts/bench checkpoint [--json PATH]
+scripts/bench data [--mbytes N] [--only SHAPE ...] [--tokenizer NAME] [--json PATH]
 scripts/bench plan [--json PATH] [--only TEXT] [--no-runs]
 scripts/bench wan [--virtual] [--only FIGURE ...] [--set section.key=value ...] [--json PATH]
 scripts/bench hostile [--only flood|dials|memory|proofs|mutations] [--json PATH]
@@ -33,7 +34,7 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks import checkpoint, elastic, tickets
+from benchmarks import checkpoint, corpus, elastic, tickets
 from benchmarks.codecs import command as codecs
 from benchmarks.devices import gpu, local
 from benchmarks.drift import command as drift
@@ -69,6 +70,7 @@ BENCHMARKS = {
     "membership": processes,
     "elastic": elastic,
     "checkpoint": checkpoint,
+    "data": corpus,
     "plan": plan,
     "wan": wan,
     "codecs": codecs,

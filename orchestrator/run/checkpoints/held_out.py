@@ -44,7 +44,7 @@ def held_out_after(manifest: Manifest, config: RunConfig) -> str:
         wanted = [
             Passage(int(length), int(first) % 2**64, str(whole)) for length, first, whole in stored[:MAX_PASSAGES]
         ]
-    except (StoreError, ValueError, TypeError, LookupError):  # releases did not write it
+    except (FileNotFoundError, StoreError, ValueError, TypeError, LookupError):  # releases did not write it
         return ""
     return OpenTokens(config.data, config.train)().locate(wanted)
 

@@ -156,13 +156,13 @@ def test_a_roster_must_describe_the_data(first: Site, data: object) -> None:
 def test_the_start_says_in_one_line_what_was_found(first: Site) -> None:
     for tokenising in (f"Tokenising {first.folder}/corpus.txt, once on this machine ...\n", ""):
         out = io.StringIO()
-        resolve_config(first.config(), Console(file=out, width=40))
+        resolve_config(first.config("train.steps=7"), Console(file=out, width=40))
         lines = out.getvalue()
         assert lines.startswith(tokenising)
         found = lines.removeprefix(tokenising)
     assert found == (
-        "Training data: 1 document, 7.69 kB, 7.69k tokens. It begins with: Line 0 of a small corpus, déjà vu. Line 1 "
-        "of a small corpus…\n"
+        "Training data: 1 document, 7.69 kB, 7.69k tokens. The run makes 2 passes over them. It begins with: Line 0 of "
+        "a small corpus, déjà vu. Line 1 of a small corpus…\n"
     )
 
 

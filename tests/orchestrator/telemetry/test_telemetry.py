@@ -21,6 +21,7 @@ from rich.console import Console
 
 from actors.interface.status import Event, MeshStatus, VoteStatus
 from actors.run_events.base import Severity
+from actors.run_events.driver import DataFound
 from actors.steps.consensus.commit_record import CommitRecord, StepProfile
 from checkpoint.storage.retry import RetryPolicy
 from orchestrator.telemetry.config import TelemetryConfig
@@ -92,6 +93,19 @@ def play(telemetry: Telemetry, *, times: int = 1) -> None:
 def report_of(folder: Path) -> dict[str, Any]:
     document: dict[str, Any] = json.loads((folder / "report.json").read_text())
     return document
+
+
+@pytest.mark.parametrize(("losses", "told"), [((3, 2, 2.1, 2.3, 2.5, 2.9), 1), ((3, 2, 2.4, 2, 2.01, 2.02), 0)])
+def test_the_data_and_a_rising_validation_loss_are_said_in_the_report(tmp_path: Path, losses: tuple, told: int) -> None:
+    telemetry = open_telemetry(tmp_path)
+    telemetry.report(DataFound(("Left out: <b>.txt",)))
+    for record, loss in zip(runs.commits(6, runs.participants(2, 2)), losses, strict=True):
+        telemetry.commit(replace(record, validation_loss=loss))
+    telemetry.finish("finished")
+    report = report_of(tmp_path)
+    rising = "the validation loss keeps rising, from 2.0000 at commit 1 to 2.3000 at commit 3"
+    assert sum(rising in incident["sentence"] for incident in report["incidents"]) == told
+    assert report["data"] == ["Left out: <b>.txt"] and "Left out: &lt;b&gt;" in (tmp_path / "report.html").read_text()
 
 
 def test_repeated_commits_and_events_reach_each_sink_once(tmp_path: Path) -> None:

@@ -18,6 +18,7 @@ from checkpoint.load import load_manifest
 from checkpoint.storage.store import Store
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.run.checkpoints.held_out import KEPT, NOT_CLEAN
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.checkpoints.store_claim import claimed_store
 from orchestrator.run.participants.specs import participant_spec
@@ -133,12 +134,29 @@ def test_another_corpus_starts_at_its_beginning(corpus: Path) -> None:
     resolved, told = resume(corpus, f"data.source={other}")
     assert [event.sentence for event in told] == [
         "resuming with data.source=.../other.txt (was .../numbers.txt): the training goes on with the "
-        "first sample of this corpus"
+        f"first sample of this corpus; {NOT_CLEAN}"
     ]
     assert samples(resolved, 5, 6) == samples(config(other), 0, 1)
     corpus.write_text(other.read_text())
     _, told = resume(corpus)
     assert "its content has changed" in told[0].sentence
+
+
+def test_validation_stays_held_out_when_the_corpus_grows(corpus: Path) -> None:
+    def held_out(resolved: RunConfig) -> set[bytes]:
+        tokens = spec(resolved).tokens()
+        return {row.tobytes() for index in range(20) for row in tokens.validation(index)}
+
+    resolved = config(corpus)
+    first = held_out(resolved)
+    for commit, added in ((5, "Before. " * 99), (10, "Earlier. " * 99), (15, "")):
+        with claimed_store(resolved, print):
+            folder, timeline = Path(resolved.checkpoint.url), resolved.checkpoint.first_timeline
+            commit_checkpoint(spec(resolved), timeline, commit, receipts(folder, commit, timeline, "a-run"), {})
+        corpus.write_text(added + corpus.read_text())
+        resolved, told = resume(corpus)
+        assert held_out(resolved) == first != held_out(config(corpus))
+        assert [event.sentence.endswith(KEPT) for event in told] == [True] * bool(added)
 
 
 @pytest.mark.parametrize(
