@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 
 from actors.interface.spec import ParticipantSpec
+from actors.steps.core import effects
 from actors.steps.planning.counted_microbatches import CountedMicrobatches
 from checkpoint.config import CheckpointConfig
 from orchestrator.config.run_config import RunConfig
@@ -20,10 +21,11 @@ from orchestrator.run.local_steps_reference import ReplicatedModel
 from orchestrator.run.reference import ReferenceStep, train_steps
 from orchestrator.run.round_routes import RoundRoutes
 from orchestrator.simulation.faults import WorldFault
+from orchestrator.simulation.network import Quality
 from orchestrator.simulation.runtime import seeds
 from orchestrator.simulation.runtime.faults import begin
-from orchestrator.simulation.runtime.numpy_engine import NumpyEngine
-from orchestrator.simulation.runtime.numpy_model import FINGERPRINT, base_spec
+from orchestrator.simulation.runtime.numpy_engine import NumpyEngine, NumpyLoss
+from orchestrator.simulation.runtime.numpy_model import FINGERPRINT, Reference, base_spec
 from orchestrator.simulation.runtime.world import RuntimeWorld
 from orchestrator.simulation.seeds import many
 from orchestrator.simulation.trace import Violation
@@ -108,6 +110,35 @@ def test_a_stop_in_a_round_is_resumed_with_another_interval_and_layout(tmp_path:
         assert world.invariants.steps[commit].round == (commit, commit + 2)
         began = world.invariants._rounds.parameters((), commit)
         assert all(np.array_equal(began[name], values) for name, values in held.items())
+
+
+@pytest.mark.skipif(by_effort(quick=True, usual=True, long=False), reason="half an hour of virtual time")
+@pytest.mark.parametrize("interval", [8, 32])
+def test_a_joiner_works_within_three_rounds_over_the_links_of_bench_wan(interval: int, monkeypatch) -> None:
+    """Stages of 1.5 M parameters, 1 Mbit/s, 15 kB a microbatch and direction, fp32 averages. Nothing is computed."""
+    x = (np.zeros((1, 3, 1216), np.float32),)
+    monkeypatch.setattr(NumpyEngine, "forward", lambda *_: x)
+    monkeypatch.setattr(NumpyEngine, "backward", lambda self, key, _: self.counted.add(key))
+    monkeypatch.setattr(NumpyEngine, "loss", lambda self, key, *_: self.counted.add(key) or NumpyLoss(1.0, x))
+    train = {"num_microbatches": 32, "microbatch_size": 1, "validate_every": 0, "local_snapshot_interval": 0}
+    spec = local(2, 2, interval, steps=10 * interval, **train)
+    spec = replace(spec, model=replace(spec.model, hidden_size=1216), mesh=replace(spec.mesh, profile="wan"))
+    links, rounds = Quality(0.025, 0.0, up_bytes_per_s=125e3), {}
+
+    def watch(home: Any, effect: Any) -> None:
+        if home.name == "guest" and isinstance(effect, effects.LoadState | effects.Compute):
+            rounds.setdefault(type(effect), home.participant.step / interval)
+
+    with RuntimeWorld(0, [2, 2], spec, links, 512 / 1200, training=Reference([], [], [], [])) as world:
+        world.until(lambda: len(world.invariants.steps) >= 2 * interval, 3000)
+        world.run(5.0 * interval)
+        world.watch = watch
+        world.arrive("guest")
+        for peer in world.homes:
+            world.network.limit_downlink(peer, 125e3)
+        world.until(lambda: effects.Compute in rounds, 3000, "the work of the guest")
+    print(f"the state in round {rounds[effects.LoadState]:.2f}, work in round {rounds[effects.Compute]:.2f}")  # noqa: T201
+    assert rounds[effects.Compute] - rounds[effects.LoadState] <= 3
 
 
 class SourceCode:

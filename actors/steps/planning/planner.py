@@ -124,6 +124,10 @@ class Planner:
         count = (
             2 * steps.compared if steps.checks(self._context.step) else setup.validation_microbatches * self._validates
         )
+        for report in self._member_reports.reports.values() if len(self._validated) < count else ():
+            # Its sender may have answered late. It has taken inner steps since, so it could not validate again.
+            if report.commit == self._context.step and len(report.routes.validated) == count and self.round.is_local:
+                self._validated = dict(enumerate(report.routes.validated))
         return [index for index in range(count) if index not in self._validated]
 
     def begin_step(self) -> RemainingWork:
