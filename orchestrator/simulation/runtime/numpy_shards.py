@@ -158,7 +158,8 @@ class NumpyShardGroup:
         if isinstance(operation, effects.Discard):
             seconds = 0.0
         executed = self._do(seconds, lambda: self._execute(operation))
-        return self._loop.create_task(self._write(operation, executed)) if isinstance(operation, WRITES) else executed
+        beside = isinstance(operation, (*WRITES, effects.HashParameters))
+        return self._loop.create_task(self._write(operation, executed)) if beside else executed
 
     def _execute(self, operation: Operation) -> Answer:
         answer = self._shard.execute(operation)
