@@ -53,7 +53,8 @@ def make_plan(config: RunConfig, participants: str, tokens: float, arguments: Se
         raise ConfigError(f"--tokens {tokens:g} must be a number above 0, such as 1e9.")
     costs = StageCosts(config)
     speed = partial(costs.mean_flops_per_s, config.layout.stages)
-    listed = read_participants(participants, speed) if participants else None
+    bf16 = config.local.compute_type(config.model.dtype, has_bf16=True) == "bf16"
+    listed = read_participants(participants, speed, bf16=bf16) if participants else None
     kept = {key for argument in arguments for key in from_argument(argument)}
     return plan_run(config, listed, tokens, partial(measured_flops, costs.model, config.train.seq_len), kept)
 

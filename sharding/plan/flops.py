@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from sharding.config import ModelConfig
 from sharding.plan.partition import StageSpec
-from sharding.plan.presets import adapter_parameters, matrix_parameters
+from sharding.plan.presets import adapter_parameters, block_matrices, block_parameters, matrix_parameters
 
 BACKWARD_COST = 2
 """A backward pass computes two products for each one of the forward pass: the gradients of input and weight."""
+MUON_ITERATIONS = 5
 
 
 def forward_flops(model: ModelConfig, stage: StageSpec, tokens: int) -> int:
@@ -30,6 +31,18 @@ def backward_cost(model: ModelConfig, stage: StageSpec, tokens: int) -> float:
     """Return the FLOPs of the backward pass over those of the forward pass. Frozen weights need no gradient."""
     frozen = 2 * tokens * _matrices(model, stage) if model.lora_rank else 0
     return BACKWARD_COST - frozen / max(1, forward_flops(model, stage, tokens))
+
+
+def muon_flops(model: ModelConfig, stage: StageSpec) -> int:
+    """Return the FLOPs of Muon's orthogonalisations in one update. A user's own block counts as square matrices."""
+    if model.lora_rank:
+        products = 2 * model.lora_rank * adapter_parameters(model)
+    elif model.block_sizes:
+        products = 3 * model.hidden_size * block_parameters(model)
+    else:
+        shapes = map(sorted, block_matrices(model).values())
+        products = sum(small * small * (2 * large + small) for small, large in shapes)
+    return 2 * MUON_ITERATIONS * len(stage.layers) * products
 
 
 def _matrices(model: ModelConfig, stage: StageSpec) -> int:

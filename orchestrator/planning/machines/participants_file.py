@@ -46,22 +46,25 @@ class GpuModel:
     tflops: float
     """10**12 FLOP/s of dense bf16 matrix products with fp32 sums (fp16 where there is no bf16)."""
     memory_gib: float
+    fp32_tflops: float
+    """The same in fp32, which uses no tensor cores."""
+    has_bf16: bool = True
 
 
 GPUS: Final[dict[GpuName, GpuModel]] = {
-    "t4": GpuModel(65, 16),
-    "v100": GpuModel(125, 32),
-    "a10": GpuModel(125, 24),
-    "a100": GpuModel(312, 80),
-    "h100": GpuModel(989, 80),
-    "h200": GpuModel(989, 141),
-    "l4": GpuModel(121, 24),
-    "l40s": GpuModel(362, 48),
-    "rtx-3060": GpuModel(25.6, 12),
-    "rtx-3090": GpuModel(71, 24),
-    "rtx-4080": GpuModel(97.5, 16),
-    "rtx-4090": GpuModel(165, 24),
-    "rtx-5090": GpuModel(209.5, 32),
+    "t4": GpuModel(65, 16, 8.1, has_bf16=False),
+    "v100": GpuModel(125, 32, 15.7, has_bf16=False),
+    "a10": GpuModel(125, 24, 31.2),
+    "a100": GpuModel(312, 80, 19.5),
+    "h100": GpuModel(989, 80, 67),
+    "h200": GpuModel(989, 141, 67),
+    "l4": GpuModel(121, 24, 30.3),
+    "l40s": GpuModel(362, 48, 91.6),
+    "rtx-3060": GpuModel(25.6, 12, 12.7),
+    "rtx-3090": GpuModel(71, 24, 35.6),
+    "rtx-4080": GpuModel(97.5, 16, 48.7),
+    "rtx-4090": GpuModel(165, 24, 82.6),
+    "rtx-5090": GpuModel(209.5, 32, 104.8),
 }
 """NVIDIA's data sheets, and the architecture papers of Ampere, Ada and Blackwell."""
 TRAINING_SHARE: Final = 0.4
@@ -98,12 +101,15 @@ _ENTRY: TypeAdapter[ParticipantEntry] = TypeAdapter(ParticipantEntry)
 SPEEDS = ("gpu", "tflops", "tokens_per_s")
 
 
-def read_participants(path: str, flops_per_s: Callable[[float], float]) -> list[PlannedParticipant]:
+def read_participants(
+    path: str, flops_per_s: Callable[[float], float], *, bf16: bool = True
+) -> list[PlannedParticipant]:
     """Return the participants in a file. Raises ConfigError with the line of a mistake.
 
     Args:
         path: of the file: a YAML list with the settings of `ParticipantEntry`.
         flops_per_s: returns the speed in FLOP/s of a device that trains so many tokens a second.
+        bf16: whether GPUs that have this type compute with it.
     """
     entries = list(_entries(path))
     names = [name for entry in entries for name in _names(entry)]
@@ -112,7 +118,7 @@ def read_participants(path: str, flops_per_s: Callable[[float], float]) -> list[
     name, times = Counter(names).most_common(1)[0]
     if times > 1:
         raise ConfigError(f"{path}: {times} participants have the name {quoted(name)}. Give each entry its own name.")
-    return [_participant(entry, name, flops_per_s) for entry in entries for name in _names(entry)]
+    return [_participant(entry, name, flops_per_s, bf16) for entry in entries for name in _names(entry)]
 
 
 def _entries(path: str) -> Iterator[ParticipantEntry]:
@@ -170,11 +176,13 @@ def _names(entry: ParticipantEntry) -> list[str]:
     return [name] if entry.count == 1 else [f"{name}-{number}" for number in range(1, entry.count + 1)]
 
 
-def _participant(entry: ParticipantEntry, name: str, flops_per_s: Callable[[float], float]) -> PlannedParticipant:
+def _participant(
+    entry: ParticipantEntry, name: str, flops_per_s: Callable[[float], float], bf16: bool
+) -> PlannedParticipant:
     memory = entry.memory_gib or math.inf
     if entry.gpu is not None:
         gpu = GPUS[entry.gpu]
-        flops = gpu.tflops * 1e12 * TRAINING_SHARE * entry.gpus
+        flops = (gpu.tflops if bf16 and gpu.has_bf16 else gpu.fp32_tflops) * 1e12 * TRAINING_SHARE * entry.gpus
         memory = entry.memory_gib or gpu.memory_gib * entry.gpus
     elif entry.tflops is not None:
         flops = entry.tflops * 1e12

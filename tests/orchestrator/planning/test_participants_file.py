@@ -7,9 +7,12 @@ from pathlib import Path
 
 import pytest
 
+from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
+from orchestrator.planning.command import make_plan
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.machines.participants_file import GPUS, read_participants
+from orchestrator.planning.plan_text import notes
 
 FILE = """\
 - name: lab
@@ -85,3 +88,12 @@ def test_several_gpus_add_up_their_speed_and_memory_and_a_participant_is_named_a
 def test_numbers_outside_of_their_range_are_refused(tmp_path: Path, setting: str) -> None:
     with pytest.raises(ConfigError, match="line 2: " + setting.replace(": ", "=") + " must be"):
         read(tmp_path, f"- tokens_per_s: 1\n  {setting}")
+
+
+@pytest.mark.parametrize(("dtype", "tflops"), [("model", [82.6, 8.1]), ("auto", [165, 8.1])])
+def test_a_gpu_has_the_speed_of_the_type_that_it_computes_with(tmp_path, dtype, tflops):
+    (tmp_path / "people.yaml").write_text("- gpu: rtx-4090\n- gpu: t4")
+    plan = make_plan(load(None, [f"local.dtype={dtype}"]), str(tmp_path / "people.yaml"), 0)
+    speeds = dict(zip(("rtx-4090", "t4"), tflops, strict=True))
+    assert all(one.flops == pytest.approx(0.4e12 * speeds[one.name]) for one in plan.best.members)
+    assert any("local.dtype=auto" in note for note in notes(plan)) == (dtype == "model")
