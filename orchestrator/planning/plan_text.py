@@ -129,7 +129,7 @@ def notes(plan: RunPlan) -> list[str]:
     layout = plan.best.layout
     found = loss_costs(plan.chosen, layout.stages, max(map(len, layout.groups)))
     in_fp32 = plan.chosen.local.compute_type(plan.chosen.model.dtype, has_bf16=True) == "fp32"
-    if in_fp32 and any(one.on_gpu for one in plan.best.members):
+    if in_fp32 and any(one.on_gpu for one in plan.participants):
         found.append("GPUs compute in fp32. With local.dtype=auto, those from RTX 30 on are at least twice as fast.")
     if more := len(plan.best.members) - layout.stages * layout.replicas:
         verb = "joins" if more == 1 else "join"

@@ -93,7 +93,7 @@ def test_numbers_outside_of_their_range_are_refused(tmp_path: Path, setting: str
 @pytest.mark.parametrize(("dtype", "tflops"), [("model", [82.6, 8.1]), ("auto", [165, 8.1])])
 def test_a_gpu_has_the_speed_of_the_type_that_it_computes_with(tmp_path, dtype, tflops):
     (tmp_path / "people.yaml").write_text("- gpu: rtx-4090\n- gpu: t4")
-    plan = make_plan(load(None, [f"local.dtype={dtype}"]), str(tmp_path / "people.yaml"), 0)
+    plan = make_plan(load(None, [f"local.dtype={dtype}", "layout.max_model_share=1"]), str(tmp_path / "people.yaml"), 0)
     speeds = dict(zip(("rtx-4090", "t4"), tflops, strict=True))
-    assert all(one.flops == pytest.approx(0.4e12 * speeds[one.name]) for one in plan.best.members)
+    assert all(one.flops == pytest.approx(0.4e12 * speeds[one.name]) for one in plan.participants)
     assert any("local.dtype=auto" in note for note in notes(plan)) == (dtype == "model")
