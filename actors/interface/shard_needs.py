@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from sharding.local_config import LocalConfig
+
 MIN_CPUS = 0.001
 """Every shard needs at least this part of a CPU, so that no participant gets a machine which offers none."""
 
@@ -26,6 +28,16 @@ class ShardNeeds:
     def __str__(self) -> str:
         cpus = counted(self.shards * self.cpus, "CPU")
         return f"{counted(self.shards * self.gpus, 'GPU')} and {cpus}" if self.gpus else cpus
+
+
+def gpus_per_shard(local: LocalConfig, common: float) -> float:
+    """Return the part of a GPU for each shard of a participant, if the run gives a shard `common`.
+
+    Several shards of one participant cannot share a GPU: NCCL refuses that.
+    """
+    if local.device == "cpu" or (local.device == "auto" and not common):
+        return 0.0
+    return common if common and local.world_size == 1 else 1.0
 
 
 def counted(number: float, what: str) -> str:

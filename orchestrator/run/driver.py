@@ -55,6 +55,7 @@ from orchestrator.run.participants.launcher import (
     check_unused,
     fault_folder,
     launch,
+    own_devices,
 )
 from orchestrator.run.participants.renewals import PeriodicRenewal
 from orchestrator.run.participants.report import (
@@ -150,7 +151,8 @@ class Driver:
                 note = _write_note(config, cluster)
                 if job := submission_id():
                     telemetry.report(StartedByJob(job, ray.get_runtime_context().get_job_id()))
-                start = share_cluster(start, participants_here(config), telemetry.report, own=cluster is not None)
+                here, devices = participants_here(config), own_devices(config)
+                start = share_cluster(start, here, telemetry.report, own=cluster is not None, devices=devices)
                 for event in news:
                     telemetry.report(event)
                 outcome = self._train(start)

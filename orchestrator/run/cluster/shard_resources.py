@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import dataclasses
 import math
+from collections import Counter
 from collections.abc import Callable, Sequence
 
-from actors.interface.shard_needs import MIN_CPUS, ShardNeeds
+from actors.interface.shard_needs import MIN_CPUS, ShardNeeds, gpus_per_shard
 from actors.run_events.base import RunEvent
 from actors.run_events.driver import GpusShared
 from orchestrator.config.run_config import RunConfig
-from orchestrator.run.cluster.machines import Machine, machines, room_for
+from orchestrator.run.cluster.machines import Machine, machines
 from sharding.local_config import LocalConfig
 
 MAX_SHARDS_PER_GPU = 16
@@ -24,7 +25,12 @@ grow; only Ray may be slow."""
 
 
 def share_cluster(
-    config: RunConfig, participants: int, report_event: Callable[[RunEvent], None], *, own: bool = False
+    config: RunConfig,
+    participants: int,
+    report_event: Callable[[RunEvent], None],
+    *,
+    own: bool = False,
+    devices: Sequence[LocalConfig] = (),
 ) -> RunConfig:
     """Return the config with the resources of each shard, and report it if GPUs are scarce.
 
@@ -33,11 +39,13 @@ def share_cluster(
         participants: how many will share the cluster.
         report_event: takes the report.
         own: the cluster was started for this run.
+        devices: of those participants that may have others than `config.local`.
     """
     available = machines()
-    chosen = choose_resources(config, participants, available)
+    chosen = choose_resources(config, participants, available, devices)
     is_scarce = chosen.ray.gpus_per_shard < 1 and any(machine.gpus for machine in available)
-    if is_scarce and not config.ray.gpus_per_shard and config.local.device != "cpu":
+    wants_gpus = any(one.device != "cpu" for one in _everybody(config, participants, devices))
+    if is_scarce and wants_gpus and not config.ray.gpus_per_shard:
         report_event(GpusShared(chosen.ray.gpus_per_shard))
     if own:
         chosen = dataclasses.replace(
@@ -46,36 +54,41 @@ def share_cluster(
     return chosen
 
 
-def choose_resources(config: RunConfig, participants: int, available: Sequence[Machine]) -> RunConfig:
+def choose_resources(
+    config: RunConfig, participants: int, available: Sequence[Machine], devices: Sequence[LocalConfig] = ()
+) -> RunConfig:
     """Return the config with the resources of each shard.
 
     Args:
         config: of the run.
         participants: how many will share the machines.
         available: machines of the cluster.
+        devices: of those participants that may have others than `config.local`.
     """
-    local = config.local
-    gpus = config.ray.gpus_per_shard or _gpus(local, participants, available)
-    wanted = 1.0 if gpus else float(local.threads)
-    cpus = config.ray.cpus_per_shard or _cpus(wanted, gpus, local.world_size, participants, available)
+    everybody = _everybody(config, participants, devices)
+    gpus = config.ray.gpus_per_shard or _gpus(everybody, available)
+    wanted = 1.0 if gpus else float(config.local.threads)
+    cpus = config.ray.cpus_per_shard or _cpus(wanted, gpus, everybody, available)
     return dataclasses.replace(config, ray=dataclasses.replace(config.ray, cpus_per_shard=cpus, gpus_per_shard=gpus))
 
 
-def _gpus(local: LocalConfig, participants: int, available: Sequence[Machine]) -> float:
-    """Return 1 if enough GPUs are free, else an equal part of them. Without any: 0, or 1 if the config asks for GPUs.
+def _everybody(config: RunConfig, participants: int, devices: Sequence[LocalConfig]) -> list[LocalConfig]:
+    return [*devices, *[config.local] * (participants - len(devices))]
 
-    Several shards of one participant cannot share a GPU: NCCL refuses that.
-    """
-    if local.device == "cpu":
+
+def _gpus(everybody: Sequence[LocalConfig], available: Sequence[Machine]) -> float:
+    """Return 1 if enough GPUs are free, else an equal part of them. Without any: 0, or 1 if all ask for GPUs."""
+    wanting = [one for one in everybody if one.device != "cpu"]
+    if not wanting:
         return 0.0
-    for sharing in range(1, MAX_SHARDS_PER_GPU + 1 if local.world_size == 1 else 2):
+    for sharing in range(1, MAX_SHARDS_PER_GPU + 1):
         gpus = math.floor(10_000 / sharing) / 10_000  # Ray counts in steps of 0.0001
-        if room_for(available, ShardNeeds(local.world_size, MIN_CPUS, gpus)) >= participants:
+        if _all_fit(wanting, MIN_CPUS, gpus, available):
             return gpus
-    return 1.0 if local.device == "cuda" else 0.0
+    return float(all(one.device == "cuda" for one in wanting))
 
 
-def _cpus(wanted: float, gpus: float, shards: int, participants: int, available: Sequence[Machine]) -> float:
+def _cpus(wanted: float, gpus: float, everybody: Sequence[LocalConfig], available: Sequence[Machine]) -> float:
     """Return `wanted`, or less if all participants together would take more than half of the free CPUs.
 
     Processes can share CPUs. If a run took all of them, Ray would let the next one wait.
@@ -83,7 +96,23 @@ def _cpus(wanted: float, gpus: float, shards: int, participants: int, available:
     halves = [dataclasses.replace(machine, free_cpus=machine.free_cpus / 2) for machine in available]
     cpus = wanted
     while cpus >= MIN_CPUS:
-        if room_for(halves, ShardNeeds(shards, cpus, gpus)) >= participants:
+        if _all_fit(everybody, cpus, gpus, halves):
             return cpus
         cpus = round(cpus / 2, 4)
     return wanted
+
+
+def _all_fit(everybody: Sequence[LocalConfig], cpus: float, gpus: float, available: Sequence[Machine]) -> bool:
+    """Whether there is room for all, if those that need most GPUs are placed first."""
+    kinds = Counter(ShardNeeds(one.world_size, cpus, gpus_per_shard(one, gpus)) for one in everybody)
+    left = list(available)
+    for needs in sorted(kinds, key=lambda one: (one.shards * one.gpus, one.shards), reverse=True):
+        for number, machine in enumerate(left):
+            placed = min(kinds[needs], machine.room_for(needs))
+            kinds[needs] -= placed
+            left[number] = dataclasses.replace(
+                machine,
+                free_cpus=machine.free_cpus - placed * needs.shards * needs.cpus,
+                free_gpus=machine.free_gpus - placed * needs.shards * needs.gpus,
+            )
+    return not kinds.total()

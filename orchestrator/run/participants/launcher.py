@@ -37,6 +37,7 @@ from orchestrator.run.participants.specs import (
     participant_spec,
 )
 from orchestrator.telemetry.incidents.incident import names
+from sharding.local_config import LocalConfig
 
 NEWCOMER_ROOM_TIMEOUT_S = 3.0
 """How long a newcomer waits for room in the cluster. With more time, the driver monitors nothing for longer; with less,
@@ -249,3 +250,12 @@ def answers(
                 f"No answer from {awaited} within {ANSWER_TIMEOUT_S:.0f} s while {doing}. The machine may be too busy."
             )
         show_phase(f"{doing}: waiting for {awaited}")
+
+
+def own_devices(config: RunConfig) -> list[LocalConfig]:
+    """Return `local` of each participant that this driver starts at once; none if all have the common one."""
+    if not config.local.overrides:
+        return []
+    invited = config.mesh.mode.has_other_sites
+    specs = invited_specs(config, read_invitation(config)[1]) if invited else initial_specs(config)
+    return [spec.local for spec in specs]

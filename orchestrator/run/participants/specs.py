@@ -7,7 +7,7 @@ from collections.abc import Collection
 from actors.interface.fault_schedule import Fault, parse_all
 from actors.interface.listen_address import ListenAddress
 from actors.interface.overrides import settings_of
-from actors.interface.shard_needs import MIN_CPUS, ShardNeeds
+from actors.interface.shard_needs import MIN_CPUS, ShardNeeds, gpus_per_shard
 from actors.interface.spec import ParticipantSections, ParticipantSpec
 from orchestrator.config.loading import as_yaml, config_hash
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -102,7 +102,7 @@ def participant_spec(
     stages, layers = config.layout.stages, config.layout.layers_per_stage
     part = unassigned_stage(stages) if stage is None else partition(config.model, stages, layers)[stage]
     local = settings_of(config.local, name, part.index, replica)
-    gpus = 0.0 if local.device == "cpu" else config.ray.gpus_per_shard
+    gpus = gpus_per_shard(local, config.ray.gpus_per_shard)
     emulate = settings_of(config.emulate, name, part.index, replica)
     return ParticipantSpec(
         **ParticipantSections.taken_from(config, local=local, emulate=emulate),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import time
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -17,6 +18,7 @@ from orchestrator.telemetry.page.timeline import ACTIVITIES, GLYPHS, LEGEND, ste
 
 TONES = {"finished": "good", "failed": "bad", "stopped": "note"}
 PURPOSES = (("boundary", "boundary-bytes"), ("averaging", "averaging-bytes"), ("control", "control-bytes"))
+MAX_DEVICE_KINDS = 8
 MAX_INCIDENTS = 500
 MAX_RANGES = 5
 
@@ -109,7 +111,9 @@ def _mesh(report: Mapping[str, Any]) -> Markup:
     entries = [("activations and their gradients", "boundary-bytes")]
     entries += [(f"gradient averaging, {size(average)} per step", "averaging-bytes")] if average else []
     picture = tag("div", mesh_picture(report["participants"], speed, mean), class_="scroll")
-    return _section("The mesh", "", _legend(entries), picture)
+    devices = Counter(one["devices"] for one in report["participants"] if one.get("devices"))
+    hint = "; ".join(f"{number} on {name}" for name, number in devices.most_common(MAX_DEVICE_KINDS))
+    return _section("The mesh", hint and f"Participants: {hint}.", _legend(entries), picture)
 
 
 def _loss(report: Mapping[str, Any]) -> Markup:
@@ -209,7 +213,7 @@ def _details(report: Mapping[str, Any]) -> Markup:
 
     held = "\n".join(
         f"{m['name']:<20} stage {m['stage']:<3} {count(m['parameters']):>7} parameters  {share(m['share']):>7}  "
-        f"{layers(m['first_layer'], m['last_layer'], m['embedding'], m['head'])}"
+        f"{layers(m['first_layer'], m['last_layer'], m['embedding'], m['head'])}  {m.get('devices', '')}".rstrip()
         for m in report["participants"]
     )
     blocks = [

@@ -11,6 +11,8 @@ from orchestrator.config.loading import load
 from orchestrator.run.cluster import shard_resources
 from orchestrator.run.cluster.machines import Machine, describe, room_for
 from orchestrator.run.cluster.shard_resources import choose_resources, share_cluster
+from orchestrator.run.participants.launcher import own_devices
+from orchestrator.run.participants.specs import initial_specs
 
 HEAD = Machine("head", 4.0, 0.0, 4.0, 0.0)
 LAPTOP = Machine("laptop", 8.0, 1.0, 8.0, 1.0)
@@ -115,3 +117,19 @@ def test_machines_are_described_by_what_they_have_and_what_is_free() -> None:
     assert describe([HEAD, node(1.0)]) == "node (1 of 2 GPUs, 8 of 8 CPUs), head (no GPU, 4 of 4 CPUs)"
     assert describe([HEAD] * 10).endswith("and 2 other machines")
     assert str(ShardNeeds(2, 0.5, 1.0)) == "2 GPUs and 1 CPU"
+
+
+@pytest.mark.parametrize(
+    ("common", "override", "free", "gpus"),
+    [
+        ("auto", "device: cpu", 3.0, [0.0, 1.0, 1.0, 1.0]),
+        ("cpu", "device: auto", 1.0, [1.0, 0.0, 0.0, 0.0]),
+        ("auto", "data_parallel: 2", 4.0, [1.0, 0.5, 0.5, 0.5]),
+        ("auto", "device: cuda", 0.0, [1.0, 0.0, 0.0, 0.0]),
+    ],
+)
+def test_gpus_are_chosen_by_the_devices_of_each_participant(common, override, free, gpus):
+    settings = ["run_id=a", "model.vocab_size=256", "layout.replicas=1", f"local.device={common}"]
+    config = load(None, [*settings, f"local.overrides=[{{who: stage-0, {override}}}]"])
+    config = choose_resources(config, 4, [node(free, 4.0)], own_devices(config))
+    assert [spec.needs.gpus for spec in initial_specs(config)] == gpus
