@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from actors.run_events.base import RunEvent
-from actors.run_events.processors import ProcessorsShort, ProcessorWait
+from actors.run_events.participant import ProcessorsShort, ProcessorWait
 
 INTERVAL_S = 2.0
 """Between two measurements. A shortage counts if two in a row show it."""

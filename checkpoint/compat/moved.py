@@ -14,8 +14,10 @@ from types import CodeType, ModuleType
 from typing import Any
 
 MODULES = {
+    "actors.membership.state.unproven": "actors.membership.statement_handler",
     "checkpoint.catalogue": "checkpoint.catalog",
     "checkpoint.errors": "checkpoint.format.errors",
+    "checkpoint.format.dcp_metadata": "checkpoint.commit",
     "checkpoint.manifest": "checkpoint.format.manifest",
     "checkpoint.names": "checkpoint.format.names",
     "checkpoint.parts": "checkpoint.write_part",
@@ -24,13 +26,62 @@ MODULES = {
     "checkpoint.store": "checkpoint.storage.store",
     "checkpoint.writer": "checkpoint.part_writer",
     "orchestrator.cli.reference": "orchestrator.run.reference_driver",
+    "orchestrator.ledger.chain": "orchestrator.verification.proven_run",
+    "orchestrator.planning.layouts.configured": "orchestrator.planning.run_plan",
     "orchestrator.simulation.elastic_seeds": "orchestrator.simulation.elastic.seeds",
     "orchestrator.simulation.membership_seeds": "orchestrator.simulation.membership.seeds",
     "orchestrator.simulation.step_seeds": "orchestrator.simulation.steps.seeds",
 }
 """Old module -> the module that has its names. Those of `orchestrator` also run with `python -m`."""
+MERGED = {
+    "actors.limits.allowance": "watch",
+    "actors.membership.failure_detector": "partition_detector",
+    "actors.membership.state.context": "awareness",
+    "actors.messaging.receiver": "gossip_receiver",
+    "actors.participant.event_log": "recent_records",
+    "actors.run_events.participant": "processors",
+    "actors.shards.profiler": "timeline_recorder",
+    "actors.transport.link_table": "open_connections",
+    "actors.transport.links.busy_time": "byte_counter",
+    "actors.transport.links.link": "delayed_ack rate",
+    "actors.transport.links.outbox": "backpressure",
+    "actors.transport.memory.memory_transport": "memory_hub memory_gossip",
+    "actors.transport.relay.forwarding": "budget",
+    "actors.transport.relay.relayed": "choice",
+    "actors.transport.security.vouchers": "delegate renewal",
+    "actors.transport.tcp": "notifications",
+    "checkpoint.catalog": "completeness",
+    "checkpoint.reader": "read_ahead",
+    "orchestrator.cli.joining.owner": "delegate renew revoke",
+    "orchestrator.cli.stop": "leave",
+    "orchestrator.doctor.machine": "network software",
+    "orchestrator.doctor.path": "speed",
+    "orchestrator.output.stream": "characters",
+    "orchestrator.planning.layouts.forecasts": "estimates",
+    "orchestrator.planning.machines.participants_file": "gpus",
+    "orchestrator.planning.plan_text": "timeline",
+    "orchestrator.planning.run_plan": "setting_changes",
+    "orchestrator.planning.steps.planned_step": "routes",
+    "orchestrator.run.cluster.machines": "reservation",
+    "orchestrator.run.monitor": "commit_order",
+    "orchestrator.run.participants.launcher": "answers",
+    "orchestrator.simulation.faults": "scheduled_faults",
+    "orchestrator.simulation.lies.liar": "mutation double_voter",
+    "orchestrator.simulation.membership.world": "message_sizes fault_injector",
+    "orchestrator.simulation.runtime.invariants": "liveness",
+    "orchestrator.simulation.runtime.world": "simulated_links",
+    "orchestrator.telemetry.incidents.arrivals": "start",
+    "orchestrator.telemetry.incidents.run_history": "step_times",
+    "orchestrator.telemetry.page.charts": "scale",
+    "orchestrator.telemetry.page.timeline": "step_timeline time_bars",
+    "orchestrator.telemetry.report.step_series": "step_table",
+    "orchestrator.telemetry.terminal.mesh_map": "time_table",
+}
+"""Module -> its former neighbours, whose names it has now."""
+MODULES |= {f"{new.rpartition('.')[0]}.{old}": new for new, olds in MERGED.items() for old in olds.split()}
 NAMES = {
     "actors.run_events.storage.AcceptorStateStale": "actors.run_events.storage.AcceptorStateNotSaved",
+    "actors.transport.memory.memory_hub.MemoryPeer": "actors.transport.memory.memory_transport.MemoryTransport",
     "checkpoint.catalogue.Found": "checkpoint.catalog.CatalogEntry",
     "checkpoint.catalogue.State": "checkpoint.catalog.CheckpointState",
     "checkpoint.catalogue.catalogue": "checkpoint.catalog.catalog",
@@ -69,7 +120,7 @@ def moved_name(module: str, name: str) -> Any:
     return found
 
 
-class _Importer:
+class Importer:
     """Finds and loads the old modules, after all real ones."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
@@ -89,5 +140,5 @@ class _Importer:
 
 def install() -> None:
     """Let Python find the old modules."""
-    if not any(isinstance(finder, _Importer) for finder in sys.meta_path):
-        sys.meta_path.append(_Importer())
+    if not any(isinstance(finder, Importer) for finder in sys.meta_path):
+        sys.meta_path.append(Importer())

@@ -73,7 +73,7 @@ def _run(options: argparse.Namespace, command_line: str, console: Console) -> in
 
             return stop_run(options.run, options.address, console)
         case "leave":
-            from orchestrator.cli.leave import leave_run
+            from orchestrator.cli.stop import leave_run
 
             return leave_run(options.run, options.names, options.address, console)
         case "ticket" | "join" | "delegate" | "renew" | "revoke" | "pause" | "resume":

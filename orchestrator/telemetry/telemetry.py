@@ -18,9 +18,9 @@ from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.proof import ProvenDecision
 from orchestrator.ledger.genesis import Genesis
 from orchestrator.telemetry.config import TelemetryConfig
+from orchestrator.telemetry.incidents.arrivals import awaited
 from orchestrator.telemetry.incidents.incident import Incident
 from orchestrator.telemetry.incidents.rising_validation import RisingValidation
-from orchestrator.telemetry.incidents.start import awaited
 from orchestrator.telemetry.profile.bottleneck import codec_of
 from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.sinks.base import OutputDelayedError, Sink

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import runpy
+import subprocess
 import sys
 from pathlib import Path
 
@@ -116,3 +117,11 @@ def test_every_old_name_and_entry_point_leads_somewhere(monkeypatch, capsys) -> 
 def test_held_parameters_take_their_released_arguments_by_position() -> None:
     held = HeldParameters(3, "hash", None, True, True, False, False)
     assert (held.loading, held.restoring, held.data_ok) == (True, False, False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("module", ["actors.transport.links.rate", "orchestrator.doctor.network"])
+def test_a_merged_module_is_found_by_the_first_import_of_a_process(module: str) -> None:
+    name = {"actors": "RateMeter", "orchestrator": "check_route"}[module.partition(".")[0]]
+    done = subprocess.run([sys.executable, "-c", f"from {module} import {name}"], capture_output=True, text=True)
+    assert done.returncode == 0 and f"{module}.{name} is now {MODULES[module]}.{name}" in done.stderr

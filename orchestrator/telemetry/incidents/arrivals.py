@@ -1,16 +1,18 @@
-"""Participants that come and go as planned."""
+"""Participants that come and go as planned, and who is awaited before the first step."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
+from actors.interface.status import MeshStatus
 from actors.run_events.base import RunEvent, Severity
 from actors.run_events.driver import NewcomerFailed, NewcomerStarted
 from actors.run_events.membership import MemberJoined, MemberLeft
 from actors.run_events.participant import LeaveAnnounced, StageRequested, StageServed
 from actors.run_events.planning import ViewChanged
 from actors.run_events.run_end import ParticipantLeft, RunFinished
-from orchestrator.telemetry.incidents.incident import Incident, about
+from orchestrator.telemetry.incidents.incident import Incident, about, names
 from orchestrator.telemetry.incidents.run_history import RunHistory
 
 
@@ -133,3 +135,20 @@ class Arrivals:
         if leave is not None and leave.ended is None:
             leave.ended, leave.is_settled = at, True
             self._history.gone.add(name)
+
+
+def awaited(status: MeshStatus, expected: Sequence[str]) -> str:
+    """Say who is missing, or whose stage is not built yet.
+
+    Args:
+        status: of the mesh, as one participant sees it.
+        expected: names of the participants that the run begins with.
+    """
+    states = {member.name: member.state for member in status.participants}
+    missing = [name for name in expected if states.get(name, "dead") in ("dead", "left")]
+    if missing:
+        return f"waiting for {len(missing)} of {len(expected)} participants: {names(missing)}"
+    building = [name for name in expected if states[name] == "joining"]
+    if building:
+        return f"building the model: {len(building)} of {len(expected)} participants are not ready ({names(building)})"
+    return "all participants are ready, the first step is under way"

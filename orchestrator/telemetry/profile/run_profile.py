@@ -8,7 +8,7 @@ from heapq import nlargest
 from typing import Any
 
 from actors.interface.status import Event
-from actors.run_events.processors import ProcessorWait
+from actors.run_events.participant import ProcessorWait
 from actors.steps.consensus.commit_record import WAITS, WORK, CommitRecord, StepProfile, add_profiles
 from orchestrator.telemetry.profile.bottleneck import Bottleneck, find_bottleneck
 

@@ -8,7 +8,7 @@ import pytest
 
 from actors.participant.processor_watch import INTERVAL_S, ProcessorTimes, ProcessorWatch, read_times
 from actors.run_events.base import RunEvent
-from actors.run_events.processors import ProcessorsShort, ProcessorWait
+from actors.run_events.participant import ProcessorsShort, ProcessorWait
 
 
 def watched(shares: list[tuple[float, float]], throttled: float = 0.0) -> tuple[list[RunEvent], float]:

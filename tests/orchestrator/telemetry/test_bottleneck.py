@@ -10,7 +10,7 @@ import pytest
 from rich.console import Console
 
 from actors.interface.status import Event
-from actors.run_events.processors import ProcessorsShort, ProcessorWait
+from actors.run_events.participant import ProcessorsShort, ProcessorWait
 from actors.steps.consensus.commit_record import StepProfile, add_profiles
 from orchestrator.telemetry.profile.bottleneck import Bottleneck, Limit, find_bottleneck
 from orchestrator.telemetry.profile.run_profile import RunProfile, time_shares

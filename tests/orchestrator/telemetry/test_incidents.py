@@ -26,8 +26,8 @@ from actors.run_events.participant import (
 )
 from actors.run_events.planning import RollbackProposed, RolledBack, ViewChanged
 from actors.run_events.run_end import RunFinished
+from orchestrator.telemetry.incidents.arrivals import awaited
 from orchestrator.telemetry.incidents.log import IncidentLog
-from orchestrator.telemetry.incidents.start import awaited
 from tests.orchestrator.telemetry import runs
 
 OTHERS = ("ben", "cleo", "dora", "emil", "fay")

@@ -1,6 +1,6 @@
-"""Keeps the names working that benchmarks and test beds had inside this package, for `import` and `python -m`.
+"""Finds the former modules of `orchestrator`, for `import` and `python -m`: benchmarks, test beds, and renamed ones.
 
-It does not use `checkpoint.compat`: a user's folder may hide that package, and `main` must get far enough to say so.
+It imports `checkpoint.compat` late: a user's folder may hide that package, and `main` must get far enough to say so.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ MOVED = {
 
 
 class LabImporter:
-    """Finds an old module, and loads the new one in its place."""
+    """Finds a benchmark or test bed by its old name, and loads the new module in its place."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         """Raises ModuleNotFoundError in an installed wheel."""
@@ -39,6 +39,17 @@ class LabImporter:
             return None
         is_package = new.submodule_search_locations is not None
         return ModuleSpec(name, _Alias(new), origin=new.origin, is_package=is_package)  # type: ignore[arg-type]
+
+
+class RenamedImporter:
+    """Asks the table of moved modules for one that no other finder has."""
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        if not name.startswith("orchestrator."):
+            return None
+        from checkpoint.compat.moved import Importer
+
+        return Importer().find_spec(name, path)
 
 
 class _Alias:
