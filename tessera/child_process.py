@@ -32,6 +32,7 @@ from tessera.registry import hand_over, named_callback
 
 ROOT = Path(__file__).resolve().parents[1]
 """The folder that contains Tessera's packages."""
+FOLDER_PREFIX = "tessera-call-"
 POLL_S = 0.25
 END_S = 900.0
 """How long a child has to stop. Its own limits are lower, unless its last checkpoint is very large."""
@@ -47,7 +48,7 @@ def call(
 ) -> Any:
     """Do a job of `worker.py` and return its value. No process or file of the call is left. Raises TesseraError."""
     ours, theirs = socket.socketpair()
-    with ours, theirs, tempfile.TemporaryDirectory(prefix="tessera-") as folder:
+    with ours, theirs, tempfile.TemporaryDirectory(prefix=FOLDER_PREFIX) as folder:
         request, log = Path(folder, "request.json"), Path(folder, "output.log")
         request.write_text(json.dumps({"job": job, "arguments": arguments, **_surroundings(progress)}))
         with log.open("wb") as output:
@@ -132,13 +133,13 @@ class _Child:
 
     def _listen(self) -> bool:
         """Take one message, or wait a moment for it; return False once no more will come."""
-        line, is_whole, _ = self._received.partition(b"\n")
-        if is_whole:
-            del self._received[: len(line) + 1]
+        if (end := self._received.find(b"\n")) >= 0:
+            line = self._received[:end]
+            del self._received[: end + 1]
             self._take(json.loads(line))
             return True
         try:
-            data = self._channel.recv(1 << 12)
+            data = self._channel.recv(1 << 16)
         except TimeoutError:
             is_late = self._deadline is not None and time.monotonic() > self._deadline
             return self._process.poll() is None and not is_late

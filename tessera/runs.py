@@ -7,7 +7,7 @@ import json
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import IO, Any, Literal, cast
+from typing import IO, TYPE_CHECKING, Any, Literal, cast
 
 from rich.console import Console
 from rich.file_proxy import FileProxy
@@ -21,10 +21,12 @@ from orchestrator.config.checks import check_not_emulated
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.checkpoints.final_checkpoint import has_store, why_not_saved
 from orchestrator.run.local.local_cluster import use_token
-from orchestrator.telemetry.incidents.incident import Incident
-from orchestrator.telemetry.telemetry import Telemetry
 from tessera.callbacks import CallbackList, Event, Result, Step
 from tessera.registry import named_callback
+
+if TYPE_CHECKING:  # commands that do not train import this module, too
+    from orchestrator.telemetry.incidents.incident import Incident
+    from orchestrator.telemetry.telemetry import Telemetry
 
 OUTCOMES: dict[int, Literal["finished", "stopped", "failed"]] = {0: "finished", 1: "failed", 130: "stopped"}
 """By exit code."""

@@ -11,6 +11,7 @@ import io
 import json
 import queue
 import shlex
+import shutil
 import signal
 import socket
 import sys
@@ -28,8 +29,10 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.output.standard_streams import FILE_WIDTH
 from orchestrator.run.checkpoints.format_1 import resumes_format_1
 from orchestrator.run.participants.names import run_name
+from sharding.parts import PartError
 from tessera import runs
 from tessera.callbacks import CallbackList, Event, Result, Step
+from tessera.child_process import FOLDER_PREFIX
 from tessera.errors import RunError
 from tessera.own_parts import prepared, with_block
 
@@ -46,7 +49,8 @@ class Caller(io.TextIOBase):
         self._channel, self._in_lockstep = channel, in_lockstep
         self._waiting: queue.Queue[bytes | None] = queue.Queue(MAX_WAITING)
         self._continued = threading.Semaphore(0)
-        self._stops, self._has_answered = 0, False
+        self._stops = 0
+        self.is_gone = False
         self._sender = threading.Thread(target=self._send_all, name="to the caller", daemon=True)
         self._sender.start()
         threading.Thread(target=self._listen, name="from the caller", daemon=True).start()
@@ -95,6 +99,7 @@ class Caller(io.TextIOBase):
                 if line == b"stop\n":
                     self._stop()
                 self._continued.release()
+        self.is_gone = True
         if not self._stops:
             self._stop()
         self._continued.release()
@@ -204,7 +209,13 @@ def main() -> None:
         if sentence is None:  # a bug, here or in an own part
             caller.answer(error="RunError", message=reason(error), traceback=traceback.format_exc())
         else:
-            caller.answer(error=kind, message=sentence, traceback="")
+            own = (
+                traceback.format_exception(error.__cause__) if isinstance(error, PartError) and error.__cause__ else ()
+            )
+            caller.answer(error=kind, message=sentence, traceback="".join(own))
+    folder = Path(sys.argv[2]).parent
+    if caller.is_gone and folder.name.startswith(FOLDER_PREFIX):  # the caller would have deleted it
+        shutil.rmtree(folder, ignore_errors=True)
 
 
 if __name__ == "__main__":

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import signal
 import subprocess
@@ -108,3 +109,17 @@ def test_a_config_is_a_file_a_mapping_and_overrides() -> None:
     assert tessera.plan(TINY)["best"]["tokens_per_s"] > 0
     with pytest.raises(tessera.CheckpointError, match="nowhere"):
         tessera.export("nowhere", "model")
+
+
+@LONG
+def test_a_run_stops_and_leaves_nothing_when_its_caller_is_killed(tmp_path: Path) -> None:
+    die = "lambda step: (print(psutil.Process().children()[0].pid, flush=True), os.kill(os.getpid(), 9))"
+    code = f"tessera.reference(TINY, ['train.steps=99999', 'run_id=x'], callbacks={die})"
+    (tmp_path / "tmp").mkdir()
+    environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[2]), "TMPDIR": str(tmp_path / "tmp")}
+    command = [sys.executable, "-c", f"import os, psutil, tessera; from {__name__} import TINY; {code}"]
+    child = int(subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True).stdout)
+    with contextlib.suppress(psutil.NoSuchProcess):
+        psutil.Process(child).wait(600)
+    assert '"outcome": "stopped"' in (tmp_path / "outputs/x-reference/report.json").read_text()
+    assert not list((tmp_path / "tmp").glob("tessera-*"))
