@@ -154,4 +154,4 @@ def coverage_error(slices: Sequence[TensorSlice], target: TensorSlice) -> str | 
 def narrow(tensor: Any, held: TensorSlice, wanted: TensorSlice) -> Any:
     """Return the view of `tensor` that contains the slice `wanted`, where `tensor` contains the slice `held`."""
     places = zip(wanted.offsets, held.offsets, wanted.sizes, strict=True)
-    return tensor[tuple(slice(start - base, start - base + size) for start, base, size in places)]
+    return tensor[*(slice(start - base, start - base + size) for start, base, size in places), ...]

@@ -184,7 +184,8 @@ def _build(config: ModelConfig, saved: SavedModel | None, device: str, dtype: st
         if pretrained is not None and not is_adapter(name):
             return pretrained(name, shape)
         assert saved is not None
-        return torch.from_numpy(np.concatenate([*saved_tensor(saved, f"model.{name}", tuple(shape))]))
+        pieces = [*saved_tensor(saved, f"model.{name}", tuple(shape))]
+        return torch.from_numpy(np.concatenate(pieces, axis=None).reshape(shape))
 
     try:
         return build_stage(config, whole_stage(config), 0, device, values=value).requires_grad_(False)

@@ -23,7 +23,8 @@ from sharding.pretrained.stage_tensors import parameter_shapes, stored_names
 def saved_tensor(saved: SavedModel, name: str, shape: tuple[int, ...]) -> Iterator[Floats]:
     """Yield the pieces of a tensor of the checkpoint. Raises CheckpointError."""
     whole = TensorSlice(name, "float32", shape, (0,) * len(shape), shape)
-    for values in saved.reader.read_arrays([whole.take_rows(rows.start, rows.stop) for rows in row_ranges(shape)]):
+    pieces = [whole.take_rows(rows.start, rows.stop) for rows in row_ranges(shape or (1,))]
+    for values in saved.reader.read_arrays(pieces):
         if not np.isfinite(values).all():
             raise DivergedError(name)
         yield values

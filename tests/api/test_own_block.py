@@ -14,6 +14,10 @@ from actors.shards.group import BuiltStage
 from checkpoint.format.slices import TensorSlice
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
+from orchestrator.export.export import export_model
+from orchestrator.export.generation import load_model
+from orchestrator.export.saved_model import open_saved_model
+from orchestrator.run.checkpoints.changed_settings import changed_settings
 from orchestrator.run.reference import run_reference
 from orchestrator.simulation.runtime import numpy_shards
 from orchestrator.simulation.runtime.numpy_model import CountingTokens, Reference, base_spec
@@ -29,6 +33,7 @@ from sharding.plan.presets import parameter_count
 from tessera.block_costs import measured
 from tessera.nn import LlamaBlock
 from tests.integration.helpers import committed
+from tests.orchestrator.export.runs import IDS, SMALL, train
 from tests.sharding.support.engines import build_engine, one_rank  # noqa: F401 (a fixture)
 
 LLAMA = ModelConfig(vocab_size=11, hidden_size=8, num_layers=2, num_heads=2, num_kv_heads=1, intermediate_size=12)
@@ -101,10 +106,27 @@ def test_muon_takes_matrices_and_only_they_and_stacks_of_them_decay(own) -> None
     assert {name[9:] for name, one in block.items() if id(one) in decays} == {"first.weight", "unused", "stack"}
 
 
-@torch.no_grad()
-def test_generation_gives_the_logits_of_the_whole_text(own) -> None:
-    whole, ids, cache = whole_model(own(), 0), torch.tensor([[1, 5, 2, 7, 3]]), KVCache()
-    torch.testing.assert_close(torch.cat([whole(part, cache) for part in ids.split([3, 1, 1], 1)], 1), whole(ids))
+@pytest.mark.slow
+def test_a_checkpoint_names_its_block_generates_with_it_and_resumes_only_with_it(own, tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    model = own(Odd, dataclasses.replace(LLAMA, hidden_size=32))
+    block = ["model.block=own", f"model.block_hash={model.block_hash}", f"model.block_sizes={model.block_sizes}"]
+    run = train(*SMALL, *block, "data.cache=cache")
+    saved, cache = open_saved_model("kept"), KVCache()
+    assert (saved.model.block, saved.model.block_hash) == ("own", model.block_hash)
+    writer = load_model(saved).module
+    torch.testing.assert_close(torch.cat([writer(ids, cache) for ids in IDS.split([22, 1, 1], 1)], 1), run.logits())
+    with pytest.raises(ValueError, match="has the own block 'own', which transformers does not know"):
+        export_model(saved, tmp_path / "exported")
+
+    def changes(**values) -> list[str]:
+        config = dataclasses.replace(run.config, model=dataclasses.replace(run.config.model, **values))
+        return [change.sentence for change in changed_settings(saved.manifest, config)]
+
+    assert not changes() and "the source of model.block has changed" in changes(block_hash="other")[0]
+    for values, sentence in (({"block": ""}, "model.block=own"), ({"block_sizes": [3]}, "has other parameters")):
+        with pytest.raises(ConfigError, match=sentence):
+            changes(**values)
 
 
 @pytest.mark.parametrize(

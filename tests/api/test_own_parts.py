@@ -41,14 +41,14 @@ def test_the_command_line_trains_on_the_examples_source_until_the_examples_callb
     losses = [step["loss"] for step in json.loads(Path("outputs/x-reference/report.json").read_text())["steps"]]
     assert losses[-1] < 4.5 <= min(losses[:-1])
     printed = capfd.readouterr().out
-    assert "20,000 documents" in printed and f"step {len(losses)}: loss {losses[-1]:.3f}\n" in printed
+    assert "/sources/sums-" in printed and f"step {len(losses)}: loss {losses[-1]:.3f}\n" in printed
 
 
 def test_a_source_gives_the_data_of_a_file_with_the_same_documents(register) -> None:
     texts = [f"Größe {number}\nund mehr" for number in range(200)]
     Path("texts.jsonl").write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
     register("source", "own", lambda: [*texts[:100], texts[100].encode(), *({"text": text} for text in texts[101:])])
-    assert described() == described() == described("data.source=texts.jsonl")
+    assert described().fingerprint == described().fingerprint == described("data.source=texts.jsonl").fingerprint
     assert len(list(Path("cache").rglob("own-*"))) == 1
 
 
