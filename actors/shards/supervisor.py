@@ -151,9 +151,18 @@ class ShardSupervisor:
             self._chunks = ChunkWriter(self._spec, built.state, self._tell, self._add_event)
             self._profiler.built(self._spec, built.peak_flops)
             self._list_snapshots()
-            lengths = (built.gradient_length, built.state_length)
-            about = (prepared.initial, prepared.fetched, describe_devices(built.devices))
-            self._tell(events.ShardsReady(built.parameter_hash, built.parameters, self._data_ok, *lengths, *about))
+            self._tell(
+                events.ShardsReady(
+                    built.parameter_hash,
+                    built.parameters,
+                    self._data_ok,
+                    built.gradient_length,
+                    built.state_length,
+                    prepared.initial,
+                    prepared.fetched,
+                    describe_devices(built.devices),
+                )
+            )
 
     def _name_devices(self, devices: tuple[Device, ...]) -> None:
         """Tell the user what the shards compute on, and whether another type would be faster."""

@@ -24,7 +24,7 @@ from sharding.plan.presets import PRESETS
 
 STAGES = {"1b": 4, "8b": 16}
 """Others have 4."""
-NEEDED_GB = {"1b": 20, "8b": 60}
+NEEDED_GB: dict[PresetName, int] = {"1b": 20, "8b": 60}
 """Free memory of a card from which a preset is measured by default. Attention without a fused kernel takes most."""
 TOKENS, BATCH = 2048, 4
 ROUNDS = 5
@@ -42,6 +42,7 @@ def run(given: argparse.Namespace) -> dict[str, float]:
     """Run the benchmark."""
     device: DeviceKind = "cpu" if given.device == "cpu" else "cuda"
     pretended = given.device == "pretended"
+    fitting: list[PresetName]
     cards, fitting = _cards() if given.device == "cuda" else (2, ["tiny-1.5m"])
     figures = dict(gpu_proof.figures(device, cards, pretended=pretended))
     for preset in fitting if given.preset is None else given.preset:
@@ -49,7 +50,7 @@ def run(given: argparse.Namespace) -> dict[str, float]:
     return figures
 
 
-def _cards() -> tuple[int, list[Any]]:
+def _cards() -> tuple[int, list[PresetName]]:
     """Return the number of cards, and the presets that fit the first one. Exits if torch can use none."""
     import torch
 

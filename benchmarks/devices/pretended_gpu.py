@@ -394,7 +394,7 @@ def _replace_cuda(gpu: PretendedGpu) -> None:
             super().__init__()
 
         def __getattr__(self, name: str) -> Callable[..., object]:
-            answers = {"synchronize": gpu.wait, "record_event": Finished}
+            answers: dict[str, Callable[..., object]] = {"synchronize": gpu.wait, "record_event": Finished}
             return answers.get(name, lambda *args, **kwargs: 1)
 
     runtime = SimpleNamespace(
@@ -430,7 +430,8 @@ def _replace_nccl(gpu: PretendedGpu) -> None:
 
     def start_gloo(backend: str, **options: Any) -> None:
         gpu.backend = backend
-        start("gloo", **options | {"device_id": None})
+        options.pop("device_id", None)
+        start("gloo", **options)
 
     def form_group(*args: Any, **options: Any) -> Any:
         group = form(*args, **options)

@@ -117,10 +117,9 @@ class WandbSink:
         with contextlib.suppress(OSError):  # the next run then begins new curves
             self._id_file.parent.mkdir(exist_ok=True)
             self._id_file.write_text(id_)
-        again = {"resume": "allow", "allow_val_change": True} if self._arguments["mode"] == "online" else {}
-        return wandb.init(
-            **self._arguments, **again, id=id_, dir=str(self._folder), settings=settings, reinit="create_new"
-        )
+        if self._arguments["mode"] == "online":
+            self._arguments |= {"resume": "allow", "allow_val_change": True}
+        return wandb.init(**self._arguments, id=id_, dir=str(self._folder), settings=settings, reinit="create_new")
 
     def _next(self) -> dict[str, Any] | None:
         """Return the next step to log; None once the run has ended and the queue is empty."""
