@@ -25,6 +25,8 @@ from typing import Any
 
 ADDRESS = "TESSERA_FORK_SERVER"
 """Environment variable with the path of the socket. Ray's workers are forked if they have it."""
+NO_CARDS = "TESSERA_NO_CARDS"
+"""Environment variable with a path. Once that file exists, new shards compute on the CPU whatever Ray gives them."""
 FORKED = (sys.executable, "-X", "forked")
 """Begins the command line of any other process that is to be forked."""
 MODULES = (
@@ -100,6 +102,10 @@ def become(request: dict[str, Any]) -> None:
     os.chdir(request["cwd"])
     os.environ.clear()
     os.environ.update(request["environment"])
+    if no_cards := os.environ.get(NO_CARDS):
+        engine = sys.modules["sharding.engine.engine"]
+        choose = engine.choose_device
+        engine.choose_device = lambda kind: "cpu" if os.path.exists(no_cards) else choose(kind)
     first, *others = request["arguments"]
     sys.argv = others if first in ("-m", "-c") else [first, *others]
     if first == "-m":

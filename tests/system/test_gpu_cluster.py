@@ -1,4 +1,4 @@
-"""A Ray cluster whose head has no GPU, as KubeRay and `ray up` make it. Its GPUs are declared; the shards find none."""
+"""A Ray cluster whose head has no GPU, as KubeRay and `ray up` make it. Its GPUs are only declared."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from ray.cluster_utils import Cluster as RayCluster
 
 from orchestrator.run.local.ray_privacy import private_api_server
 from tests.system.conftest import PACED, ROOT, Cluster, committed, wait_for
-from tests.system.fork_server import FORKED
+from tests.system.fork_server import FORKED, NO_CARDS
 from tests.system.ray_watch import ray_servers
 
 pytestmark = pytest.mark.system
@@ -43,6 +43,7 @@ print(json.dumps({
 def gpus(forks: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
     """A head without GPUs, and two nodes with two each."""
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES")
+    monkeypatch.setenv(NO_CARDS, str(tmp_path / "no-cards"))
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     with tempfile.TemporaryDirectory(prefix="tg-", dir="/tmp", ignore_cleanup_errors=True) as folder:
         monkeypatch.setenv("RAY_TMPDIR", folder)  # Ray writes the address of its newest cluster there
@@ -69,8 +70,12 @@ def look(cluster: Cluster) -> dict[str, Any]:
     return found
 
 
-def test_participants_run_where_the_gpus_are_and_leave_nothing_behind(gpus: Cluster) -> None:
+def test_participants_run_where_the_gpus_are_and_leave_nothing_behind(gpus: Cluster, tmp_path: Path) -> None:
     """Each participant has two devices. One is killed and gets its room again; then the driver is killed."""
+    code, output = gpus.run("train", "layout.stages=1", "layout.replicas=1", run_id="unusable")
+    assert code == 1 and "cannot use" in output and "or set local.device=cpu" in output, output
+
+    (tmp_path / "no-cards").touch()
     layout = ["layout.stages=2", "layout.replicas=1", "local.data_parallel=2", "train.validate_every=0"]
     process = gpus.start("train", *layout, *PACED, "train.steps=100000", run_id="gpus")
     wait_for(lambda: committed(gpus.output, "gpus") >= 1, "the first step", of=process)
@@ -82,6 +87,15 @@ def test_participants_run_where_the_gpus_are_and_leave_nothing_behind(gpus: Clus
     assert sorted(found["groups"]) == sorted([["CREATED", [node]] for node, _ in meshes.values()])
     assert found["free"] == [0.0, 0.0, 0.0]
 
+    status = [*FORKED, "-m", "orchestrator", "status", "gpus", "--address", gpus.address]
+    assert "on 2 x CPU, fp32: " in subprocess.run(status, cwd=ROOT, check=True, capture_output=True, text=True).stdout
+    report = gpus.output / "gpus" / "report.json"
+    wait_for(
+        lambda: report.exists() and '"2 x CPU, fp32"' in json.dumps(json.loads(report.read_text())["participants"]),
+        "the report",
+        of=process,
+    )
+
     one_more = ["layout.stages=1", "layout.replicas=1", "local.device=cuda", "ray.placement_timeout_s=0.5"]
     code, output = gpus.run("train", *one_more, run_id="one-more")
     assert code == 1
@@ -92,7 +106,7 @@ def test_participants_run_where_the_gpus_are_and_leave_nothing_behind(gpus: Clus
     os.kill(next(iter(meshes.values()))[1], signal.SIGKILL)
     wait_for(lambda: committed(gpus.output, "gpus") > seen + 2, "steps after the restart", of=process)
     process.kill()
-    process.communicate()
+    assert "computes on 2 x CPU, fp32" in process.communicate()[0]
     assert len(look(gpus)["groups"]) == 2, "the participants continue without their driver"
     stop = [sys.executable, "-m", "orchestrator", "stop", "gpus", "--address", gpus.address]
     subprocess.run(stop, cwd=ROOT, check=True, capture_output=True)
