@@ -55,6 +55,11 @@ def test_the_product_imports_no_benchmark_test_bed_or_test() -> None:
         assert not {name.split(".")[0] for name in module.imports()} & {"benchmarks", "tests"}, module.name
 
 
+def test_only_the_command_line_imports_the_api() -> None:
+    users = {name for name, module in modules().items() if "tessera" in {one.split(".")[0] for one in module.imports()}}
+    assert {name for name in users if not name.startswith(("tessera", "orchestrator.cli.", "benchmarks."))} == set()
+
+
 def test_there_is_no_import_cycle_between_files_or_folders() -> None:
     """Type-checking and local imports count, too."""
     assert cycles(file_graph(modules())) == []

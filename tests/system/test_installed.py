@@ -17,7 +17,6 @@ import pytest
 
 from orchestrator.installation.import_path import PACKAGES
 from tests.docs.pages import blocks
-from tests.effort import by_effort
 from tests.system.conftest import ROOT, SMALL
 
 SOURCES = ("pyproject.toml", "README.md", "LICENSE", "cluster_configs", "benchmarks", *PACKAGES)
@@ -99,7 +98,7 @@ PRINTS = {
 """Example -> all that it prints."""
 
 
-@pytest.mark.skipif(by_effort(quick=True, usual=True, long=False), reason="belongs to --long")
+@pytest.mark.long
 @pytest.mark.parametrize("example", PRINTS)
 def test_an_example_runs_in_an_empty_folder(python: Path, example: str, tmp_path: Path) -> None:
     assert {path.stem for path in (ROOT / "examples").glob("*.py")} | {"README"} == set(PRINTS)

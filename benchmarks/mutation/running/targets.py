@@ -40,7 +40,7 @@ AREAS = (
 )  # fmt: skip
 """Patterns as in `fnmatch`, where a star also matches `/`. The first area that matches counts."""
 
-PACKAGES = ("actors", "benchmarks", "checkpoint", "orchestrator", "sharding", "tests")
+PACKAGES = ("actors", "benchmarks", "checkpoint", "orchestrator", "sharding", "tessera", "tests")
 """Packages of the project, which tests must import from the copy with the mutant."""
 
 MARKER = "not system"
