@@ -18,6 +18,7 @@ from actors.steps.consensus.commit_record import Traffic
 from actors.steps.consensus.leader_messages import ReadyToCommit
 from actors.steps.consensus.membership_messages import Abort, StateAttestation
 from actors.steps.consensus.messages import Accept, Decided
+from actors.steps.core.arrays import Chunk
 from actors.steps.core.effects import Effect, Send
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
@@ -85,7 +86,7 @@ class Liar:
         if Lie.SILENCE in lies:
             return told
         if isinstance(message, GradientSlice) and Lie.GRADIENT in lies and isinstance(effect.payload, tuple):
-            return [*told, replace(effect, payload=tuple(np.full_like(one, np.nan) for one in effect.payload))]
+            return [*told, replace(effect, payload=tuple(not_a_number(one) for one in effect.payload))]
         if isinstance(message, ReadyToCommit):
             for lie in CHANGED.keys() & set(lies):
                 message = CHANGED[lie](message)
@@ -106,3 +107,8 @@ def _proposing(message: Accept, context: StepContext, **changes: Any) -> Accept:
     decision = replace(message.decision, **changes)
     signed = context.proofs.propose(message.slot, message.ballot, decision) if message.signed is not None else None
     return replace(message, decision=decision, signed=signed)
+
+
+def not_a_number(like: Chunk) -> Chunk:
+    """Return a slice of the same size without a finite value. In a rounded one, bytes of all ones are that."""
+    return np.full_like(like, 255 if like.dtype == np.uint8 else np.nan)

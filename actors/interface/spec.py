@@ -15,6 +15,7 @@ from actors.limits.config import LimitsConfig
 from actors.steps.core.setup import StepSections, StepSetup
 from actors.steps.pipeline.schedules import schedule_of
 from actors.transport.emulation.config import EmulateConfig
+from sharding.codecs.gradient_layout import gradient_layout
 from sharding.codecs.preparation import calibration_values, codec_steps
 from sharding.config import ModelConfig
 from sharding.plan.codec_steps import CodecSteps
@@ -124,6 +125,7 @@ def step_setup(spec: ParticipantSpec) -> StepSetup:
         steps=steps.total(train.steps),
         codec_steps=steps,
         calibration_lengths=tuple(calibration_values(spec.codec, spec.model, stage) for stage in stages),
+        gradient_layouts=tuple(gradient_layout(spec.model, stage, spec.codec) for stage in stages),
         tokens_per_microbatch=train.microbatch_size * train.seq_len,
         max_in_flight=schedule_of(train).in_flight(spec.layout.stages),
         learning_rate=lambda step: (

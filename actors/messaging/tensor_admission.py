@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 from actors.interface.counted_tokens import plain_ids, positions, split_labels
 from actors.interface.spec import ParticipantSpec
+from actors.steps.averaging.formats import largest_rounded_chunk
 from actors.steps.averaging.messages import GradientSlice
 from actors.steps.consensus.timeline import follows, step_of
 from actors.steps.core.arrays import largest_chunk
@@ -16,6 +17,7 @@ from actors.steps.state_transfer.messages import StateChunk, TransferKind
 from actors.steps.state_transfer.weight_messages import WeightsChunk
 from actors.transport.wire.values import Array, TensorSpec
 from sharding.codecs.formats import Direction, message_format, token_dtype
+from sharding.codecs.gradient_layout import gradient_layout
 from sharding.codecs.preparation import calibration_values, codec_for
 from sharding.plan.partition import stage_parameters
 
@@ -124,6 +126,10 @@ class TensorAdmission:
         length = self.state_length if state else self.gradient_length
         if length and not state and self._spec.codec_steps.calibrates(_averaged_step(message)):
             length = calibration_values(self._spec.codec, self._spec.model, self._spec.stage)
+        elif length and not state and self._spec.averaging.bits < 32:
+            is_exact = isinstance(message, StateChunk) and [spec.dtype for spec in specs] == ["float32"]
+            if not is_exact:  # as the average of a single replica is
+                return self._rounded(message.chunk, specs)
         if len(specs) != 1 or specs[0].dtype != "float32" or len(specs[0].shape) != 1:
             return "a part of a vector has to be one vector of float32"
         size = specs[0].shape[0]
@@ -132,6 +138,16 @@ class TensorAdmission:
         else:
             fits = 0 < size <= min(largest_chunk(length), length) and 0 <= message.chunk < max(1, length)
         return None if fits else f"chunk {message.chunk} with {size} elements does not fit a vector of {length}"
+
+    def _rounded(self, chunk: int, specs: tuple[TensorSpec, ...]) -> str | None:
+        """The exact size depends on the number of replicas, so the protocol checks it."""
+        spec = self._spec
+        layout = gradient_layout(spec.model, spec.stage, spec.codec).of_length(self.gradient_length)
+        is_bytes = len(specs) == 1 and specs[0].dtype == "uint8" and len(specs[0].shape) == 1
+        fits = is_bytes and 0 < specs[0].shape[0] <= largest_rounded_chunk(layout, spec.averaging.bits)
+        if fits and 0 <= chunk < self.gradient_length:
+            return None
+        return f"{_listed(specs)} is no chunk {chunk} of an average with {spec.averaging.bits} bits"
 
     def _index(self, index: int, purpose: Purpose) -> str | None:
         train = self._spec.train

@@ -135,6 +135,7 @@ class StepProfiler:
     ) -> None:
         self._links, self._clock = links or NoLinks(), clock
         self._up, self._down = spec.emulate.up_mbps, spec.emulate.down_mbps
+        self._allowed_bytes_per_s = spec.limits.up_mbps * 1e6 / 8
         self._peak_flops = self._job_flops = self._flops = 0.0
         self._passes: dict[JobKind, float] = dict(PASSES)
         self._began: float | None = None
@@ -249,6 +250,7 @@ class StepProfiler:
         times, before = self._times, self._reported
         self._reported = times
         sent, received, arriving = self._link_news()
+        rates = (self._links.transfers.uploads.bytes_per_s(), self._allowed_bytes_per_s)
         return StepProfile(
             seconds=round(seconds, DIGITS),
             **{name: round(max(0.0, getattr(times, name) - getattr(before, name)), DIGITS) for name in WORK},
@@ -260,6 +262,7 @@ class StepProfiler:
             peak_flops=self._peak_flops,
             peak_memory=times.peak_memory,
             timeline=None if self._timeline is None else self._timeline.timeline(self._settled_at),
+            up_bytes_per_s=round(min(filter(None, rates), default=0.0), 0),
         )
 
     def _link_news(self) -> tuple[int, int, list[tuple[str, float]]]:

@@ -16,6 +16,7 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.run.round_routes import RoundRoutes, Route
 from sharding.codecs.base import Known
 from sharding.codecs.boundary import build_boundaries
+from sharding.codecs.gradient_layout import gradient_layout
 from sharding.codecs.whole_model import Crossing
 from sharding.config import OptimizerConfig
 from sharding.model.stage import Stage, build_stage
@@ -23,7 +24,6 @@ from sharding.optimizers.builder import build_whole_optimizer, set_learning_rate
 from sharding.optimizers.master_weights import MasterWeights
 from sharding.optimizers.outer import outer_step, second_moment_from
 from sharding.plan.codec_steps import Coding
-from sharding.plan.gradient_layout import gradient_layout
 from sharding.plan.partition import partition
 from sharding.plan.rounds import outer_rule, stage_clip_factor
 

@@ -24,10 +24,10 @@ from functools import cached_property
 
 import numpy as np
 
-from actors.steps.averaging.formats import AverageFormat, Chunk, ExactFormat
+from actors.steps.averaging.formats import AverageFormat, ExactFormat
 from actors.steps.averaging.messages import AllReducePhase
 from actors.steps.averaging.ownership import owner_of
-from actors.steps.core.arrays import Float32, average_digest, digest
+from actors.steps.core.arrays import Chunk, Float32, average_digest, digest
 from actors.steps.schema.signed_sum import SignedSum
 
 WINDOW, MAX_WINDOW = 32, 4096

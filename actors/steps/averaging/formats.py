@@ -8,18 +8,16 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Sequence
 from itertools import accumulate
-from typing import Any, Protocol
+from typing import Protocol
 
 import numpy as np
 import numpy.typing as npt
 
 from actors.steps.averaging.rounding import decode, encode, encoded_size
-from actors.steps.core.arrays import CHUNK, Float32, chunk_size, largest_chunk
+from actors.steps.core.arrays import CHUNK, Chunk, Float32, chunk_size, largest_chunk
+from actors.steps.core.setup import StepSetup
 from sharding.codecs.coefficients.table_size import ROW as BLOCK
-from sharding.plan.gradient_layout import GradientLayout
-
-Chunk = npt.NDArray[Any]
-"""A part of a vector as it travels: float32, or the bytes of a rounded average."""
+from sharding.codecs.gradient_layout import GradientLayout
 
 
 class AverageFormat(Protocol):
@@ -179,6 +177,14 @@ def average_format(layout: GradientLayout, bits: int, replicas: int) -> AverageF
     if bits == 32 or replicas < 2:
         return ExactFormat(layout.length, replicas)
     return RoundedFormat(layout, bits, replicas)
+
+
+def format_of_step(setup: StepSetup, stage: int, step: int, length: int, replicas: int) -> AverageFormat:
+    """Return the format of the vector of `length` elements that a stage averages. A calibration's sums are exact."""
+    if setup.codec_steps.calibrates(step):
+        return ExactFormat(length, replicas)
+    layout = setup.gradient_layouts[stage] if setup.gradient_layouts else GradientLayout()
+    return average_format(layout.of_length(length), setup.averaging.bits, replicas)
 
 
 def rounded_bytes(layout: GradientLayout, bits: int) -> int:

@@ -36,6 +36,8 @@ def owned_shares(rates: Sequence[float]) -> tuple[float, ...]:
 
 def weights_for(rates: Sequence[float]) -> tuple[int, ...]:
     """Return the weights for a leader's order; none if equal shares are about as good."""
+    if len(rates) < 3:
+        return ()
     shares, replicas = owned_shares(rates), len(rates)
     time = max(sent_vectors(share, replicas) / rate for share, rate in zip(shares, rates, strict=True))
     if time >= WORTHWHILE * sent_vectors(1 / replicas, replicas) / min(rates):

@@ -7,9 +7,10 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from actors.steps.averaging.allreduce import MAX_WINDOW, AllReduce, SliceOut
+from actors.steps.averaging.formats import format_of_step
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.consensus.leader_messages import AveragingStalled, StartAveraging
-from actors.steps.core.arrays import Float32, KeptGradient, average_digest, same_squares
+from actors.steps.core.arrays import Chunk, Float32, KeptGradient, average_digest, largest_chunk, same_squares
 from actors.steps.core.effects import ExportGradient, GiveWay
 from actors.steps.core.events import Resumed
 from actors.steps.core.hooks import DecisionChange
@@ -24,9 +25,11 @@ MAX_EARLY = MAX_WINDOW
 MAX_AT_ONCE = 8
 """Chunks of a round that are begun, and slices that came early and are added, in one event. Each takes up to 2 ms. More
 of them delay this process's answers to others; fewer prolong the round."""
+MAX_ROUNDED_AT_ONCE = 2
+"""The same for rounded ones, which take four times as long."""
 
 MAX_SLICE_S = 16.0
-"""A round whose slices take longer than this on average (0.5 Mbit/s) gets no more time than the leader's timeout."""
+"""A round whose slices take longer than this for 1 MiB of the vector gets no more time than the leader's timeout."""
 
 MAX_AVERAGES = 4
 """Complete averages that are kept of one step."""
@@ -51,6 +54,8 @@ class CompletedAverage:
     """Of a signed round."""
     length: int = 1
     """Steps that it stands for."""
+    codes: tuple[Chunk, ...] = ()
+    """Of a rounded average: the bytes of its chunks, from which `average` was decoded."""
 
 
 class ReplicaRound(Part):
@@ -139,8 +144,16 @@ class ReplicaRound(Part):
             self._remember(CompletedAverage(order.step, average_digest([name]), values.sum_of_squares, values, (), 1))
             self._kept = True
             return
+        group = order.groups[context.me.stage]
         self._reduce = AllReduce(
-            order.groups[context.me.stage], context.me.peer_id, values, in_place=values.flags.writeable
+            group,
+            context.me.peer_id,
+            values,
+            in_place=values.flags.writeable,
+            format_=format_of_step(context.setup, context.me.stage, order.step, len(values), len(group)),
+            key=order.step,
+            weights=order.weights_of(context.me.stage),
+            signed=order.signed,
         )
         text = f"step {context.step}: averaging of stage {context.me.stage} got stuck at {context.me.name}"
         context.timeouts.start(context.now, ("reduce",), "reduce", text)
@@ -162,8 +175,9 @@ class ReplicaRound(Part):
         """Begin with some chunks, and add some slices that came early. The rest follows in a later event."""
         reduce, context = self._reduce, self._context
         assert reduce is not None
-        self._send(reduce.start(reduce.begun, reduce.begun + min(MAX_AT_ONCE, reduce.may_begin)))
-        for _ in range(min(MAX_AT_ONCE, len(self._early))):
+        at_once = MAX_AT_ONCE if context.setup.averaging.bits > 8 else MAX_ROUNDED_AT_ONCE
+        self._send(reduce.start(reduce.begun, reduce.begun + min(at_once, reduce.may_begin)))
+        for _ in range(min(at_once, len(self._early))):
             if self._early:  # a round that is of no use ends early
                 self._take(*self._early.popleft())
         if self._reduce is not None and (reduce.may_begin or self._early):
@@ -183,8 +197,9 @@ class ReplicaRound(Part):
         if reduce is None or reduce.complete or context.now < self._reported_at + context.setup.min_timeout_s:
             return False
         self._reported_at = context.now
-        full_chunks = reduce.chunks > len(context.view.replicas(context.me.stage))
-        return full_chunks and context.now - self._exported_at <= MAX_SLICE_S * min(self._slices, 2 * reduce.chunks)
+        is_long, length = reduce.chunks > len(context.view.replicas(context.me.stage)), len(reduce.average)
+        arrived = length / largest_chunk(length) * min(self._slices / max(1, reduce.chunks), 2)
+        return is_long and context.now - self._exported_at <= MAX_SLICE_S * arrived
 
     def _take(self, peer: str, message: GradientSlice, array: Any) -> None:
         """Add a slice; keep it if its round has not begun here."""
@@ -266,9 +281,8 @@ class ReplicaRound(Part):
         self._context.timeouts.done(self._context.now, ("reduce",))
         digest, replicas = reduce.digest, len(order.groups[self._context.me.stage])
         sums = tuple(self._sums[chunk] for chunk in sorted(self._sums))
-        self._remember(
-            CompletedAverage(order.step, digest, reduce.sum_of_squares, reduce.average, reduce.hashes, replicas, sums)
-        )
+        found = (digest, reduce.sum_of_squares, reduce.average, reduce.hashes)
+        self._remember(CompletedAverage(order.step, *found, replicas, sums, codes=reduce.codes))
 
     def _remember(self, done: CompletedAverage) -> None:
         self._rounds.pop(done.digest, None)

@@ -97,6 +97,8 @@ class StepProfile:
     """Most bytes that one shard had at any time."""
     timeline: StepTimeline | None = None
     """Only some steps have one."""
+    up_bytes_per_s: float = field(default=0.0, metadata=ADDED)
+    """Rate of the uplink while tensors waited for it, or `limits.up_mbps` if that is lower; 0 if neither is known."""
 
     @property
     def busy(self) -> float:

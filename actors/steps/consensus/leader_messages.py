@@ -77,6 +77,12 @@ class StartAveraging(SlotMessage):
     """Steps of the round."""
     bitmaps: dict[str, bytes] | None = field(default=None, metadata=ADDED)
     """With local steps, these take the place of `counted`."""
+    weights: dict[int, tuple[int, ...]] | None = field(default=None, metadata=ADDED)
+    """Stage -> how much of the average each replica of its group adds, where their uplinks differ."""
+
+    def weights_of(self, stage: int) -> tuple[int, ...]:
+        """Return the weights of a stage; none for equal ones."""
+        return (self.weights or {}).get(stage, ())
 
     @cached_property
     def work(self) -> dict[str, tuple[int, ...]]:

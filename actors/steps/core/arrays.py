@@ -5,12 +5,15 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 from blake3 import blake3
 
 Float32 = npt.NDArray[np.float32]
+Chunk = npt.NDArray[Any]
+"""A part of a vector as it travels: float32, or the bytes of a rounded average."""
 
 
 @dataclass(frozen=True)
@@ -30,11 +33,15 @@ CHUNK = 1 << 18
 """Elements of a chunk: 1 MiB of float32. Larger chunks overlap less, smaller ones cost more headers."""
 MAX_HASHES = 57_000
 """The hashes of a vector's chunks have to fit into one message. A vector that would have more has larger chunks."""
+TURNS, SHORT = 8, 1 << 15
+"""A short vector has up to 8 chunks for each replica while they have this many elements. Then the halves of an
+all-reduce overlap, and shares can be unequal."""
 
 
 def chunk_size(length: int, replicas: int) -> int:
-    """Return the elements of one chunk, so that every replica owns some of a short vector too."""
-    return max(1, min(largest_chunk(length), math.ceil(length / max(1, replicas))))
+    """Return the elements of one chunk, so that every replica owns an equal part of a short vector too."""
+    chunks = replicas * min(TURNS, max(1, length // (replicas * SHORT))) if replicas > 1 else 1
+    return max(1, min(largest_chunk(length), math.ceil(length / chunks)))
 
 
 def largest_chunk(length: int) -> int:
@@ -48,7 +55,7 @@ SMALLEST = 1 << 16
 HASH_BYTES = 16
 
 
-def digest(values: Float32) -> bytes:
+def digest(values: Chunk) -> bytes:
     """Return the BLAKE3 hash of a chunk, shortened to HASH_BYTES."""
     return blake3(values.view(np.uint8).data).digest(length=HASH_BYTES)
 
@@ -56,7 +63,7 @@ def digest(values: Float32) -> bytes:
 def average_digest(hashes: Iterable[bytes]) -> str:
     """Return the hash by which a decision names an average, from the hashes of its chunks.
 
-    The chunks are those of `chunk_size`.
+    The chunks are those of `averaging/formats.py`.
     """
     return blake3(b"".join(hashes)).hexdigest(length=HASH_BYTES)
 

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
+
 from actors.steps.consensus.planned_route import SlowLink
 
 AVOIDED_STEPS = 10
 """Routes try a slow link again after this many steps."""
+SLOWEST_UPLINK, FASTEST_UPLINK = 1e3, 25e6
+"""Bytes/s. Above 200 Mbit/s, a measured rate tells more of the processor's load than of the link."""
 
 
 class MeasuredSpeeds:
@@ -13,6 +17,7 @@ class MeasuredSpeeds:
 
     def __init__(self) -> None:
         self._speeds: dict[str, float] = {}
+        self._uplinks: dict[str, float] = {}
         self.slow_links: tuple[SlowLink, ...] = ()
         """As the newest plan has named them."""
 
@@ -24,9 +29,20 @@ class MeasuredSpeeds:
         """Take newer measurements: peer id -> tokens/s, 0 if there is none."""
         self._speeds.update({peer: speed for peer, speed in speeds.items() if speed > 0})
 
+    def learn_uplinks(self, rates: Mapping[str, float]) -> None:
+        """Take newer rates: peer id -> bytes/s, 0 if nothing has waited for its uplink."""
+        for peer, rate in rates.items():
+            self._uplinks[peer] = min(max(rate or FASTEST_UPLINK, SLOWEST_UPLINK), FASTEST_UPLINK)
+
+    def uplinks(self, peers: Sequence[str]) -> list[float]:
+        """Return the bytes/s of some peers' uplinks. One that is not known counts as the slowest of the others."""
+        slowest = min((self._uplinks[peer] for peer in peers if peer in self._uplinks), default=FASTEST_UPLINK)
+        return [self._uplinks.get(peer, slowest) for peer in peers]
+
     def forget(self, peer: str) -> None:
         """Drop the measurement of a peer that has gone."""
         self._speeds.pop(peer, None)
+        self._uplinks.pop(peer, None)
 
     def of(self, peer: str) -> float:
         """Return the measured tokens/s of a peer, or the mean of the known ones if it was not measured yet."""

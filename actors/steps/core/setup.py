@@ -10,6 +10,7 @@ from annotated_types import Interval
 
 from actors.steps.core.arrays import SMALLEST
 from checkpoint.config import CheckpointConfig
+from sharding.codecs.gradient_layout import GradientLayout
 from sharding.config import LayoutConfig
 from sharding.plan.codec_steps import CodecSteps
 from sharding.plan.rounds import Rounds
@@ -84,6 +85,8 @@ class StepSetup(StepSections):
     """Those of `steps` that calibrate the codec, or check it."""
     calibration_lengths: tuple[int, ...] = ()
     """Elements that each stage averages in a step that calibrates."""
+    gradient_layouts: tuple[GradientLayout, ...] = ()
+    """Of the vector that each stage averages in other steps; empty: single tensors."""
 
     stages = Alias[int]("layout.stages")
     max_share = Alias[float]("layout.max_model_share")

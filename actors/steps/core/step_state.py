@@ -18,7 +18,7 @@ from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber, Route
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision
 from actors.steps.consensus.room import RunShape
 from actors.steps.consensus.timeline import step_id, timeline_of
-from actors.steps.core.arrays import Float32, KeptGradient
+from actors.steps.core.arrays import Chunk, Float32, KeptGradient
 from actors.steps.core.effects import Effect, Failed, Notify, Send
 from actors.steps.core.hooks import Hooks
 from actors.steps.core.measured_speeds import MeasuredSpeeds
@@ -50,6 +50,8 @@ class PendingUpdate:
     """Steps that it commits."""
     codec_learns: bool = True
     """See `Decision`."""
+    codes: tuple[Chunk, ...] = ()
+    """See `CompletedAverage`."""
 
 
 @dataclass
@@ -60,8 +62,6 @@ class HeldParameters:
     commit: int = -1
     """Commit of the parameters in the shards; -1 for none."""
     parameter_hash: str = ""
-    hashing: bool = False
-    """Whether that hash is still being computed, beside the step. It is empty meanwhile."""
     applying: PendingUpdate | None = None
     """An update on its way into the shards."""
     built: bool = False
@@ -76,6 +76,8 @@ class HeldParameters:
     """Whether the shards were built with the values of commit 0."""
     lacks_weights: bool = False
     """Whether they cannot be built until frozen weights are fetched."""
+    hashing: bool = False
+    """Whether `parameter_hash` is still being computed, beside the step. It is empty meanwhile."""
 
 
 @dataclass

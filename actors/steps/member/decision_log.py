@@ -140,6 +140,8 @@ class DecisionLog(Part):
         context.times.decided_at = context.now
         by_name = {member.name: member.peer_id for member in decision.members}
         context.speeds.learn({by_name[name]: v for name, v in record.throughput.items() if name in by_name})
+        profiles = record.profiles.items()
+        context.speeds.learn_uplinks({by_name[name]: one.up_bytes_per_s for name, one in profiles if name in by_name})
         context.out += map(Committed, record.single_steps())
 
     def _note_change(self, known: Decision, decision: Decision) -> None:

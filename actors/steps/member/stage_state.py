@@ -136,7 +136,7 @@ class StageState(Part):
         length = decision.step - before
         if held.applying is None and held.commit == before and done is not None and done.length == length:
             update = (decision.step, done.average, factor, done.hashes, done.replicas)
-            held.applying = PendingUpdate(*update, length=length, codec_learns=learns)
+            held.applying = PendingUpdate(*update, length=length, codec_learns=learns, codes=done.codes)
             text = f"step {before}: the shards of {context.me.name} did not apply the update"
             context.timeouts.start(context.now, ("apply",), "apply", text)
             context.out.append(effects.ApplyUpdate(before, done.average, factor, length, learns))

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 
+from actors.steps.averaging.ownership import weights_for
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit, StartAveraging
 from actors.steps.core.round_bounds import has_local_steps
@@ -86,6 +87,9 @@ class AveragingRounds:
         self.reports, self._counted_at, self._advancing = {}, context.now, set()
         paxos = context.paxos
         self._order = StartAveraging(paxos.slot, paxos.promised, number, context.step, groups, counted, self._wrong > 0)
+        weights = {stage: weights_for(context.speeds.uplinks(group)) for stage, group in groups.items()}
+        if unequal := {stage: found for stage, found in weights.items() if found}:
+            self._order = replace(self._order, weights=unequal)
         if has_local_steps(context.setup, context.step):
             bitmaps = {peer: to_bitmap(indices) for peer, indices in counted.items()}
             self._order = replace(self._order, counted={}, length=length, bitmaps=bitmaps)

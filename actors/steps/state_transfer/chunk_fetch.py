@@ -10,7 +10,8 @@ from collections.abc import Collection
 
 import numpy as np
 
-from actors.steps.core.arrays import Float32, digest
+from actors.steps.averaging.formats import AverageFormat
+from actors.steps.core.arrays import Chunk, Float32, digest
 from actors.steps.state_transfer.chunks import Chunking
 from actors.steps.state_transfer.messages import StateOffer
 
@@ -82,8 +83,8 @@ class ChunkRequests:
         return self._asked.get(chunk) == peer
 
     def fits(self, chunk: int, values: Float32) -> bool:
-        """Whether a chunk has these many elements."""
-        return len(values) == self._chunking.elements(chunk)
+        """Whether a chunk can be these values."""
+        return values.dtype == np.float32 and len(values) == self._chunking.elements(chunk)
 
     def add(self, chunk: int) -> None:
         """A chunk is here, and its hash is right."""
@@ -138,5 +139,25 @@ class AverageFetch(ChunkFetch):
         if digest(values) != self.offer.chunks[chunk]:
             return False
         self._chunking.cut(self.values, chunk)[:] = values
+        self.add(chunk)
+        return True
+
+
+class RoundedFetch(AverageFetch):
+    """Decodes each chunk when it arrives, to the bits that the replicas have applied."""
+
+    def __init__(self, offer: StateOffer, format_: AverageFormat, began: float = 0.0) -> None:
+        super().__init__(offer, Chunking(format_.count, 1), began)
+        self._format, self.values = format_, np.empty(format_.length, np.float32)
+
+    def fits(self, chunk: int, values: Chunk) -> bool:
+        """Whether a chunk can be these bytes: one rounded sum, or the parts of two replicas."""
+        return self._format.fits(chunk, values, terms=2)
+
+    def take(self, chunk: int, values: Chunk) -> bool:
+        """Add a chunk that is missing and fits; return False if its hash is wrong."""
+        if digest(values) != self.offer.chunks[chunk]:
+            return False
+        self.values[self._format.span(chunk)] = self._format.values(chunk, values)
         self.add(chunk)
         return True

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from actors.steps.core.arrays import HASH_BYTES, SMALLEST, Float32, digest, largest_chunk
+from actors.steps.core.arrays import HASH_BYTES, SMALLEST, Chunk, Float32, digest, largest_chunk
 
 MAX_CHUNKS = 2048
 """Chunks of one state while they are smaller than `CHUNK` elements."""
@@ -75,3 +75,15 @@ class ChunksInMemory:
     def read(self, chunk: int) -> Float32:
         """Return a chunk; a view."""
         return self._chunking.cut(self._values, chunk)
+
+
+@dataclass(frozen=True)
+class RoundedChunks:
+    """Implements `ChunkSource` with the bytes of a rounded average."""
+
+    codes: tuple[Chunk, ...]
+    hashes: tuple[bytes, ...]
+
+    def read(self, chunk: int) -> Chunk:
+        """Return the bytes of a chunk."""
+        return self.codes[chunk]

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from actors.run_events.parameters import FetchOutrun, ParametersDiffer, StateFetched, TransferDamaged
+from actors.steps.averaging.formats import AverageFormat, format_of_step
 from actors.steps.core.arrays import average_digest, chunk_size
 from actors.steps.core.effects import ApplyUpdate, LoadState, StoreChunk
 from actors.steps.core.events import ChunkStored, ShardsReady, StateLoaded, StateNotLoaded
@@ -16,7 +17,7 @@ from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event, on_message, on_timer
 from actors.steps.core.shard_jobs import Tensors
 from actors.steps.core.step_state import StepContext
-from actors.steps.state_transfer.chunk_fetch import AverageFetch, ChunkFetch
+from actors.steps.state_transfer.chunk_fetch import AverageFetch, ChunkFetch, RoundedFetch
 from actors.steps.state_transfer.chunks import Chunking, state_chunk_size
 from actors.steps.state_transfer.messages import (
     ChunkUnavailable,
@@ -137,8 +138,12 @@ class StateFetcher(Part):
         if offer.part is TransferKind.STATE:
             self._offer_state(peer, offer, chunking)
         elif (state := self._transfers.state) is None or offer.commit > state.offer.commit:
-            fetch = self._transfers.averages.setdefault(offer.commit, AverageFetch(offer, chunking, context.now))
-            self._join_in(fetch, peer, offer)
+            format_, averages = self._format(offer), self._transfers.averages
+            if offer.commit not in averages and format_.rounds:
+                averages[offer.commit] = RoundedFetch(offer, format_, context.now)
+            elif offer.commit not in averages:
+                averages[offer.commit] = AverageFetch(offer, chunking, context.now)
+            self._join_in(averages[offer.commit], peer, offer)
         self._next()
 
     def _offer_state(self, peer: str, offer: StateOffer, chunking: Chunking) -> None:
@@ -253,7 +258,8 @@ class StateFetcher(Part):
         elif len(averages) > MAX_AHEAD:
             if any(one.begun for one in self._transfers) and not self._outrun:
                 self._outrun = True
-                context.notify(FetchOutrun(context.me.name, MAX_AHEAD, 4 * self.gradient_length))
+                nbytes = self.gradient_length * context.setup.averaging.bits // 8
+                context.notify(FetchOutrun(context.me.name, MAX_AHEAD, nbytes))
             self._restart()
 
     def _load(self, state: ChunkFetch) -> None:
@@ -368,7 +374,13 @@ class StateFetcher(Part):
     def _chunking(self, offer: StateOffer) -> Chunking:
         if offer.part is TransferKind.STATE:
             return Chunking(self.state_length, state_chunk_size(self.state_length, self._context.setup.smallest_chunk))
-        setup, length = self._context.setup, self.gradient_length
-        if length and setup.codec_steps.calibrates(offer.commit - 1):
-            length = setup.calibration_lengths[self._context.me.stage]
-        return Chunking(length, chunk_size(length, offer.replicas))
+        format_ = self._format(offer)
+        if format_.rounds:  # only the number of its chunks is known ahead
+            return Chunking(format_.count, 1)
+        return Chunking(format_.length, chunk_size(format_.length, offer.replicas))
+
+    def _format(self, offer: StateOffer) -> AverageFormat:
+        setup, stage, step = self._context.setup, self._context.me.stage, offer.commit - offer.length
+        calibrates = self.gradient_length and setup.codec_steps.calibrates(step)
+        length = setup.calibration_lengths[stage] if calibrates else self.gradient_length
+        return format_of_step(setup, stage, step, length, offer.replicas if length else 1)

@@ -18,7 +18,7 @@ from actors.steps.core.part import Part, on_event, on_message, on_timer
 from actors.steps.core.shard_jobs import ChunkOf, ChunkSource
 from actors.steps.core.stage_assignment import may_hold
 from actors.steps.core.step_state import PendingUpdate, StepContext
-from actors.steps.state_transfer.chunks import ChunksInMemory
+from actors.steps.state_transfer.chunks import ChunksInMemory, RoundedChunks
 from actors.steps.state_transfer.messages import (
     ChunkRequest,
     ChunkUnavailable,
@@ -182,7 +182,12 @@ class StateProvider(Part):
             return
         if last.commit - last.length not in self._averages:
             self._averages.clear()
-        average = ChunksInMemory(last.average, chunk_size(len(last.average), last.replicas), last.hashes)
+        average: ChunkSource
+        if last.codes:
+            average, nbytes = RoundedChunks(last.codes, last.hashes), sum(map(len, last.codes))
+        else:
+            size = chunk_size(len(last.average), last.replicas)
+            average, nbytes = ChunksInMemory(last.average, size, last.hashes), last.average.nbytes
         offer = StateOffer(
             TransferKind.AVERAGE,
             last.commit,
@@ -195,7 +200,7 @@ class StateProvider(Part):
             codec_learns=last.codec_learns,
         )
         self._averages[last.commit] = _Kept(average, offer)
-        most = min(MAX_AVERAGES, max(2, MAX_AVERAGE_BYTES // last.average.nbytes))
+        most = min(MAX_AVERAGES, max(2, MAX_AVERAGE_BYTES // nbytes))
         while len(self._averages) > most:
             del self._averages[next(iter(self._averages))]
 

@@ -11,6 +11,8 @@ from actors.transport.wire.values import SentBytes
 
 SMALL_SHARE = 0.25
 """The rate of a peer is not trusted if it has less than this share of the bytes of the peer with the most."""
+MIN_MEASURED_S = 0.1
+"""Shorter transfers give no rate: buffers take most of their bytes."""
 
 
 class BusyTime:
@@ -62,6 +64,12 @@ class LineTime(BusyTime):
             return 1.0
         byte_s = min(seconds / nbytes for nbytes, seconds in self._peers.values() if nbytes >= SMALL_SHARE * most)
         return min(1.0, sum(nbytes for nbytes, _ in self._peers.values()) * byte_s / self._recent_s)
+
+    def bytes_per_s(self) -> float:
+        """Return the recent rate of this line with fast peers; 0 if it has hardly been waited for."""
+        if self._recent_s < MIN_MEASURED_S or not (share := self.own_share()):
+            return 0.0
+        return sum(nbytes for nbytes, _ in self._peers.values()) / (self._recent_s * share)
 
     def fade(self) -> None:
         """Halve the weight of all transfers so far. Peers that have less than a byte left are forgotten."""

@@ -19,9 +19,9 @@ from sharding.codecs.formats import (
     boundary_bytes_per_token,
     message_format,
 )
+from sharding.codecs.gradient_layout import gradient_layout
 from sharding.config import CodecConfig, ModelConfig
 from sharding.plan.flops import backward_cost, forward_flops
-from sharding.plan.gradient_layout import gradient_layout
 from sharding.plan.partition import StageSpec, partition, share, trained_parameters
 from sharding.plan.presets import PRESETS
 from sharding.sections import Sections

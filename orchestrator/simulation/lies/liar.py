@@ -11,8 +11,7 @@ from enum import Enum, StrEnum
 from itertools import product
 from typing import Any, TypeVar
 
-import numpy as np
-
+from actors.faults.lies import not_a_number
 from actors.steps.averaging.messages import GradientSlice
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.messages import Accept, Accepted, Endorsed, Prepare, Promise
@@ -183,7 +182,7 @@ class RandomLiar:
     def _changed(self, send: Send, to: str) -> Send:
         """Wrong gradients are not recognised, except for those that are no number."""
         if isinstance(send.message, GradientSlice) and isinstance(send.payload, tuple):
-            return Send(to, send.message, tuple(np.full_like(one, np.nan) for one in send.payload))
+            return Send(to, send.message, tuple(not_a_number(one) for one in send.payload))
         message = (
             send.message
             if isinstance(send.message, GradientSlice)

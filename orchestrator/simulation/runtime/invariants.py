@@ -35,6 +35,8 @@ from orchestrator.simulation.world import Condition
 
 TOLERANCE = 1e-5
 """Largest relative difference to the reference, for losses and for parameters."""
+ROUNDED_TOLERANCE = {16: 0.03, 8: 0.1, 4: 1.0}
+"""The same with rounded averages, by their bits. The run drifts away from the reference."""
 MAX_DEAD_S = {Condition.CRASHED: 25.0, Condition.MACHINE_CRASHED: 75.0}
 """A process that is dead for longer has no vote, if steps are committed meanwhile."""
 MAX_UNKNOWN_S = 150.0
@@ -78,6 +80,7 @@ class RunInvariants:
         self._parameters: dict[tuple[int, int, int], str] = {}
         """(Stage, timeline, commit) -> hash of the parameters."""
         self._rounds = RoundOracle(spec, broken) if spec.averaging.has_local_steps else None
+        self._tolerance = ROUNDED_TOLERANCE.get(spec.averaging.bits, TOLERANCE)
         self.notes: Counter[str] = Counter()
 
     # --- effects ---------------------------------------------------------------------------------------------------
@@ -224,7 +227,7 @@ class RunInvariants:
         return math.inf if values is None else held_out(values, self._spec, CountingTokens(self._spec))
 
     def _near(self, step: int, what: str, found: float | None, wanted: float) -> None:
-        if found is None or not math.isclose(found, wanted, rel_tol=TOLERANCE):
+        if found is None or not math.isclose(found, wanted, rel_tol=self._tolerance):
             self._broken(f"step {step}: the {what} is {found} and not {wanted}")
 
     # --- shards ------------------------------------------------------------------------------------------------------
@@ -245,7 +248,7 @@ class RunInvariants:
             return
         for key, value in engine.values().items():
             error = _error(value, wanted[key])
-            if error > TOLERANCE:
+            if error > self._tolerance:
                 self._broken(f"{name} holds {key} of commit {commit} with an error of {error:.1e}")
 
     def exports(self, engine: NumpyEngine) -> None:

@@ -1,6 +1,6 @@
 """Seeded runs of whole participants with random faults.
 
-    python -m orchestrator.simulation.runtime.seeds [--seeds N] [--first K] [--jobs J] [--interval H]
+    python -m orchestrator.simulation.runtime.seeds [--seeds N] [--first K] [--jobs J] [--interval H] [--bits B]
 
 Gossip and step protocol run together in the runtime of real processes. `invariants` lists what must hold.
 After the last fault a run has to commit all its steps, unless a majority of the votes is lost.
@@ -60,7 +60,7 @@ def layout_of(seed: int) -> tuple[int, ...]:
     return random.Random(f"layout {seed}").choice(LAYOUTS)
 
 
-def build(seed: int, interval: int = 1) -> RuntimeWorld:
+def build(seed: int, interval: int = 1, bits: int = 32) -> RuntimeWorld:
     """The world of a seed."""
     rng, layout = random.Random(seed), layout_of(seed)
     steps, microbatches = rng.choice(STEPS), rng.choice(MICROBATCHES)
@@ -72,8 +72,7 @@ def build(seed: int, interval: int = 1) -> RuntimeWorld:
         validate_every=rng.choice([0, 3]),
         local_snapshot_interval=rng.choice([1, 2, 3]),
     )
-    if interval > 1:
-        spec = replace(spec, averaging=AveragingConfig(interval, growth=seed % 2))
+    spec = replace(spec, averaging=AveragingConfig(interval, bits, growth=seed % 2))
     quality = Quality(rng.choice([0.005, 0.02, 0.1]), rng.choice([0.0, 0.02, 0.1]), rng.choice([0.0, 0.0, 0.02]))
     known = _reference(len(layout), steps, microbatches)
     return RuntimeWorld(seed, layout, spec, quality, rng.choice([0.4, 0.8]), Trace(), known)
@@ -121,9 +120,9 @@ def _fault(rng: random.Random, names: list[str]) -> WorldFault:
     return WorldFault(at, kind, who, length, value)
 
 
-def one(seed: int, interval: int = 1) -> Counter[str]:
+def one(seed: int, interval: int = 1, bits: int = 32) -> Counter[str]:
     """Run the world of a seed. Returns what was reached. Raises Violation."""
-    return play(build(seed, interval), plan(seed))
+    return play(build(seed, interval, bits), plan(seed))
 
 
 def play(world: RuntimeWorld, faults: list[WorldFault]) -> Counter[str]:
@@ -160,8 +159,9 @@ def main() -> int:
     """Run worlds and print how many seeds reached what."""
     options = parser(__doc__, 500)
     options.add_argument("--interval", type=int, default=1, help="as averaging.interval")
+    options.add_argument("--bits", type=int, default=32, choices=(32, 16, 8, 4), help="as averaging.bits")
     given = options.parse_args()
-    return run_seeds(partial(one, interval=given.interval), given)
+    return run_seeds(partial(one, interval=given.interval, bits=given.bits), given)
 
 
 if __name__ == "__main__":

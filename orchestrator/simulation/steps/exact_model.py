@@ -16,10 +16,13 @@ import numpy as np
 import numpy.typing as npt
 
 from actors.steps.consensus.timeline import Returns, timeline_of
+from sharding.codecs.gradient_layout import GradientLayout
 
 LENGTH = 7
-NOISE = 5
+NOISE = 0
 """Index of the random element."""
+LAYOUT = GradientLayout(((1, 1),), sums=LENGTH - 1)
+"""A rounded average changes only the random element. The others travel exactly, as the sums of a codec do."""
 Vector = npt.NDArray[np.float32]
 MAX_UNIQUE = 12
 """The values of further microbatches repeat, so that float32 holds their sums exactly."""
@@ -28,8 +31,8 @@ MAX_UNIQUE = 12
 def gradient(step: int, stage: int, index: int) -> Vector:
     """What a microbatch contributes, without the noise."""
     if index >= MAX_UNIQUE:
-        return np.array([index % 5, step % 3, stage + 1, index % 3, 1, 0, 3], dtype=np.float32)
-    return np.array([2.0**index, step + 1, stage + 1, index, 1, 0, 3], dtype=np.float32)
+        return np.array([0, index % 5, step % 3, stage + 1, index % 3, 1, 3], dtype=np.float32)
+    return np.array([0, 2.0**index, step + 1, stage + 1, index, 1, 3], dtype=np.float32)
 
 
 def parameter_hash(stage: int, parameters: Vector) -> str:

@@ -1,6 +1,6 @@
 """Seeded runs of the step protocol with random faults.
 
-    python -m orchestrator.simulation.steps.seeds [--seeds N] [--first K] [--liars F] [--schedule NAME] [--interval H]
+    python -m orchestrator.simulation.steps.seeds [--seeds N] [--first K] [--liars F] [--interval H] [--bits B]
     python -m orchestrator.simulation.steps.seeds --faults "kill leader at step 2 averaging" [--layout 3,3] [--first K]
 
 `invariants` lists what must hold. After the last fault a run has to commit all its steps, unless a majority of the
@@ -13,6 +13,7 @@ import random
 import sys
 from collections import Counter
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -55,9 +56,10 @@ def local_steps(seed: int, interval: int) -> dict[str, Any]:
     return changes if interval > 1 else {}
 
 
-def with_rounds(play_seed: Callable[..., Counter[str]], interval: int, seed: int) -> Counter[str]:
-    """Run the world of a seed with `local_steps`."""
-    return play_seed(seed, **local_steps(seed, interval))
+def with_rounds(play_seed: Callable[..., Counter[str]], interval: int, seed: int, bits: int = 32) -> Counter[str]:
+    """Run the world of a seed with `local_steps`, and averages of so many bits."""
+    changes = local_steps(seed, interval)
+    return play_seed(seed, **changes | {"averaging": replace(changes.get("averaging", AveragingConfig()), bits=bits)})
 
 
 def random_faults(rng: random.Random, names: list[str], seconds: float, most: int = 4) -> list[WorldFault]:
@@ -142,11 +144,16 @@ def play(world: StepWorld, faults: Sequence[WorldFault], seconds: float) -> Coun
 
 
 def scheduled(
-    seed: int, layout: Sequence[int], faults: Sequence[Scheduled], steps: int, interval: int = 1
+    seed: int, layout: Sequence[int], faults: Sequence[Scheduled], steps: int, interval: int = 1, bits: int = 32
 ) -> StepWorld:
     """Run a world with the faults of a user's schedule. Raises Violation, also for faults that never happen."""
     world = StepWorld(
-        seed, layout, trace=Trace(), steps=steps, validate_every=0, averaging=AveragingConfig(interval, growth=0.0)
+        seed,
+        layout,
+        trace=Trace(),
+        steps=steps,
+        validate_every=0,
+        averaging=AveragingConfig(interval, bits, growth=0.0),
     )
     world.run(MAX_BUILD_S)
     world.schedule(faults)
@@ -165,14 +172,15 @@ def main() -> int:
     options.add_argument("--liars", type=int, default=0, help="as consensus.liars; no participant lies")
     options.add_argument("--schedule", type=ScheduleName, choices=ScheduleName, default=ScheduleName.ONE_F_ONE_B)
     options.add_argument("--interval", type=int, default=1, help="as averaging.interval")
+    options.add_argument("--bits", type=int, default=32, choices=(32, 16, 8, 4), help="as averaging.bits")
     given = options.parse_args()
     if not given.faults:
         play_seed = partial(one, liars=given.liars, schedule=given.schedule)
-        return run_seeds(partial(with_rounds, play_seed, given.interval), given)
+        return run_seeds(partial(with_rounds, play_seed, given.interval, bits=given.bits), given)
     layout = [int(count) for count in given.layout.split(",")]
     places = [(f"s{stage}r{number}", stage, number) for stage, count in enumerate(layout) for number in range(count)]
     faults = parse_all([text.strip() for text in given.faults.split(";")], places, given.steps)
-    world = scheduled(given.first, layout, faults, given.steps, given.interval)
+    world = scheduled(given.first, layout, faults, given.steps, given.interval, given.bits)
     for at, name, kind, detail in world.said:
         sys.stdout.write(f"{at:8.2f} {name} {kind}: {detail}\n")
     sys.stdout.write(f"all {len(faults)} faults happened, and all {given.steps} steps were committed\n")

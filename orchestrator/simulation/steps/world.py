@@ -26,6 +26,7 @@ from orchestrator.simulation.membership.stub_crypto import StubCrypto
 from orchestrator.simulation.network import Quality
 from orchestrator.simulation.steps.checkpoint_store import CheckpointStore
 from orchestrator.simulation.steps.disks import Disks
+from orchestrator.simulation.steps.exact_model import LAYOUT
 from orchestrator.simulation.steps.fault_injector import FaultInjector, ScheduleInjector
 from orchestrator.simulation.steps.invariants import Invariants
 from orchestrator.simulation.steps.liveness import why_unrecoverable
@@ -58,6 +59,7 @@ def step_setup(stages: int, **changes: Any) -> StepSetup:
         "min_timeout_s": 10.0,
         "heartbeat_s": 1.0,
         "smallest_chunk": 2,
+        "gradient_layouts": (LAYOUT,) * stages,
     }
     return StepSetup(**{**values, **changes})
 

@@ -41,9 +41,11 @@ def round_of(me: str = "a", group: tuple[str, ...] = ("a", "b", "c")) -> AllRedu
         (9, 4, 3),
         (0, 3, 1),
         (5, 0, 5),
-        (2 * CHUNK, 2, CHUNK),
-        (2 * CHUNK + 1, 2, CHUNK),  # not more than a MiB
-        (2 * CHUNK - 2, 2, CHUNK - 1),
+        (CHUNK, 1, CHUNK),
+        (CHUNK, 2, CHUNK // 8),  # as many chunks as keep 128 KiB
+        (4 * CHUNK, 2, CHUNK // 4),  # up to eight for each replica
+        (16 * CHUNK + 1, 2, CHUNK),  # not more than a MiB
+        (16 * CHUNK - 16, 2, CHUNK - 1),
     ],
 )
 def test_every_replica_owns_a_part_and_no_chunk_is_above_a_mebibyte(length: int, replicas: int, size: int) -> None:
@@ -72,9 +74,12 @@ def test_a_chunk_goes_to_its_owner_first() -> None:
 
 
 def test_with_more_chunks_than_replicas_owners_take_turns() -> None:
-    values = np.zeros(2 * CHUNK + 3, np.float32)
+    values = np.zeros(16 * CHUNK + 3, np.float32)
     out = AllReduce(("a", "b"), "b", values).start()
-    assert [(one.to, one.chunk, len(one.values)) for one in out] == [("a", 0, CHUNK), ("a", 2, 3)]
+    assert [(one.to, one.chunk, len(one.values)) for one in out] == [
+        *(("a", chunk, CHUNK) for chunk in range(0, 16, 2)),
+        ("a", 16, 3),
+    ]
 
 
 def test_the_owner_sends_the_sum_to_all_others_when_it_has_all_parts() -> None:

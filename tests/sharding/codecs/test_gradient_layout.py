@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
+from sharding.codecs.gradient_layout import gradient_layout
 from sharding.config import CodecConfig, ModelConfig
 from sharding.engine.stage_codecs import StageCodecs
 from sharding.model.stage import build_stage
-from sharding.plan.gradient_layout import gradient_layout
 from sharding.plan.partition import partition
 
 MODEL = ModelConfig(hidden_size=96, num_layers=4, num_heads=4, num_kv_heads=2, intermediate_size=200, vocab_size=50)

@@ -1,0 +1,52 @@
+"""Rounded averages with whole participants: admission of their bytes, faults, a guest's replay."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+from functools import partial
+
+import numpy as np
+import pytest
+
+from actors.steps.core import effects
+from actors.steps.state_transfer.messages import StateChunk, TransferKind
+from orchestrator.simulation.runtime import seeds
+from orchestrator.simulation.runtime.numpy_model import base_spec
+from orchestrator.simulation.runtime.world import RuntimeWorld
+from orchestrator.simulation.seeds import many
+from sharding.config import AveragingConfig
+from tests.effort import by_effort
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize(("interval", "bits"), [(1, 8), (4, 4)])
+def test_all_invariants_hold_with_rounded_averages_and_random_faults(interval, bits):
+    count = by_effort(quick=1, usual=1, long=100)
+    reached, broken = many(partial(seeds.one, interval=interval, bits=bits), range(count), os.cpu_count() or 2)
+    assert not broken, broken[0]
+    assert reached["ended: all committed"] >= 0.9 * count
+
+
+@pytest.mark.parametrize(("replicas", "dtype"), [(1, np.float32), (2, np.uint8), (3, np.uint8)])
+def test_a_guest_replays_the_bytes_that_the_replicas_have_decoded(replicas, dtype):
+    """The world checks that it holds their bits afterwards. A single replica has rounded nothing."""
+    spec = base_spec(2, replicas, steps=16, validate_every=0)
+    spec = replace(spec, averaging=AveragingConfig(bits=8), layout=replace(spec.layout, rebalance=False))
+    replayed = set()
+
+    def watch(home, effect):
+        match effect:
+            case effects.Send(message=StateChunk(part=TransferKind.AVERAGE), payload=chunk):
+                replayed.add(chunk.source.read(chunk.chunk).dtype.type)
+            case effects.LoadState():
+                home.shards.pause(4.0)  # so that it falls behind
+
+    with RuntimeWorld(0, [replicas] * 2, spec) as world:
+        world.watch = watch
+        world.until(lambda: 1 in world.invariants.steps, 100)
+        world.arrive("guest")
+        assert world.settle(600) == ""
+        assert world.invariants.steps[15].counted["guest"]
+        assert dtype in replayed and not world.invariants.notes["refused"]
