@@ -23,6 +23,7 @@ from orchestrator.run.participants.invitations import RunData, read_invitation, 
 from orchestrator.run.participants.names import participant_names, run_name
 from orchestrator.run.participants.specs import check_overrides, churn_schedule, fault_schedule
 from orchestrator.run.pretrained_start import pinned, start_lines
+from orchestrator.run.round_notes import round_notes
 from orchestrator.scenarios.churn import ChurnAction
 from sharding.codecs.narrow_boundaries import model_boundaries
 
@@ -53,6 +54,9 @@ def resolve_config(
     config = resolve_data(config, console, report_event)
     if console is not None and model_boundaries(config.model, config.codec, config.layout):
         console.print(NO_PLAIN_LLAMA, markup=False, highlight=False, soft_wrap=True)
+    if console is not None:
+        for note in round_notes(config):
+            console.print(note, markup=False, highlight=False, soft_wrap=True)
     return config
 
 

@@ -41,7 +41,7 @@ from orchestrator.run.participants.specs import initial_specs
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.run.resolve import resolve_config
 from orchestrator.telemetry.report.report import Report
-from tests.releases.conftest import only
+from tests.releases.conftest import FOLDER, only
 from tests.sharding.support.engines import build_engine
 
 RESUME = "checkpoint.resume=checkpoints"
@@ -225,3 +225,11 @@ def test_the_vote_file_has_the_decisions_that_were_signed(release: Path) -> None
     vote, (_, proven) = AcceptorFile(release / "vote" / "vote", "fixture").read(), read_ledger(release)
     assert (vote.decision, vote.proof, vote.view_changes) == (proven[3].decision, proven[3].proof, (proven[0],))
     assert vote.accepted.decision.digest == proven[4].decision.digest
+
+
+def test_decisions_of_format_3_are_verified_with_their_rounds(capsys) -> None:
+    assert main(["verify", str(FOLDER / "local_steps"), "--json"]) == 0
+    answer = json.loads(capsys.readouterr().out)
+    assert (answer["decisions"], answer["steps"], answer["problems"]) == (13, 63, [])
+    assert sum(one["microbatches"] for one in answer["contributions"]) == 63 * 4 * 2
+    assert all(one["confirmed"] == one["work"] for one in answer["contributions"])

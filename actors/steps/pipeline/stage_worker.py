@@ -214,7 +214,8 @@ class StageWorker(Part):
             return
         steps, place = self._inner_steps, index // self._context.setup.num_microbatches
         if steps.is_over(plan, place) and steps.place >= 0:
-            self._fade_speed(has_worked=steps.has_counted)
+            if self._context.me.peer_id in self._context.plan.workers:
+                self._fade_speed(has_worked=steps.has_counted)
             self._end_step()
         steps.follow(plan, place)
 

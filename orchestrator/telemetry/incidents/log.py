@@ -70,7 +70,9 @@ class IncidentLog:
 
     def add_commit(self, record: CommitRecord, at: float) -> None:
         """Take a committed step."""
-        self._wait(at, StepTime(record.step, record.tokens, record.seconds))
+        first, end = record.round or (record.step, record.step + 1)
+        if record.step + 1 == end:
+            self._wait(at, StepTime(record.step, record.tokens, record.seconds, end - first))
 
     def _wait(self, at: float, item: Event | StepTime) -> None:
         heapq.heappush(self._waiting, (at, next(self._count), item))

@@ -25,14 +25,16 @@ class StepTime(NamedTuple):
     step: int
     tokens: int
     seconds: float
+    length: int = 1
+    """Steps of the round of local steps that it ends. Each has taken that long, and they count as one."""
 
 
 class StepTimes:
     """Durations of the newest steps, to say how much longer they took because of an incident."""
 
     def __init__(self) -> None:
-        self._steps: deque[tuple[int, float, float]] = deque(maxlen=MAX_STEPS)
-        """Number of the step as the progress shows it, duration, and time of the commit."""
+        self._steps: deque[tuple[range, float, float]] = deque(maxlen=MAX_STEPS)
+        """Steps of a commit as the progress shows them, duration of each, and time of the commit."""
 
     @property
     def began(self) -> bool:
@@ -42,7 +44,8 @@ class StepTimes:
     def add(self, record: CommitRecord | StepTime, at: float) -> None:
         """Take a committed step; the last record of a run trains nothing and does not count."""
         if record.tokens:
-            self._steps.append((record.step + 1, record.seconds, at))
+            length = record.length if isinstance(record, StepTime) else 1
+            self._steps.append((range(record.step + 2 - length, record.step + 2), record.seconds, at))
 
     def delay(self, began: float, ended: float) -> str:
         """Say which steps took longer than usual between two times; empty if none did, or too little is known."""
@@ -50,11 +53,15 @@ class StepTimes:
         if len(before) < 2:
             return ""
         usual = statistics.median(before)
-        during = [(step, seconds - usual) for step, seconds, at in self._steps if at > began and at - seconds < ended]
-        slow = [(step, extra) for step, extra in during if extra > max(MIN_S, MIN_SHARE * usual)]
+        during = [
+            (steps, len(steps) * (seconds - usual))
+            for steps, seconds, at in self._steps
+            if at > began and at - len(steps) * seconds < ended
+        ]
+        slow = [(steps, extra) for steps, extra in during if extra > max(MIN_S, MIN_SHARE * len(steps) * usual)]
         if not slow:
             return ""
-        first, last = slow[0][0], slow[-1][0]
+        first, last = slow[0][0][0], slow[-1][0][-1]
         steps = f"step {first}" if first == last else f"steps {first} to {last}"
         return f"{steps} took {about(sum(extra for _, extra in slow))} longer"
 

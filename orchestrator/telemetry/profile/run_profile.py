@@ -21,7 +21,7 @@ MIN_SHORTAGE = 0.3
 
 
 class RunProfile:
-    """The sums of all steps but the first, which includes the time until everything is loaded.
+    """The sums of all steps but the first step or round, which includes the time until everything is loaded.
 
     Args:
         codec: the section of the run config, for advice.
@@ -49,8 +49,8 @@ class RunProfile:
         if not record.tokens:
             return
         self._stages |= record.stages
-        if self._first is None:
-            self._first = (record.era, record.step)
+        if self._first is None or (record.round is not None and self._first == (record.era, record.round[0])):
+            self._first = self._first or (record.era, record.step)
             return
         self._seconds += record.seconds
         self._boundary_bytes += sum(record.boundary_bytes.values())

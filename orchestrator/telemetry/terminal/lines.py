@@ -79,8 +79,10 @@ class LineProgress:
     def _step(self, step: int, step_loss: float | None, traffic: list[str]) -> list[str]:
         stats = self._stats
         total = f"/{stats.steps}" if stats.steps else ""
-        speed, left = f"{count(stats.tokens_per_s)} tokens/s", f"{duration(stats.remaining_s)} left"
-        return [f"step {step + 1}{total}", f"loss {loss(step_loss)}", speed, *traffic, left]
+        parts = [f"step {step + 1}{total}", f"loss {loss(step_loss)}"]
+        if stats.last is None:  # the speed is known with the first commit
+            return parts
+        return [*parts, f"{count(stats.tokens_per_s)} tokens/s", *traffic, f"{duration(stats.remaining_s)} left"]
 
     def event(self, event: Event) -> None:
         """Print an event if the user wants details."""

@@ -37,6 +37,8 @@ class ProgressStats:
         self._recent: list[tuple[int, float]] = []
         self._count = 0
         """Steps of this run that this process has seen."""
+        self._first_length = 1
+        """Steps of the first commit, which includes the time until all stages are built."""
         self._tokens = 0
         self._seconds = 0.0
 
@@ -55,7 +57,9 @@ class ProgressStats:
             self.losses = [*self.losses, record.loss]
             if len(self.losses) > MAX_LOSSES:
                 self.losses, self._stride = self.losses[::2], 2 * self._stride
-        recent = [] if self._count == 1 else self._recent  # the first step includes the time until all stages are built
+        if self._count == 0:
+            self._first_length = 1 if record.round is None else record.round[1] - record.step
+        recent = [] if self._count == self._first_length else self._recent
         self._recent = [*recent[1 - RECENT_STEPS :], (record.tokens, record.seconds)]
         self._count += 1
         self._tokens += record.tokens

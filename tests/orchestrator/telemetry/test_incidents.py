@@ -88,6 +88,15 @@ def test_the_start_of_a_run_is_one_line(number: int) -> None:
     assert lines(joins, 30, expected=number) == [f"{number} of {number} participants are here (8 s)"]
 
 
+def test_the_delay_of_a_round_of_local_steps_is_that_of_all_its_steps() -> None:
+    log = IncidentLog(0.0)
+    for first, seconds, at in ((0, 1.0, 4.0), (4, 1.0, 8.0), (8, 3.0, 20.0)):
+        for record in list(runs.commits(12, []))[first : first + 4]:
+            log.add_commit(dataclasses.replace(record, seconds=seconds, round=(first, first + 4)), at)
+    log.advance(100.0)
+    assert log._history.steps.delay(9.0, 10.0) == "steps 9 to 12 took 8 s longer"
+
+
 def test_a_killed_participant_is_one_line_when_it_is_back() -> None:
     """Its death is reported by all others and by the driver, partly after it has restarted."""
     events = [

@@ -1,0 +1,31 @@
+"""What a run with local steps says at its start, if checkpoints or validations do not fit its rounds."""
+
+from __future__ import annotations
+
+from actors.steps.core.round_bounds import RARE_ROUNDS, equal_length
+from orchestrator.config.run_config import RunConfig
+
+MIN_LENGTH = 0.9
+"""Rounds that keep this share of the interval are not worth a word."""
+
+
+def round_notes(config: RunConfig) -> list[str]:
+    """Return a sentence for each setting that shortens rounds, or does not happen just when it says."""
+    interval, every, notes = config.averaging.interval, config.train.validate_every, []
+    if interval == 1:
+        return []
+    ends = {"train.validate_every": every} if every >= RARE_ROUNDS * interval else {}
+    if config.checkpoint.url or config.checkpoint.keep_model:
+        ends["checkpoint.interval"] = config.checkpoint.interval
+    for name, steps in ends.items():
+        if steps < config.train.steps and (length := equal_length(steps, interval)) < MIN_LENGTH * interval:
+            notes.append(
+                f"{name}={steps} shortens the rounds of averaging.interval={interval} to {length} steps, so replicas "
+                f"average more often. With {name}={-(-steps // interval) * interval} they do not."
+            )
+    if 0 < every < min(RARE_ROUNDS * interval, config.train.steps) and every % interval:
+        notes.append(
+            f"With averaging.interval={interval}, a validation runs at the beginning of the round in which "
+            f"train.validate_every={every} makes it due."
+        )
+    return notes
