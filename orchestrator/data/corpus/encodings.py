@@ -57,7 +57,7 @@ def is_utf8(encoding: str) -> bool:
 
 def is_binary(sample: bytes) -> bool:
     """Whether these bytes have more control characters than text has."""
-    return len(sample.translate(None, _CONTROLS)) < (1 - _MAX_CONTROLS) * len(sample)
+    return len(sample) - len(sample.translate(None, _CONTROLS)) > max(1, _MAX_CONTROLS * len(sample))
 
 
 def as_utf8(stream: BinaryIO, path: str = "the file", encoding: str = "") -> BinaryIO:

@@ -49,8 +49,12 @@ class TextFiles:
         """Yield the documents file by file. Raises DataError when a file cannot be read or parsed."""
         for name in self._each_name():
             path = self._listing.folder + name
-            with readable(path), self._open(path) as stream:
-                yield from read_file(stream, self._field, path, self._reading)
+            try:
+                with self._open(path) as stream:
+                    yield from read_file(stream, self._field, path, self._reading)
+            except Exception:
+                with readable(path):  # only now, as it would take a tenth of a small file's time
+                    raise
 
     def stamp(self) -> str | None:
         """Hash path, size and content mark of every file; None if one has no mark (HTTP, memory)."""
@@ -99,6 +103,8 @@ def readable(place: str) -> Iterator[None]:
         raise
     except ImportError as error:
         raise DataError(f"{place} needs another package: {error} (S3: pip install s3fs).") from error
+    except MemoryError as error:
+        raise DataError(f"{place} needs more memory than there is; divide its largest rows, or free memory.") from error
     except Exception as error:  # each file system and decompressor of fsspec has its own errors
         raise DataError(
             f"{place} cannot be read ({type(error).__name__}: {error}); check the address, the access "

@@ -104,6 +104,7 @@ def read_file(stream: BinaryIO, field: str, path: str, reading: Reading | None =
     while True:
         beginning, stream = split_beginning(stream, _BEGINNING_BYTES)
         if not beginning:
+            reading.notes.add(Topic.LEFT, "empty", file)
             return
         found = _recognise(beginning, path, name)
         if found.unpack is None:

@@ -12,7 +12,7 @@ from typing import Any, BinaryIO
 
 from orchestrator.data.corpus.conversations import Document, parsed_list, turns_in
 from orchestrator.data.corpus.encodings import as_utf8, not_utf8
-from orchestrator.data.corpus.reading import MAX_NESTING, MAX_ROW_BYTES, Reading, row_too_large, too_deep
+from orchestrator.data.corpus.reading import MAX_NESTING, MAX_ROW_BYTES, MAX_VALUES, Reading, row_too_large, too_deep
 from orchestrator.data.corpus.rows import documents_in, has_document, matching_names, no_field
 from orchestrator.data.corpus.selection import HELD_OUT_SPLITS
 from orchestrator.data.corpus.streams import BLOCK_BYTES
@@ -31,6 +31,16 @@ _LONGEST_TOKEN = 32
 _SPACE = re.compile(r"[ \t\n\r\v\f\ufeff\x1a\x1e]*")
 """With what joined files have between their rows."""
 _BEGINS_LIKE_ROWS = re.compile(rb"""\s*(\[\s*)?\{\s*["']""")
+_MANY_VALUES = re.compile(rf'(?:[^",\[{{]*+(?:"(?:[^"\\]++|\\.)*+"|[,\[{{])){{{MAX_VALUES}}}+', re.DOTALL)
+_CAUSES = {
+    r"['\u201c\u201d]": 'it has quotes other than "',
+    r"[\r\n]": "a text is not closed in its line; a line break in it is written \\n",
+    r"```": "it has a fence of Markdown",
+    r"#|//|/\*": "it has a comment",
+    r"[\]}]": "something is missing before a closing bracket, or a comma is too much",
+    r"\Z": "the file ends inside a row",
+}
+"""What the parser stops at -> what that means."""
 _DECODER = json.JSONDecoder()
 
 
@@ -248,34 +258,40 @@ class _Scanner:
 
     def _parse(self, skip: int, limit: int, place: str) -> tuple[Any, int] | None:
         """Return the value that begins after `skip` characters, and its end; None if it is beyond `limit` bytes."""
+        many = None
         while True:
             try:
-                value, end = _DECODER.raw_decode(self._text, self._after_space(self._at + skip))
+                text = self._text[: many.end()] if many else self._text
+                value, end = _DECODER.raw_decode(text, self._after_space(self._at + skip))
                 if self._is_over or end <= len(self._text) - _LONGEST_TOKEN:
                     return value, end
                 del value
             except json.JSONDecodeError as error:
+                if many and _may_go_on(error):
+                    if limit < MAX_ROW_BYTES:
+                        return None
+                    raise DataError(
+                        f"{place or self.place} begins a row of more than {MAX_VALUES // 2:,} values, which is the "
+                        "limit; divide it into several rows, or remove the fields that are not needed."
+                    ) from None
                 if self._is_over or not _may_go_on(error):
                     raise self._explained(error, place) from None
             except ValueError as error:
                 raise self.invalid("a number has thousands of digits", place) from error
             except RecursionError:
                 raise too_deep(place or self.place) from None
+            text = ""
             self._text, self._at = self._text[self._at :], 0
             size = len(self._text) if self._text.isascii() else len(self._text.encode("utf-8", "surrogatepass"))
             if size > limit + _LONGEST_TOKEN:
                 return None
             # Doubling keeps the time linear, although the value is parsed from its beginning each time.
             self._read(max(BLOCK_BYTES, min(size, limit - size + BLOCK_BYTES)))
+            many = _MANY_VALUES.match(self._text) if len(self._text) > _SMALL_OBJECT else None
 
     def _explained(self, error: json.JSONDecodeError, place: str) -> DataError:
-        why, found = error.msg.removesuffix(" at").removesuffix(" starting"), self._text[error.pos : error.pos + 1]
-        if found in ("'", "\u201c", "\u201d"):
-            why = f'it has {found} where JSON needs "'
-        elif found in ("\n", "\r"):
-            why = "a text is not closed in its line; line breaks in it are written \\n"
-        elif not found:
-            why = "the file ends inside a row"
+        causes = (cause for start, cause in _CAUSES.items() if re.compile(start).match(error.doc, error.pos))
+        why = next(causes, error.msg.removesuffix(" at").removesuffix(" starting"))
         return self.invalid(why, place, self._text.count(self._line_end, self._at, error.pos))
 
     def _after_space(self, start: int) -> int:

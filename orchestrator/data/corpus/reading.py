@@ -11,6 +11,8 @@ END_OF_TEXT = "<|endoftext|>"
 """Ends a document with every tokenizer, as corpora such as TinyStories are shipped with it."""
 MAX_ROW_BYTES = 64 * 2**20
 """A row is parsed whole, which takes up to six times its size."""
+MAX_VALUES = 2_000_000
+"""Texts, commas and brackets in a row of JSON. Each may become an object of 60 bytes."""
 MAX_NESTING = 100
 """Levels of lists and objects in a row of JSON."""
 

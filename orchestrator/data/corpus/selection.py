@@ -19,7 +19,7 @@ HELD_OUT_SPLITS = ("test", "testing", "validation", "valid", "val", "dev", "eval
 
 _LITTER, _MODEL, _CARD, _SPLIT = "system or backup file", "model file", "about the dataset", "test or validation split"
 _FILES = {
-    _LITTER: r".*[:\uf03a](zone\.identifier|com\.dropbox\.attr\w+)(:\$data)?|.*zone\.identifier|(eh)?thumbs\.db"
+    _LITTER: r".*(zone\.identifier|com\.dropbox\.attr\w+)(:\$data)?|(eh)?thumbs\.db"
     r"|desktop\.ini|icon\r|~\$.*|.*~|#.*#|_success|nohup\.out|.*\.(lnk|webloc|swp|bak|tmp|crc|crdownload|pyc)",
     OWN: r"[0-9a-f]{32}\.(tokens|json|lock)|(conversations|held-out)-[0-9a-f]{32}\.(jinja|json)|.*\.addresses\.json",
     _MODEL: r"(tokenizer|tokenizer_config)(\.\d+|-[0-9a-f]{32})?\.json|(special_tokens_map|added_tokens)\.json"
@@ -65,6 +65,8 @@ class Selection:
     def of_file(self, root: str, path: str) -> str:
         """Return why a file is left out; nothing if it is taken."""
         name = path.rpartition("/")[2].lower()
+        if name.endswith(".txt") and not name.startswith("~$"):  # most files of a large corpus
+            return ""
         if found := _ANY_FILE.fullmatch(name):
             return list(_FILES)[int(str(found.lastgroup)[1:])]
         if name.endswith((".yaml", ".yml")):

@@ -24,7 +24,10 @@ _NAMED_SEPARATOR = re.compile(r'"?sep=(\\t|[^"\r\n])"?[,;\t]*\s*', re.IGNORECASE
 _HEADER_LINES = 30
 """Lines in which the header is searched."""
 _MAX_HEADER = 2**16
+_LIKE_NAMES = re.compile(rb"([^ \r\n]{3,512}+)[\r\n]")
 _COLUMN_NAME = re.compile(r"[\w.#:-]{0,40}")
+_FENCE = "```"
+"""Ends a table that was copied out of Markdown."""
 _HAS_DIGIT = re.compile(r"\d")
 
 
@@ -71,7 +74,9 @@ def table_documents(stream: BinaryIO, field: str, path: str, reading: Reading) -
 
 def begins_like_table(beginning: bytes, field: str) -> bool:
     """Whether a file in UTF-8 begins with names of columns, one of them for text, and with rows that fit them."""
-    first = re.split(rb"[\r\n]", beginning[:512], maxsplit=1)[0].decode("utf-8", "replace")
+    if not (found := _LIKE_NAMES.match(beginning)):
+        return False
+    first = found[1].decode("utf-8", "replace")
     for separator in _SEPARATORS:
         names = [name.strip('"') for name in first.split(separator)]
         if len(names) < 2 or not all(map(_COLUMN_NAME.fullmatch, names)) or sum(map(bool, names)) < 2:
@@ -185,7 +190,7 @@ class _Rows:
                 return
             except csv.Error as error:
                 cells = self._with_quotes_as_text(str(error))
-            if not any(cell.strip().strip("\x1a") for cell in cells):
+            if not any(cell.strip().strip("\x1a") for cell in cells) or cells == [_FENCE]:
                 continue
             if self._line > self._start and line_end != "\n":
                 cells = [cell.replace(line_end, "\n") for cell in cells]

@@ -39,11 +39,11 @@ def read_text(stream: BinaryIO, path: str, reading: Reading | None = None) -> It
 
 def read_utf8_text(stream: BinaryIO, path: str, reading: Reading) -> Iterator[bytes]:
     """Like `read_text`, for the result of `as_utf8`."""
-    mark, line = END_OF_TEXT.encode() if reading.split_at_marks else b"", 1
+    mark, line, before = END_OF_TEXT.encode() if reading.split_at_marks else b"", 1, b""
     for document in _divided(with_unix_lines(stream), MAX_DOCUMENT_BYTES, mark):
+        line += before.count(b"\n")
         _check_text(document, path, line, reading)
-        yield document
-        line += document.count(b"\n")
+        yield (before := document)
 
 
 def text_documents(stream: BinaryIO, limit: int = MAX_DOCUMENT_BYTES) -> Iterator[bytes]:

@@ -132,6 +132,7 @@ class SubwordTokenizer:
         if self.separator is None:
             self.separator = self._added_end()
         self.beginning = self._added_beginning()
+        self._library.post_processor = None  # it adds nothing from here on, and would only take time
         ids = self._library.get_vocab(with_added_tokens=True).values()
         self.vocab_size = max(ids, default=-1) + 1
         parsed = json.loads(definition)

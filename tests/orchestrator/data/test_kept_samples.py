@@ -15,7 +15,7 @@ from orchestrator.data.samples.source import OpenTokens
 from tests.orchestrator.data.chat.models import model_folder
 
 _words = random.Random(1)
-WORDS = ['the', 'capital', 'of', 'France', 'is', 'Paris,', '"Rome"', 'grün', '語', '12', 'times;', '2024.', 'What?']
+WORDS = ["the", "capital", "of", "France", "is", "Paris,", '"Rome"', "grün", "語", "12", "times;", "2024.", "What?"]
 TEXTS = [" ".join(WORDS[int(_words.random() * len(WORDS))] for _ in range(20 + n % 30)) for n in range(300)]
 LINES = "".join(json.dumps({"id": n, "text": text}) + "\n" for n, text in enumerate(TEXTS))
 CELLS = [text.replace('"', '""').replace(" 12 ", "\n") for text in TEXTS]
