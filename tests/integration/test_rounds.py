@@ -29,7 +29,7 @@ from orchestrator.simulation.runtime.numpy_model import FINGERPRINT, Reference, 
 from orchestrator.simulation.runtime.world import RuntimeWorld
 from orchestrator.simulation.seeds import many
 from orchestrator.simulation.trace import Violation
-from sharding.config import AveragingConfig, ModelConfig, OptimizerConfig
+from sharding.config import AveragingConfig, CodecConfig, ModelConfig, OptimizerConfig
 from sharding.plan.codec_steps import CodecSteps
 from tests.effort import by_effort
 from tests.integration.engine_world import EngineWorld
@@ -194,6 +194,22 @@ def test_a_mesh_with_local_steps_equals_the_reference_that_follows_its_routes() 
         assert found == pytest.approx([getattr(step, figure) or 0.0 for step in expected], rel=1e-5)
     for name, values in reference.weights().items():
         assert (held[name] - values).abs().max() <= 1e-5 * values.abs().max(), name
+
+
+@pytest.mark.usefixtures("one_rank")
+def test_both_sides_of_a_boundary_keep_the_same_codec_after_a_round_with_repeats() -> None:
+    spec = local(2, 2, 6, steps=18, seq_len=8, validate_every=0, local_snapshot_interval=0)
+    optimizer, codec = OptimizerConfig("adamw", lr=1e-2), CodecConfig(name="transform")
+    spec = replace(spec, model=llama(64, 2), optimizer=optimizer, codec=codec)
+    with EngineWorld(0, [2, 2], spec, SourceCode(spec)) as world:
+        reach(world, 9)
+        begin(world, WorldFault(world.now, "kill", ("s1r0",), 0.0))
+        world.finish()
+        learns = [one.codec_learns for one in world.invariants.decisions.values() if one.record and one.record.tokens]
+        engines = [world.named(name).shards.engine for name in ("s0r0", "s1r1")]
+        sides = [[values for one, values in engine.named_state() if ".codec." in one.name] for engine in engines]
+    assert learns == [True, False, True]
+    assert sides[0] and all(one.equal(other) for one, other in zip(*sides, strict=True))
 
 
 def final_loss(seed: int, *, kills: bool) -> tuple[float, int]:

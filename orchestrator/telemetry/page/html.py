@@ -178,9 +178,12 @@ def _time(report: Mapping[str, Any]) -> Markup:
 
 def _step(report: Mapping[str, Any]) -> Markup:
     schedule = report["config"].get("train", {}).get("schedule")
-    hint = f"Step {report['timeline']['step']}" + (f" with the schedule {schedule}" if schedule else "")
-    hint += ", from the decision before it until the gradients are averaged."
-    return _section("One step", hint, _legend(LEGEND), step_timeline(report["timeline"]))
+    title, hint, averaged = "One step", f"Step {report['timeline']['step']}", "gradients"
+    if steps := report["timeline"].get("round"):
+        title, hint, averaged = "One round", f"Steps {steps[0]} to {steps[1] - 1}", "weights"
+    hint += f" with the schedule {schedule}" if schedule else ""
+    hint += f", from the decision before it until the {averaged} are averaged."
+    return _section(title, hint, _legend(LEGEND), step_timeline(report["timeline"]))
 
 
 def _incidents(report: Mapping[str, Any]) -> Markup:

@@ -89,7 +89,8 @@ def newest_timeline(records: Sequence[CommitRecord]) -> dict[str, Any] | None:
             if profile.timeline is not None
         ]
         if lanes and record.tokens:
-            return {"step": record.step, "participants": lanes}
+            whole = {} if record.round is None else {"round": list(record.round)}
+            return {"step": record.step, **whole, "participants": lanes}
     return None
 
 

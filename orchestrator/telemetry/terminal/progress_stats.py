@@ -51,7 +51,8 @@ class ProgressStats:
         if record.loss is None and record.tokens == 0:
             return
         self.last = record
-        self.uncommitted = {step: loss for step, loss in self.uncommitted.items() if step > record.step}
+        later = range(record.commit, record.round[1] if record.round is not None else 0)
+        self.uncommitted = {step: loss for step, loss in self.uncommitted.items() if step in later}
         self._profile.add(record)
         if record.loss is not None and self._count % self._stride == 0:
             self.losses = [*self.losses, record.loss]
