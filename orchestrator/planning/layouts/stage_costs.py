@@ -21,7 +21,7 @@ from sharding.codecs.formats import (
 )
 from sharding.codecs.gradient_layout import gradient_layout
 from sharding.config import CodecConfig, ModelConfig
-from sharding.plan.flops import backward_cost, forward_flops
+from sharding.plan.flops import backward_cost, forward_flops, muon_flops
 from sharding.plan.partition import StageSpec, partition, share, trained_parameters
 from sharding.plan.presets import PRESETS
 from sharding.sections import Sections
@@ -43,6 +43,9 @@ ALL_CHANNELS_FLOPS, CALIBRATED_PRODUCTS = 2000.0, 3
 """`transform` for pretrained weights: the same for a value, and the D x D matrices that a calibration adds."""
 UPDATE_FLOPS = 200.0
 """Exporting the gradient of a parameter and updating it takes as long as this many FLOPs of a matrix product."""
+MUON_COST = 3.0
+"""An exact FLOP of Muon takes about as long as so many of training. A CPU computes in float64; a GPU computes seven
+products of int8, which its data sheet has at two to four times the speed of bf16."""
 LEARNING_SHARE = 0.25
 """`transform` learns in float64, at this share of the speed at which a CPU trains."""
 LEARNING_FLOPS_PER_S = 70e9
@@ -120,7 +123,10 @@ class StageCosts:
         """Return how long a device of this speed updates its stage, with a step's share of its codecs' learning."""
         learning = sum(len(Direction) * learning_flops(self.model.vocab_size, kept) for kept in self._channels(stage))
         learning_s = learning / min(LEARNING_SHARE * flops_per_s, LEARNING_FLOPS_PER_S)
-        return UPDATE_FLOPS * trained_parameters(self.model, stage) / flops_per_s + learning_s / self.round_steps
+        flops = UPDATE_FLOPS * trained_parameters(self.model, stage)
+        if self._sections.optimizer.name == "muon":
+            flops += MUON_COST * muon_flops(self.model, stage)
+        return flops / flops_per_s + learning_s / self.round_steps
 
     def _codecs(self, stage: StageSpec) -> Iterator[tuple[CodecConfig, Direction]]:
         """Yield the codec of each boundary of a stage, and the direction in which the stage sends there."""

@@ -147,6 +147,12 @@ def test_a_step_waits_until_transform_has_learned_which_a_gpu_does_not_speed_up(
     assert transform.estimate(LAYOUT.layers, LAYOUT.groups, [6])[0] > transform.step(LAYOUT).update_s
 
 
+def test_muon_costs_five_iterations_of_exact_products() -> None:
+    """A block has four matrices of 8 x 8, and three of 8 x 16."""
+    muon, adamw = (StageCosts(config(f"optimizer.name={name}")).update_s(LAST, 1.0) for name in ("muon", "adamw"))
+    assert muon - adamw == 3 * 5 * 2 * (4 * 64 * 24 + 3 * 64 * 40)
+
+
 def test_a_speed_from_another_run_is_the_mean_over_its_stages() -> None:
     costs = StageCosts(config())
     mean = (costs.flops_per_s(FIRST, 100.0) + costs.flops_per_s(LAST, 100.0)) / 2
