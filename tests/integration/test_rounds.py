@@ -209,7 +209,8 @@ def test_both_sides_of_a_boundary_keep_the_same_codec_after_a_round_with_repeats
         engines = [world.named(name).shards.engine for name in ("s0r0", "s1r1")]
         sides = [[values for one, values in engine.named_state() if ".codec." in one.name] for engine in engines]
     assert learns == [True, False, True]
-    assert sides[0] and all(one.equal(other) for one, other in zip(*sides, strict=True))
+    errors = [float((one - other).abs().max() / one.abs().max()) for one, other in zip(*sides, strict=True)]
+    assert max(errors) < 1e-5, "the sides add the same sums in another order"
 
 
 def final_loss(seed: int, *, kills: bool) -> tuple[float, int]:
