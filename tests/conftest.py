@@ -12,7 +12,11 @@ from tests.effort import by_effort
 
 pytest_plugins = ["tests.checkpoint.support.store_urls"]
 
-settings.register_profile("tests", deadline=None)  # no test asserts a time
+settings.register_profile(
+    "tests",
+    deadline=None,  # no test asserts a time
+    max_examples=by_effort(quick=50, usual=50, long=200),
+)
 settings.load_profile("tests")
 gc.set_threshold(50_000, 20, 20)  # simulated worlds make many short-lived objects, which reference counts free
 use_token()  # Ray reads its token when it is imported, and some test modules import it

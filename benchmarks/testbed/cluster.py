@@ -52,6 +52,8 @@ class BenchCluster:
     root_pid: int
     """Process that all processes of the cluster descend from."""
     folder: Path
+    python: Sequence[str] = (sys.executable,)
+    """Begins each command line."""
 
     def start(self, command: str, settings: Sequence[str], run_id: str) -> subprocess.Popen[str]:
         """Start a `tessera` command with this run id."""
@@ -59,7 +61,7 @@ class BenchCluster:
         if command == "simulate":
             where.append(f"ray.address={self.address}")
         return subprocess.Popen(
-            [sys.executable, "-m", "orchestrator", command, *settings, *where],
+            [*self.python, "-m", "orchestrator", command, *settings, *where],
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,

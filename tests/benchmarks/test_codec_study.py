@@ -18,13 +18,14 @@ from benchmarks.codecs.results import NOT_REACHED, codec_results, figures, print
 from benchmarks.codecs.training import Progress, StudySize, Training, UnfinishedError, train_with
 from checkpoint.storage.file_lock import FileLock
 from sharding.model.stage import whole_model
+from tests.effort import by_effort
 
 TINY = StudySize("tiny-1.5m", steps=4, seeds=1, sequences=2, seq_len=64, validations=1)
 ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("codec", ["transform-16x", *sorted(CONTROLS)])
+@pytest.mark.parametrize("codec", ["transform-16x", *sorted(CONTROLS)[: by_effort(quick=1, usual=1, long=None)]])
 def test_a_model_learns_with_every_kind_of_codec(codec: str) -> None:
     training = train_with(codec, CODECS[codec], TINY, 0, threads=1)
     (_, first), *_, (tokens, last) = training.losses

@@ -66,16 +66,16 @@ class Cluster:
     servers: list[psutil.Process] = field(default_factory=list)
     """Ray's own processes. A test fails when one of them ends."""
 
-    def command(self, name: str, *settings: str, run_id: str) -> list[str]:
-        """Return the command line of a run on this cluster."""
+    def command(self, name: str, *settings: str, run_id: str, forked: bool = False) -> list[str]:
+        """Return the command line of a run on this cluster. A fork needs no imports, but gets no signals."""
         where = [f"ray.address={self.address}", f"telemetry.output={self.output}", f"run_id={run_id}"]
-        python = FORKED if name == "reference" else [sys.executable]
+        python = FORKED if forked else [sys.executable]
         return [*python, "-m", "orchestrator", name, *SMALL, *where, *settings]
 
     @property
     def bench(self) -> BenchCluster:
         """The same cluster, as benchmarks use it."""
-        return BenchCluster(self.address, self.root_pid, self.output)
+        return BenchCluster(self.address, self.root_pid, self.output, FORKED)
 
     def reference(self, *settings: str, run_id: str) -> dict[str, Any]:
         """Return the report of `tessera reference`."""
@@ -83,10 +83,10 @@ class Cluster:
         assert code == 0, output
         return self.report(f"{run_id}-reference")
 
-    def start(self, name: str, *settings: str, run_id: str) -> subprocess.Popen[str]:
+    def start(self, name: str, *settings: str, run_id: str, forked: bool = False) -> subprocess.Popen[str]:
         """Start a run in the background."""
         process = subprocess.Popen(
-            self.command(name, *settings, run_id=run_id),
+            self.command(name, *settings, run_id=run_id, forked=forked),
             cwd=ROOT,
             text=True,
             stdout=subprocess.PIPE,
@@ -97,7 +97,7 @@ class Cluster:
 
     def run(self, name: str, *settings: str, run_id: str) -> tuple[int, str]:
         """Run to the end; return exit code and what was printed."""
-        process = self.start(name, *settings, run_id=run_id)
+        process = self.start(name, *settings, run_id=run_id, forked=True)
         output, _ = process.communicate(timeout=HANGS_S)
         return process.returncode, output
 

@@ -16,6 +16,7 @@ from checkpoint.catalog import newest_good
 from checkpoint.format.part_index import PartIndex
 from checkpoint.load import load_index
 from checkpoint.storage.store import Store
+from tests.effort import by_effort
 from tests.system.conftest import HANGS_S, Cluster
 from tests.system.runs import EXACT, event_fields, good
 
@@ -102,7 +103,7 @@ LAYOUTS = [
     ],
     ["layout.stages=4", "layout.replicas=1", "local.zero_stage=2"],
     ["layout.stages=2", "layout.replicas=1", "local.zero_stage=3", "local.data_parallel=2"],
-]
+][: by_effort(quick=2, usual=2, long=3)]
 """Each run resumes the previous one, with other numbers of stages, replicas and devices, and another ZeRO stage. In the
 first one, replicas of one stage are unlike."""
 

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from tests.effort import by_effort
 from tests.sharding.support.moves import ONE, read, write
 
 pytestmark = pytest.mark.usefixtures("one_rank")
@@ -19,13 +20,13 @@ def written(tmp_path_factory: pytest.TempPathFactory, one_rank: None) -> tuple[P
     return folder, {zero: write(zero, "fp32", "adamw", ONE, folder) for zero in range(4)}
 
 
-@pytest.mark.parametrize("zero", [0, 1, 2, 3])
+@pytest.mark.parametrize("shift", by_effort(quick=(0, 1), usual=(0, 1), long=(0, 1, 2, 3)))
 @pytest.mark.parametrize("source", [0, 1, 2, 3])
 @pytest.mark.slow
 def test_training_resumes_from_any_zero_stage_on_any_other(
-    source: int, zero: int, written: tuple[Path, dict[int, dict[str, Any]]]
+    source: int, shift: int, written: tuple[Path, dict[int, dict[str, Any]]]
 ) -> None:
-    folder, origins = written
+    (folder, origins), zero = written, (source + shift) % 4
     origin, found = origins[source], read(source, zero, "fp32", "adamw", ONE, folder)
     assert found["before"] == origin["before"], "the parameters differ"
     assert found["losses"] == pytest.approx(origin["losses"], rel=1e-5)

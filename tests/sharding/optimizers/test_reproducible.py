@@ -14,7 +14,10 @@ import torch
 from sharding.config import OptimizerConfig
 from sharding.optimizers import reproducible
 from sharding.optimizers.builder import build_optimizer
+from tests.effort import by_effort
 from tests.sharding.support.updates import CONFIGS, digest, digests, gradients, parameters
+
+pytestmark = pytest.mark.early
 
 TORCH = {
     "adamw": lambda groups, c: torch.optim.AdamW(groups, lr=c.lr, betas=(c.beta1, c.beta2), eps=c.eps),
@@ -66,7 +69,7 @@ def test_bits_do_not_depend_on_the_chunk_size_and_the_shape(monkeypatch: pytest.
 def test_bits_do_not_depend_on_the_instruction_set() -> None:
     """torch has other kernels for each."""
     found = {digests()}  # with the best one that the processor has
-    for instructions in ("default", "avx2"):
+    for instructions in by_effort(quick=["default"], usual=["default"], long=["default", "avx2"]):
         command = [sys.executable, "-m", "tests.sharding.support.updates"]
         given = {**os.environ, "ATEN_CPU_CAPABILITY": instructions}
         given["MKL_CBWR"] = "COMPATIBLE" if instructions == "default" else "AUTO"

@@ -11,6 +11,7 @@ from orchestrator.simulation.membership.invariants import settle_bound
 from orchestrator.simulation.membership.world import MembershipWorld
 from orchestrator.simulation.network import Quality
 from orchestrator.simulation.trace import Trace
+from tests.effort import by_effort
 
 LAN = MEMBERSHIP_PROFILES["lan"]
 
@@ -20,7 +21,7 @@ def empty(seed: int) -> MembershipWorld:
     return MembershipWorld(seed, 0, LAN, Quality(0.005, 0.01, 0.02), Trace())
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(by_effort(quick=6, usual=6, long=20)))
 def test_two_meshes_with_common_join_addresses_merge(seed: int) -> None:
     """Both halves get the same two join addresses while the network between them is partitioned."""
     world = empty(seed)
@@ -39,7 +40,7 @@ def test_two_meshes_with_common_join_addresses_merge(seed: int) -> None:
     assert all(len(node.core.live) == 5 for node in world.nodes.values())
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(by_effort(quick=6, usual=6, long=20)))
 def test_a_member_that_leaves_and_exits_is_not_declared_dead(seed: int) -> None:
     world = empty(seed)
     first = world.join_at(())
@@ -60,7 +61,7 @@ def test_a_member_that_leaves_and_exits_is_not_declared_dead(seed: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(by_effort(quick=6, usual=6, long=20)))
 def test_no_member_dies_on_its_own_side_when_a_partition_heals(seed: int) -> None:
     """Each side has declared the other one dead, and these verdicts meet."""
     world = empty(seed)
