@@ -21,7 +21,6 @@ from actors.steps.core.arrays import KeptGradient
 from actors.steps.core.shard_jobs import COUNTED, Job, JobKind, Purpose
 from actors.steps.pipeline.schedules import schedule_of
 from checkpoint.format.errors import CheckpointError, DivergedError, StoreError
-from checkpoint.format.slices import part_of
 from sharding.plan.partition import trained_parameters
 
 Array = npt.NDArray[Any]
@@ -299,6 +298,4 @@ class Shard:
             place = (self._spec.checkpoint.url, operation.timeline, operation.commit)
             self._saver.begin(place, self._spec.stage.index, part, parts, self._spec.name, copy=several)
         elif several:
-            names = {piece.name for piece in part_of(self._engine.state_inventory(), part, parts)}
-            for _ in self._engine.named_state(names):
-                pass
+            self._saver.contribute(part, parts)
