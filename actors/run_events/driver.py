@@ -181,3 +181,26 @@ class ValidationRising(RunEvent):
         "{commit}: if the training loss falls, the model is overfitting and needs more data or fewer steps; if that "
         "rises too, lower optimizer.lr"
     )
+
+
+@event("averaging", Severity.INFO)
+class SlowAveraging(RunEvent):
+    """Averaging takes more than a fifth of the run's time, or is expected to."""
+
+    share: float
+    measured: bool
+    interval: int
+    """Advised, as are the bits."""
+    bits: int
+    up_mbps: float = 0.0
+    """The uplinks that a prediction has assumed; 0 if it knows them."""
+
+    @property
+    def sentence(self) -> str:
+        """Name the share and the two settings."""
+        links = f" with uplinks of {self.up_mbps:g} Mbit/s" if self.up_mbps else ""
+        return (
+            f"averaging {'takes' if self.measured else 'will take about'} {100 * self.share:.0f} % of the time{links}. "
+            f"Set averaging.interval={self.interval} averaging.bits={self.bits}; `tessera plan` says what that costs "
+            "in loss"
+        )

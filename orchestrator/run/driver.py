@@ -28,6 +28,7 @@ from checkpoint.format.names import CheckpointId
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.installation.import_path import ROOT
 from orchestrator.output.standard_streams import can_ask, finish_output, others_write_to, write_in_background
+from orchestrator.run.averaging_advice import AveragingWatch, expected_slow_averaging
 from orchestrator.run.checkpoints.final_checkpoint import has_store, show_checkpoint
 from orchestrator.run.checkpoints.resume import resolve_checkpoint, resumed_loss
 from orchestrator.run.checkpoints.store_choice import with_store
@@ -155,6 +156,8 @@ class Driver:
                 start = share_cluster(start, here, telemetry.report, own=cluster is not None, devices=devices)
                 for event in news:
                     telemetry.report(event)
+                if not self._mode.is_guest and (slow := expected_slow_averaging(start, local=cluster is not None)):
+                    telemetry.report(slow)
                 outcome = self._train(start)
                 failure = "stopped by a user" if outcome == "stopped" else ""
         except StopRequestedError:
@@ -248,7 +251,14 @@ class Driver:
         first, renewal = config.checkpoint.first_commit, PeriodicRenewal(config)
         is_told_to_leave = (self._mode.folder / LEAVE).exists if self._mode.is_guest else lambda: False
         grace_s = last_checkpoint_limit_s(config)
-        monitor = RunMonitor(started, first, telemetry, faults, churn, check_commit, renewal, is_told_to_leave, grace_s)
+        averaging = AveragingWatch(config, telemetry.report)
+
+        def on_commit(record: CommitRecord) -> None:
+            check_commit(record)
+            if not self._mode.is_guest:  # a guest cannot change the settings
+                averaging.commit(record)
+
+        monitor = RunMonitor(started, first, telemetry, faults, churn, on_commit, renewal, is_told_to_leave, grace_s)
         try:
             outcome = monitor.wait_for_end()
         except KeyboardInterrupt as interrupt:

@@ -159,7 +159,7 @@ def codec_of(config: Mapping[str, Any]) -> dict[str, Any]:
 def _fewer_bytes(codec: Mapping[str, Any], averaging: float, *, sends_gradients: bool) -> str:
     """Return advice for a slow line."""
     if averaging > 0.5:
-        return "; more microbatches in a step (train.num_microbatches) would make averaging rarer"
+        return "; a higher averaging.interval or fewer averaging.bits would send fewer bytes"
     if codec.get("name") == "dense":
         return "; codec.name=quantized would send fewer bytes"
     if codec.get("name") == "transform":
@@ -194,7 +194,7 @@ def _waiting(workers: Mapping[str, StepProfile], highest: float) -> Bottleneck:
     nothing = f"No shard and no line is busy for more than {_percent(highest)} of the time"
     if peers > idle:
         sentence = f"Bottleneck: averaging and voting, for which shards wait {_percent(peers)} of the time. {nothing}; "
-        sentence += "more microbatches in a step (train.num_microbatches) would make them rarer"
+        sentence += "a higher averaging.interval or train.num_microbatches would make them rarer"
         return Bottleneck(Limit.AGREEMENT, (), None, peers, sentence)
     sentence = f"Bottleneck: latency. {nothing}; more microbatches in flight (train.max_in_flight) or in a step "
     sentence += "(train.num_microbatches) would help"

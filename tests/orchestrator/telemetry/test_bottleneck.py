@@ -85,7 +85,7 @@ def test_both_lines_are_named_if_it_is_unclear_which_is_slow() -> None:
         ("a0", INT8 | {"name": "transform"}, 0.1, "; a higher codec.ratio would send fewer bytes"),
         ("a0", INT8 | {"pretrained": True}, 0.1, "; codec.name=transform would send fewer bytes"),
         ("a0", {"name": "transform", "ratio": 8, "pretrained": True}, 0.1, ""),
-        ("a0", INT8, 0.6, "; more microbatches in a step (train.num_microbatches) would make averaging rarer"),
+        ("a0", INT8, 0.6, "; a higher averaging.interval or fewer averaging.bits would send fewer bytes"),
         ("a0", None, 0.1, ""),
     ],
 )
