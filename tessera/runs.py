@@ -32,14 +32,25 @@ OUTCOMES: dict[int, Literal["finished", "stopped", "failed"]] = {0: "finished", 
 """By exit code."""
 
 
-def run(command: str, config: RunConfig, command_line: str, console: Console, watcher: Watcher | None = None) -> int:
-    """Train, and return the exit code. The config is `prepared`. Raises ValueError, and what a callback raises."""
+def run(
+    command: str,
+    config: RunConfig,
+    command_line: str,
+    console: Console,
+    watcher: Watcher | None = None,
+    *,
+    routes: str = "",
+) -> int:
+    """Train, and return the exit code. The config is `prepared`. Raises ValueError, and what a callback raises.
+
+    routes: the output folder of the run that `reference` follows.
+    """
     watcher = watcher or _named_callbacks(config, console)
     check_command(command, config)
     if command == "reference":
         from orchestrator.run.reference_driver import run_reference_command
 
-        code = run_reference_command(config, command_line, console, watcher.watch)
+        code = run_reference_command(config, command_line, console, watcher.watch, routes)
     else:
         starts_cluster = command != "train" and not (config.ray.address or os.environ.get("RAY_ADDRESS"))
         if starts_cluster:

@@ -146,6 +146,13 @@ def _add_training_commands(commands: Subcommands) -> None:
         "tessera reference --config cluster_configs/runs/quickstart.yaml",
     )
     _add_config_arguments(reference)
+    reference.add_argument(
+        "--routes",
+        default="",
+        metavar="FOLDER",
+        help="with local steps: follow the routes and rounds of the run with this output folder "
+        "(default: microbatches go to the replicas in turn, to the same one in every stage)",
+    )
 
 
 def _add_plan(commands: Subcommands) -> None:

@@ -52,7 +52,7 @@ def run_config_command(options: argparse.Namespace, command_line: str, console: 
         return _invite(config, absolute_path(options.out, "--out"), options.address, console)
     if options.command == "simulate" and options.trace:
         config = _with_trace(config, options.trace, options.trace_speed)
-    return runs.run(options.command, config, command_line, console)
+    return runs.run(options.command, config, command_line, console, routes=getattr(options, "routes", ""))
 
 
 def _resumes_format_1(config: RunConfig, *, dry_run: bool) -> bool:

@@ -4,9 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from actors.steps.core.round_bounds import bounded_length
 from orchestrator.config.run_config import RunConfig
 
 
 def undisturbed_rounds(config: RunConfig) -> Iterator[range]:
     """Yield the steps of each round of a run in which none ends early."""
-    return config.rounds.starting_at(0)
+    rounds, saved, step = config.rounds, config.checkpoint, 0
+    saved_every = saved.interval if saved.url or saved.keep_model else 0
+    while step < rounds.steps:
+        steps = range(step, step + bounded_length(rounds, step, saved_every, config.train.validate_every))
+        yield steps
+        step = steps.stop

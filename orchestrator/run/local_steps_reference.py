@@ -5,14 +5,16 @@ from __future__ import annotations
 import copy
 import math
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import torch
 from torch import Tensor
 from torch.nn.utils import get_total_norm, parameters_to_vector
 
+from actors.interface.token_source import TokenSource
 from actors.steps.averaging.in_process import sum_of_replicas
 from orchestrator.config.run_config import RunConfig
+from orchestrator.run.reference import ReferenceStep, train_steps
 from orchestrator.run.round_routes import RoundRoutes, Route
 from sharding.codecs.base import Known
 from sharding.codecs.boundary import build_boundaries
@@ -26,6 +28,18 @@ from sharding.optimizers.outer import outer_step, second_moment_from
 from sharding.plan.codec_steps import Coding
 from sharding.plan.partition import partition
 from sharding.plan.rounds import outer_rule, stage_clip_factor
+
+
+def run_local_steps(
+    config: RunConfig,
+    rounds: Iterable[RoundRoutes],
+    tokens: TokenSource,
+    on_step: Callable[[ReferenceStep], None],
+    threads: int = 2,
+) -> None:
+    """Train a new model along the routes of these rounds, and call `on_step` after each step and at the end."""
+    torch.set_num_threads(threads)
+    train_steps(ReplicatedModel(config, rounds), config.optimizer, config.train, tokens, on_step, config.codec_steps)
 
 
 class _Replica:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterable
 
 from rich.console import Console
 
@@ -13,6 +14,7 @@ from orchestrator.data.samples.source import OpenTokens
 from orchestrator.output.standard_streams import others_write_to, write_in_background
 from orchestrator.run.checkpoints.final_checkpoint import say_model
 from orchestrator.run.errors import StopRequestedError
+from orchestrator.run.local_steps_reference import run_local_steps
 from orchestrator.run.participants.report import (
     LIBRARY_LOG,
     Watch,
@@ -23,11 +25,16 @@ from orchestrator.run.participants.report import (
 )
 from orchestrator.run.reference import ReferenceStep, run_reference
 from orchestrator.run.resolve import resolve_config
+from orchestrator.run.round_routes import RoundRoutes, recorded_routes, regular_routes
 from orchestrator.telemetry.telemetry import Telemetry
 
 
-def run_reference_command(config: RunConfig, command_line: str, console: Console, watch: Watch | None = None) -> int:
+def run_reference_command(
+    config: RunConfig, command_line: str, console: Console, watch: Watch | None = None, routes: str = ""
+) -> int:
     """Train in this process with all cores, write the report, and return the exit code.
+
+    routes: the output folder of a run with local steps, whose routes and rounds are followed; empty for regular ones.
 
     Raises ValueError for a config that cannot be used.
     """
@@ -37,6 +44,7 @@ def run_reference_command(config: RunConfig, command_line: str, console: Console
         )
     news: list[RunEvent] = []
     config = resolve_config(config, console, news.append)
+    rounds = recorded_routes(routes, config) if routes else regular_routes(config)
     folder = report_folder(config, "-reference")
     check_report_folder(folder)
     write_in_background(console)
@@ -46,13 +54,13 @@ def run_reference_command(config: RunConfig, command_line: str, console: Console
             watch(config, folder, telemetry)
         for event in news:
             telemetry.report(event)
-        outcome = _train(config, telemetry)
+        outcome = _train(config, rounds, telemetry)
     complete = show_report(telemetry, folder, console)
     say_model(console, "The model was not kept. To keep one, train with `tessera simulate checkpoint.keep_model=true`.")
     return int(not complete) if outcome == "finished" else 130
 
 
-def _train(config: RunConfig, telemetry: Telemetry) -> str:
+def _train(config: RunConfig, rounds: Iterable[RoundRoutes], telemetry: Telemetry) -> str:
     """Return the outcome."""
     outcome = "failed"
 
@@ -64,18 +72,22 @@ def _train(config: RunConfig, telemetry: Telemetry) -> str:
             raise StopRequestedError
 
     try:
-        run_reference(
-            config.model,
-            config.optimizer,
-            config.train,
-            OpenTokens(config.data, config.train)(),
-            on_step=on_step,
-            threads=_threads(config),
-            stages=config.layout.stages,
-            layers_per_stage=config.layout.layers_per_stage,
-            codec=config.codec,
-            activation_checkpointing=config.local.activation_checkpointing,
-        )
+        tokens = OpenTokens(config.data, config.train)()
+        if config.averaging.has_local_steps:
+            run_local_steps(config, rounds, tokens, on_step, _threads(config))
+        else:
+            run_reference(
+                config.model,
+                config.optimizer,
+                config.train,
+                tokens,
+                on_step=on_step,
+                threads=_threads(config),
+                stages=config.layout.stages,
+                layers_per_stage=config.layout.layers_per_stage,
+                codec=config.codec,
+                activation_checkpointing=config.local.activation_checkpointing,
+            )
         outcome = "finished"
     except KeyboardInterrupt:
         outcome = "stopped"

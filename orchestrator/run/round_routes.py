@@ -2,8 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
+
+from checkpoint.storage.user_folders import absolute_path
+from orchestrator.config.rounds import undisturbed_rounds
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.telemetry.format.files import Journal, placed_lines
 
 Route = tuple[str, ...]
 """The replica of each stage that counts a microbatch."""
@@ -24,8 +30,56 @@ class RoundRoutes:
         return range(self.first, self.first + len(self.routes))
 
 
-def regular_routes(rounds: Iterable[range], stages: int, replicas: int, microbatches: int) -> Iterator[RoundRoutes]:
+def regular_routes(config: RunConfig) -> Iterator[RoundRoutes]:
     """Yield rounds in which the microbatches of the run go to the replicas in turn, to the same one in every stage."""
-    for steps in rounds:
+    stages, replicas, microbatches = config.layout.stages, config.layout.replicas, config.train.num_microbatches
+    for steps in undisturbed_rounds(config):
         numbers = (range(step * microbatches, (step + 1) * microbatches) for step in steps)
         yield RoundRoutes(steps.start, [[(str(one % replicas),) * stages for one in step] for step in numbers])
+
+
+def recorded_routes(place: str, config: RunConfig) -> list[RoundRoutes]:
+    """Return the rounds of a finished run, from its output folder or a file in it. Raises ConfigError."""
+    path = absolute_path(place, "--routes")
+    journal = (path.parent if path.is_file() else path) / Journal.NAME
+    if not journal.is_file():
+        raise ConfigError(f"--routes {place} must be the output folder of a run, which has the file {Journal.NAME}.")
+    try:
+        # After a rollback, a later line replaces the one of the same step.
+        lines = {line["step"]: _routed(line, config) for _, _, line in placed_lines(journal) if line.get("round")}
+    except OSError as error:
+        raise ConfigError(f"--routes: {journal} cannot be read: {error.strerror}.") from None
+    except (LookupError, TypeError, ValueError, AttributeError):
+        raise ConfigError(
+            f"--routes: {journal} is not of a run with layout.stages={config.layout.stages} and "
+            f"train.num_microbatches={config.train.num_microbatches}. Give the settings of that run."
+        ) from None
+    if not lines:
+        raise ConfigError(f"--routes: {journal} has no round of local steps, so its routes do not matter.")
+    rounds: dict[int, list[list[Route]]] = {}
+    calibrates = config.codec_steps.calibrates
+    for step in range(config.total_steps):
+        if calibrates(step):
+            continue
+        if step not in lines:
+            raise ConfigError(
+                f"--routes: {journal} lacks step {step}. The run must have trained all of train.steps="
+                f"{config.train.steps}, from the first one on."
+            )
+        first, routes = lines[step]
+        rounds.setdefault(first, []).append(routes)
+    if (longest := max(map(len, rounds.values()), default=0)) > config.averaging.interval:
+        raise ConfigError(
+            f"--routes: {journal} has rounds of {longest} steps, more than averaging.interval="
+            f"{config.averaging.interval}. Give the settings of that run."
+        )
+    return [RoundRoutes(first, routes) for first, routes in rounds.items()]
+
+
+def _routed(line: Mapping[str, Any], config: RunConfig) -> tuple[int, list[Route]]:
+    """Return the first step of a journal line's round, and the route of each of its microbatches."""
+    stages, microbatches = range(config.layout.stages), range(config.train.num_microbatches)
+    counters = {(line["stages"][name], index): name for name, indices in line["counted"].items() for index in indices}
+    if len(counters) != len(stages) * len(microbatches):
+        raise ValueError("the step has other stages or microbatches")
+    return int(line["round"][0]), [tuple(counters[stage, index] for stage in stages) for index in microbatches]

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 
 from actors.steps.core.setup import StepSetup
+from sharding.plan.rounds import Rounds
 
 RARE_ROUNDS = 2
 """Validations that are at least so many rounds apart end a round, which makes at most half as many rounds more."""
@@ -21,10 +22,16 @@ def has_local_steps(setup: StepSetup, step: int) -> bool:
 
 def planned_length(setup: StepSetup, step: int, *, saves: bool) -> int:
     """Return the steps of the round that begins at `step`. `saves`: whether the run writes checkpoints."""
-    longest, saved_every = setup.rounds.length(step), setup.checkpoint_interval or setup.checkpoint.interval
-    left = [saved_every - step % saved_every] if saves else []
-    if setup.validate_every >= RARE_ROUNDS * longest:
-        left.append(setup.validate_every - setup.codec_steps.updates_before(step) % setup.validate_every)
+    saved_every = setup.checkpoint_interval or setup.checkpoint.interval
+    return bounded_length(setup.rounds, step, saved_every * saves, setup.validate_every)
+
+
+def bounded_length(rounds: Rounds, step: int, saved_every: int, validate_every: int) -> int:
+    """Return the same for a run that saves and validates so often; 0 for never."""
+    longest = rounds.length(step)
+    left = [saved_every - step % saved_every] if saved_every else []
+    if validate_every >= RARE_ROUNDS * longest:
+        left.append(validate_every - rounds.codec_steps.updates_before(step) % validate_every)
     return equal_length(min(left), longest) if left else longest
 
 

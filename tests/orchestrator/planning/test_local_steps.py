@@ -21,7 +21,8 @@ def test_a_step_has_its_share_of_a_rounded_average():
     def averaging_s(*settings):
         return LayoutForecasts(config(*settings), alike(4, up=1e3)).forecast(PAIRS).forecast.averaging_s
 
-    assert averaging_s("averaging.interval=8") == pytest.approx(averaging_s() / 8)
+    assert averaging_s("averaging.interval=8", "train.validate_every=0") == pytest.approx(averaging_s() / 8)
+    assert averaging_s("averaging.interval=8", "train.validate_every=20") == pytest.approx(averaging_s() * 3 / 20)
     wide = "model.hidden_size=128"
     assert averaging_s(wide, "averaging.bits=4") == pytest.approx(averaging_s(wide) * 4.25 / 32, rel=0.02)
 
@@ -32,7 +33,8 @@ def test_a_home_with_a_slow_uplink_sends_little_more_than_its_own_values():
 
 
 def test_the_whole_run_has_the_short_rounds_of_its_start():
-    run = config("layout.replicas=2", "averaging.interval=4", "averaging.growth=0.5", "train.steps=8")
+    growing = "averaging.interval=4", "averaging.growth=0.5"
+    run = config("layout.replicas=2", *growing, "train.steps=8", "train.validate_every=0")
     plan = plan_run(run, alike(4, up=1e3), 0, lambda count: 0.0)
     step = plan.configured.forecast
     assert plan.seconds(plan.configured) == pytest.approx(8 * step.seconds + 3 * 4 * step.averaging_s), "5 rounds"
