@@ -10,6 +10,7 @@ scripts/bench wan [--virtual] [--only FIGURE ...] [--set section.key=value ...] 
 scripts/bench hostile [--only flood|dials|memory|proofs|mutations] [--json PATH]
 scripts/bench homes [--run | --large] [--mbytes N] [--json PATH] [--repeats N]
 scripts/bench codecs [--short | --search] [--codec NAME] [--json PATH]
+scripts/bench averaging [--only scratch|finetuning|loopback] [--set averaging.key=value ...] [--json PATH]
 scripts/bench drift [--codec NAME] [--json PATH]
 scripts/bench finetune [--only FIGURE ...] [--repeats N] [--json PATH]
 scripts/bench tickets [--json PATH] [section.key=value ...]
@@ -35,6 +36,7 @@ from rich.console import Console
 from rich.table import Table
 
 from benchmarks import checkpoint, corpus, elastic, tickets
+from benchmarks.averaging import command as averaging
 from benchmarks.codecs import command as codecs
 from benchmarks.devices import gpu, local
 from benchmarks.drift import command as drift
@@ -74,6 +76,7 @@ BENCHMARKS = {
     "plan": plan,
     "wan": wan,
     "codecs": codecs,
+    "averaging": averaging,
     "drift": drift,
     "finetune": finetune,
     "hostile": hostile,

@@ -146,12 +146,12 @@ class AveragingConfig:
     own microbatches, and then they average their weights (DiLoCo): far fewer bytes, for a slightly higher loss."""
     bits: Annotated[int, Interval(ge=4, le=32)] = 32
     """Bits of each value that replicas send each other: 32, 16, 8 or 4."""
-    outer_lr: Annotated[float, Interval(gt=0, le=10)] = 0.7
-    """With an interval above 1: learning rate of the Nesterov step that ends a round. Rounds that are shorter than the
-    interval are nearer to the plain mean of the weights, which has rate 1 and no momentum."""
-    outer_momentum: Annotated[float, Interval(ge=0, lt=1)] = 0.6
+    outer_lr: Annotated[float, Interval(gt=0, le=10)] = 0.6
+    """With an interval above 1: learning rate of the Nesterov step that ends a round. Rounds shorter than both the
+    interval and 16 steps are nearer to the plain mean of the weights, which has rate 1 and no momentum."""
+    outer_momentum: Annotated[float, Interval(ge=0, lt=1)] = 0.65
     """Momentum of that step."""
-    growth: Annotated[float, Interval(ge=0, le=1_000)] = 0.125
+    growth: Annotated[float, Interval(ge=0, le=1_000)] = 0.0625
     """Keeps rounds short while the loss falls fast: a round has at most one step, and this share of the steps before
     it. 0: rounds have the full interval from the first step."""
 

@@ -25,11 +25,11 @@ def draw_results(results: Sequence[CodecResult]) -> Markup:
     values = [0.0, *(excess for one, _ in shown for excess in (*_bar(one), *(y for _, y in one.curve)))]
     up = Scale(*padded(min(values), max(values), zero=False), BOTTOM, TOP)
     parts = [tag("rect", width=WIDTH, height=HEIGHT, fill="white")]
-    parts.append(_text("validation loss above that of dense", 8, 16, "start"))
+    parts.append(text("validation loss above that of dense", 8, 16, "start"))
     for value in ticks(up.low, up.high):
         y, colour = up(value), GRID if value else INK
         parts += [tag("line", x1=left, x2=right, y1=y, y2=y, stroke=colour) for left, right in (FINAL, DURING)]
-        parts.append(_text(f"{100 * value:.3g} %", FINAL[0] - 8, y + 4, "end"))
+        parts.append(text(f"{100 * value:.3g} %", FINAL[0] - 8, y + 4, "end"))
     if shown:
         parts += [*_final(shown, up), *_during(shown, up)]
     size = f"0 0 {WIDTH} {HEIGHT}"
@@ -47,7 +47,7 @@ def _final(shown: Sequence[tuple[CodecResult, str]], up: Scale) -> list[Markup]:
     powers = [math.log2(one.ratio) for one, _ in shown]
     across = Scale(min(powers) - 0.5, max(powers) + 0.5, *FINAL)
     whole = range(math.ceil(across.low), math.floor(across.high) + 1)
-    parts = _axis("fewer bytes than bf16", across, {power: f"{2.0**power:g}x" for power in whole})
+    parts = axis("fewer bytes than bf16", across, {power: f"{2.0**power:g}x" for power in whole})
     for (one, colour), power in zip(shown, powers, strict=True):
         x, (low, high) = across(power), _bar(one)
         parts.append(tag("line", x1=x, x2=x, y1=up(low), y2=up(high), stroke=colour))
@@ -58,21 +58,23 @@ def _final(shown: Sequence[tuple[CodecResult, str]], up: Scale) -> list[Markup]:
 
 def _during(shown: Sequence[tuple[CodecResult, str]], up: Scale) -> list[Markup]:
     across = Scale(0, max(one.curve[-1][0] for one, _ in shown), *DURING)
-    parts = _axis("million tokens", across, {tokens: f"{tokens / 1e6:g}" for tokens in ticks(0, across.high)})
+    parts = axis("million tokens", across, {tokens: f"{tokens / 1e6:g}" for tokens in ticks(0, across.high)})
     label_y = -math.inf
     for one, colour in sorted(shown, key=lambda pair: -pair[0].excess):
         points = " ".join(f"{across(tokens):.1f},{up(excess):.1f}" for tokens, excess in one.curve)
         dashes = "5 3" if one.codec in CONTROLS else "none"
         parts.append(tag("polyline", points=points, fill="none", stroke=colour, stroke_dasharray=dashes))
         label_y = max(up(one.excess) + 4, label_y + LINE_HEIGHT)
-        parts.append(_text(one.codec, DURING[1] + 8, label_y, "start", colour))
+        parts.append(text(one.codec, DURING[1] + 8, label_y, "start", colour))
     return parts
 
 
-def _axis(title: str, across: Scale, labels: dict[float, str]) -> list[Markup]:
-    marks = [_text(label, across(value), BOTTOM + 18, "middle") for value, label in labels.items()]
-    return [*marks, _text(title, (across.start + across.end) / 2, BOTTOM + 38, "middle")]
+def axis(title: str, across: Scale, labels: dict[float, str]) -> list[Markup]:
+    """Return the labels and the title below a chart."""
+    marks = [text(label, across(value), BOTTOM + 18, "middle") for value, label in labels.items()]
+    return [*marks, text(title, (across.start + across.end) / 2, BOTTOM + 38, "middle")]
 
 
-def _text(value: str, x: float, y: float, anchor: str, colour: str = INK) -> Markup:
+def text(value: str, x: float, y: float, anchor: str, colour: str = INK) -> Markup:
+    """Return a label."""
     return tag("text", value, x=x, y=y, text_anchor=anchor, fill=colour)

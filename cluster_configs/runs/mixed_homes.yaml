@@ -13,6 +13,9 @@ local:
   overrides:
     - {who: stage-0/1, data_parallel: 2, zero_stage: 3}
     - {who: stage-3/1, device: cpu, threads: 16}
+averaging:  # exact averages in every step would take most of the time; `tessera plan` finds the interval for your links
+  interval: 32
+  bits: 4
 mesh:
   profile: wan
 train:
@@ -20,7 +23,7 @@ train:
   num_microbatches: 256
   microbatch_size: 4
   seq_len: 1024
-  validate_every: 500
+  validate_every: 512
 optimizer:
   lr: 0.0004
   warmup_steps: 1000
@@ -28,4 +31,4 @@ checkpoint:
   # Homes share no folder. To keep the model, give every site the same bucket; each of them can then read all of it:
   # url: s3://bucket/folder
   keep_model: true  # without invitations, in outputs/models/
-  interval: 20
+  interval: 32  # a checkpoint ends a round

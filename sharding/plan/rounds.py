@@ -14,6 +14,9 @@ from dataclasses import dataclass, field
 from sharding.config import AveragingConfig
 from sharding.plan.codec_steps import CodecSteps
 
+FULL_ROUND = 16
+"""Steps from which a round counts as full for the outer step, however long the interval is."""
+
 
 @dataclass(frozen=True)
 class Rounds:
@@ -49,9 +52,10 @@ def outer_rule(averaging: AveragingConfig, length: int) -> tuple[float, float]:
 
     A full round has those of the settings. The shorter a round, the nearer it is to the plain mean of the weights.
     """
-    if length >= averaging.interval:
+    full = min(averaging.interval, FULL_ROUND)
+    if length >= full:
         return averaging.outer_lr, averaging.outer_momentum
-    part = (length - 1) / (averaging.interval - 1)
+    part = (length - 1) / (full - 1)
     return 1 + (averaging.outer_lr - 1) * part, averaging.outer_momentum * part
 
 

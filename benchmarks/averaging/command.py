@@ -1,0 +1,45 @@
+"""scripts/bench averaging [--only scratch|finetuning|loopback ...] [--folder FOLDER] [--set averaging.key=value ...]"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from pathlib import Path
+
+from orchestrator.config.loading import load
+from orchestrator.installation.import_path import ROOT
+
+HOME_CONFIG = ROOT / "cluster_configs" / "runs" / "mixed_homes.yaml"
+PARTS = ("scratch", "finetuning", "loopback")
+
+
+def options(command: argparse.ArgumentParser) -> None:
+    """Add the options of `bench averaging`."""
+    command.add_argument("--only", nargs="+", choices=PARTS, default=PARTS, help="only these parts")
+    command.add_argument(
+        "--folder",
+        type=Path,
+        default=Path("outputs/bench-averaging"),
+        help="of the finished trainings and the plot; after an interruption, the same command continues",
+    )
+    command.add_argument(
+        "--set", nargs="+", default=[], metavar="averaging.key=value", help="other settings than the home config's"
+    )
+
+
+def run(given: argparse.Namespace) -> dict[str, float]:
+    """Return the figures."""
+    from benchmarks.averaging import loopback, picture, study, trainings  # they import torch
+
+    averaging = load(str(HOME_CONFIG), given.set).averaging
+    settings = [f"averaging.{name}={value}" for name, value in vars(averaging).items()]
+    figures: dict[str, float] = {}
+    for part, task in (("scratch", trainings.SCRATCH), ("finetuning", trainings.FINETUNING)):
+        if part in given.only:
+            given.folder.mkdir(parents=True, exist_ok=True)
+            results = study.run_task(task, settings, given.folder)
+            figures |= study.figures(task, results)
+            figures[f"core_minutes_{part}"] = sum(t.seconds for one in results.values() for t in one.trainings) / 60
+            (plot := given.folder / f"{task.name}.svg").write_text(picture.draw_study(results) + "\n")
+            sys.stderr.write(f"Plot: {plot}\n")
+    return figures | (loopback.figures() if "loopback" in given.only else {})
