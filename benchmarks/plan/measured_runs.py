@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from itertools import pairwise
 from statistics import median
+from typing import Any
 
 from benchmarks.plan.compared_step import ComparedStep
 from benchmarks.testbed.cluster import bench_cluster, step_durations
@@ -33,6 +35,7 @@ COMMON = [
 ]
 """Devices are emulated at a speed that leaves most of the processors idle."""
 
+LOCAL_STEPS = ["averaging.interval=4", "averaging.growth=0", "train.steps=16"]
 RUNS: dict[str, list[str]] = {
     "2 stages, compute": ["layout.stages=2", "emulate.tokens_per_s=1200"],
     "4 stages, compute": ["layout.stages=4", "emulate.tokens_per_s=1200", "emulate.delay_ms=20"],
@@ -88,6 +91,25 @@ RUNS: dict[str, list[str]] = {
         "emulate.up_mbps=20",
         "emulate.overrides=[{who: stage-0/1, tokens_per_s: 400}, {who: stage-2/0, tokens_per_s: 1200}]",
     ],
+    "2 stages of 2, local steps": [
+        *LOCAL_STEPS,
+        "layout.stages=2",
+        "layout.replicas=2",
+        "emulate.tokens_per_s=800",
+        "emulate.up_mbps=2",
+        "emulate.delay_ms=20",
+    ],
+    "2 stages of 3, local steps, 4 bits, a slow uplink": [
+        *LOCAL_STEPS,
+        "averaging.bits=4",
+        "layout.stages=2",
+        "layout.replicas=3",
+        "codec.name=transform",
+        "emulate.tokens_per_s=400",
+        "emulate.up_mbps=2",
+        "emulate.delay_ms=25",
+        "emulate.overrides=[{who: stage-1/0, up_mbps: 0.6}]",
+    ],
     "uneven layers": [
         "layout.stages=3",
         "layout.layers_per_stage=[1,5,2]",
@@ -107,6 +129,13 @@ def predicted_seconds(settings: Sequence[str]) -> float:
     return LayoutForecasts(config, participants).forecast(layout).forecast.seconds
 
 
+def measured_seconds(report: dict[str, Any]) -> float:
+    """Return the median duration of a step; with local steps, a step's share of a round after the first."""
+    ends = {step["round"][1]: step["time"] for step in report["steps"] if "round" in step}
+    shares = [(ended - began) / (stop - start) for (start, began), (stop, ended) in pairwise(ends.items())]
+    return median(shares or step_durations(report))
+
+
 def compare(only: str) -> dict[str, float]:
     """Run all simulations whose name contains `only`, and return the figures."""
     found, reports, cpu = dict[str, ComparedStep](), [], CpuUsage()
@@ -116,7 +145,7 @@ def compare(only: str) -> dict[str, float]:
             with cpu:
                 report = bench.run("simulate", settings, f"plan{number}", seconds=300)
             reports.append(report)
-            run = found[name] = ComparedStep(predicted_seconds(settings), median(step_durations(report)))
+            run = found[name] = ComparedStep(predicted_seconds(settings), measured_seconds(report))
             sys.stderr.write(f"{name}: {run}\n")
     errors, busy = [run.error for run in found.values()], cpu.busy_share_in_steps(reports)
     return {"plan_error_p50": median(errors), "plan_error_max": max(errors), "cpu_busy_share": busy}
