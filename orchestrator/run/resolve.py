@@ -42,7 +42,7 @@ def resolve_config(
     Raises ValueError (ConfigError, DataError).
     """
     invited: list[Member] = []
-    if config.mesh.invitation_dir:
+    if config.mesh.mode.has_other_sites:
         run_id, invited = read_invitation(config)
         config = dataclasses.replace(config, run_id=run_id)
     config = dataclasses.replace(config, run_id=config.run_id or job_run_id() or run_name())
@@ -75,7 +75,7 @@ def resolve_data(
     config = pinned(config)
     for line in start_lines(config):
         say(line)
-    invited = read_invited_data(config) if config.mesh.invitation_dir else None
+    invited = None if config.mesh.mode.is_whole else read_invited_data(config)
     if config.data.source == NO_CORPUS:
         if invited is None:
             raise ConfigError("data.source=none needs mesh.invitation_dir: another site must have the corpus.")

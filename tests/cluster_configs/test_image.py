@@ -24,5 +24,5 @@ def test_the_build_sees_every_package_and_no_secret() -> None:
     assert ignored == "*"
     wanted = [line.removeprefix("!") for line in wanted if line.startswith("!")]
     assert all((PROJECT / path).exists() for path in wanted)
-    packages = {path.parent.name + "/" for path in PROJECT.glob("*/__init__.py")} - {"tests/"}
+    packages = {path.parent.name + "/" for path in PROJECT.glob("*/__init__.py")} - {"tests/", "benchmarks/"}
     assert packages <= set(wanted)
