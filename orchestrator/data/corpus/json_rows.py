@@ -31,6 +31,7 @@ _LONGEST_TOKEN = 32
 _SPACE = re.compile(r"[ \t\n\r\v\f\ufeff\x1a\x1e]*")
 """With what joined files have between their rows."""
 _BEGINS_LIKE_ROWS = re.compile(rb"""\s*(\[\s*)?\{\s*["']""")
+_BEGINS_LIKE_JSON = re.compile(_BEGINS_LIKE_ROWS.pattern + rb'|\s*\[\s*"')
 _MANY_VALUES = re.compile(rf'(?:[^",\[{{]*+(?:"(?:[^"\\]++|\\.)*+"|[,\[{{])){{{MAX_VALUES}}}+', re.DOTALL)
 _CAUSES = {
     r"['\u201c\u201d]": 'it has quotes other than "',
@@ -68,8 +69,8 @@ def begins_with_row(beginning: bytes, field: str) -> bool:
 
 
 def begins_like_json(beginning: bytes, is_whole: bool) -> bool:
-    """Whether a file in UTF-8 is JSON with objects, or dictionaries as Python prints them, as far as it is known."""
-    if not _BEGINS_LIKE_ROWS.match(beginning):
+    """Whether a file in UTF-8 is JSON with objects or texts, or dictionaries as Python prints them, as far as it is known."""
+    if not _BEGINS_LIKE_JSON.match(beginning):
         return False
     text = beginning.decode("utf-8", "replace").strip()
     try:

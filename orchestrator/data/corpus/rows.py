@@ -80,7 +80,7 @@ def document_in(row: object, field: str, place: str) -> Document:
     return text_in(row, field, place)
 
 
-def _is_blank(row: Mapping[object, object]) -> bool:
+def _is_blank(row: Mapping[Any, object]) -> bool:
     return all(cell is None or (isinstance(cell, str) and not cell.strip()) for cell in row.values())
 
 

@@ -24,8 +24,8 @@ _NAMED_SEPARATOR = re.compile(r'"?sep=(\\t|[^"\r\n])"?[,;\t]*\s*', re.IGNORECASE
 _HEADER_LINES = 30
 """Lines in which the header is searched."""
 _MAX_HEADER = 2**16
-_LIKE_NAMES = re.compile(rb"([^ \r\n]{3,512}+)[\r\n]")
-_COLUMN_NAME = re.compile(r"[\w.#:-]{0,40}")
+_LIKE_NAMES = re.compile(rb"(?=[^,;\t|\r\n]{0,60}+[,;\t|][^ ])([^\r\n]{3,1024}+)[\r\n]")
+_COLUMN_NAME = re.compile(r"([\w.#:()-]{1,40}( [\w.#:()-]{1,20}){0,3})?")
 _FENCE = "```"
 """Ends a table that was copied out of Markdown."""
 _HAS_DIGIT = re.compile(r"\d")

@@ -169,7 +169,8 @@ def test_conversations_are_read_from_the_same_kinds_of_file(read):
 def test_rows_are_not_taken_for_text_unless_that_is_asked_for(read):
     long = "word " * 20_000
     assert read("part-0", json.dumps({"text": long}) + "\n" + LINES) == [long, *TWO]
-    assert read("Unicode text.txt", "id\ttext\r\n1\tOne, two\r\n2\tGrüße\r\n".encode("utf-16")) == TWO
+    assert read("Unicode text.txt", "Row number\ttext\r\n1\tOne, two\r\n2\tGrüße\r\n".encode("utf-16")) == TWO
+    assert read("a.txt", json.dumps(TWO)) == TWO
     assert read("a.jsonl", LINES, format="text") == [LINES]
     for name, prose in (("a.txt", "text, images and sound\nare media, all\n"), ("a.ipynb", '{\n "cells": []\n}\n')):
         assert read(name, prose) == [prose]
