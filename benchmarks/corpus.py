@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import subprocess
 import sys
 import tempfile
@@ -58,6 +59,7 @@ def run(options: argparse.Namespace) -> dict[str, float]:
 def _measure(shape: str, size: int, tokenizer: str, kinds: list[str]) -> dict[str, float]:
     with tempfile.TemporaryDirectory(prefix="tessera-bench-") as folder:
         source = write_corpus(Path(folder), shape, size)
+        os.sync()  # or the writing would go on during the measurement
         arguments = [str(source), tokenizer, f"{folder}/cache"]
         return {name: value for kind in kinds for name, value in _in_a_process(kind, arguments).items()}
 

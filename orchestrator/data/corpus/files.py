@@ -14,7 +14,7 @@ from checkpoint.storage.urls import open_place
 from orchestrator.data.corpus.conversations import Document
 from orchestrator.data.corpus.encodings import check_encoding
 from orchestrator.data.corpus.file_search import find_files, list_files
-from orchestrator.data.corpus.formats import check_name, read_file
+from orchestrator.data.corpus.formats import TEXT, check_name, is_its_document, read_file
 from orchestrator.data.corpus.reading import Reading
 from orchestrator.data.corpus.selection import Selection
 from orchestrator.data.digest import RunningDigest
@@ -50,7 +50,12 @@ class TextFiles:
         for name in self._each_name():
             path = self._listing.folder + name
             try:
-                with self._open(path) as stream:
+                content = self._small_content(path)
+                if content and is_its_document(content, self._field, path, self._reading):
+                    self._reading.notes.add(Topic.TAKEN, TEXT.name, path.rpartition("/")[2])
+                    yield content
+                    continue
+                with self._open(path) if content is None else io.BytesIO(content) as stream:
                     yield from read_file(stream, self._field, path, self._reading)
             except Exception:
                 with readable(path):  # only now, as it would take a tenth of a small file's time
@@ -72,15 +77,20 @@ class TextFiles:
         return (found[0] for found in re.finditer(r"[^\0]+", self._names))
 
     def _open(self, path: str) -> BinaryIO:
+        if self._listing.remote is None:
+            return open(path, "rb")
+        return cast(BinaryIO, self._listing.file_system.open(path, "rb"))
+
+    def _small_content(self, path: str) -> bytes | None:
+        """Return the content of a small file of this machine; else None."""
         if self._listing.remote is not None:
-            return cast(BinaryIO, self._listing.file_system.open(path, "rb"))
+            return None
         handle = os.open(path, os.O_RDONLY)
         try:
             content = os.read(handle, _SMALL_FILE)
-            is_whole = not os.read(handle, 1)
+            return None if os.read(handle, 1) else content
         finally:
             os.close(handle)
-        return io.BytesIO(content) if is_whole else open(path, "rb")
 
 
 def read_whole(source: str) -> bytes:

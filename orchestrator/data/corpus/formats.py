@@ -28,6 +28,7 @@ from orchestrator.data.notes import Topic
 _BEGINNING_BYTES = 2**16
 """Read to recognise a format."""
 _POINTER = re.compile(rb"version https://(git-lfs|hawser)\.github\.com/spec/v1\s+oid |/annex/objects/\w+-s\d+")
+_UNUSUAL = bytes(set(range(32)) - set(b"\t\n"))
 _WEB_PAGE = re.compile(rb"\s*<(!doctype html|html)", re.IGNORECASE)
 _SAYS_NOTHING = re.compile(r"[^.]*|.*\.(txt|text|dat|data|raw|train|out|\d+)", re.DOTALL)
 """Names of files that may have any content."""
@@ -136,6 +137,22 @@ def read_file(stream: BinaryIO, field: str, path: str, reading: Reading | None =
                 f"{str(error)[:-1]} (it looks like {found.name}; data.format=text reads it as text)."
             ) from None
         raise
+
+
+def is_its_document(content: bytes, field: str, path: str, reading: Reading) -> bool:
+    """Whether `read_file` would yield a small file as it is, and note only that it is text. False if in doubt.
+
+    This is several times faster, which counts in a corpus of a million files.
+    """
+    if not content[:1].isalnum() or reading.encoding or reading.format != "auto" or _named(path.lower()) is not None:
+        return False
+    if _ANY_MARK.match(content) or _POINTER.match(content) or OWN_BEGINNING.match(content):
+        return False
+    try:
+        content.decode()
+    except UnicodeDecodeError:
+        return False
+    return len(content.translate(None, _UNUSUAL)) == len(content) and not begins_like_table(content, field)
 
 
 def _kind_of_text(named: Format, beginning: bytes, field: str, path: str, name: str) -> Format:

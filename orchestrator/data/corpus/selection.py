@@ -93,6 +93,8 @@ class Selection:
             return OWN
         if name == "runs" and any(b'"process_table"' in self._peek(root + path + one) for one in sorted(inside)[-3:]):
             return OWN
+        if name == "wandb" and inside & {"logs", "latest-run", "debug.log"}:
+            return OWN
         if inside & {"pyvenv.cfg", "conda-meta"}:
             return "Python environment"
         is_model = any(one.endswith(".safetensors") or one == "tokenizer_config.json" for one in inside)

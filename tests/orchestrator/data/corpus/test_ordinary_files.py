@@ -13,8 +13,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from orchestrator.data.config import DataConfig
-from orchestrator.data.corpus import conversations, json_rows, tables, unpacking
+from orchestrator.data.corpus import conversations, formats, json_rows, tables, unpacking
 from orchestrator.data.corpus.corpus import open_corpus
+from orchestrator.data.corpus.reading import Reading
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes, Topic
 
@@ -236,3 +237,13 @@ def test_rows_and_compressed_files_have_limits(read, monkeypatch):
     for pack in (gzip.compress, lambda content: lzma.compress(gzip.compress(content))):
         assert "200 times its size, which is the limit" in refusal(read, "a.jsonl", pack(b"\n" * 2**22))
     assert read("a.txt", gzip.compress(b"a" * 2**19)) == ["a" * 2**19]
+
+
+@settings(deadline=None)
+@given(
+    st.lists(st.sampled_from([b"id", b",", b"text", b"\n", b"\r", b" ", b"\0", b"\xe4", b"\xc3\xa4", b"PAR1", b"{"]))
+)
+def test_the_short_way_for_small_files_gives_what_the_long_one_does(parts):
+    content = b"".join(parts)
+    if formats.is_its_document(content, "text", "a.txt", Reading()):
+        assert list(formats.read_file(io.BytesIO(content), "text", "a.txt")) == [content]

@@ -24,6 +24,7 @@ OWN = {
     "invitation/owner/owner.key": "secret",
     "exported/model.safetensors": "weights",
     "exported/README.md": "card",
+    "wandb/debug.log": "x",
     "run.yaml": "train:\n  steps: 3\n",
     "train.log": "Live page\nTraining data: 1 document, 3 kB",
 }
