@@ -69,7 +69,7 @@ def begins_with_row(beginning: bytes, field: str) -> bool:
 
 
 def begins_like_json(beginning: bytes, is_whole: bool) -> bool:
-    """Whether a file in UTF-8 is JSON with objects or texts, or dictionaries as Python prints them, as far as it is known."""
+    """Whether a file in UTF-8 begins as JSON with objects or texts, or as dictionaries that Python has printed."""
     if not _BEGINS_LIKE_JSON.match(beginning):
         return False
     text = beginning.decode("utf-8", "replace").strip()
