@@ -10,6 +10,8 @@ FROM rayproject/ray:${RAY_VERSION}-py312-${DEVICE}
 
 ARG DEVICE
 USER 1000
+# When memory runs out, Ray would kill a participant's control process first. The kernel kills a shard, which is rebuilt.
+ENV RAY_memory_monitor_refresh_ms=0 RAY_worker_oom_score_adjustment=0
 WORKDIR /home/ray/project
 
 # uv can choose the CPU build of torch, which is gigabytes smaller. The default build is for CUDA.

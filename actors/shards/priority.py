@@ -2,6 +2,9 @@
 
 Ray starts its workers at niceness 15, and only root can undo that. A MeshActor that waits for a processor answers late,
 and others suspect it. So all workers start at 0, and shards lower their own priority.
+
+When the machine's memory is nearly full, Ray's monitor first kills the workers that it can restart: the MeshActor,
+whose shards go with it. So the monitor is off, and the kernel ends a shard first, which its MeshActor builds again.
 """
 
 from __future__ import annotations
@@ -9,12 +12,15 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
+from pathlib import Path
 
 import psutil
 
 _WORKERS, _SHARDS = "RAY_worker_niceness", "TESSERA_SHARD_NICENESS"
 NORMAL_PRIORITY = {_WORKERS: "0"}
 """For the environment of Ray's workers."""
+NO_MEMORY_MONITOR = {"RAY_memory_monitor_refresh_ms": "0", "RAY_worker_oom_score_adjustment": "0"}
+"""For the environment in which Ray starts. Its workers then are no more likely to be killed than other programs."""
 SHARD_NICENESS = 5
 """A shard gets a third of the processor time of a normal process. At 15 it gets 4 %, and one busy program lets it miss
 its deadlines."""
@@ -26,7 +32,9 @@ def shard_environment() -> dict[str, str]:
 
 
 def lower_priority() -> None:
-    """Give this process the niceness of a shard, unless it is nicer already."""
+    """Give this process the niceness of a shard, unless it is nicer already, and make it the first to be killed."""
+    with contextlib.suppress(OSError):  # not Linux
+        Path("/proc/self/oom_score_adj").write_text("1000")
     wanted = os.environ.get(_SHARDS, "")
     niceness = int(wanted) if wanted.isdecimal() else SHARD_NICENESS
     # On Linux each thread has its own niceness, and passes it on to those that it starts.

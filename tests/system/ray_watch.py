@@ -8,6 +8,7 @@ import re
 import signal
 import threading
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 
 import psutil
 import pytest
@@ -27,6 +28,16 @@ def ray_servers(root_pid: int) -> list[psutil.Process]:
             if process.name() in ("gcs_server", "raylet") and _lives(process):
                 found.append(process)
     assert found, "Ray has died"
+    return found
+
+
+def oom_scores(root_pid: int) -> dict[str, int]:
+    """Return what is added to the scores by which the kernel kills, when memory runs out."""
+    found = {}
+    for process in psutil.Process(root_pid).children(recursive=True):
+        with contextlib.suppress(psutil.Error, OSError):  # it has ended
+            if title := re.match(r"ray::(Mesh|Shard)Actor", " ".join(process.cmdline())):
+                found[title[0]] = int(Path(f"/proc/{process.pid}/oom_score_adj").read_text())
     return found
 
 

@@ -18,7 +18,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.system.ray_watch import niceness
+from tests.system.ray_watch import niceness, oom_scores
 
 NETWORK = """
 link set lo up
@@ -61,7 +61,7 @@ def main(folder: str, *command: str) -> None:
     network = NETWORK + (NETWORK_6 if Path("/proc/net/if_inet6").exists() else "")
     subprocess.run(["ip", "-batch", "-"], input=network, text=True, check=True)
     socket.sethostname("sealed")
-    trace, nice, packets = Path(folder, "trace"), {}, set()
+    trace, nice, scores, packets = Path(folder, "trace"), {}, {}, set()
     tracer = ["strace", "--follow-forks", "--seccomp-bpf", "--trace=connect", "--signal=none", f"--output={trace}"]
     with socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(ALL_PROTOCOLS)) as cable:
         cable.bind(("end", 0))
@@ -70,13 +70,14 @@ def main(folder: str, *command: str) -> None:
             while process.poll() is None:
                 if not nice and any(path.stat().st_size for path in Path(folder).glob("*/metrics.jsonl")):
                     nice = {title: sorted(values) for title, values in niceness(process.pid).items()}
+                    scores = oom_scores(process.pid)
                 with contextlib.suppress(subprocess.TimeoutExpired):
                     process.wait(0.2)
         with contextlib.suppress(BlockingIOError):
             while True:
                 packets.add(destination(cable.recv(2048)))
     found = {"packets": sorted(filter(None, packets)), "connections": connections(trace.read_text()), "niceness": nice}
-    sys.stdout.write(json.dumps(found))
+    sys.stdout.write(json.dumps(found | {"oom_scores": scores}))
     sys.exit(process.returncode)
 
 

@@ -57,3 +57,4 @@ def test_a_simulation_stays_on_loopback_and_its_control_processes_have_normal_pr
     assert [(host, port) for host, port in found["connections"] if port == DNS or not is_loopback(host)] == []
     own = os.nice(0)
     assert found["niceness"] == {"ray::MeshActor": [own], "ray::ShardActor": [max(own, SHARD_NICENESS)]}
+    assert found["oom_scores"] == {"ray::MeshActor": 0, "ray::ShardActor": 1000}

@@ -28,7 +28,7 @@ from typing import Any
 import psutil
 
 from actors.interface.errors import reason
-from actors.shards.priority import NORMAL_PRIORITY, shard_environment
+from actors.shards.priority import NO_MEMORY_MONITOR, NORMAL_PRIORITY, shard_environment
 from orchestrator.installation.import_path import ROOT
 from orchestrator.run.local.ray_privacy import private_api_server
 from sharding.parts import REGISTERED
@@ -189,6 +189,7 @@ def worker_environment() -> dict[str, str]:
 def _environment() -> dict[str, str]:
     """Return the environment of the cluster: plain logs, no usage statistics, little memory for allocator arenas."""
     return {
+        **NO_MEMORY_MONITOR,
         **os.environ,
         **worker_environment(),
         **shard_environment(),
