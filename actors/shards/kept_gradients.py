@@ -20,12 +20,18 @@ class AccumulatingEngine(Protocol):
     def counted(self) -> Collection[tuple[int, int]]:
         """Microbatches whose gradient is accumulated."""
 
+    def keep_gradient(self) -> float:
+        """Return the sum of the squares of this rank's part of the flat gradient, which stays on the device."""
+
+    def export_gradient(self, out: Float32 | None = None) -> Float32:
+        """Return a copy of that part; in `out`, if there is one."""
+
 
 class KeptGradients:
     """The gradients of a step for which a `KeptGradient` stands. All ranks must make the same calls.
 
     A decision may name one that was reported before the step's work was discarded or continued. So they are kept until
-    an update.
+    an update: the newest one on the device, and earlier ones, which are rare, in the machine's memory.
     """
 
     def __init__(self, engine: AccumulatingEngine) -> None:
@@ -34,12 +40,13 @@ class KeptGradients:
         """Request and answer, while another such request would have the same values."""
         self._copies: dict[int, Float32] = {}
 
-    def keep(self, request: ExportGradient, export: Callable[[], Float32]) -> KeptGradient:
-        """Answer a request. `export` returns its values."""
+    def keep(self, request: ExportGradient, export: Callable[[], Float32] | None = None) -> KeptGradient:
+        """Answer a request. `export` returns its values, unless they are the accumulated gradient."""
         if self._newest is not None and self._newest[0] == dataclasses.replace(request, number=self._newest[0].number):
             return self._newest[1]
         self.detach()
-        self._newest = request, KeptGradient(request.number, _sum_of_squares(self._copy(request.number, export())))
+        squares = _sum_of_squares(self._copy(request.number, export())) if export else self._engine.keep_gradient()
+        self._newest = request, KeptGradient(request.number, squares)
         return self._newest[1]
 
     def before_counting(self, key: tuple[int, int]) -> None:
@@ -49,12 +56,19 @@ class KeptGradients:
 
     def detach(self) -> None:
         """The accumulated gradient is about to change."""
-        self._newest = None
+        newest, self._newest = self._newest, None
+        if newest is not None and newest[1].number not in self._copies:
+            self._copy(newest[1].number, self._engine.export_gradient())
 
-    def take(self, average: Float32 | KeptGradient) -> Float32:
-        """Return the values of the decided average, and forget all gradients."""
-        copies, self._copies, self._newest = self._copies, {}, None
-        return copies[average.number] if isinstance(average, KeptGradient) else average
+    def take(self, average: Float32 | KeptGradient) -> Float32 | None:
+        """Return the values of the decided average, None for those on the device, and forget all gradients."""
+        copies, newest = self._copies, self._newest
+        self._copies, self._newest = {}, None
+        if not isinstance(average, KeptGradient):
+            return average
+        if newest is not None and newest[1].number == average.number:
+            return copies.get(average.number)
+        return copies[average.number]
 
     def _copy(self, number: int, values: Float32) -> Float32:
         self._copies[number] = values

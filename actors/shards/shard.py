@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from functools import partial
 from typing import Any, Protocol, cast
@@ -65,14 +65,17 @@ class ShardEngine(Protocol):
     def evaluate(self, x: Arrays, labels_BT: Array, index: int = 0) -> float:
         """Last stage: return the mean loss of validation microbatch `index`."""
 
-    def export_gradient(self) -> Array:
-        """Return this rank's part of the flat gradient; a copy."""
+    def export_gradient(self, out: Array | None = None) -> Array:
+        """Return a copy of this rank's part of the flat gradient; in `out`, if there is one."""
+
+    def keep_gradient(self) -> float:
+        """Return the sum of the squares of that part, which stays on the device."""
 
     def discard(self) -> None:
         """Forget stashes and accumulated gradients."""
 
-    def apply(self, average: Array, clip_factor: float, step: int) -> None:
-        """Update the parameters."""
+    def apply(self, average: Array | None, clip_factor: float, step: int) -> None:
+        """Update the parameters; without an average, by the gradient of `keep_gradient`."""
 
     def parameter_hash(self) -> str:
         """Return the hash of all parameters. Another thread may compute microbatches meanwhile."""
@@ -90,7 +93,7 @@ class ShardEngine(Protocol):
 class CalibratingEngine(Protocol):
     """What a shard also needs of it in a run that calibrates its codec."""
 
-    def export_calibration(self) -> Array:
+    def export_calibration(self, out: Array | None = None) -> Array:
         """Return this rank's part of the sums that take the place of the flat gradient; a copy."""
 
 
@@ -100,7 +103,7 @@ class RoundEngine(Protocol):
     def inner_step(self, step: int) -> float | None:
         """Update this replica's weights with what it has counted since the last inner step."""
 
-    def export_round(self, step: int, length: int) -> Array:
+    def export_round(self, step: int, length: int, out: Array | None = None) -> Array:
         """Return this rank's part of the weights' change in the round, times this replica's share of it; a copy."""
 
     def apply_round(self, average: Array, step: int, length: int, learn: bool = True) -> None:
@@ -181,7 +184,6 @@ class Shard:
                 case effects.ExportState() | effects.SaveSnapshot():
                     self._states.begin(operation)
                 case effects.ApplyUpdate(step):
-                    self._detach()
                     self._apply(operation)
                     return events.Applied(step, engine.parameter_hash() if self._hashes_at_once else "")
                 case effects.HashParameters(number):
@@ -198,20 +200,21 @@ class Shard:
 
     def _export(self, operation: effects.ExportGradient, out: Array | None) -> Array | KeptGradient:
         engine, calibrates = self._engine, self._spec.codec_steps.calibrates(operation.step)
-        export = cast("CalibratingEngine", engine).export_calibration if calibrates else engine.export_gradient
+        export: Callable[..., Array] | None = None
+        if calibrates:
+            export = cast("CalibratingEngine", engine).export_calibration
         if self._is_local(operation.step):
             self._saver.detach()  # the last inner step may still be open
             export = partial(cast("RoundEngine", engine).export_round, operation.step, operation.length)
         if operation.alone:
             return self._kept.keep(operation, export)
-        if out is None:
-            return export()
-        out[:] = export()
-        return out
+        return (export or engine.export_gradient)(out)
 
     def _apply(self, update: effects.ApplyUpdate) -> None:
         average = self._kept.take(update.average)
+        self._detach()
         if self._is_local(update.step):
+            assert average is not None
             cast("RoundEngine", self._engine).apply_round(average, update.step, update.length, update.codec_learns)
         else:
             self._engine.apply(average, update.clip_factor, update.step)
@@ -223,6 +226,7 @@ class Shard:
     def _detach(self) -> None:
         """Finish the hash and copy what is not written yet, because the engine is about to change."""
         wait(self._hashes.values())
+        self._kept.detach()
         self._saver.detach()
         self._states.detach()
 

@@ -91,7 +91,7 @@ class ShardActor:
         )
         self._shard, self._stopwatch = Shard(spec, self._rank, engine), engine.stopwatch
         state = tuple(TensorSlice.of(one) for one in engine.state_inventory())
-        length, hash_, peak = len(engine.export_gradient()), engine.parameter_hash(), engine.peak_flops()
+        length, hash_, peak = engine.gradient_length, engine.parameter_hash(), engine.peak_flops()
         return BuiltStage(hash_, engine.parameters_count, length, state, (os.getpid(),), peak, (engine.computes_on,))
 
     def _explaining_memory(self, *, in_pass: bool = False) -> AbstractContextManager[None]:

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from orchestrator.config.given import Given
-from orchestrator.config.run_config import ConfigError, RayConfig, RunConfig
+from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.started_model import invited_model, resumed_model
 from orchestrator.config.validation import validated
 from sharding.codecs.formats import MAX_PRETRAINED_RATIO, UNCALIBRATED_RATIO
 from sharding.config import ModelConfig
-from sharding.plan.partition import trained_parameters, whole_stage
 from sharding.pretrained.families import model_settings
 from sharding.pretrained.files import commit_of
 from sharding.pretrained.hub import PretrainedError
@@ -16,7 +15,6 @@ from sharding.pretrained.hub import PretrainedError
 FULL_RATE, LORA_RATE = 2e-5, 2e-4
 """Usual peak learning rates. The default of a training from scratch would erase what the model knows."""
 WARMUP_SHARE, MAX_WARMUP_STEPS = 0.05, 100
-MAX_OBJECT_STORE_MB = 4096
 CHANGEABLE = ("model.rope_", "model.norm_eps", "model.pad_token_id")
 """Settings of the model with which its weights still fit, such as YaRN for longer texts."""
 
@@ -49,16 +47,7 @@ def with_pretrained(config: RunConfig, given: Given) -> RunConfig:
     if tokenizer and given.get("data.tokenizer", model.pretrained) == model.pretrained:
         given = {"data.tokenizer_revision": revision} | given | {"data.tokenizer": tokenizer}
     chosen = defaults | decided | given | {"model.revision": revision}
-    return validated({"ray.object_store_mb": _object_store_mb(validated(chosen))} | chosen)
-
-
-def _object_store_mb(config: RunConfig) -> int:
-    """Return room for the gradients and averages of all participants. What does not fit goes through the disk."""
-    try:
-        trained = trained_parameters(config.model, whole_stage(config.model))
-    except ValueError as error:
-        raise ConfigError(str(error)) from None
-    return min(MAX_OBJECT_STORE_MB, RayConfig.object_store_mb + (8 * trained * config.layout.replicas >> 20))
+    return validated(chosen)
 
 
 def _model_settings(config: RunConfig) -> Given:

@@ -78,23 +78,11 @@ class WeightGradients:
         self._key: Key | None = None
         """Of the microbatch whose backward pass runs."""
         self._records: dict[Key, list[tuple[str, Tensor, Tensor]]] = {}
-        self._set_recording(True)
+        for name, layer in self._layers.items():
+            layer.record = partial(self._record, name)
 
     def __contains__(self, name: str) -> bool:
         return name in self._layers
-
-    def _set_recording(self, recording: bool) -> None:
-        for name, layer in self._layers.items():
-            layer.record = partial(self._record, name) if recording else None
-
-    @contextmanager
-    def by_autograd(self) -> Iterator[None]:
-        """Let torch compute weight gradients of what runs meanwhile."""
-        self._set_recording(False)
-        try:
-            yield
-        finally:
-            self._set_recording(True)
 
     @contextmanager
     def recording(self, key: Key | None) -> Iterator[None]:

@@ -104,9 +104,13 @@ class NumpyEngine:
 
     # One step
 
-    def export_gradient(self) -> Array:
+    def export_gradient(self, out: Array | None = None) -> Array:
         """The accumulated gradient, a copy."""
-        return self._accumulated.copy()
+        return np.multiply(self._accumulated, np.float32(1), out=out)
+
+    def keep_gradient(self) -> float:
+        """The sum of its squares."""
+        return float(np.square(self._accumulated, dtype=np.float64).sum())
 
     def discard(self) -> None:
         """Reset stashes and accumulated gradients, and return to the parameters of the commit."""
@@ -115,9 +119,9 @@ class NumpyEngine:
         self.counted: set[Key] = set()
         self._accumulated = np.zeros(self.parameters_count, np.float32)
 
-    def apply(self, average: Array, clip_factor: float, step: int) -> None:
-        """Update the parameters."""
-        spec = self.spec
+    def apply(self, average: Array | None, clip_factor: float, step: int) -> None:
+        """Update the parameters; without an average, by the accumulated gradient."""
+        spec, average = self.spec, self._accumulated if average is None else average
         clipped = self._split(average.astype(np.float32) * np.float32(clip_factor))
         sgd(self._values, self._momenta, clipped, spec.optimizer, step, spec.train.steps)
         self._start, self.commit = dict(self._values), step + 1
@@ -141,11 +145,11 @@ class NumpyEngine:
         """The weights with which the round began, less those of this replica."""
         return {name: self._start[name] - self._values[name] for name in self._names}
 
-    def export_round(self, step: int, length: int) -> Array:
+    def export_round(self, step: int, length: int, out: Array | None = None) -> Array:
         """How far this replica has moved, times its share of the round's microbatches."""
         self.inner_step(step + length - 1)
         share = len(self.counted) / (self.spec.train.num_microbatches * length)
-        return flatten(self.moved(), self._names) * np.float32(share)
+        return np.multiply(flatten(self.moved(), self._names), np.float32(share), out=out)
 
     def apply_round(self, average: Array, step: int, length: int, learn: bool = True) -> None:
         """Take the outer Nesterov step."""

@@ -10,7 +10,7 @@ import pytest
 from actors.steps.consensus.commit_record import Traffic
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.core import effects, events
-from actors.steps.core.arrays import Float32
+from actors.steps.core.arrays import Float32, KeptGradient
 from actors.steps.core.shard_jobs import JobKind
 from actors.steps.protocol import StepProtocol
 from tests.actors.steps.support.parts import SETUP, vector
@@ -78,6 +78,24 @@ def test_a_single_participant_commits_every_step_and_finishes() -> None:
     assert records[0].grad_norm == 45.0**0.5
     assert one.wanted(effects.Finished) == [effects.Finished()]
     assert [effect.average.tolist() for effect in one.wanted(effects.ApplyUpdate)] == [[3, 6], [3, 6]]
+
+
+def test_the_gradient_stays_in_the_shards_and_only_averaging_waits_for_the_hash() -> None:
+    one = Alone(2, effects.ExportGradient, effects.ApplyUpdate, max_grad_norm=1.0)
+    (export,), kept = one.wanted(effects.ExportGradient), KeptGradient(1, 16.0)
+    assert export.alone
+    one.tell(events.GradientExported(0, export.number, kept, frozenset(one.counted)))
+    assert [(update.average, round(update.clip_factor, 4)) for update in one.wanted(effects.ApplyUpdate)] == [
+        (kept, 0.25)
+    ]
+    one.counted.clear()
+    one.tell(events.Applied(0, ""))
+    (request,) = one.wanted(effects.HashParameters)
+    one.tell(events.ParametersHashed(request.number - 1, "of earlier parameters"))
+    assert one.counted == {0, 1, 2} and len(one.wanted(effects.ExportGradient)) == 1
+    one.tell(events.ParametersHashed(request.number, "late"))
+    one.tell(events.GradientExported(1, export.number + 1, KeptGradient(2, 1.0), frozenset(one.counted)))
+    assert one.wanted(effects.Committed)[1].record.hashes == {"ONLY": "late"}
 
 
 def test_the_gradient_is_clipped_by_the_norm_of_all_stages() -> None:

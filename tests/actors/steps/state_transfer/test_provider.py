@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from actors.steps.consensus.membership_messages import RequestDenied
 from actors.steps.consensus.messages import Decided
+from actors.steps.core.arrays import KeptGradient
 from actors.steps.core.effects import ExportState, Notify, Send
 from actors.steps.state_transfer.messages import (
     ChunkRequest,
@@ -88,6 +91,19 @@ def test_a_replica_with_an_earlier_commit_gets_only_what_follows() -> None:
     assert offers(one) == [] and mail(one, Decided) == [("s0d", Decided(one.decision))]
     commit(one, made, 6)
     assert [to for to, _, number in offers(one) if number == 6] == ["s0b", "s0c", "s0d"]
+
+
+def test_a_replica_that_comes_while_the_gradient_stays_in_the_shards_gets_the_next_state() -> None:
+    one, made = provider()
+    following(one, made, "s0b")
+    one.paxos.decision = replace(one.decision, step=STEP + 1)
+    one.held.commit, one.held.hashing = STEP + 1, True
+    made.applied(replace(update(STEP + 1), average=KeptGradient(1, 0.0), hashes=()))
+    assert wanted(one, ExportState) == [], "it is offered with its hash"
+    one.held.hashing = False
+    made.parameters_hashed()
+    made.exported(exported(STEP + 1))
+    assert offers(one) == [("s0b", TransferKind.STATE, STEP + 1)]
 
 
 def test_the_last_average_is_enough_for_a_replica_that_missed_one_commit() -> None:
