@@ -11,8 +11,9 @@ from statistics import median
 from typing import Any
 
 from benchmarks.devices.equal_bits import INSTRUCTIONS, unequal_share
+from benchmarks.devices.large_stages import one_stage, two_stages
 from benchmarks.devices.late_loop import loop_lateness
-from benchmarks.devices.memory_estimate import LAYOUTS, estimate_error
+from benchmarks.devices.memory_estimate import LAYOUTS, estimate_error, pretended_gpu
 from benchmarks.devices.rank_process import Ranks
 from benchmarks.devices.rank_settings import RankSettings
 from sharding.config import ModelConfig
@@ -91,6 +92,52 @@ def memory_estimate_error() -> float:
     return max(estimate_error(local) for local in LAYOUTS)
 
 
+def host_s_per_step_per_billion() -> float:
+    """Seconds of a step in which the only replica of a stage neither computes nor optimises, for 10^9 parameters."""
+    return one_stage(1).host_s / one_stage(1).parameters * 1e9
+
+
+def host_s_per_step_per_billion_2_replicas() -> float:
+    """The same of two replicas that average over loopback."""
+    return one_stage(2).host_s / one_stage(2).parameters * 1e9
+
+
+def peak_device_bytes_per_parameter() -> float:
+    """Most memory of a pretended GPU, in bf16 with AdamW."""
+    return pretended_gpu()["peak"]
+
+
+def copied_bytes_per_parameter() -> float:
+    """Bytes between it and the host in a step of a stage's only replica, the hash included."""
+    return pretended_gpu()["copied"]
+
+
+def device_memory_estimate_error() -> float:
+    """Largest relative error of the estimate for a pretended GPU, with and without offload."""
+    return max(abs(one["peak_estimate"] / one["peak"] - 1) for one in (pretended_gpu(), pretended_gpu("cpu")))
+
+
+def host_memory_estimate_error() -> float:
+    """The same for the machine's memory: of all processes of three runs, and beside a pretended GPU with offload."""
+    errors = [one.estimate_error for one in (one_stage(1), one_stage(2), two_stages())]
+    return max(map(abs, [*errors, pretended_gpu("cpu")["host_estimate"] / pretended_gpu("cpu")["host"] - 1]))
+
+
+def large_stage_step_ratio() -> float:
+    """A step of two stages of 85 million parameters with two replicas each, over one of `tessera reference`."""
+    return two_stages().step_s / two_stages("reference").step_s
+
+
+def large_stage_shard_bytes_per_parameter() -> float:
+    """Most memory of a shard's process in that run, with its imports and what it shares."""
+    return max(most for most, _ in two_stages().shards.values()) / two_stages().parameters
+
+
+def large_stage_spilled_bytes() -> float:
+    """Bytes of Ray's objects on the disk in that run."""
+    return two_stages().spilled
+
+
 def loop_late_ms_max() -> float:
     """Longest delay of the control process's event loop while states are donated, averaged and hashed."""
     return loop_lateness().longest_ms
@@ -125,6 +172,15 @@ FIGURES: dict[str, Callable[[], float]] = {
         tp2_vs_one_process_width_1024,
         shard_overhead,
         memory_estimate_error,
+        host_s_per_step_per_billion,
+        host_s_per_step_per_billion_2_replicas,
+        peak_device_bytes_per_parameter,
+        copied_bytes_per_parameter,
+        device_memory_estimate_error,
+        host_memory_estimate_error,
+        large_stage_step_ratio,
+        large_stage_shard_bytes_per_parameter,
+        large_stage_spilled_bytes,
         loop_late_ms_max,
         loop_late_share,
         unequal_elements_share,

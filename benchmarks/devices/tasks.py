@@ -13,7 +13,6 @@ import torch
 
 from benchmarks.devices.activations import encoded, random_activation
 from benchmarks.devices.rank_settings import RankSettings
-from sharding.codecs.base import Array
 from sharding.config import DENSE, OptimizerConfig
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.measurement.device import peak_memory as peak_memory_of
@@ -22,6 +21,7 @@ from sharding.model.stage import build_stage
 from sharding.optimizers.exact_products import orthogonalized
 from sharding.plan.flops import BACKWARD_COST, forward_flops
 from sharding.plan.partition import StageSpec, partition
+from sharding.zero.heap import trim_heap
 
 Round = Callable[[], dict[str, Any]]
 STEPS = 100
@@ -89,9 +89,10 @@ class EngineDriver:
         self.engine.forward((self._step, index), self._input, keep=True)
 
     def update(self) -> None:
-        """Update the parameters with the gradients of this step."""
-        average: Array = self.engine.export_gradient()
-        self.engine.apply(average, 1.0, self._step)
+        """Update the parameters with the gradients of this step and hash them, as the only replica of a stage does."""
+        self.engine.keep_gradient()
+        self.engine.apply(None, 1.0, self._step)
+        self.engine.parameter_hash()
         self._step += 1
 
 
@@ -205,6 +206,29 @@ def peak_memory(settings: RankSettings, rank: int) -> Round:
             batches.run_together(settings.in_flight)
             batches.update()
         return {"bytes": peak_memory_of("cpu") - after_imports}
+
+    return run
+
+
+def pretended_step(settings: RankSettings, rank: int) -> Round:
+    """Return what a pretended GPU holds at most, what crosses its bus at a commit, and what the host holds."""
+    from benchmarks.devices.pretended_gpu import pretend
+    from sharding.engine.process_group import import_deepspeed
+
+    gpu = pretend()
+    import_deepspeed("cuda")
+    torch.mm(torch.ones(64, 64), torch.ones(64, 64))
+    after_imports = psutil.Process().memory_info().rss
+
+    def run() -> dict[str, Any]:
+        batches = EngineDriver(build_engine(settings, rank), settings)
+        for _ in range(2):
+            batches.run_together(settings.in_flight)
+            with gpu.counting() as counts:
+                batches.update()
+        trim_heap(batches.engine.parameters_count)  # of tensors that a real card would have had
+        host = psutil.Process().memory_info().rss - after_imports - gpu.used_bytes
+        return {"peak": gpu.peak_bytes, "copied": counts.copied_bytes, "host": host}
 
     return run
 
