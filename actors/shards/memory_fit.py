@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from actors.interface.spec import ParticipantSpec, step_setup
 from actors.shards.free_memory import FreeMemory
 from actors.steps.pipeline.schedules import schedule_of
-from sharding.plan.memory import MemoryEstimate, Microbatches, estimate_memory
+from sharding.plan.memory import Duties, MemoryEstimate, Microbatches, estimate_memory
 from sharding.plan.partition import StageSpec
 from sharding.sections import Sections
 
@@ -27,15 +27,16 @@ class Shortage:
 
 def participant_memory(spec: ParticipantSpec) -> MemoryEstimate:
     """Return what each shard of a participant needs."""
-    return stage_memory(spec, spec.stage, on_gpu=spec.needs.gpus > 0)
+    return stage_memory(spec, spec.stage, on_gpu=spec.needs.gpus > 0, checkpoints=bool(spec.checkpoint.url))
 
 
-def stage_memory(run: Sections, stage: StageSpec, *, on_gpu: bool) -> MemoryEstimate:
+def stage_memory(run: Sections, stage: StageSpec, *, on_gpu: bool, checkpoints: bool = False) -> MemoryEstimate:
     """Return what each shard of a stage needs with these settings."""
     train, layout = run.train, run.layout
     flying = min(schedule_of(train).in_flight(layout.stages), math.ceil(train.num_microbatches / layout.replicas))
     work = Microbatches(train.microbatch_size, train.seq_len, flying, schedule_of(train).weights_apart)
-    return estimate_memory(run.model, stage, run.optimizer, run.local, work, on_gpu=on_gpu)
+    duties = Duties(True, layout.replicas, run.averaging, train.local_snapshot_interval > 0, checkpoints)
+    return estimate_memory(run.model, stage, run.optimizer, run.local, work, on_gpu=on_gpu, duties=duties)
 
 
 def shortage(group: Sequence[ParticipantSpec], free: FreeMemory) -> Shortage | None:

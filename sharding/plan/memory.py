@@ -11,7 +11,7 @@ from __future__ import annotations
 import dataclasses
 from dataclasses import dataclass
 
-from sharding.config import ModelConfig, OptimizerConfig
+from sharding.config import AveragingConfig, ModelConfig, OptimizerConfig
 from sharding.local_config import LocalConfig
 from sharding.plan.partition import StageSpec, stage_parameters, trained_parameters
 
@@ -21,11 +21,28 @@ IMPORTS = 300 << 20
 """Memory of a process that has imported torch and DeepSpeed."""
 GPU_CONTEXT = 500 << 20
 """What CUDA takes on a GPU for each process."""
-UPDATE_COPIES = {0: (3.2, 0.0), 1: (1.3, 2.6), 2: (1.3, 2.6), 3: (2.4, 0.0)}
-"""ZeRO stage -> further fp32 copies that exist at once while gradients are exchanged and applied: of the rank's
-parameters, and of its ZeRO partition of them."""
-PASS_OVERHEAD = 0.4
+CONTROL_PROCESS = 100 << 20
+"""Memory of a participant's control process, without gradients."""
+STAGING = 64 << 20
+"""Blocks in which a shard copies to and from a GPU, and updates there."""
+CPU_KERNELS, GLOO_BUFFERS = 24 << 20, 36 << 20
+"""What torch's kernels on a CPU take once they have run, and its calls between ranks."""
+GATHER_GAPS = 2
+"""Copies of the parameters that a CPU's heap keeps when ZeRO 3 gathers and frees them in every pass."""
+MAX_GATHERED = 1_000_000_000
+"""Parameters that ZeRO 3 keeps whole at most: DeepSpeed's `stage3_max_live_parameters`."""
+COPIED_AT_ONCE = 128 << 20
+"""An update copies what is not written of a snapshot yet. If that is more than this, it waits for the disk first."""
+SNAPSHOT_PATIENCE_S = 5.0
+"""The longest such wait. A longer one saves memory with a slow disk, and delays the step."""
+DISK_BYTES_PER_S = 400 << 20
+"""Of a SATA SSD."""
+MUON_COPIES = 12
+"""Temporary fp32 copies of the matrix that Muon orthogonalises."""
+PASS_OVERHEAD = 0.3
 """Temporary tensors and gaps between tensors during the passes, as a share of the activations."""
+BACKWARD_SHARE = 0.5
+"""What a backward pass keeps for the weight gradients, as a share of its microbatch's activations."""
 CHECKPOINT_SHARE = 0.25
 """Of a block's activations, which a CPU's heap keeps in spite of activation checkpointing."""
 LOGIT_COPIES = 4
@@ -47,6 +64,20 @@ class Microbatches:
 
 
 @dataclass(frozen=True)
+class Duties:
+    """What a participant does besides computing. By default nothing, as an engine on its own."""
+
+    control_process: bool = False
+    replicas: int = 1
+    """Of its stage."""
+    averaging: AveragingConfig = dataclasses.field(default_factory=AveragingConfig)
+    snapshots: bool = False
+    """Whether it writes them."""
+    checkpoints: bool = False
+    """The same."""
+
+
+@dataclass(frozen=True)
 class MemoryParts:
     """Bytes by what they are for."""
 
@@ -57,6 +88,10 @@ class MemoryParts:
     gradients: int = 0
     activations: int = 0
     working: int = 0
+    averaging: int = 0
+    """Gradients and averages outside the engine; with local steps, also start weights and outer momentum."""
+    saving: int = 0
+    """The copy of a state that is being written while the training goes on."""
 
     @property
     def total(self) -> int:
@@ -82,35 +117,78 @@ def estimate_memory(
     work: Microbatches,
     *,
     on_gpu: bool = False,
+    duties: Duties = Duties(),
 ) -> MemoryEstimate:
-    """Return what each shard of a participant needs. What offload=disk keeps in files is left out."""
-    compute_type = local.compute_type(model.dtype, has_bf16=on_gpu)
-    is_bf16, ranks = compute_type == "bf16", local.data_parallel
-    zero = max(2, local.zero_stage) if is_bf16 else local.zero_stage
-    share = max(local.tensor_weights) / sum(local.tensor_weights)
-    values = round(trained_parameters(model, stage) * share)
-    frozen = FP32 * (round(stage_parameters(model, stage) * share) - values)
-    copy, part = FP32 * values, FP32 * values // ranks
+    """Return what each shard of a participant needs, with its share of what the control process needs.
+
+    What offload=disk keeps in files is left out.
+    """
+    is_bf16, ranks = local.compute_type(model.dtype, has_bf16=on_gpu) == "bf16", local.data_parallel
+    size, zero = (2, max(2, local.zero_stage)) if is_bf16 else (FP32, local.zero_stage)
+    share, offloads = max(local.tensor_weights) / sum(local.tensor_weights), local.offload != "none"
+    trained = trained_parameters(model, stage)
+    values, held = round(trained * share), round(stage_parameters(model, stage) * share)
+    part = FP32 * values // ranks
+    # Muon's matrices have one momentum, which stays on the device.
+    ends = (stage.embedding + stage.head) * model.vocab_size * model.hidden_size * (not model.lora_rank)
+    matrices = trained - ends if optimizer.name == "muon" else 0
     kinds = 2 if optimizer.name != "sgd" else int(optimizer.momentum > 0)
-    activations = _activations(model, stage, local, work, share, is_bf16=is_bf16, on_gpu=on_gpu)
-    update = UPDATE_COPIES[zero][0] * copy + UPDATE_COPIES[zero][1] * part
-    buffer = part if zero == 3 else 0  # it keeps its partitions of parameters and gradients besides the gathered ones
-    computing = MemoryParts(
-        parameters=(copy + buffer + frozen + (frozen // ranks if zero == 3 else 0)) // (2 if is_bf16 else 1),
-        master_weights=part if zero else 0,
-        optimizer_state=kinds * (part if zero else copy),
-        gradients=part + buffer,
-        activations=activations,
-        working=round(max(PASS_OVERHEAD * activations, update - activations)),  # the update comes after the passes
+    state = MemoryParts(
+        master_weights=part if is_bf16 or offloads else 0,  # else the parameters are their own
+        optimizer_state=kinds * FP32 * round((trained - matrices) * share) // (ranks if zero else 1),
     )
-    offloaded = MemoryParts(master_weights=computing.master_weights, optimizer_state=computing.optimizer_state)
-    if local.offload != "none":
-        computing = dataclasses.replace(computing, master_weights=0, optimizer_state=0)
-    buffers = MemoryParts(working=part if local.offload != "none" else 0)
-    machine = _sum(buffers, offloaded if local.offload == "cpu" else MemoryParts(), MemoryParts(imports=IMPORTS))
+    partitions = MemoryParts(parameters=size * held // ranks if zero == 3 else 0)
+    activations = _activations(model, stage, local, work, share, is_bf16=is_bf16, on_gpu=on_gpu)
+    largest = min(trained, model.hidden_size * max(model.intermediate_size, model.vocab_size if ends else 0))
+    update = FP32 * (
+        (local.tensor_parallel > 1) * trained // local.world_size  # the slices, put together
+        + (local.world_size > 1) * (2 * largest + 2 * matrices // local.world_size)
+        + bool(matrices) * MUON_COPIES * min(trained, model.hidden_size * model.intermediate_size)
+    )
+    one = _activations(
+        model, stage, local, dataclasses.replace(work, in_flight=1), share, is_bf16=is_bf16, on_gpu=on_gpu
+    )
+    passes = PASS_OVERHEAD * activations + BACKWARD_SHARE * one + size * largest * share  # and a parameter's gradient
+    computing = MemoryParts(
+        parameters=size * (min(held, MAX_GATHERED) if zero == 3 else held),
+        optimizer_state=FP32 * matrices // local.world_size,
+        gradients=part,
+        activations=activations,
+        working=round(max(passes, update - activations)),  # the update comes after the passes
+    )
+    machine = _outside_the_engine(FP32 * trained, FP32 * (kinds * (trained - matrices) + matrices), local, duties)
+    if offloads:
+        machine = _sum(machine, partitions, state if local.offload == "cpu" else MemoryParts())
+    else:
+        computing = _sum(computing, partitions, state)
     if on_gpu:
-        return MemoryEstimate(machine, _sum(computing, MemoryParts(imports=GPU_CONTEXT)))
-    return MemoryEstimate(_sum(machine, computing), MemoryParts())
+        machine = _sum(machine, MemoryParts(working=STAGING))
+        computing = _sum(computing, MemoryParts(imports=GPU_CONTEXT, working=0 if offloads else STAGING))
+    else:
+        gaps = GATHER_GAPS * size * min(held, MAX_GATHERED) if zero == 3 and ranks > 1 else 0
+        libraries = MemoryParts(working=CPU_KERNELS + GLOO_BUFFERS * (local.world_size > 1) + gaps)
+        machine, computing = _sum(machine, computing, libraries), MemoryParts()
+    if offloads:  # DeepSpeed builds master weights and two buffers in memory, before files or moments exist
+        building = machine.imports + machine.parameters + 2 * part + size * values // ranks
+        machine = _sum(machine, MemoryParts(working=max(0, building - machine.total)))
+    return MemoryEstimate(machine, computing)
+
+
+def _outside_the_engine(weights: int, moments: int, local: LocalConfig, duties: Duties) -> MemoryParts:
+    """Return a shard's share of it. `weights` and `moments`: bytes of the whole stage in fp32."""
+    local_steps, bits = duties.averaging.has_local_steps, duties.averaging.bits
+    # The average takes the gradient's place. The one before it is kept for a replica that is behind, as it was sent.
+    vectors = float(local_steps) if duties.replicas == 1 else 2.0 if bits == 32 else 1 + 2 * bits / 32
+    common = 2 * weights if local_steps else 0
+    snapshot = duties.snapshots * (common or weights + moments)
+    checkpoint = duties.checkpoints * ((common or weights) + moments) // duties.replicas
+    if local.world_size == 1:  # several ranks copy all of it at once
+        snapshot = max(min(snapshot, COPIED_AT_ONCE), snapshot - round(SNAPSHOT_PATIENCE_S * DISK_BYTES_PER_S))
+    return MemoryParts(
+        imports=IMPORTS + duties.control_process * CONTROL_PROCESS // local.world_size,
+        averaging=round(vectors * weights + common) // local.world_size,
+        saving=(snapshot + checkpoint) // local.world_size,
+    )
 
 
 def _activations(

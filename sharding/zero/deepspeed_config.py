@@ -9,6 +9,8 @@ from sharding.local_config import LocalConfig
 
 BUCKET_SIZE = 250_000
 """DeepSpeed's `reduce_bucket_size`, in elements. It allocates a bucket, although it reduces no gradients here."""
+PREFETCH_SIZE = 2_000_000
+"""Elements that ZeRO 3 gathers ahead in one call, which copies them twice. DeepSpeed's default is 25 times as many."""
 OWN_SETTINGS = {
     "train_batch_size": "train.microbatch_size",
     "train_micro_batch_size_per_gpu": "train.microbatch_size",
@@ -73,6 +75,7 @@ def deepspeed_config(local: LocalConfig, dtype: str, parameters: int = 0) -> dic
     zero: dict[str, Any] = {"stage": stage, "reduce_bucket_size": BUCKET_SIZE}
     if local.zero_stage == 3:
         zero["stage3_param_persistence_threshold"] = 0
+        zero["stage3_prefetch_bucket_size"] = PREFETCH_SIZE
     if local.offload != "none":
         zero["offload_optimizer"] = {"device": "cpu", "pin_memory": False}  # see `host_copies`
         if local.zero_stage == 3:

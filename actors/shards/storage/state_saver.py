@@ -17,6 +17,7 @@ from checkpoint.format.slices import TensorSlice
 from checkpoint.format.tensor_entry import all_finite
 from checkpoint.states.snapshot_folder import SnapshotFolder
 from checkpoint.states.state_file import open_state, write_state
+from sharding.plan.memory import SNAPSHOT_PATIENCE_S
 
 SNAPSHOT_BLOCK_BYTES = 1 << 20
 """Of a snapshot's blocks, each of which has a hash."""
@@ -58,14 +59,15 @@ class StateSaver:
             for _ in self._engine.named_state():
                 pass
             return
-        tensors = self._tensors[operation] = LiveTensors(self._engine.named_state(), self._lock)
+        nbytes = sum(TensorSlice.of(one).nbytes for one in self._engine.state_inventory())
+        tensors = self._tensors[operation] = LiveTensors(self._engine.named_state(), self._lock, nbytes)
         if self._spec.local.world_size > 1:
             tensors.detach()
 
     def detach(self) -> None:
         """Copy what is not written yet. The caller holds the lock and is about to change the engine."""
-        for tensors in list(self._tensors.values()):
-            tensors.detach()
+        for operation, tensors in list(self._tensors.items()):
+            tensors.detach(SNAPSHOT_PATIENCE_S if isinstance(operation, SaveSnapshot) else 0.0)  # a join stops no one
 
     def save(self, operation: SaveSnapshot) -> None:
         """Write a snapshot. Raises OSError, and DivergedError when a value is not finite."""

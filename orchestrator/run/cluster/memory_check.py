@@ -10,7 +10,7 @@ from typing import Any, TypeAlias
 
 from actors.interface.spec import ParticipantSpec
 from actors.shards.free_memory import FreeMemory
-from actors.shards.memory_fit import shortage
+from actors.shards.memory_fit import participant_memory, shortage
 from orchestrator.config.run_config import ConfigError
 from sharding.plan.partition import partition, stage_parameters
 
@@ -85,7 +85,12 @@ def _more_stages(group: Group) -> Iterator[tuple[str, Group]]:
     """
     first = group[0]
     for count in range(first.layout.stages + 1, first.model.num_layers + 1):
-        largest = max(partition(first.model, count), key=lambda stage: stage_parameters(first.model, stage))
         layout = dataclasses.replace(first.layout, stages=count, layers_per_stage=[])
         participants = 1 if len(group) == 1 else math.ceil(len(group) * count / first.layout.stages)
-        yield f"layout.stages={count}", [dataclasses.replace(first, layout=layout, stage=largest)] * participants
+        stages = [dataclasses.replace(first, layout=layout, stage=stage) for stage in partition(first.model, count)]
+        yield f"layout.stages={count}", [max(stages, key=_bytes)] * participants
+
+
+def _bytes(spec: ParticipantSpec) -> int:
+    needed = participant_memory(spec)
+    return needed.machine.total + needed.gpu.total

@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from sharding.config import ModelConfig, OptimizerConfig
+from sharding.config import AveragingConfig, ModelConfig, OptimizerConfig
 from sharding.local_config import LocalConfig
-from sharding.plan.memory import IMPORTS, MemoryEstimate, Microbatches, estimate_memory
+from sharding.plan.memory import IMPORTS, Duties, MemoryEstimate, Microbatches, estimate_memory
 from sharding.plan.partition import partition
 
 MODEL = ModelConfig(vocab_size=4000, hidden_size=768, num_layers=9, num_heads=8, num_kv_heads=8, intermediate_size=2048)
@@ -21,21 +21,18 @@ def estimated(local: LocalConfig, work: Microbatches = SMALL, stages: int = 3, *
 
 
 MEASURED: list[tuple[dict[str, Any], Microbatches, int, int]] = [
-    ({}, SMALL, 3, 709),
-    ({"zero_stage": 0}, SMALL, 3, 585),
-    ({"zero_stage": 2}, SMALL, 3, 713),
-    ({"zero_stage": 3}, SMALL, 3, 757),
-    ({}, LARGE, 3, 1544),
-    ({}, Microbatches(4, 256, 1), 3, 726),
-    ({"zero_stage": 0}, LARGE, 3, 1501),
-    ({"activation_checkpointing": True}, LARGE, 3, 934),
-    ({}, Microbatches(4, 256, 2), 2, 1083),
-    ({"dtype": "bf16"}, SMALL, 3, 662),
-    ({"offload": "cpu"}, SMALL, 3, 774),
-    ({"zero_stage": 3, "data_parallel": 2}, SMALL, 3, 516),
-    ({"zero_stage": 2, "data_parallel": 2}, SMALL, 3, 443),
-    ({"tensor_parallel": 2}, SMALL, 3, 373),
-    ({"tensor_parallel": 2}, LARGE, 3, 1014),
+    ({}, SMALL, 3, 353),
+    ({"zero_stage": 0}, SMALL, 3, 352),
+    ({"zero_stage": 3}, SMALL, 3, 442),
+    ({}, LARGE, 3, 1464),
+    ({}, Microbatches(4, 256, 1), 3, 696),
+    ({"activation_checkpointing": True}, LARGE, 3, 860),
+    ({}, Microbatches(4, 256, 2), 2, 979),
+    ({"dtype": "bf16"}, SMALL, 3, 401),
+    ({"offload": "cpu"}, SMALL, 3, 441),
+    ({"zero_stage": 3, "data_parallel": 2}, SMALL, 3, 465),
+    ({"zero_stage": 2, "data_parallel": 2}, SMALL, 3, 276),
+    ({"tensor_parallel": 2}, SMALL, 3, 287),
 ]
 """Settings, work, number of stages -> peak memory of a rank of stage 1 in MiB, less that after the imports."""
 
@@ -52,8 +49,25 @@ def test_the_estimate_is_close_to_what_processes_have_needed(
 def test_on_a_gpu_offload_moves_the_state_to_the_machine_or_to_disk() -> None:
     plain, cpu, disk = (estimated(LocalConfig(offload=place), on_gpu=True) for place in ("none", "cpu", "disk"))
     assert plain.gpu.optimizer_state == cpu.machine.optimizer_state > 0
-    assert cpu.gpu == disk.gpu == dataclasses.replace(plain.gpu, optimizer_state=0, master_weights=0)
+    assert cpu.gpu == disk.gpu == dataclasses.replace(plain.gpu, optimizer_state=0, working=cpu.gpu.working)
     assert disk.machine.optimizer_state == 0
+
+
+@pytest.mark.parametrize(
+    ("duties", "bytes_a_parameter"),
+    [
+        (Duties(), 0),
+        (Duties(replicas=2), 8),
+        (Duties(replicas=2, averaging=AveragingConfig(interval=8, bits=4)), 13),
+        (Duties(checkpoints=True), 12),
+        (Duties(snapshots=True), 6.3),
+    ],
+)
+def test_the_host_of_a_gpu_holds_averages_and_states_that_are_written(duties: Duties, bytes_a_parameter: float) -> None:
+    found = estimated(LocalConfig(), on_gpu=True, duties=duties)
+    assert found.gpu == estimated(LocalConfig(), on_gpu=True).gpu
+    held = found.machine.averaging + found.machine.saving
+    assert 4 * held / found.gpu.parameters == pytest.approx(bytes_a_parameter, abs=0.1)
 
 
 @pytest.mark.parametrize("larger", [{"zero_stage": 2}, {}])

@@ -35,9 +35,9 @@ def refused(group: list[ParticipantSpec], free: FreeMemory) -> str:
 
 
 def test_the_advice_helps() -> None:
-    (stage, *_), free = specs("layout.stages=2"), FreeMemory(6 * GIB)
+    (stage, *_), free = specs("layout.stages=2"), FreeMemory(3 * GIB)
     message = refused([stage], free)
-    start = r"^Too little memory: stage 0 needs \d+\.\d GiB on the memory of \S+'s machine, which has 6.0 GiB free\. "
+    start = r"^Too little memory: stage 0 needs \d+\.\d GiB on the memory of \S+'s machine, which has 3.0 GiB free\. "
     assert re.match(start, message)
     stages = re.search(r"layout\.stages=(\d+)", message)
     assert stages and all(shortage([one], free) is None for one in specs(f"layout.stages={stages[1]}"))
@@ -58,8 +58,8 @@ def test_a_user_can_start_nevertheless() -> None:
 def test_a_gpu_that_is_too_small_is_named() -> None:
     one = specs("layout.stages=1")[0]
     one = dataclasses.replace(one, needs=dataclasses.replace(one.needs, gpus=1.0))
-    message = refused([one], FreeMemory(64 * GIB, (8 * GIB, 2 * GIB)))
-    assert "GiB on a GPU of " in message and "which has 8.0 GiB free." in message
+    message = refused([one], FreeMemory(64 * GIB, (4 * GIB, 2 * GIB)))
+    assert "GiB on a GPU of " in message and "which has 4.0 GiB free." in message
 
 
 def test_a_joiner_offers_the_stages_that_fit_its_gpu_and_ends_if_none_does() -> None:
