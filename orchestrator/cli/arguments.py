@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import re
 from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
@@ -60,6 +61,8 @@ def parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
     """
     parser = argument_parser()
     options, rest = parser.parse_known_args(arguments)
+    if options.command == "join":  # the pieces of a ticket that has lost its beginning are a secret, too
+        rest = [re.sub(r"^(-[\w-]{5})[\w-]{20,}$", r"\1...", argument) for argument in rest]
     if "set" in options:
         options.set = [*options.set, *(argument for argument in rest if not argument.startswith("-"))]
         rest = [argument for argument in rest if argument.startswith("-")]
@@ -233,8 +236,9 @@ def _add_ticket_and_join(commands: Subcommands) -> None:
 
 
 def _mbit(text: str) -> str:
-    """Return the number of a rate such as 10mbit."""
-    return text.lower().removesuffix("/s").removesuffix("mbit")
+    """Return the Mbit/s of a rate such as 10mbit, 10Mbps or 1 Gbit/s. Any other text is refused later, MB/s too."""
+    rate = re.fullmatch(r"\s*(\d+(?:\.\d+)?)\s*([kmgKMG])(?:(?i:bits?(?:/s)?)|b(?:ps|/s))\s*", text)
+    return f"{float(rate[1]) * 1000.0 ** ('kmg'.index(rate[2].lower()) - 1):g}" if rate else text
 
 
 def _add_owner_commands(commands: Subcommands) -> None:

@@ -15,6 +15,7 @@ from actors.interface.errors import problem
 from orchestrator.cli.arguments import argument_parser, parse_arguments
 from orchestrator.cli.completion import complete, shell_script
 from orchestrator.output.standard_streams import standard_console
+from orchestrator.run.participants.pasted_ticket import packed_tickets, with_clean_ticket
 
 RENAMED = {"drop": "remove-voters"}
 """Subcommands of earlier versions -> their names. An old name works, with a warning."""
@@ -33,6 +34,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
             if given and given[0] in RENAMED:
                 sys.stderr.write(f"tessera: warning: `{given[0]}` is now called `tessera {RENAMED[given[0]]}`.\n")
                 given[0] = RENAMED[given[0]]
+            if given[:1] in (["join"], ["doctor"]):
+                given[1:] = with_clean_ticket(given[1:])
+            elif packed_tickets(" ".join(given)):  # any other message would repeat it
+                sys.stderr.write("tessera: A ticket is for `tessera join` or `tessera doctor` only.\n")
+                return 2
             options = parse_arguments(given)
             return _run(options, shlex.join(["tessera", *given]), console)
         except Exception as error:

@@ -18,6 +18,7 @@ from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT, PAUSE, Allowance
 from orchestrator.cli.joining.join_lock import joined_folder, joined_folders, running_join
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.interrupts import INTERRUPTED
+from orchestrator.run.participants.pasted_ticket import with_clean_ticket
 
 WAIT_INTERVAL_S = 1.0
 """Time between two looks at the clock while a machine may not work."""
@@ -30,8 +31,9 @@ BACKGROUND, SERVICE = "--background", "--service"
 
 
 def own_command(*without: str) -> list[str]:
-    """Return the command line of this process, without some options."""
-    return [one for one in sys.orig_argv if one not in without]
+    """Return the command line of this process, with a clean ticket and without some options."""
+    first = sys.orig_argv.index("join") + 1 if "join" in sys.orig_argv else len(sys.orig_argv)
+    return [one for one in [*sys.orig_argv[:first], *with_clean_ticket(sys.orig_argv[first:])] if one not in without]
 
 
 def start_in_background(run_id: str, name: str, console: Console) -> int:
@@ -55,7 +57,7 @@ def start_in_background(run_id: str, name: str, console: Console) -> int:
 
 def service_unit(run_id: str) -> str:
     """Return a systemd unit that runs this command after each start of the machine."""
-    command = shlex.join([sys.executable, *own_command(SERVICE)[1:]]).replace("%", "%%")
+    command = shlex.join([sys.executable, *own_command(SERVICE)[1:]]).replace("%", "%%").replace("$", "$$")
     return f"""\
 [Unit]
 Description=Tessera takes part in run {run_id}

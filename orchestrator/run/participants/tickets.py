@@ -6,8 +6,6 @@ addresses of some of them. Whoever has it can take one participant's place in th
 
 from __future__ import annotations
 
-import base64
-import hashlib
 import re
 import zlib
 from collections.abc import Callable, Mapping, Sequence
@@ -24,14 +22,13 @@ from checkpoint.format.names import WRITER_NAME
 from checkpoint.storage.user_folders import checked_name
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.participants.invitations import RunData
+from orchestrator.run.participants.pasted_ticket import CHECKSUM_BYTES as CHECKSUM_BYTES
+from orchestrator.run.participants.pasted_ticket import MAX_BYTES as MAX_BYTES
+from orchestrator.run.participants.pasted_ticket import MAX_CHARACTERS as MAX_CHARACTERS
+from orchestrator.run.participants.pasted_ticket import PREFIX as PREFIX
+from orchestrator.run.participants.pasted_ticket import packed_tickets, version_in, wrapped
 
-PREFIX = "tessera1-"
-"""Says what the text is, and its format."""
-MAX_CHARACTERS = 20_000
-MAX_BYTES = 200_000
-"""Of a ticket that is unpacked."""
 MAX_ADDRESSES = 8
-CHECKSUM_BYTES = 4
 
 Settings = Mapping[str, Any]
 """Key such as `train.steps` -> value."""
@@ -39,7 +36,7 @@ Settings = Mapping[str, Any]
 
 def is_ticket(text: str) -> bool:
     """Whether a text is meant as a ticket, of any version."""
-    return re.match(r"\s*tessera\d+-", text) is not None
+    return version_in(text) is not None and not re.match(r"[\w.]+=.", text)
 
 
 @dataclass(frozen=True)
@@ -73,22 +70,26 @@ class Ticket:
             self.voucher.key,
             self.decision,
         ]
-        packed = zlib.compress(msgpack.packb(values), 9)
-        return PREFIX + base64.urlsafe_b64encode(_checksum(packed) + packed).decode().rstrip("=")
+        return wrapped(zlib.compress(msgpack.packb(values), 9))
 
     @classmethod
     def decode(cls, text: str, is_renewed: Callable[[Ticket], bool] = lambda ticket: False) -> Ticket:
-        """Read a ticket. Raises ConfigError, which says what is wrong with it.
+        """Read the ticket in a pasted text. Raises ConfigError, which says what is wrong with it.
 
         is_renewed: whether this machine has a valid certificate for a ticket whose own has ended.
         """
-        text = "".join(text.split())  # a mail program may have broken the line
-        if is_ticket(text) and not text.startswith(PREFIX):
-            raise ConfigError("This ticket is for another version of Tessera. Install the version that has printed it.")
-        if not text.startswith(PREFIX):
+        found = packed_tickets(text)
+        if len(found) > 1:
+            raise ConfigError(f"These are {len(found)} tickets. Each machine takes one of them.")
+        if not found and version_in(text) is None:
             raise ConfigError(f"This is no ticket: one begins with {PREFIX}. `tessera ticket` prints it.")
+        if not found and version_in(text) != 1:
+            raise ConfigError("This ticket is for another version of Tessera. Install the version that has printed it.")
         try:
-            values = _unpack(text.removeprefix(PREFIX))
+            if not found:
+                is_long = len(text) > MAX_CHARACTERS
+                raise ValueError("it is too long" if is_long else "characters are missing or changed")
+            values = _unpack(found[0])
             run_id, name, settings, data, addresses, authority, certificate, key, *later = values
             decision = later[0] if later else ""
             if not REFERENCE.fullmatch(decision):
@@ -122,22 +123,10 @@ class Ticket:
         return ticket
 
 
-def _checksum(packed: bytes) -> bytes:
-    return hashlib.blake2b(packed, digest_size=CHECKSUM_BYTES).digest()
-
-
-def _unpack(text: str) -> Sequence[Any]:
-    if len(text) > MAX_CHARACTERS:
-        raise ValueError("it is too long")
-    raw = base64.urlsafe_b64decode(text + "=" * (-len(text) % 4))
-    checksum, packed = raw[:CHECKSUM_BYTES], raw[CHECKSUM_BYTES:]
-    if checksum != _checksum(packed):
-        raise ValueError("characters are missing or changed")
-    reader = zlib.decompressobj()
+def _unpack(packed: bytes) -> Sequence[Any]:
     try:
-        content = reader.decompress(packed, MAX_BYTES)
-        values: Sequence[Any] = msgpack.unpackb(content)
-    except (zlib.error, msgpack.exceptions.UnpackException, RecursionError) as error:
+        values: Sequence[Any] = msgpack.unpackb(zlib.decompress(packed))
+    except (msgpack.exceptions.UnpackException, RecursionError) as error:
         raise ValueError(str(error)) from None
     return values
 

@@ -66,7 +66,7 @@ TEXTS: dict[str, tuple[Callable[[str], str], str]] = {
     "no ticket": (lambda text: "hello", "This is no ticket"),
     "cut": (lambda text: text[:-9], "Copy it again, from its first to its last character"),
     "changed": (lambda text: text[:99] + "xx" + text[101:], "Copy it again"),
-    "too long": (lambda text: text + "A" * 30_000, "Copy it again"),
+    "too long": (lambda text: text[:99] + "A" * 30_000 + text[99:], "Copy it again"),
     "other version": (_later, "Install the version that has printed it"),
 }
 
