@@ -6,13 +6,12 @@ import os
 import re
 from pathlib import Path
 
+from checkpoint.storage.written_paths import UnusableFolderError as UnusableFolderError
+from checkpoint.storage.written_paths import meant_path
+
 MAX_NAME = 64
 """Characters. Certificates allow no longer name."""
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
-
-
-class UnusableFolderError(ValueError):
-    """A name or folder that cannot be used. The message says what to change."""
 
 
 def checked_name(name: str, what: str) -> str:
@@ -33,12 +32,15 @@ def checked_name(name: str, what: str) -> str:
 
 
 def absolute_path(text: str, what: str) -> Path:
-    """Return a path that a user has written, absolute and with `~` replaced. Raises UnusableFolderError.
+    """Return a path that a user has written, absolute and with `~` and variables replaced.
 
     Args:
         text: the path.
         what: the setting, for the message.
+
+    Raises UnusableFolderError.
     """
+    text = meant_path(text, what)
     try:
         return Path(text).expanduser().resolve()
     except (OSError, RuntimeError, ValueError) as error:  # no home, a working folder that was deleted, a null character

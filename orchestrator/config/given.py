@@ -17,6 +17,21 @@ Given: TypeAlias = dict[str, Any]
 """Key such as `train.steps` -> its value, mostly still text. Old names are as they were given."""
 
 
+class Verbatim(str):
+    """Text that was not written on this machine. Neither references nor variables in it are replaced."""
+
+    __slots__ = ()
+
+
+def verbatim(value: Any) -> Any:
+    """Return a value with all its texts as `Verbatim`."""
+    if isinstance(value, dict):
+        return {name: verbatim(one) for name, one in value.items()}
+    if isinstance(value, list):
+        return [verbatim(one) for one in value]
+    return Verbatim(value) if isinstance(value, str) else value
+
+
 def from_file(path: str) -> Given:
     """Return the settings in a YAML file. Raises ConfigError."""
     return from_mapping(read_config_file(path), f"The config file {path}")
@@ -74,7 +89,7 @@ def _value(setting: Setting, value: Any) -> Any:
         return value
     if setting.value_type is not list:
         return "" if value is None else value
-    if isinstance(value, str) and value.lstrip()[:1] in ("[", "{"):
+    if isinstance(value, str) and value.lstrip()[:1] in ("[", "{") and not isinstance(value, Verbatim):
         value = _parsed(setting.key, value)
     entries = value if isinstance(value, list) else [] if value in ("", None) else [value]
     return [_entry(setting.key, entry) for entry in entries]
@@ -92,6 +107,8 @@ def _mapping(key: str, value: Any) -> Any:
     """Return a mapping of any content: given as YAML, or as the path of a JSON file. Raises ConfigError."""
     if value in ("", None):
         return {}
+    if isinstance(value, Verbatim):  # no path, and no YAML
+        return value
     if isinstance(value, str) and not value.lstrip().startswith("{"):
         return _read_json(key, value)
     return _with_types(_parsed(key, value) if isinstance(value, str) else value)
@@ -104,15 +121,15 @@ def _with_types(value: Any) -> Any:
     if isinstance(value, list):
         return [_with_types(one) for one in value]
     try:
-        return json.loads(value) if isinstance(value, str) else value
+        return json.loads(value) if type(value) is str else value
     except ValueError:
         return value
 
 
 def _read_json(key: str, path: str) -> Any:
     try:
-        found = json.loads(Path(path).expanduser().read_text())
-    except (OSError, ValueError) as error:
+        found = json.loads(Path(path).expanduser().read_bytes())
+    except (OSError, ValueError, RecursionError) as error:
         reason = error.strerror if isinstance(error, OSError) else f"it is not JSON: {error}"
         raise ConfigError(f"{key}={quoted(path)} cannot be read: {reason}.") from None
     if not isinstance(found, dict):

@@ -12,7 +12,7 @@ import yaml
 
 from orchestrator.config.added_settings import without_added_defaults
 from orchestrator.config.checks import check
-from orchestrator.config.given import Given, from_argument, from_file, from_mapping
+from orchestrator.config.given import Given, from_argument, from_file, from_mapping, verbatim
 from orchestrator.config.old_settings import OldSettings
 from orchestrator.config.pretrained import with_pretrained
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -114,7 +114,7 @@ def from_yaml(text: str) -> RunConfig:
     given: Given = {}
     for name, value in nested.items():
         given |= {f"{name}.{key}": one for key, one in value.items()} if isinstance(value, dict) else {str(name): value}
-    return validated(given)
+    return validated(verbatim(given))
 
 
 SHARED_SECTIONS = ("model", "optimizer", "train", "layout", "codec", "averaging", "data")

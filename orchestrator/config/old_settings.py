@@ -34,7 +34,7 @@ class OldSettings:
                 raise ConfigError(
                     f"{source} has {key}={value} and {new}={given[new]}, two names of one setting. Remove {key}."
                 )
-            found[new] = _REFERENCE.sub(lambda one: self._new_name(one[0]), value) if isinstance(value, str) else value
+            found[new] = _REFERENCE.sub(lambda one: self._new_name(one[0]), value) if type(value) is str else value
         return found
 
     def _new_name(self, key: str) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from difflib import SequenceMatcher
 
 from orchestrator.compat.setting_names import NEW_NAMES
+from orchestrator.config.other_names import OTHER_NAMES
 from orchestrator.config.settings import sections, user_settings
 
 RENAMED = NEW_NAMES | {
@@ -36,8 +37,13 @@ def unknown_setting(key: str) -> str:
     if key in RENAMED:
         return f"{key} is now called {RENAMED[key]}."
     section, _, name = key.rpartition(".")
-    elsewhere = [known for known in user_settings() if known.endswith(f".{name}")]
-    meant = _most_similar(key) or next(iter(elsewhere), None)
+    name = name.strip().lower().replace("-", "_")
+    same = [known for known in user_settings() if known.endswith(f".{name}") and "[" not in known]
+    nearest = max(same, key=lambda known: SequenceMatcher(None, known, key.lower()).ratio(), default=None)
+    has_typo = nearest and SequenceMatcher(None, nearest.partition(".")[0], section.lower()).ratio() > 0.7
+    meant = nearest if has_typo else OTHER_NAMES.get(name) or nearest or _most_similar(key)
+    if not section and name in sections():
+        meant = name
     if meant:
         return f"Unknown setting {quoted(key)}. Did you mean {meant}?"
     prefix = f"{section}." if section in sections() else ""

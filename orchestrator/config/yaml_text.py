@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import re
+from codecs import BOM_UTF16_BE, BOM_UTF16_LE
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -11,9 +13,31 @@ import yaml
 
 from orchestrator.config.run_config import ConfigError
 
+MAX_BYTES = 4 << 20
+MAX_VALUES = 200_000
+"""Of a document, with each alias counted as all that it stands for."""
+MAX_DEPTH = 30
+
 
 class _TextLoader(yaml.SafeLoader):  # type: ignore[misc]  # PyYAML has no types
     """Reads numbers, booleans and dates as text, and refuses a key that is given twice."""
+
+    def construct_document(self, node: Any) -> Any:
+        pending, values, characters = [(node, 0)], 0, 0
+        while pending:
+            one, depth = pending.pop()
+            if isinstance(one, yaml.ScalarNode):
+                characters += len(one.value)
+            else:
+                inner = one.value if isinstance(one, yaml.SequenceNode) else list(chain.from_iterable(one.value))
+                pending += [(child, depth + 1) for child in inner]
+                values += len(inner)
+            if depth > MAX_DEPTH:
+                raise ConfigError(f"it is nested too deeply: more than {MAX_DEPTH} levels, or an alias inside itself")
+            if values > MAX_VALUES or characters > MAX_BYTES:
+                limit = f"{MAX_VALUES:,} values or {MAX_BYTES >> 20} MiB"
+                raise ConfigError(f"with its aliases it has more than {limit}")
+        return super().construct_document(node)
 
     def construct_mapping(self, node: Any, deep: bool = False) -> dict[Any, Any]:
         seen: set[str] = set()
@@ -44,12 +68,26 @@ def parse_yaml(text: str | bytes) -> Any:
         raise ConfigError("it is nested too deeply") from None
 
 
+def read_yaml_text(path: Path) -> str:
+    """Return the text of a file in UTF-8, or in UTF-16 with its mark. Raises OSError, and ValueError with a reason."""
+    with path.open("rb") as file:
+        content = file.read(MAX_BYTES + 1)
+    if len(content) > MAX_BYTES:
+        raise ValueError(f"it has more than {MAX_BYTES >> 20} MiB")
+    try:
+        text = content.decode("utf-16" if content.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig")
+    except UnicodeDecodeError as error:
+        raise ValueError(f"it is not text in UTF-8 (see byte {error.start})") from None
+    # Web pages and chats indent with spaces that do not break.
+    return re.sub(r"(?m)^[ \xa0]*(?:-\xa0)?|(?<=:)\xa0", lambda spaces: spaces[0].replace("\xa0", " "), text)
+
+
 def read_config_file(path: str) -> dict[str, Any]:
     """Return the nested settings of a config file. Raises ConfigError."""
     if not path:
         raise ConfigError("--config is empty. Give the path of a config file, or leave it out to use the defaults.")
     try:
-        content = Path(os.path.expanduser(path)).read_bytes()
+        content = read_yaml_text(Path(os.path.expanduser(path)))
     except FileNotFoundError:
         raise ConfigError(f"The config file {path} does not exist.") from None
     except IsADirectoryError:
@@ -77,4 +115,9 @@ def _reason(text: str | bytes, error: yaml.MarkedYAMLError) -> str:
     indentation = re.match(r"\s*", lines[number] if lines else "")
     if indentation and "\t" in indentation[0]:
         return f"{where}it is indented with a tab; use spaces"
+    if error.context == "while scanning a double-quoted scalar" and "escape" in (error.problem or ""):
+        return f"{where}a backslash has a meaning in double quotes; use single quotes, and / in paths"
+    begins_oddly = error.context in ("while scanning an alias", "while scanning for the next token")
+    if "\n" in str(text) and (begins_oddly or re.search("undefined alias|values are not", error.problem or "")):
+        return f"{where}{error.problem}; put a value that begins with * % @ or has a colon in single quotes"
     return f"{where}{error.problem or error.context}"

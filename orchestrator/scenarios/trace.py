@@ -25,7 +25,7 @@ class TraceLine:
 def read_trace(path: Path) -> list[TraceLine]:
     """Return the lines of a trace in order of time. Raises ValueError with the file and the line."""
     try:
-        rows = path.read_text().splitlines()
+        rows = path.read_text(encoding="utf-8-sig").splitlines()
     except (OSError, UnicodeDecodeError) as error:
         raise ValueError(f"The trace {path} cannot be read: {error}") from None
     lines: list[TraceLine] = []

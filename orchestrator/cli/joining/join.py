@@ -42,7 +42,7 @@ from orchestrator.cli.joining.background import (
 )
 from orchestrator.cli.joining.join_lock import joined_folder, only_join
 from orchestrator.compat.setting_names import NEW_NAMES
-from orchestrator.config.given import from_argument
+from orchestrator.config.given import from_argument, verbatim
 from orchestrator.config.loading import load
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -54,7 +54,7 @@ from orchestrator.output.standard_streams import finish_output
 from orchestrator.run.interrupts import end_with_terminal
 from orchestrator.run.participants.invitations import write_roster
 from orchestrator.run.participants.run_settings import check_free, may_share, with_own_source
-from orchestrator.run.participants.tickets import Settings, Ticket
+from orchestrator.run.participants.tickets import Ticket
 from orchestrator.run.resolve import resolve_data
 from tessera import runs
 from tessera.consent import check_consent
@@ -164,12 +164,11 @@ def joining_config(ticket: Ticket, folder: Path, settings: Sequence[str]) -> Run
         check_free(NEW_NAMES.get(key, key) for key in from_argument(setting))
     if foreign := [key for key, value in ticket.settings.items() if not may_share(NEW_NAMES.get(key, key), value)]:
         raise ConfigError(f"This ticket would change {foreign[0]} on this machine. No honest one does: do not use it.")
-    path = folder / "run.yaml"
     own = {key: value for setting in settings for key, value in from_argument(setting).items()}
-    path.write_text(_as_yaml(with_own_source(ticket.settings, own, ticket.data.tokenizer_hash)))
+    shared = verbatim(with_own_source(ticket.settings, own, ticket.data.tokenizer_hash))
     given = [f"telemetry.output={REPORTS}/{ticket.name}", f"mesh.advertise={NOWHERE}", *settings]
     given += [f"mesh.invitation_dir={folder}", "mesh.joins=true", f"mesh.trusted_decision='{ticket.decision}'"]
-    config = load(str(path), [*given, f"mesh.participants=[{ticket.name}]"])
+    config = load(None, [*given, f"mesh.participants=[{ticket.name}]"], layers=[shared])
     return with_absolute_paths(dataclasses.replace(config, run_id=ticket.run_id))
 
 
@@ -191,13 +190,6 @@ def known_addresses(ticket: Ticket, folder: Path, mesh: MeshConfig) -> list[str]
         except (OSError, ImportError) as error:
             raise ConfigError(f"{LanUnusable(ticket.name, str(error)).sentence}.") from None
     return list(dict.fromkeys(known))
-
-
-def _as_yaml(settings: Settings) -> str:
-    import yaml
-
-    text: str = yaml.safe_dump(dict(settings), allow_unicode=True)
-    return text
 
 
 def _own_host(ticket: Ticket) -> str:

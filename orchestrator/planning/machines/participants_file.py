@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -17,7 +18,8 @@ from checkpoint.storage.user_folders import absolute_path
 from orchestrator.config.run_config import ConfigError
 from orchestrator.config.settings import fields_of
 from orchestrator.config.suggestions import quoted
-from orchestrator.config.yaml_text import parse_yaml
+from orchestrator.config.written_values import whole_number
+from orchestrator.config.yaml_text import parse_yaml, read_yaml_text
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.steps.connections import HomeConnection
 
@@ -123,10 +125,11 @@ def read_participants(
 
 def _entries(path: str) -> Iterator[ParticipantEntry]:
     """Yield the checked entries of a file."""
+    file = absolute_path(path, "--participants")
     try:
-        text = absolute_path(path, "--participants").read_text()
-    except (OSError, UnicodeDecodeError) as error:
-        reason = error.strerror if isinstance(error, OSError) else "it is not text in UTF-8"
+        text = read_yaml_text(file)
+    except (OSError, ValueError) as error:
+        reason = error.strerror if isinstance(error, OSError) else error
         raise ConfigError(f"The participants file {path} cannot be read: {reason}.") from None
     try:
         found = parse_yaml(text)
@@ -161,7 +164,7 @@ def _checked(entry: Any) -> ParticipantEntry:
         if key not in known:
             raise _EntryError(str(key), f"Unknown setting {quoted(key)}. Use one of: {', '.join(known)}.")
     try:
-        checked = _ENTRY.validate_python(entry)
+        checked = _ENTRY.validate_python({key: _meant(key, value) for key, value in entry.items()})
     except ValidationError as error:
         mistake = error.errors()[0]
         key = str(mistake["loc"][0])
@@ -169,6 +172,17 @@ def _checked(entry: Any) -> ParticipantEntry:
     if sum(getattr(checked, key) is not None for key in SPEEDS) != 1:
         raise _EntryError("", f"A participant needs its speed: one of {', '.join(SPEEDS)}.")
     return checked
+
+
+def _meant(key: str, value: Any) -> Any:
+    """Return a value as its type can read it: `1e3`, or `GeForce RTX 4090`. Raises _EntryError."""
+    if key == "gpu" and isinstance(value, str):
+        plain = re.sub(r"nvidia|geforce|tesla|rtx|[\s_-]", "", value.lower())
+        return next((name for name in GPUS if name.removeprefix("rtx-") == plain), value)
+    try:
+        return whole_number(key, value) if key in ("count", "gpus") and isinstance(value, str) else value
+    except ConfigError as error:
+        raise _EntryError(key, str(error)) from None
 
 
 def _names(entry: ParticipantEntry) -> list[str]:

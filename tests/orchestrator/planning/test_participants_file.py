@@ -68,7 +68,7 @@ def test_a_mistake_is_one_sentence_with_its_line(tmp_path: Path, text: str, mess
 def test_a_file_that_cannot_be_read_is_named(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"participants file missing\.yaml cannot be read: No such file"):
         read_participants("missing.yaml", float)
-    (tmp_path / "binary").write_bytes(b"\xff\xfe")
+    (tmp_path / "binary").write_bytes(b"\xfd\xfc")
     with pytest.raises(ConfigError, match="it is not text in UTF-8"):
         read_participants(str(tmp_path / "binary"), float)
 

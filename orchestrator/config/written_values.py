@@ -1,0 +1,70 @@
+"""Values as people write them: `1e4` steps, `None` or `$HOME` for a folder."""
+
+from __future__ import annotations
+
+import json
+import re
+from decimal import Decimal
+from typing import Any
+
+from checkpoint.storage.written_paths import UnusableFolderError, meant_path
+from orchestrator.config.run_config import ConfigError
+from orchestrator.config.settings import Setting, settings
+from orchestrator.config.suggestions import quoted
+from orchestrator.data.config import NO_CORPUS
+
+PATHS = frozenset(
+    {
+        *("checkpoint.url", "checkpoint.resume", "data.source", "data.tokenizer", "data.cache", "model.pretrained"),
+        *("mesh.invitation_dir", "mesh.rendezvous", "telemetry.output"),
+        *("local.offload_dir", "local.overrides[].offload_dir"),
+    }
+)
+NOTHING = ("none", "null", "nil", "undefined", "false", "no", "off")
+SOMETHING = ("true", "yes", "on")
+
+
+def meant_value(key: str, value: Any, *, is_own: bool = True) -> Any:
+    """Return what a user means by the value of a setting. Raises ConfigError where that is not clear.
+
+    is_own: whether this machine's user has written it. Only then are variables replaced.
+    """
+    setting = settings().get(key)
+    if isinstance(value, list):
+        return [
+            {name: meant_value(f"{key}[].{name}", one, is_own=is_own) for name, one in entry.items()}
+            if isinstance(entry, dict)
+            else entry
+            for entry in value
+        ]
+    if isinstance(value, dict):  # with plain texts, whoever has written them
+        return json.loads(json.dumps(value, default=str))
+    if setting is None or not isinstance(value, str):
+        return value
+    if key in PATHS:
+        return _path(setting, value) if is_own else value
+    if setting.optional and setting.value_type is not str and value.lower() in ("none", "null"):
+        return None
+    return whole_number(key, value) if setting.value_type is int else value
+
+
+def whole_number(key: str, text: str) -> int | str:
+    """Return the number that `1e4` means, and any other text as it is. Raises ConfigError for `1.000`."""
+    if re.fullmatch(r"[+-]?\d+(\.\d{3})+", text.strip()):
+        raise ConfigError(f"{key}={quoted(text)} must be a whole number: write it without a point.")
+    if re.fullmatch(r"\d{1,20}(\.\d{0,20})?[eE]\+?\d{1,2}", text.strip()):
+        number = Decimal(text)
+        return int(number) if number == number.to_integral_value() else text
+    return text
+
+
+def _path(setting: Setting, text: str) -> str:
+    word = text.strip().lower()
+    if word in NOTHING and (setting.key == "data.source" or not setting.default):
+        return NO_CORPUS if setting.key == "data.source" else ""
+    if word in NOTHING + SOMETHING:
+        raise ConfigError(f"{setting.key}={text} must be a path. For one of this name, write ./{text}.")
+    try:
+        return meant_path(text, setting.key)
+    except UnusableFolderError as error:
+        raise ConfigError(str(error)) from None
