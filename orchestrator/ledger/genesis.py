@@ -26,13 +26,18 @@ class Genesis:
 
     run_id: str
     members: tuple[Voter, ...]
-    """Its first participants."""
+    """Its first participants. A site that has joined later knows neither them nor `signature`."""
     authority: str
     """Certificate of the run's owner, PEM."""
     signature: str
     """The owner's, of `founding_text`, in hex."""
     settings: Mapping[str, Any]
     """What all participants have agreed on. Their votes name its hash."""
+
+    @property
+    def is_known(self) -> bool:
+        """Whether it has the first participants, so that decisions can be traced to the owner."""
+        return bool(self.members)
 
     @property
     def view(self) -> CommittedView:
@@ -57,6 +62,13 @@ class Genesis:
 
         owner: the certificate of the owner that is expected, PEM; empty for any.
         """
+        if not self.is_known:
+            if owner:
+                raise LedgerError(
+                    "This report is of a site that has joined later, so it cannot prove who owns the run. Leave "
+                    "--owner out, or verify the report of a site that has begun the run."
+                )
+            return
         if owner and fingerprint(owner) != fingerprint(self.authority):
             raise LedgerError(f"The run has another owner ({fingerprint(self.authority)}) than {fingerprint(owner)}.")
         if not self.owner_signed(founding_text(self.run_id, self.members), self.signature):
@@ -67,13 +79,13 @@ class Genesis:
         return asdict(self)
 
     @classmethod
-    def from_dict(cls, values: Any) -> Genesis:
-        """Read what `to_dict` has returned. Raises LedgerError."""
+    def from_dict(cls, values: Any, *, joined: bool = False) -> Genesis:
+        """Read what `to_dict` has returned, at a site that has `joined` later or not. Raises LedgerError."""
         try:
             members = tuple(Voter(**member) for member in values["members"])
             texts = [str(values[key]) for key in ("run_id", "authority", "signature")]
             genesis = cls(texts[0], members, texts[1], texts[2], dict(values["settings"]))
-            if not genesis.view.members or not owner_key(genesis.authority):
+            if not (joined or genesis.view.members) or not owner_key(genesis.authority):
                 raise ValueError("it names no participants")
             return genesis
         except (KeyError, TypeError, ValueError) as error:

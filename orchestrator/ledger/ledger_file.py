@@ -25,6 +25,8 @@ NAME = "decisions.jsonl"
 FORMAT, ROUNDS_FORMAT = 2, 3
 """Versions of the file. Each change of `Decision` needs a new one, as signatures are about all of its fields. Format 3
 is that of a run with local steps, whose decisions have more fields."""
+JOINED_FORMAT = 4
+"""Of a site that has joined later: its genesis has no participants, and it lacks the decisions that it has not seen."""
 _CONVERTER = converter_for(ProvenDecision)
 
 
@@ -37,9 +39,11 @@ class LedgerFile:
     """
 
     def __init__(self, folder: Path, *, resume: bool = False) -> None:
-        self._slots = Ranges()
+        self._slots, self._has_joined = Ranges(), False
         for _, _, line in placed_lines(folder / NAME) if resume else ():
-            if "genesis" in line:
+            if line.get("format") == JOINED_FORMAT:
+                self._has_joined = True
+            elif "genesis" in line:
                 self._slots = Ranges()
             elif isinstance(slot := line.get("slot"), int):
                 self._slots.add(slot)
@@ -47,6 +51,11 @@ class LedgerFile:
 
     def begin(self, genesis: Genesis) -> None:
         """A run begins, or begins again. Raises OSError; the line is then written later."""
+        if not genesis.is_known:  # a guest that comes back continues its ledger
+            is_written, self._has_joined = self._has_joined, True
+            if not is_written:
+                self._journal.append({"format": JOINED_FORMAT, "genesis": genesis.to_dict()})
+            return
         self._slots = Ranges()
         has_rounds = genesis.settings.get("averaging", {}).get("interval", 1) > 1
         self._journal.append({"format": ROUNDS_FORMAT if has_rounds else FORMAT, "genesis": genesis.to_dict()})
@@ -86,23 +95,24 @@ class Ledger:
             )
         if "genesis" not in first:
             raise LedgerError(
-                f"{self._path} does not begin with the run's first participants. Only a site that has begun the run "
-                "knows them: verify its report."
+                f"{self._path} does not begin with the run's first participants or its settings. Verify the report "
+                "of a site that has begun the run."
             )
-        if (found := first.get("format")) not in (FORMAT, ROUNDS_FORMAT):
+        if (found := first.get("format")) not in (FORMAT, ROUNDS_FORMAT, JOINED_FORMAT):
             raise LedgerError(
-                f"{self._path} has format {found}, and this Tessera reads format {FORMAT} or {ROUNDS_FORMAT}. Use the "
+                f"{self._path} has format {found}, and this Tessera reads format {FORMAT} to {JOINED_FORMAT}. Use the "
                 "version that has trained the run."
             )
-        self.genesis = Genesis.from_dict(first["genesis"])
+        self.genesis = Genesis.from_dict(first["genesis"], joined=found == JOINED_FORMAT)
 
     def _find_stretches(self) -> dict[str, Any] | None:
         """Return the last genesis, or the first line if there is none."""
         first, newest = None, 0
         for start, end, line in placed_lines(self._path):
-            if first is None or "genesis" in line:
-                first, self._stretches = line, []
+            if "genesis" in line:
+                first, self._stretches = line, self._stretches if line.get("format") == JOINED_FORMAT else []
                 continue
+            first = first or line
             slot = _slot(line)
             if self._stretches and self._stretches[-1][2] == start and slot >= newest:
                 self._stretches[-1] = (*self._stretches[-1][:2], end)

@@ -195,6 +195,7 @@ class RunMonitor:
             self._forward_commits()
             self._forward_status()
             time.sleep(POLL_INTERVAL_S)
+        self._forward_commits(skip_gaps=True)
 
     def _poll(self) -> None:
         self._polled += [PolledParticipant(launched) for launched in self._started[len(self._polled) :]]

@@ -15,6 +15,7 @@ from rich.table import Table
 from orchestrator.ledger.genesis import Genesis, LedgerError, fingerprint
 from orchestrator.ledger.ledger_file import Ledger
 from orchestrator.telemetry.config import TelemetryConfig
+from orchestrator.telemetry.format.ranges import Ranges
 from orchestrator.verification.contributions import Contribution, contributions
 from orchestrator.verification.proven_run import ProvenRun, follow
 from orchestrator.verification.report_check import differences
@@ -51,7 +52,9 @@ def verify_run(target: str, owner: str, *, as_json: bool, console: Console) -> i
     except (KeyError, TypeError, ValueError, AttributeError) as error:
         raise LedgerError(f"{folder / 'report.json'} is not the report of a run: {error!r}") from None
     if as_json:
-        values = {"run_id": genesis.run_id, "owner": fingerprint(genesis.authority), "decisions": run.decisions}
+        proven_owner = fingerprint(genesis.authority) if genesis.is_known else None
+        values = {"run_id": genesis.run_id, "owner": proven_owner, "decisions": run.decisions}
+        values |= {"from_beginning": genesis.is_known, "trusted_decisions": run.trusted}
         values |= {"steps": run.steps, "finished": run.finished, "problems": wrong}
         sys.stdout.write(json.dumps(values | {"contributions": [_as_json(one) for one in shares]}, indent=1) + "\n")
     else:
@@ -92,6 +95,25 @@ def _as_json(one: Contribution) -> dict[str, Any]:
     return asdict(one) | {"stages": sorted(one.stages)}
 
 
+def _coverage(run: ProvenRun) -> str:
+    """Say what the ledger of a site that has joined later proves."""
+    steps = Ranges()
+    for record in (decision.record for decision in run.commits.values()):
+        for step in range(record.step, record.commit) if record is not None and record.tokens else ():
+            steps.add(step + 1)  # as the progress counts them
+    parts = [f"{first}" if first == last else f"{first} to {last}" for first, last in steps.ranges()]
+    text = f"This site has joined later. Steps that it has seen, and that are checked: {_some(parts) or 'none'}."
+    if run.trusted:
+        slots = _some([str(slot) for slot in run.trusted])
+        text += f" The check trusts what it was shown first (decision{'s' * (len(run.trusted) > 1)} {slots})."
+    return f"{text} Only the report of a site that has begun the run proves the rest, and who owns the run."
+
+
+def _some(parts: Sequence[str]) -> str:
+    more = f" and {len(parts) - MAX_SHOWN} more" if len(parts) > MAX_SHOWN else ""
+    return ", ".join(parts[:MAX_SHOWN]) + more
+
+
 def _print(
     genesis: Genesis, run: ProvenRun, wrong: Sequence[str], shares: Sequence[Contribution], console: Console
 ) -> None:
@@ -100,7 +122,7 @@ def _print(
 
     end = "and its end" if run.finished else "but not its end"
     say(f"Run {genesis.run_id}: {run.decisions} decisions are signed, with {run.steps} steps {end}.")
-    say(f"Its owner is {fingerprint(genesis.authority)}.")
+    say(f"The run's owner is {fingerprint(genesis.authority)}." if genesis.is_known else _coverage(run))
     if shares:
         total = sum(one.work for one in shares)
         table = Table(box=None, pad_edge=False)

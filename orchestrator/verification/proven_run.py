@@ -1,4 +1,7 @@
-"""A run as its signatures prove it: from the owner's list of first participants to the last decision."""
+"""A run as its signatures prove it: from the owner's list of first participants to the last decision.
+
+A site that has joined later has only parts of a run. Each begins with a decision that it was shown.
+"""
 
 from __future__ import annotations
 
@@ -41,6 +44,19 @@ class DecisionChain:
         if not self._proofs.proves(self.view, proven):
             return f"decision {decision.slot} is not signed by a quorum of its voters"
         self.slot, self.view = decision.slot, decision.view
+        return ""
+
+    def misses_view(self, proven: ProvenDecision) -> bool:
+        """Whether the voters of a decision are not known: none are, or they changed in slots that were not followed."""
+        is_later = proven.decision.slot > self.slot + 1 and proven.proof.view_number > self.view.number
+        return is_later or not self.view.members
+
+    def begin_with(self, proven: ProvenDecision) -> str:
+        """Like `follow`, but trust the voters that the decision names. If it changes them, nothing can be checked."""
+        self.view = proven.decision.view
+        if not proven.changes_view:
+            return self.follow(proven)
+        self.slot = proven.decision.slot
         return ""
 
 
@@ -117,6 +133,8 @@ class ProvenRun:
     """The step from which each rollback has given up steps."""
     span: int = 0
     """Highest step less lowest step of all that were committed, those that were given up included."""
+    trusted: tuple[int, ...] = ()
+    """Slots of the decisions that follow from no earlier one. Only the ledger of a site that has joined has any."""
 
     @cached_property
     def steps(self) -> int:
@@ -138,10 +156,14 @@ def follow(genesis: Genesis, decisions: Iterable[ProvenDecision]) -> ProvenRun:
     chain, count, committed = DecisionChain(proofs, genesis.view), 0, Ranges()
     rollbacks: list[tuple[int, int]] = []
     newest: Decision | None = None
+    trusted: list[int] = []
     problem, last = "", -1
     for proven in decisions:
-        if problem := chain.follow(proven):
+        begins = not genesis.is_known and chain.misses_view(proven)
+        if problem := chain.begin_with(proven) if begins else chain.follow(proven):
             break
+        if begins:
+            trusted.append(proven.decision.slot)
         newest, count = proven.decision, count + 1
         step = newest.step if newest.record is None else newest.record.step
         if step <= last:  # a rollback gives up the steps from its own on; its decision may be missing here
@@ -158,4 +180,5 @@ def follow(genesis: Genesis, decisions: Iterable[ProvenDecision]) -> ProvenRun:
         problem,
         tuple(step for _, step in rollbacks),
         ranges[-1][1] - ranges[0][0] if ranges else 0,
+        tuple(trusted),
     )

@@ -18,7 +18,7 @@ def founding_signature(run_id: str, owner: Owner, members: Iterable[Member]) -> 
 
 
 def genesis_of(config: RunConfig, members: Sequence[Member], authority: bytes, signature: str) -> Genesis | None:
-    """Return how a run begins; None if this site does not know that, as it joins a run under way.
+    """Return how a run begins; without participants if this site joins it, and None if it knows no owner either.
 
     Args:
         config: of the run.
@@ -27,7 +27,7 @@ def genesis_of(config: RunConfig, members: Sequence[Member], authority: bytes, s
         signature: `founding_signature`.
     """
     if not signature:
-        return None
+        return Genesis(config.run_id, (), authority.decode(), "", shared_values(config)) if authority else None
     return Genesis(config.run_id, _voters(members), authority.decode(), signature, shared_values(config))
 
 

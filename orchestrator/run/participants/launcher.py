@@ -97,7 +97,7 @@ def check_unused(config: RunConfig) -> None:
 def launch(
     config: RunConfig, report: ReportOpener, show_phase: Callable[[str], None], started: list[LaunchedParticipant]
 ) -> Genesis | None:
-    """Start the participants of this site; return how the run begins, None if this site joins it.
+    """Start the participants of this site; return what it knows of the beginning of the run, see `genesis_of`.
 
     Args:
         config: of the run.

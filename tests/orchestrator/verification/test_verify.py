@@ -3,12 +3,20 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from actors.steps.consensus.decision import Decision
 from orchestrator.cli.main import main
+from orchestrator.config.loading import as_dict
+from orchestrator.ledger.ledger_file import LedgerFile, read_ledger
+from orchestrator.run.participants.founding import genesis_of
+from orchestrator.telemetry.report.report import Report
+from tests.actors.steps.support.builders import commit_record
 from tests.orchestrator.verification.signed_run import STEPS, SignedRun, credit, edit
 
 
@@ -127,3 +135,42 @@ def test_a_damaged_line_or_report_gets_one_sentence(run: SignedRun, capsys: pyte
         assert capsys.readouterr().err.count("\n") == 1
     assert main(["verify", "no-such-run"]) == 2
     assert "no-such-run" in capsys.readouterr().err
+
+
+def test_the_report_of_a_guest_that_has_paused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """It has seen decisions 3 and 4, and 7 and 8. In between, the view has changed."""
+
+    def plan(members: Sequence[Any]) -> list[Decision]:
+        records = (commit_record(step, slot=step + 2, tokens=400) for step in range(7))
+        return [Decision(one.slot, 1 + (one.slot > 4), tuple(members), one.commit, one) for one in records]
+
+    run = SignedRun(tmp_path, plan=plan)
+    folder = run.write()
+    decisions, report = read_ledger(folder)[1], Report("run", config=as_dict(run.config))
+    joined = genesis_of(run.config, [], run.owner.ca_pem, "")
+    assert joined is not None
+
+    def write(*visits: Sequence[Any]) -> None:
+        for number, visit in enumerate(visits):
+            ledger = LedgerFile(folder, resume=number > 0)
+            ledger.begin(joined)
+            for proven in visit:
+                ledger.add(proven)
+                report.add_commit(proven.decision.record)
+            ledger.close()
+        report.write(folder)
+
+    write(decisions[2:4], decisions[6:])
+    code, answer = verified(run, capsys)
+    assert (code, answer["problems"], answer["steps"]) == (0, [], 4)
+    assert (answer["from_beginning"], answer["owner"], answer["trusted_decisions"]) == (False, None, [3, 7])
+    assert main(["verify", str(folder)]) == 0 and "are checked: 2 to 3, 6 to 7." in capsys.readouterr().out
+    assert main(["verify", str(folder), "--owner", str(tmp_path / "owner" / "ca.pem")]) == 2
+    assert "cannot prove who owns the run" in capsys.readouterr().err
+    edit(folder / "report.json", lambda shown: shown["steps"][-1].update(loss=0.5))
+    assert verified(run, capsys)[0] == 1
+    for number in (2, 3, 6):
+        changed = list(decisions)
+        changed[number] = replace(changed[number], decision=replace(changed[number].decision, clip_factor=0.5))
+        write(changed[2:4], changed[6:])
+        assert f"decision {number + 1} is not signed by a quorum of its voters" in verified(run, capsys)[1]["problems"]
