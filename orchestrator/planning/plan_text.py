@@ -82,8 +82,15 @@ def limits(plan: RunPlan) -> str:
     """Return what keeps the config and the best layout from being faster."""
     text = f"The best layout is limited by {describe_limit(plan.best, plan)}."
     if plan.configured is None:
-        return text
+        return f"The config has no row: {_why_unfit(plan)}. {text}"
     return f"The config is limited by {describe_limit(plan.configured, plan)}. {text}"
+
+
+def _why_unfit(plan: RunPlan) -> str:
+    layout, there = plan.config.layout, len(plan.participants)
+    if (needed := layout.stages * layout.replicas) > there:
+        return f"it needs {needed:,} participants, not {there:,}"
+    return f"with layout.stages={layout.stages}, its stages do not fit into the participants' memory"
 
 
 def describe_limit(planned: PlannedLayout, plan: RunPlan) -> str:
@@ -210,7 +217,7 @@ def timeline(planned: PlannedLayout) -> Text:
 
 
 def _cells(times: PipelineTimes, replica: int, per_cell: float) -> str:
-    """Return for each cell what the replica does for most of the time."""
+    """Return a character for each cell. Passes shorter than a cell add up, so that they get their share of the row."""
     cells = round(times.seconds / per_cell)
     seconds = {kind: [0.0] * (cells + 1) for kind in (FORWARD, BACKWARD, LINKS)}
 
@@ -226,10 +233,14 @@ def _cells(times: PipelineTimes, replica: int, per_cell: float) -> str:
     for use in times.link_uses:
         if use.replica == replica:
             add(LINKS, use.begin, use.end)
-    row = ""
+    row, undrawn = "", {FORWARD: 0.0, BACKWARD: 0.0}
     for forward, backward, links in zip(*(seconds[kind][:cells] for kind in (FORWARD, BACKWARD, LINKS)), strict=True):
-        if forward + backward > per_cell / 2:
-            row += FORWARD if forward > backward else BACKWARD
+        undrawn[FORWARD] += forward
+        undrawn[BACKWARD] += backward
+        if forward + backward > 0 and sum(undrawn.values()) > per_cell / 2:
+            is_forward = not backward or (forward > 0 and undrawn[FORWARD] > undrawn[BACKWARD])
+            row += FORWARD if is_forward else BACKWARD
+            undrawn[row[-1]] -= per_cell
         else:
             row += LINKS if links > per_cell / 2 else WAITING
     return row

@@ -87,7 +87,7 @@ def setting_changes(
     for settings, codec, effect in (
         ("codec.name=dense", CodecConfig("dense"), "activations and gradients are exact"),
         ("codec.name=quantized", CodecConfig("quantized"), "nearly the same loss as with dense"),
-        *((settings, codec, f"{effect}, see docs/codecs.md") for settings, codec, effect in transforms),
+        *transforms,
     ):
         if layout.stages > 1 and not _is_used(codec, config):
             after = _seconds(dataclasses.replace(config, codec=codec), participants, layout)
