@@ -17,6 +17,7 @@ PAUSE, USAGE = "paused", "usage.json"
 """Names in the folder of a run: `tessera pause` makes the first, and participants write the second."""
 LEAVE, LEFT_FOR_LIMIT = "leave", "left-for-limit"
 """`tessera leave` makes the first. A participant makes the second, so that `tessera join` lets it come back."""
+PAUSED = "it is paused by `tessera pause`, until `tessera resume`"
 INTERVAL_S = 5.0
 """Time between two looks at the clock and the traffic of the day. With more, a pause begins later."""
 
@@ -49,9 +50,9 @@ class Allowance:
     def reason(self, now: datetime) -> str:
         """Return why this participant may not work at this local time; empty if it may."""
         if self.folder is not None and (self.folder / PAUSE).exists():
-            return "its owner has paused it; `tessera resume` ends that"
+            return PAUSED
         if self.folder is not None and (self.folder / LEAVE).exists():
-            return "its owner has asked it to leave"
+            return "`tessera leave` has asked it to"
         if self.limits.hours:
             begin, end = hours_of(self.limits.hours)
             inside = begin <= now.hour < end if begin < end else now.hour >= begin or now.hour < end

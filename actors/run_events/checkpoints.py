@@ -78,8 +78,13 @@ class CheckpointAbandoned(RunEvent):
 
     @property
     def sentence(self) -> str:
-        what = f"stage {', '.join(map(str, self.stages))}" if self.stages else "its manifest"
-        return f"the checkpoint of commit {self.commit} is abandoned: {what} was not written"
+        numbers = ", ".join(map(str, self.stages))
+        what = f"stages {numbers} were" if len(self.stages) > 1 else f"stage {numbers} was"
+        return (
+            f"the checkpoint of commit {self.commit} is abandoned: the next one was due before "
+            f"{what if self.stages else 'its manifest was'} written. If this repeats, raise checkpoint.interval or "
+            "use a faster store"
+        )
 
 
 @event("checkpoint", Severity.WARNING)

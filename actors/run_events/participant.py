@@ -135,10 +135,10 @@ class CorpusDiffers(RunEvent):
 
 @event("data", Severity.INFO)
 class CorpusMissing(RunEvent):
-    """A participant does not have the run's corpus, for whatever reason."""
+    """A participant does not have the run's corpus, as is usual for guests. Other events report a wrong one."""
 
     participant: str
-    template = "{participant} does not have the run's corpus: it computes, but originates no microbatches"
+    template = "{participant} gets its token ids from other participants, so it needs no copy of the run's text"
 
 
 @event("shards")

@@ -172,6 +172,8 @@ class ViewChanged(RunEvent):
     left: tuple[str, ...]
     """Names of members that are out of the view."""
     joined: tuple[str, ...]
+    stages: tuple[int, ...] = ()
+    """Of those that have joined, in their order."""
 
     @property
     def sentence(self) -> str:

@@ -7,12 +7,13 @@ import dataclasses
 import json
 import sys
 import time
+from collections.abc import Sequence
 
 from rich.console import Console
 from rich.live import Live
 
 from actors.interface.status import MeshStatus
-from orchestrator.cli.joining.join_lock import waiting_joins
+from orchestrator.cli.joining.join_lock import RunningJoin, present_joins, waiting_joins
 from orchestrator.config.run_config import ConfigError
 from orchestrator.output.standard_streams import has_reader
 from orchestrator.run.local.active_runs import find_run
@@ -35,13 +36,32 @@ def show_status(run_id: str, address: str, *, via: str, as_json: bool, watch: bo
 
     Raises ConfigError if the run cannot be reached.
     """
-    if not (address or as_json) and (waiting := waiting_joins(run_id)):
-        for one in waiting:
-            console.print(one.sentence, highlight=False, markup=False, soft_wrap=True)
-        try:
-            find_run(run_id, address)
-        except ConfigError:  # no other participant is on this machine
-            return 0
+    joins = [] if address else present_joins(run_id)
+    for one in () if address or as_json else waiting_joins(run_id):
+        console.print(one.sentence, highlight=False, markup=False, soft_wrap=True)
+    asked = run_id
+    try:
+        asked = find_run(run_id, address)[1] if joins else run_id
+        _show(run_id, address, via, as_json=as_json, watch=watch, console=console)
+    except ConfigError:
+        joins = [one for one in joins if asked in ("", one.folder.parent.name) and via in ("", one.folder.name)]
+        if not joins:
+            raise
+        _show_joins(joins, as_json=as_json)
+    return 0
+
+
+def _show_joins(joins: Sequence[RunningJoin], *, as_json: bool) -> None:
+    """Show commands that have no participant now. Raises ConfigError unless one of them waits."""
+    waiting = next((one for one in joins if one.why_waiting), None)
+    if waiting is None:
+        raise ConfigError(f"{joins[0].sentence} Its participant does not answer: it may be starting. Try again soon.")
+    if as_json:
+        values = {"run_id": waiting.folder.parent.name, "observer": waiting.folder.name, "phase": "waiting"}
+        sys.stdout.write(json.dumps(values | {"paused": waiting.why_waiting}) + "\n")
+
+
+def _show(run_id: str, address: str, via: str, *, as_json: bool, watch: bool, console: Console) -> None:
     with connect(run_id, address, via) as connection:
         if watch:
             with contextlib.suppress(KeyboardInterrupt):
@@ -50,7 +70,6 @@ def show_status(run_id: str, address: str, *, via: str, as_json: bool, watch: bo
             sys.stdout.write(json.dumps(status_json(_status(connection)), indent=1) + "\n")
         else:
             console.print(render_status(_status(connection)))
-    return 0
 
 
 def _status(connection: RunConnection) -> MeshStatus:

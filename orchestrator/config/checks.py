@@ -85,9 +85,10 @@ def check_model_share(config: RunConfig) -> None:
     is_known = model.block_sizes or not model.block  # an own block is measured later
     enough = math.ceil(largest * 100) / 100
     if layout.stages > 1 and is_known and largest > layout.max_model_share:
+        digits = next((n for n in range(6) if round(100 * largest, n) > round(100 * layout.max_model_share, 6)), 6)
         raise ConfigError(
-            f"With layout.stages={layout.stages} one participant would hold {largest:.0%} of the model, more than "
-            f"layout.max_model_share={layout.max_model_share}. Use more stages, or set it to {enough:g}."
+            f"With layout.stages={layout.stages} one participant would hold {largest:.{digits}%} of the model, more "
+            f"than layout.max_model_share={layout.max_model_share}. Use more stages, or set it to {enough:g}."
         )
 
 

@@ -317,7 +317,7 @@ class Driver:
         if outcome == "finished" or not self._mode.ends_run(failed=failed) or not self._started:
             return
         if ray.is_initialized():
-            why = f"the run has failed at its owner: {failure}" if failed else STOP_REASON
+            why = f"the run has failed where it was started: {failure}" if failed else STOP_REASON
             calls = [participant.actor.stop.remote(why, save=False, failed=failed) for participant in self._started]
             ray.wait(calls, num_returns=len(calls), timeout=0.5)
 
@@ -328,7 +328,7 @@ class Driver:
             "machine stays until somebody takes its place. Ctrl+C again ends at once."
         )
         for participant in self._started:
-            participant.actor.leave.remote("its owner has asked it to")
+            participant.actor.leave.remote("its command was ended, by Ctrl+C or a signal")
         monitor.wait_until_left()
 
 

@@ -151,8 +151,9 @@ class DecisionLog(Part):
             context.times.changed_step, context.times.changed_at = decision.step, context.now
         if decision.view_number != known.view_number and known.view_number > 0:
             left = tuple(one.name for one in known.members if decision.view.member(one.peer_id) != one)
-            joined = tuple(one.name for one in decision.members if known.view.member(one.peer_id) != one)
-            context.notify(ViewChanged(decision.view_number, len(decision.members), left, joined))
+            new = [one for one in decision.members if known.view.member(one.peer_id) != one]
+            joined, stages = tuple(one.name for one in new), tuple(one.stage for one in new)
+            context.notify(ViewChanged(decision.view_number, len(decision.members), left, joined, stages))
 
     def _note_rollback(self, decision: Decision) -> None:
         context = self._context

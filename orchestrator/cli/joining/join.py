@@ -213,6 +213,7 @@ def with_corpus_if_there(config: RunConfig, console: Console) -> RunConfig:
         resolve_data(config)
     except ValueError as error:
         data = dataclasses.replace(config.data, source=NO_CORPUS)
-        console.print(f"This machine computes without the run's text: {error}", markup=False, highlight=False)
+        text = "This machine computes without the run's text, which it does not need."
+        console.print(f"{text} Why it has none: {error}", markup=False, highlight=False, soft_wrap=True)
         return dataclasses.replace(config, data=data)
     return config

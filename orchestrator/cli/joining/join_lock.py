@@ -5,10 +5,12 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
-from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT
+import psutil
+
+from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT, PAUSE, PAUSED
 from actors.participant.storage.state_dir import state_folder
 from checkpoint.storage.file_lock import FileLock
 from orchestrator.config.run_config import ConfigError
@@ -54,7 +56,27 @@ def running_join(folder: Path) -> RunningJoin | None:
 
 def waiting_joins(run_id: str) -> list[RunningJoin]:
     """Return the commands that wait to work for a run, or for any run if the id is empty."""
-    return [one for one in map(running_join, joined_folders(run_id)) if one is not None and one.why_waiting]
+    return [one for one in present_joins(run_id) if one.why_waiting]
+
+
+def present_joins(run_id: str) -> list[RunningJoin]:
+    """Return all commands of a run, or of any run. A pause counts from `tessera pause` on."""
+    found = []
+    for folder in joined_folders(run_id):
+        if (one := running_join(folder) or _starting_again(folder)) is not None:
+            is_pausing = not one.why_waiting and (folder / PAUSE).exists()
+            why = f"{PAUSED}. It first finishes the work that the run needs from it"
+            found.append(replace(one, why_waiting=why) if is_pausing else one)
+    return found
+
+
+def _starting_again(folder: Path) -> RunningJoin | None:
+    """Return a command that has left the run for a limit and replaces its process, which has no lock meanwhile."""
+    with contextlib.suppress(OSError, ValueError, psutil.Error):
+        process = (folder / LOCK).read_text().partition(" ")[0]
+        if (folder / LEFT_FOR_LIMIT).exists() and "join" in psutil.Process(int(process)).cmdline():
+            return RunningJoin(folder, process, "")
+    return None
 
 
 @contextlib.contextmanager

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import zip_longest
 
 from actors.interface.status import MeshStatus
 from actors.run_events.base import RunEvent, Severity
 from actors.run_events.driver import NewcomerFailed, NewcomerStarted
 from actors.run_events.membership import MemberJoined, MemberLeft
-from actors.run_events.participant import LeaveAnnounced, StageRequested, StageServed
+from actors.run_events.participant import LeaveAnnounced, ProcessRestarted, StageRequested, StageServed
 from actors.run_events.planning import ViewChanged
 from actors.run_events.run_end import ParticipantLeft, RunFinished
 from orchestrator.telemetry.incidents.incident import Incident, about, names
@@ -17,7 +18,17 @@ from orchestrator.telemetry.incidents.run_history import RunHistory
 
 
 @dataclass
-class Gathering(Incident):
+class Planned(Incident):
+    """Something that is told once it is done."""
+
+    @property
+    def time(self) -> float:
+        """Its end, if it was completed."""
+        return self.began if self.ended is None or self.cut_short else self.ended
+
+
+@dataclass
+class Gathering(Planned):
     """The participants of the run find each other."""
 
     here: int = 0
@@ -31,7 +42,7 @@ class Gathering(Incident):
 
 
 @dataclass
-class Arrival(Incident):
+class Arrival(Planned):
     """A participant joins a run that trains."""
 
     stage: int | None = None
@@ -48,7 +59,7 @@ class Arrival(Incident):
 
 
 @dataclass
-class Leaving(Incident):
+class Leaving(Planned):
     """A participant leaves a run that continues."""
 
     reason: str = ""
@@ -65,6 +76,8 @@ class Leaving(Incident):
 class Arrivals:
     """Follows the start of the run, joins and leaves.
 
+    A participant's own events reach only its site. Other sites see it in gossip, and then in the committed view.
+
     Args:
         history: of the run.
         began: when the user started it.
@@ -73,7 +86,10 @@ class Arrivals:
 
     def __init__(self, history: RunHistory, began: float, expected: int) -> None:
         self._history = history
-        self._present: set[str] = set()
+        self._present: dict[str, float] = {}
+        """Participant -> when gossip first had it."""
+        self._voters: set[str] = set()
+        """Participants that were seen to enter or drop out of the view. If they enter again, they end an outage."""
         self._start: Gathering | None = Gathering(began, Severity.INFO, expected=expected) if expected else None
         self._joins: dict[str, Arrival] = {}
         self._leaves: dict[str, Leaving] = {}
@@ -81,24 +97,28 @@ class Arrivals:
     def take(self, at: float, reporter: str, event: RunEvent) -> None:
         """Take an event."""
         match event:
-            case MemberJoined(name=name):
+            case MemberJoined(name=name, returned=returned):
+                if returned and self._has_left(name):
+                    self._joining(at, name)
                 self._found(at, name)
             case NewcomerStarted(participant=name) | StageRequested(participant=name):
-                if name not in self._joins and name not in self._present - self._history.joining:
-                    self._joins[name] = join = Arrival(at, Severity.INFO, name)
-                    self._history.joining.add(name)
-                    self._history.add(join)
+                if name not in self._present or name in self._leaves:
+                    self._joining(at, name)
+            case ProcessRestarted(participant=name) if name in self._leaves:
+                self._joining(at, name)
             case NewcomerFailed(participant=name):
                 self._history.joining.discard(name)
                 if name in self._joins:
                     self._history.remove(self._joins.pop(name))
             case StageServed(participant=name, stage=stage) if name in self._joins:
                 self._joins[name].stage = stage
-            case ViewChanged(joined=joined, left=left):
-                for name in joined:
-                    self._joined(at, name)
+            case ViewChanged(joined=joined, left=left, stages=stages):
+                self._voters.update(left)
+                for name, served in zip_longest(joined, stages[: len(joined)]):
+                    self._joined(at, name, served)
                 for name in left:
-                    self._left(at, name)
+                    if name not in joined:
+                        self._left(at, name)
             case LeaveAnnounced(participant=name, reason=reason) if name not in self._leaves:
                 self._leaves[name] = leave = Leaving(at, Severity.INFO, name, reason=reason)
                 self._history.add(leave)
@@ -112,22 +132,47 @@ class Arrivals:
                 pass
 
     def _found(self, at: float, name: str) -> None:
-        self._present.add(name)
+        self._present.setdefault(name, at)
         self._history.gone.discard(name)
         if self._start is not None:
+            self._start.began = min(self._start.began, at)  # an earlier process has begun this report
             self._start.here = len(self._present)
             if self._start.here >= self._start.expected:
                 self._start.ended, self._start.is_settled = at, True
                 self._history.add(self._start)
                 self._start = None
 
-    def _joined(self, at: float, name: str) -> None:
+    def _has_left(self, name: str) -> bool:
+        return name in self._leaves and self._leaves[name].ended is not None
+
+    def _joining(self, at: float, name: str) -> None:
+        """A participant begins to join, for the first time or again."""
+        if (leave := self._leaves.pop(name, None)) is not None and leave.ended is None:
+            self._history.remove(leave)  # the process that wanted to leave has ended first
+        if name not in self._joins:
+            self._joins[name] = join = Arrival(at, Severity.INFO, name)
+            self._history.joining.add(name)
+            self._history.gone.discard(name)
+            self._history.add(join)
+
+    def _joined(self, at: float, name: str, stage: int | None) -> None:
+        if self._has_left(name):
+            self._joining(at, name)
+        elif name not in self._voters:
+            self._joining(self._present.get(name, at), name)
+        self._voters.add(name)
         if (join := self._joins.pop(name, None)) is not None:
+            join.stage = join.stage if stage is None else stage
             join.ended, join.is_settled = at, True
             self._history.joining.discard(name)
 
     def _left(self, at: float, name: str, *, certainly: bool = False) -> None:
         """A participant is out of the committed view: it has left if it wanted to, else it may come back."""
+        if name in self._joins and not certainly:  # the vote of its earlier process
+            return
+        if (join := self._joins.pop(name, None)) is not None:
+            self._history.joining.discard(name)
+            self._history.remove(join)
         leave = self._leaves.get(name)
         if leave is None and certainly and name not in self._history.gone:
             leave = self._leaves[name] = Leaving(at, Severity.INFO, name)

@@ -37,6 +37,11 @@ class Incident:
         """What happened, or what is happening."""
         raise NotImplementedError
 
+    @property
+    def time(self) -> float:
+        """The moment of which the sentence speaks."""
+        return self.began
+
     def is_news(self, now: float) -> bool:
         """Return whether the user should read it now, and count that as told."""
         lasts = self.severity is not Severity.INFO and now - self.began >= self.patience_s
@@ -49,6 +54,7 @@ class Incident:
         return {
             "began": self.began,
             "ended": self.ended,
+            "time": self.time,
             "severity": str(self.severity),
             "participant": self.participant,
             "sentence": self.sentence,

@@ -94,6 +94,16 @@ class IncidentLog:
         self._settle(now - REORDER_S)
         return self._news(now)
 
+    def skip_past(self) -> None:
+        """What was added so far is from the journals of an earlier process: it stays in the report, and is no news."""
+        while self._waiting:
+            at, _, item = heapq.heappop(self._waiting)
+            self._take(at, item)
+        self._notices.forget()
+        for incident in self._history.incidents:
+            if incident.ended is not None:
+                incident.told = 2
+
     def finish(self, now: float) -> list[Incident]:
         """Return what was not told yet. The run has ended."""
         news = self.advance(now + REORDER_S)
@@ -104,8 +114,8 @@ class IncidentLog:
         return [*news, *self._news(now)]
 
     def to_list(self) -> list[dict[str, Any]]:
-        """Return all incidents for report.json, by their beginning."""
-        return [incident.to_dict() for incident in sorted(self._history.incidents, key=lambda one: one.began)]
+        """Return all incidents for report.json, by time."""
+        return [incident.to_dict() for incident in sorted(self._history.incidents, key=lambda one: one.time)]
 
     def _take(self, at: float, item: Event | StepTime) -> None:
         """Take an event or a commit whose turn it is."""

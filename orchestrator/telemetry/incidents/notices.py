@@ -60,6 +60,10 @@ class Notices:
         elif event.name == PartitionHealed.__name__:
             self._history.partitioned.clear()
 
+    def forget(self) -> None:
+        """Tell the next events even if they repeat earlier ones."""
+        self._known.clear()
+
     def advance(self, now: float) -> None:
         """Settle notices that are old enough."""
         for notice in self._unsettled:

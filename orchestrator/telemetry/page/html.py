@@ -92,8 +92,8 @@ def _header(report: Mapping[str, Any]) -> Markup:
         for x in range(3) for y in range(3)
     ]  # fmt: skip
     began = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(report["started"])) if report["started"] > 1e8 else ""
-    sub = " · ".join(part for part in (report["command"], began) if part)
-    title = tag("div", tag("h1", report["run_id"]), tag("div", sub, class_="sub"), class_="title")
+    command = tag("div", report["command"], class_="sub command", title=report["command"])
+    title = tag("div", tag("h1", report["run_id"]), tag("div", began, class_="sub"), command, class_="title")
     chip = tag("span", outcome, class_=f"chip {TONES.get(outcome, 'note')}")
     return tag("header", svg(34, 34, "Tessera", *squares), title, chip)
 
@@ -193,7 +193,7 @@ def _incidents(report: Mapping[str, Any]) -> Markup:
     rows = [
         tag(
             "tr",
-            tag("td", moment(incident["began"])),
+            tag("td", moment(incident.get("time", incident["began"]))),
             tag("td", tag("span", GLYPHS[tone(incident)], class_=tone(incident))),
             tag("td", incident["sentence"]),
         )
@@ -223,6 +223,8 @@ def _details(report: Mapping[str, Any]) -> Markup:
         block("Configuration", json.dumps(report["config"], indent=2, ensure_ascii=False)),
         block("Versions", "\n".join(f"{name:<14} {value or '–'}" for name, value in report["versions"].items())),
     ]
+    if report["command"]:
+        blocks.insert(0, tag("details", tag("summary", "Command"), tag("pre", report["command"], class_="wrap")))
     if held:
         blocks.insert(0, block("What each participant held", held))
     return tag("section", join(blocks))

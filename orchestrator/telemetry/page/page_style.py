@@ -34,6 +34,7 @@ header{display:flex;flex-wrap:wrap;align-items:center;gap:6px 16px;margin-bottom
 header svg{width:40px;height:40px;flex:none}
 h1{font-size:24px;line-height:1.2;margin:0;letter-spacing:-.01em;overflow-wrap:anywhere}
 header .sub{color:var(--soft);font-size:13.5px}header .title{flex:1 1 300px;min-width:0}
+.command{white-space:nowrap;overflow:hidden;text-overflow:ellipsis}
 .chip{font-weight:600;font-size:13px;padding:4px 13px;border-radius:99px}
 .chip.good{color:var(--good);background:var(--goodbg)}.chip.bad{color:var(--bad);background:var(--badbg)}
 .chip.note{color:var(--note);background:var(--notebg)}
@@ -98,7 +99,7 @@ min-height:22px}
 .times b{border-left:4px solid var(--stage);padding-left:7px}
 .spent{display:flex;height:14px;border-radius:3px;overflow:hidden}.spent i{background:var(--mark)}
 .tallies{max-height:264px;overflow-y:auto}
-table{border-collapse:collapse;width:100%;min-width:520px;font-size:13px}.rows{max-height:420px;overflow:auto}
+table{border-collapse:collapse;width:100%;font-size:13px}.rows{max-height:420px;overflow:auto}
 th{text-align:left;color:var(--soft);font-weight:500;position:sticky;top:0;background:var(--card)}
 td,th{padding:5px 14px 5px 0;border-bottom:1px solid var(--rule);vertical-align:top;overflow-wrap:anywhere}
 td:first-child{white-space:nowrap;font-variant-numeric:tabular-nums;color:var(--soft)}
@@ -106,6 +107,7 @@ td .good{color:var(--good)}td .bad{color:var(--bad)}td .note{color:var(--note)}
 details{border-top:1px solid var(--rule);padding:9px 0}details:first-of-type{border-top:0}
 summary{cursor:pointer;font-weight:600;font-size:14px}
 pre{overflow-x:auto;font:12.5px/1.55 ui-monospace,SFMono-Regular,Menlo,Consolas,monospace;margin:8px 0 4px}
+pre.wrap{white-space:pre-wrap;overflow-wrap:anywhere}
 #tip{position:fixed;z-index:9;pointer-events:none;white-space:pre-line;max-width:320px;background:var(--ink);
 color:var(--page);font-size:12.5px;line-height:1.45;padding:6px 10px;border-radius:7px;overflow-wrap:anywhere;
 font-variant-numeric:tabular-nums;box-shadow:0 4px 16px rgba(0,0,0,.25)}
@@ -114,6 +116,7 @@ footer{color:var(--soft);font-size:12.5px;text-align:center;padding-top:8px}
 @media(max-width:760px){main{padding:18px 12px 32px}.pair{grid-template-columns:minmax(0,1fr);gap:0}
 section{padding:14px}.tiles{grid-template-columns:repeat(2,minmax(0,1fr));gap:8px}.tile{padding:11px 12px}
 .tile .value{font-size:21px}.chart .tick{font-size:15px}.unit{display:none}
+header .title{flex-basis:150px}h1{font-size:19px}td,th{padding-right:8px}
 .lane{grid-template-columns:96px minmax(0,1fr);gap:8px}
 .lane .who span{display:none}.tally{grid-template-columns:90px minmax(0,1fr) 74px}
 .times .tally{grid-template-columns:90px minmax(0,1fr)}.times .tally span{display:none}

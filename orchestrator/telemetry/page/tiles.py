@@ -53,9 +53,15 @@ def _own_work(report: Mapping[str, Any]) -> Markup | None:
 def _loss(report: Mapping[str, Any]) -> Markup:
     totals, unit = report["totals"], loss_unit(report["config"])
     more = f"training {loss(totals['final_loss'])}"
-    if report["validation"]:
-        more += f"; started at {loss(report['validation'][0]['loss'])}"
-    return _tile("Final validation loss", loss(totals["final_validation_loss"]), unit, more)
+    label, points = "Validation loss", report["validation"]
+    if totals["outcome"] == "finished":
+        label = "Final validation loss"
+    elif points:
+        label += f" at step {points[-1]['step']:,}"
+    if len(points) > 1:
+        step, first = points[0]["step"], loss(points[0]["loss"])
+        more += f"; was {first} at step {step:,}" if step else f"; started at {first}"
+    return _tile(label, loss(totals["final_validation_loss"]), unit, more)
 
 
 def _speed(report: Mapping[str, Any]) -> Markup:

@@ -67,6 +67,7 @@ def find_bottleneck(
     codec: Mapping[str, Any] | None = None,
     averaging: float = 0.0,
     processor_waits: Mapping[str, float] | None = None,
+    layers: Mapping[int, int] | None = None,
 ) -> Bottleneck | None:
     """Return what limits a run; None if nothing was measured.
 
@@ -76,6 +77,7 @@ def find_bottleneck(
         codec: the section of the run config, for advice.
         averaging: share of the averaging in the bytes between participants.
         processor_waits: participant whose machine is short of processors -> share of the time that it waits for one.
+        layers: stage -> number of its layers, for advice.
     """
     workers = {name: one for name, one in profiles.items() if one.flops > 0 and one.seconds > 0 and name in stages}
     if not workers:
@@ -88,7 +90,8 @@ def find_bottleneck(
         return _waiting(workers, most.share)
     stage = stages[most.participants[0]]
     if most.limit is Limit.SHARDS:
-        advice = f"; another replica of stage {stage}, or fewer layers there, would help"
+        can_give = len(set(stages.values())) > 1 and (layers or {}).get(stage, 2) > 1
+        advice = f"; another replica of stage {stage}{', or fewer layers there,' if can_give else ''} would help"
     else:
         advice = _fewer_bytes(codec or {}, averaging, sends_gradients=stage == max(stages.values()))
     sentence = f"Bottleneck: {_named(most, stages)}, busy {_percent(most.share)} of the time{advice}"

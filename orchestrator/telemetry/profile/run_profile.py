@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, replace
 from heapq import nlargest
 from typing import Any
 
-from actors.interface.status import Event
+from actors.interface.status import Event, ParticipantStatus
 from actors.run_events.participant import ProcessorWait
 from actors.steps.consensus.commit_record import WAITS, WORK, CommitRecord, StepProfile, add_profiles
 from orchestrator.telemetry.profile.bottleneck import Bottleneck, find_bottleneck
@@ -30,6 +30,7 @@ class RunProfile:
     def __init__(self, codec: Mapping[str, Any] | None = None) -> None:
         self.participants: dict[str, StepProfile] = {}
         self._stages: dict[str, int] = {}
+        self._layers: dict[int, int] = {}
         self._codec = codec
         self._boundary_bytes = self._averaging_bytes = 0
         self._seconds = 0.0
@@ -43,6 +44,10 @@ class RunProfile:
         if event.name == ProcessorWait.__name__:
             sums = (event.data["short_s"], event.data["waited_s"])
             self._shortages[event.participant] = max(sums, self._shortages.get(event.participant, sums))
+
+    def set_participants(self, participants: Iterable[ParticipantStatus]) -> None:
+        """Take the layers of the stages, which commit records do not have."""
+        self._layers |= layers_by_stage(participants)
 
     def add(self, record: CommitRecord) -> None:
         """Add a committed step."""
@@ -71,7 +76,12 @@ class RunProfile:
             seconds = max(short_s, self._seconds, self.participants.get(name, StepProfile()).seconds)
             if short_s > MIN_SHORTAGE * seconds:
                 waits[name] = waited_s / seconds
-        return find_bottleneck(self.participants, self._stages, self._codec, averaging, waits)
+        return find_bottleneck(self.participants, self._stages, self._codec, averaging, waits, self._layers)
+
+
+def layers_by_stage(participants: Iterable[ParticipantStatus]) -> dict[int, int]:
+    """Return how many layers each stage has."""
+    return {one.stage: one.last_layer - one.first_layer for one in participants}
 
 
 def time_shares(profile: StepProfile) -> dict[str, float]:

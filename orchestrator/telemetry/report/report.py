@@ -155,6 +155,8 @@ class Report:
 
     def set_participants(self, participants: Iterable[ParticipantStatus], at: float | None = None) -> None:
         """Update the participants. Their earlier states stay in the timeline."""
+        participants = list(participants)
+        self._profile.set_participants(participants)
         self._lanes.update(participants, self._clock() if at is None else at)
 
     def finish(self, outcome: str, failure: str = "") -> None:

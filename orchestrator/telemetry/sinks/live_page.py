@@ -20,6 +20,8 @@ HOSTS = ("127.0.0.1", "localhost")
 MAX_RENDER_SHARE = 0.02
 """Share of the time that is spent on making the page. With a long run, it is then a few seconds old."""
 REQUEST_TIMEOUT_S = 10.0
+RENDER_WAIT_S = 5.0
+"""A request waits this long for a newer page. The thread that makes it comes by about once a second."""
 
 
 class LivePage:
@@ -36,9 +38,11 @@ class LivePage:
     def __init__(self, report: Report, port: int = 0, clock: Callable[[], float] = time.monotonic) -> None:
         self._report, self._clock = report, clock
         self._asked = threading.Event()
-        self._next = clock()
+        self._is_current = threading.Event()
+        """Set while the page has all that the report knows."""
         self._content = b""
         self._render()
+        self._next = clock()  # the empty page must not stand in for the first steps
         self._server = ThreadingHTTPServer((HOSTS[0], port), self._handler())
         self.url = f"http://{HOSTS[0]}:{self._server.server_port}"
         threading.Thread(target=self._server.serve_forever, name="live-page", daemon=True).start()
@@ -48,10 +52,13 @@ class LivePage:
         self._content = render_page(self._report.to_dict(), more_script=REFRESH).encode()
         self._asked.clear()
         self._next = self._clock() + (self._clock() - began) / MAX_RENDER_SHARE
+        self._is_current.set()
 
     def _render_if_asked(self) -> None:
         if self._asked.is_set() and self._clock() >= self._next:
             self._render()
+        else:
+            self._is_current.clear()
 
     def _handler(self) -> type[BaseHTTPRequestHandler]:
         page = self
@@ -62,7 +69,7 @@ class LivePage:
             timeout = REQUEST_TIMEOUT_S
 
             def do_GET(self) -> None:
-                """Send the page as it is, and ask for a newer one."""
+                """Send the page."""
                 if self.headers.get("Host", "").rpartition(":")[0] not in HOSTS:
                     self.send_error(HTTPStatus.FORBIDDEN)
                 elif self.path != "/":
@@ -77,8 +84,10 @@ class LivePage:
 
     def send(self, request: BaseHTTPRequestHandler) -> None:
         """Answer a request; called in its thread."""
-        content = self._content
         self._asked.set()
+        if self._clock() >= self._next:  # else it was made a moment ago
+            self._is_current.wait(RENDER_WAIT_S)
+        content = self._content
         request.send_response(HTTPStatus.OK)
         request.send_header("Content-Type", "text/html; charset=utf-8")
         request.send_header("Content-Length", str(len(content)))

@@ -57,6 +57,7 @@ class Recorder:
             except OSError:
                 self._close_files()
                 raise
+            report.incidents.skip_past()
         self._next = clock() + MIN_REPORT_INTERVAL_S
         for event in () if resume else report.events():  # from before the files were opened
             with contextlib.suppress(OutputDelayedError):

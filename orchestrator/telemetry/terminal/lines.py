@@ -43,7 +43,8 @@ class LineProgress:
         codec: Mapping[str, Any] | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._console, self._stats, self._verbose, self._clock = console, ProgressStats(steps, codec), verbose, clock
+        self._console, self._verbose, self._clock = console, verbose, clock
+        self._stats = ProgressStats(steps, codec, clock)
         self._phase, self._phase_at = "", 0.0
 
     def phase(self, text: str) -> None:
@@ -73,6 +74,7 @@ class LineProgress:
 
     def status(self, status: MeshStatus) -> None:
         """Print the steps of a round of local steps as they are completed."""
+        self._stats.set_participants(status.participants)
         for step in self._stats.add_round(status.round_losses):
             self._print(" | ".join(self._step(step, status.round_losses[step], [])))
 

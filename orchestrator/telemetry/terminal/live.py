@@ -44,7 +44,7 @@ class LiveProgress:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._run_id, self._phase, self._verbose = run_id, "starting", verbose
-        self._stats = ProgressStats(steps, codec)
+        self._stats = ProgressStats(steps, codec, clock)
         self._status: MeshStatus | None = None
         self._clock, self._began = clock, clock()
         self._error: Exception | None = None
@@ -72,6 +72,7 @@ class LiveProgress:
         """Show the mesh."""
         self._check()
         self._status = status
+        self._stats.set_participants(status.participants)
         self._stats.add_round(status.round_losses)
 
     def event(self, event: Event) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any
 
 from rich.console import Group, RenderableType
@@ -17,7 +17,7 @@ from orchestrator.telemetry.format.files import plain
 from orchestrator.telemetry.format.states import STATES, members_with_other_view
 from orchestrator.telemetry.format.text import count, duration, flops, layers, loss, moment, share, shorten, size
 from orchestrator.telemetry.profile.bottleneck import find_bottleneck
-from orchestrator.telemetry.profile.run_profile import ACTIVITIES, time_shares
+from orchestrator.telemetry.profile.run_profile import ACTIVITIES, layers_by_stage, time_shares
 
 STAGE_COLOURS = ("blue", "cyan", "yellow", "magenta", "green", "bright_magenta", "bright_cyan", "bright_yellow")
 MAP_WIDTH = 20
@@ -27,6 +27,7 @@ LINK_COLOURS = {"direct": "green", "punched": "green", "relayed": "yellow", "deg
 """Red in other states."""
 MAX_STAGES, MAX_LINKS, MAX_EVENTS, MAX_MEMBERS = 12, 16, 8, 24
 MAX_ROWS = 24
+HANDSHAKE = "tls-handshake"
 
 
 def layer_bar(member: ParticipantStatus, total: int, width: int = MAP_WIDTH) -> Text:
@@ -81,20 +82,29 @@ def render_status(status: MeshStatus) -> RenderableType:
     other = sorted(member.name for member in status.participants if not member.data_ok)
     if other:
         names = ", ".join(shorten(name, 40) for name in other)
-        text = "no or different training data, so they compute, but create no microbatches"
-        parts.append(Text(f"{text}: {names}", "yellow"))
+        parts.append(Text("get their token ids from other participants: ", "dim").append(names, "default"))
     if status.profiles:
         parts += [Text(), *profile_lines(status)]
     if status.view:
         parts += [Text(), *view_lines(status), _mesh(status)]
     if status.links:
         parts += [Text(), _links(status)]
+    status = _without_usual_refusals(status)
     if status.refused:
         reasons = ", ".join(f"{shorten(reason, 60)} {number}×" for reason, number in sorted(status.refused.items()))
         parts += [Text(), Text(f"refused messages: {reasons}", "yellow")]
     if status.events:
         parts += [Text(), *_events(status)]
     return Group(*parts)
+
+
+def _without_usual_refusals(status: MeshStatus) -> MeshStatus:
+    """A peer may give up a handshake, as when two dial each other at once. More than one each is worth showing."""
+    if status.refused.get(HANDSHAKE, 0) >= len(status.participants):
+        return status
+    refused = {reason: number for reason, number in status.refused.items() if reason != HANDSHAKE}
+    events = tuple(event for event in status.events if event.data.get("reason") != HANDSHAKE)
+    return replace(status, refused=refused, events=events)
 
 
 def status_json(status: MeshStatus) -> dict[str, Any]:
@@ -284,7 +294,6 @@ def profile_lines(status: MeshStatus) -> list[RenderableType]:
     latest, codec = status.latest, asdict(status.codec) if status.codec is not None else None
     averaging = latest.averaging_bytes if latest is not None else 0
     boundaries = sum(latest.boundary_bytes.values()) if latest is not None else 0
-    bottleneck = find_bottleneck(
-        status.profiles, stages, codec, averaging / max(1, averaging + boundaries), status.processor_waits
-    )
+    averaged, held = averaging / max(1, averaging + boundaries), layers_by_stage(status.participants)
+    bottleneck = find_bottleneck(status.profiles, stages, codec, averaged, status.processor_waits, held)
     return [table, *([Text(bottleneck.sentence, "bold")] if bottleneck is not None else [])]

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import time
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from actors.interface.status import Event
+from actors.interface.status import Event, ParticipantStatus
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.telemetry.format.text import count, duration, loss
 from orchestrator.telemetry.profile.run_profile import RunProfile
@@ -22,10 +23,13 @@ class ProgressStats:
     Args:
         steps: of the run.
         codec: the section of the run config, for advice.
+        clock: in seconds.
     """
 
-    def __init__(self, steps: int, codec: Mapping[str, Any] | None = None) -> None:
-        self.steps = steps
+    def __init__(
+        self, steps: int, codec: Mapping[str, Any] | None = None, clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        self.steps, self._clock = steps, clock
         self._profile = RunProfile(codec)
         self.last: CommitRecord | None = None
         self.validation: float | None = None
@@ -41,6 +45,8 @@ class ProgressStats:
         """Steps of the first commit, which includes the time until all stages are built."""
         self._tokens = 0
         self._seconds = 0.0
+        self._began = self._ended = 0.0
+        """Start of the first step, and end of the last."""
 
     def add(self, record: CommitRecord) -> None:
         """Take a committed step. One that is older than the last is ignored."""
@@ -58,7 +64,9 @@ class ProgressStats:
             self.losses = [*self.losses, record.loss]
             if len(self.losses) > MAX_LOSSES:
                 self.losses, self._stride = self.losses[::2], 2 * self._stride
+        self._ended = self._clock()
         if self._count == 0:
+            self._began = self._ended - record.seconds
             self._first_length = 1 if record.round is None else record.round[1] - record.step
         recent = [] if self._count == self._first_length else self._recent
         self._recent = [*recent[1 - RECENT_STEPS :], (record.tokens, record.seconds)]
@@ -76,6 +84,10 @@ class ProgressStats:
     def add_event(self, event: Event) -> None:
         """Take an event; some of them show the bottleneck."""
         self._profile.add_event(event)
+
+    def set_participants(self, participants: Iterable[ParticipantStatus]) -> None:
+        """Take the participants, for advice."""
+        self._profile.set_participants(participants)
 
     @property
     def committed_steps(self) -> int:
@@ -116,9 +128,10 @@ class ProgressStats:
         """Return the last lines of a display."""
         lines = []
         if self.last is not None:
-            speed = count(self._tokens / self._seconds) if self._seconds > 0 else "–"
+            seconds = max(self._seconds, self._ended - self._began)  # with pauses, as in the report
+            speed = count(self._tokens / seconds) if seconds > 0 else "–"
             steps = f"{self.committed_steps}/{self.steps}" if self.steps else f"{self.committed_steps}"
-            took = duration(self._seconds)
+            took = duration(seconds)
             lines.append(f"{steps} steps, {count(self._tokens)} tokens in {took}, {speed} tokens/s")
             lines.append(f"loss {loss(self.last.loss)}, validation {loss(self.validation)}")
         if (bottleneck := self._profile.bottleneck) is not None:

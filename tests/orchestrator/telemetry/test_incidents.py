@@ -237,3 +237,38 @@ def test_events_of_another_version_are_left_out() -> None:
     log.add(Event(1.0, "dead", "ann", "x", {"who": "ben"}, "MemberDied", "detail"))
     log.add(Event(1.0, "dead", "ann", "x"))
     assert log.finish(10.0) == [] == log.to_list()
+
+
+def test_the_owner_reads_each_join_and_each_leave_of_a_guest() -> None:
+    """The guest's own events do not reach it. A participant that is back after an outage has not joined."""
+    events = []
+    for visit, at in enumerate((10, 30, 50)):
+        events += [
+            told(at, MemberJoined("gus", "gus", visit, returned=visit > 0), *OTHERS),
+            told(at + 5, ViewChanged(2 + 2 * visit, 6, (), ("gus",), (1,)), *OTHERS),
+            told(at + 10, ViewChanged(3 + 2 * visit, 5, ("gus",), ()), *OTHERS),
+            told(at + 11, MemberLeft("gus", "gus"), *OTHERS),
+        ]
+    events += [
+        told(70, ViewChanged(8, 4, ("fay",), ()), "ben"),
+        told(72, ViewChanged(9, 5, (), ("fay",), (0,)), "ben", "cleo"),
+    ]
+    assert lines(events, 80) == 3 * [
+        "gus has joined and serves stage 1 (5 s)",
+        "gus has left; the run continues without it",
+    ]
+
+
+@pytest.mark.parametrize("has_left", [True, False])
+@pytest.mark.parametrize("begins", [StageRequested("gus"), ProcessRestarted("gus")])
+def test_a_guest_that_is_back_reads_only_that_it_has_joined(begins: RunEvent, has_left: bool) -> None:
+    """Its report continues from the journals, perhaps of a process that was killed while it left."""
+    log, joined = IncidentLog(100.0), ViewChanged(2, 3, (), ("gus",), (0,))
+    before = [StageRequested("gus"), joined, LeaveAnnounced("gus", "it is paused")]
+    for at, event in enumerate([*before, *[ViewChanged(3, 2, ("gus",), ())] * has_left]):
+        log.add(Event.of(event, at, "gus"))
+    log.skip_past()
+    log.add(Event.of(begins, 101, "gus"))
+    log.add(Event.of(ViewChanged(4, 3, ("gus",) * (not has_left), ("gus",), (0,)), 104, "gus"))
+    assert [one.sentence for one in log.finish(110)] == ["gus has joined and serves stage 0 (3 s)"]
+    assert [one["time"] for one in log.to_list()] == ([1, 3, 104] if has_left else [1, 104])

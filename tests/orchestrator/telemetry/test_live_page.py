@@ -7,11 +7,14 @@ import subprocess
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from orchestrator.telemetry.sinks import live_page
 from orchestrator.telemetry.sinks.live_page import LivePage
 from tests.orchestrator.telemetry import runs
 
@@ -45,6 +48,17 @@ def test_the_page_shows_the_newest_report_after_it_was_asked_for(page: LivePage)
     assert "the mesh was lost" not in get(page), "it is made by the thread that reports the run"
     page.status(runs.status(MEMBERS, 3, 9))
     assert "the mesh was lost" in get(page)
+
+
+def test_the_first_request_waits_for_the_present_state(page: LivePage, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(live_page, "RENDER_WAIT_S", 60.0)
+    page._report.set_participants([replace(MEMBERS[0], name="newcomer")])
+    page.status(runs.status(MEMBERS, 3, 9))
+    with ThreadPoolExecutor(1) as browser:
+        answer = browser.submit(get, page)
+        assert page._asked.wait(60)
+        page.status(runs.status(MEMBERS, 3, 9))
+        assert "newcomer" in answer.result() and "Final" not in answer.result()
 
 
 def test_the_page_is_not_made_while_nobody_looks(page: LivePage, monkeypatch: pytest.MonkeyPatch) -> None:

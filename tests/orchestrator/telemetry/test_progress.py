@@ -235,7 +235,7 @@ def test_the_status_fits_eighty_columns(number: int, stages: int) -> None:
     assert max(len(line) for line in lines) <= 80
     text = "\n".join(lines)
     assert all(word in text for word in ("quickstart-7f3a", "unknown identity 11×", "hana: lost"))
-    assert ("different training data" in text) == (stages > 1)
+    assert ("token ids from other participants" in text) == (stages > 1)
 
 
 def test_the_status_shows_members_and_signs_of_a_partition() -> None:

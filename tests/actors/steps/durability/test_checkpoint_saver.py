@@ -226,7 +226,7 @@ def test_a_checkpoint_that_is_incomplete_when_the_next_begins_is_abandoned() -> 
     decide(one, made, STEP + 3)
     hold(one, made, STEP + 3)
     (note,) = [effect.event.sentence for effect in one.out if isinstance(effect, Notify)]
-    assert note == "the checkpoint of commit 3 is abandoned: stage 0 was not written"
+    assert "commit 3 is abandoned: the next one was due before stage 0 was written. If this repeats, raise" in note
     assert tasks(one) == [SavePart(0, STEP + 3, 0, 2)]
     stages(made, 0, 1)
     assert len(tasks(one)) == 1, "words about the one before"
@@ -236,5 +236,5 @@ def test_a_checkpoint_that_is_incomplete_when_the_next_begins_is_abandoned() -> 
     decide(whole, all_sealed, STEP + 3)
     hold(whole, all_sealed, STEP + 3)
     (note,) = [effect.event.sentence for effect in whole.out if isinstance(effect, Notify)]
-    assert note == "the checkpoint of commit 3 is abandoned: its manifest was not written"
+    assert "commit 3 is abandoned: the next one was due before its manifest was written" in note
     assert notes(whole) == ["checkpoint"]

@@ -43,7 +43,7 @@ def test_a_command_that_waits_is_the_only_one_and_can_be_seen_and_ended(
     def meanwhile(seconds: float) -> None:
         with pytest.raises(ConfigError, match="tessera leave a-run amber-otter"), only_join(joined):
             pass
-        assert main(["status"]) == 0 and "and waits: its owner has paused it" in capsys.readouterr().out
+        assert main(["status"]) == 0 and "and waits: it is paused" in capsys.readouterr().out
         assert main(["leave", "a-run", "amber-otter"]) == 0
 
     main(["pause"])
@@ -93,7 +93,7 @@ def test_a_paused_machine_waits_until_it_is_resumed(joined: Path, capsys: pytest
             main(["resume", "a-run"])
 
     waiting(sleep, said).until_allowed(allowance)
-    assert len(slept) == 3 and said.getvalue().count("This machine waits: its owner has paused it") == 1
+    assert len(slept) == 3 and said.getvalue().count("This machine waits: it is paused") == 1
     assert "takes part in run a-run again" in capsys.readouterr().out
 
 
@@ -135,3 +135,12 @@ def test_after_a_pause_a_machine_waits_a_day_for_its_line() -> None:
 def test_a_joiner_with_a_ticket_outlasts_a_dropped_line(decision: str, patience_s: int) -> None:
     runtime = mock.Mock(alone=True, joining=True, **{"log.ended_at": None, "spec.trusted_decision": decision})
     assert [ProcessLifetime(0.0).is_over(runtime, patience_s + more) for more in (0, 1)] == [False, True]
+
+
+def test_status_says_paused_before_the_participant_has_left(joined: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    with only_join(joined):
+        assert main(["status"]) == 2 and "it may be starting" in capsys.readouterr().err
+        main(["pause"])
+        assert main(["status"]) == 0 and "and waits: it is paused" in capsys.readouterr().out
+        assert main(["status", "--json"]) == 0 and '"phase": "waiting"' in capsys.readouterr().out
+        assert main(["status", "another-run"]) == 2
