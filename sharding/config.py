@@ -76,7 +76,7 @@ class ModelConfig:
     pad_token_id: Annotated[int, Interval(ge=-1, le=10_000_000)] = -1
     """From `pretrained`: the token whose embedding is not trained, as in transformers. -1: none."""
     block: str = ""
-    """Name of an own decoder block, installed or registered; see docs/api.md. Empty: that of `family`."""
+    """Name of an own decoder block, installed or registered. Empty: that of `family`."""
     block_options: dict[str, Any] = field(default_factory=dict, hash=False)
     """Keyword arguments of its class."""
     block_hash: str = ""
@@ -187,7 +187,7 @@ class CodecConfig:
 
     name: Literal["dense", "quantized", "transform"] = "quantized"
     """`quantized`: as integers of 8 or 4 bits. `transform`: far fewer bytes; above 6x, the boundaries become a part of
-    a new model, see docs/codecs.md. `dense`: all values. For a new model with mesh.profile=wan and a hidden size of 256
+    a new model. `dense`: all values. For a new model with mesh.profile=wan and a hidden size of 256
     or more, the default is `transform`, unless this section has another setting than `ratio`."""
     forward: Literal["int8", "int4"] = "int8"
     """`quantized`: type of activations. int4 needs half the bytes, but the model learns less from each token."""

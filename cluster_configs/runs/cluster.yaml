@@ -1,4 +1,4 @@
-# A run on a Ray cluster. Start it with `tessera train`, or with `ray job submit`: see docs/howto/ray_cluster.md.
+# A run on a Ray cluster. Start it with `tessera train`, or with `ray job submit`.
 #
 # Four participants train, two for each half of the model. They use GPUs if the cluster has enough. The model and the
 # batch are so small that CPUs can train them, too.

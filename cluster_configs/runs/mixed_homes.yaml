@@ -1,5 +1,5 @@
 # Homes with unlike machines train a model of a billion parameters, which none of them could hold alone. Every site gets
-# this file with its invitation (docs/howto/two_sites.md). What is in `local` may differ between sites.
+# this file with its invitation (`tessera invite`). What is in `local` may differ between sites.
 #
 # Here, the second participant of stage 0 has two GPUs, and that of stage 3 has none.
 model:

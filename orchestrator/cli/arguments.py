@@ -14,7 +14,7 @@ Subcommands: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
 
 DESCRIPTION = "Train a language model across machines with ordinary network connections. No machine holds all of it."
 EPILOG = """examples:
-  tessera init my-runs                                   write run configs to start from
+  tessera init                                           write run configs to start from into my-runs/
   tessera simulate --config my-runs/quickstart.yaml      train eight participants on this machine
   tessera status --watch                                 in another terminal: follow the newest run
   tessera config train                                   explain the settings of the section `train`
@@ -86,7 +86,7 @@ def _add(commands: Subcommands, name: str, text: str, *examples: str) -> argpars
 
 
 def _add_config_arguments(command: argparse.ArgumentParser) -> None:
-    command.add_argument("--config", metavar="FILE", help="YAML file with settings")
+    command.add_argument("--config", metavar="FILE", help="YAML file with settings; `tessera init` writes some")
     command.add_argument("--dry-run", action="store_true", help="print the resolved settings and exit")
     settings = command.add_argument(
         "set",
@@ -98,8 +98,10 @@ def _add_config_arguments(command: argparse.ArgumentParser) -> None:
 
 
 def _add_init(commands: Subcommands) -> None:
-    init = _add(commands, "init", "Write run configs to start from into a folder.", "tessera init my-runs")
-    init.add_argument("folder", metavar="FOLDER", help="folder to write; files in it are never replaced")
+    init = _add(commands, "init", "Write run configs to start from into a folder.", "tessera init", "tessera init .")
+    init.add_argument(
+        "folder", nargs="?", default="my-runs", metavar="FOLDER", help="default: my-runs; no file is ever replaced"
+    )
 
 
 def _add_config(commands: Subcommands) -> None:
@@ -121,10 +123,10 @@ def _add_training_commands(commands: Subcommands) -> None:
         commands,
         "simulate",
         "Train on this machine with several participants and emulated network links.",
-        "tessera simulate --config cluster_configs/runs/quickstart.yaml",
-        "tessera simulate --config cluster_configs/runs/quickstart.yaml train.steps=20 'data.source=/my/texts/*.txt'",
-        "tessera simulate --config cluster_configs/runs/quickstart.yaml 'faults=[kill leader at step 5]'",
-        "tessera simulate --config cluster_configs/runs/quickstart.yaml --dry-run",
+        "tessera simulate --config my-runs/quickstart.yaml",
+        "tessera simulate --config my-runs/quickstart.yaml train.steps=20 'data.source=/my/texts/*.txt'",
+        "tessera simulate --config my-runs/quickstart.yaml 'faults=[kill leader at step 5]'",
+        "tessera simulate --config my-runs/quickstart.yaml --dry-run",
     )
     _add_config_arguments(simulate)
     simulate.add_argument(
@@ -137,7 +139,7 @@ def _add_training_commands(commands: Subcommands) -> None:
         commands,
         "train",
         "Train on an existing Ray cluster.",
-        "tessera train --config cluster_configs/runs/cluster.yaml ray.address=auto",
+        "tessera train --config my-runs/cluster.yaml ray.address=auto",
     )
     _add_config_arguments(train)
     for command in (simulate, train):
@@ -146,7 +148,7 @@ def _add_training_commands(commands: Subcommands) -> None:
         commands,
         "reference",
         "Run the same training in one process, for comparison.",
-        "tessera reference --config cluster_configs/runs/quickstart.yaml",
+        "tessera reference --config my-runs/quickstart.yaml",
     )
     _add_config_arguments(reference)
     reference.add_argument(
@@ -163,7 +165,7 @@ def _add_plan(commands: Subcommands) -> None:
         commands,
         "plan",
         "Predict the speed of a run, and find the best layout for its participants.",
-        "tessera plan --config cluster_configs/runs/quickstart.yaml",
+        "tessera plan --config my-runs/quickstart.yaml",
         "tessera plan --config run.yaml --participants participants.yaml --tokens 1e9",
     )
     _add_config_arguments(plan)
@@ -213,7 +215,7 @@ def _add_ticket_and_join(commands: Subcommands) -> None:
     join = _add(
         commands,
         "join",
-        "Join a run that is under way, with a ticket from its owner.",
+        "Join a run that is under way, with a ticket from the run's owner.",
         "tessera join tessera1-...",
         "tessera join tessera1-... --background --hours 22-7 --up 10mbit",
         "tessera join tessera1-... local.device=cuda mesh.listen=0.0.0.0:7000 mesh.advertise=203.0.113.5:7000",
@@ -430,7 +432,7 @@ def _add_verify(commands: Subcommands) -> None:
     verify = _add(
         commands,
         "verify",
-        "Check that a finished run and its report are what the participants have signed, and who has computed what.",
+        "Check that a run and its report are what the participants have signed, and who has computed what.",
         "tessera verify outputs/1217-093000-otter",
         "tessera verify report.json --owner ca.pem",
     )

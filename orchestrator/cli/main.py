@@ -120,11 +120,10 @@ def _run(options: argparse.Namespace, command_line: str, console: Console) -> in
 
 
 def _write_run_configs(folder: Path, console: Console) -> int:
-    from orchestrator.installation.run_configs import write_run_configs
+    from orchestrator.installation.run_configs import next_commands, write_run_configs
 
-    for path in write_run_configs(folder):
-        how = "train" if path.name == "cluster.yaml" else "simulate"
-        command = f"tessera {how} --config {shlex.quote(str(path))}"
-        use = f"Train with it: {command}" if path.suffix == ".yaml" else "It is a copy of the data of finetune.yaml"
-        console.print(f"Wrote {path}. {use}", markup=False, highlight=False, soft_wrap=True)
+    write_run_configs(folder)
+    lines = [f"{use}:\n  {command}" for use, command in next_commands(folder)]
+    first = f"The run configs are in {folder}/. Below, my-texts/ stands for a folder with your texts.\n"
+    console.print("\n".join([first, *lines]), markup=False, highlight=False, soft_wrap=True)
     return 0

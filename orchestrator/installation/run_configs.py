@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import filecmp
+import shlex
 import shutil
 from pathlib import Path
 
@@ -11,22 +13,41 @@ RUN_CONFIGS = ROOT / "cluster_configs" / "runs"
 """An installation has them in the same place, next to the packages."""
 FACTS = RUN_CONFIGS / "facts.jsonl"
 """The conversations of finetune.yaml."""
+USES = {
+    "quickstart.yaml": ("A first try, in about two minutes", "simulate --config {}"),
+    "finetune.yaml": ("Teach a pretrained model the facts in facts.jsonl", "simulate --config {}"),
+    "laptop.yaml": ("Your own texts, on a laptop", "simulate --config {} data.source=my-texts/"),
+    "home.yaml": ("A run that others join, with `tessera ticket`", "simulate --config {} data.source=my-texts/"),
+    "workstation.yaml": ("Two GPUs of 24 GB", "simulate --config {} data.source=my-texts/ data.tokenizer=bpe"),
+    "node.yaml": ("Eight GPUs of 80 GB", "simulate --config {} data.source=my-texts/ data.tokenizer=tokenizer.json"),
+    "cluster.yaml": ("A Ray cluster that you have started", "train --config {}"),
+    "mixed_homes.yaml": ("Eight homes and a billion parameters: plan, then `tessera invite`", "plan --config {}"),
+}
+"""Run config -> what it is for, and the next command."""
+
+
+def next_commands(folder: Path) -> list[tuple[str, str]]:
+    """Return for each run config in a folder what it is for, and the command line with which to go on."""
+    return [
+        (use, f"tessera {command.format(shlex.quote(str(folder / name)))}") for name, (use, command) in USES.items()
+    ]
 
 
 def write_run_configs(folder: Path) -> list[Path]:
     """Copy the run configs and their data into a folder, which is created if needed, and return the copies.
 
-    Raises ValueError, and writes nothing, if the folder has one of them already or cannot be written.
+    Raises ValueError, and writes nothing, if the folder has another file of such a name, or cannot be written.
     """
     sources = [*sorted(RUN_CONFIGS.glob("*.yaml")), FACTS]
     copies = [folder / source.name for source in sources]
-    existing = [str(copy) for copy in copies if copy.exists()]
-    if existing:
-        raise ValueError(f"Nothing was written, because {', '.join(existing)} exists. Choose another folder.")
+    pairs = list(zip(sources, copies, strict=True))
     try:
+        if other := [str(copy) for source, copy in pairs if copy.exists() and not filecmp.cmp(source, copy, False)]:
+            raise ValueError(f"Nothing was written, because {', '.join(other)} exists. Choose another folder.")
         folder.mkdir(parents=True, exist_ok=True)
-        for source, copy in zip(sources, copies, strict=True):
-            shutil.copyfile(source, copy)
+        for source, copy in pairs:
+            if not copy.exists():
+                shutil.copyfile(source, copy)
     except OSError as error:
         raise ValueError(f"Cannot write run configs to {folder}: {error.strerror}.") from None
     return copies

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import shlex
 from pathlib import Path
 
 import pytest
 
+from orchestrator.cli.arguments import parse_arguments
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
-from orchestrator.installation.run_configs import RUN_CONFIGS
+from orchestrator.installation.run_configs import RUN_CONFIGS, next_commands
 
 
 def test_init_writes_run_configs_and_the_commands_that_use_them(
@@ -34,3 +36,13 @@ def test_init_says_why_a_folder_cannot_be_written(tmp_path: Path, capsys: pytest
     (tmp_path / "file").write_text("")
     assert main(["init", str(tmp_path / "file" / "runs")]) == 2
     assert capsys.readouterr().err == f"tessera: Cannot write run configs to {tmp_path}/file/runs: Not a directory.\n"
+
+
+def test_init_needs_no_folder_and_can_be_repeated(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert main(["init"]) == 0 == main(["init"])
+    assert "tessera plan --config my-runs/mixed_homes.yaml\n" in capsys.readouterr().out
+    for _, command in next_commands(Path("my-runs")):
+        assert Path(parse_arguments(shlex.split(command)[1:]).config).exists()
