@@ -93,9 +93,11 @@ class Measured:
 
     def sample(self, root: psutil.Process, temp: str) -> None:
         """Look at the processes of the run, whose temporary files are in `temp`."""
-        with contextlib.suppress(psutil.Error, OSError):  # something has just ended
+        spilled = 0
+        with contextlib.suppress(OSError):  # a file has just been deleted
             spilled = sum(file.stat().st_size for file in Path(temp).glob("**/*spilled*/*"))
-            for process in root.children(recursive=True):
+        for process in root.children(recursive=True):
+            with contextlib.suppress(psutil.Error, OSError):  # it has ended
                 title = " ".join(process.cmdline()[:1])
                 if title.endswith("raylet"):  # it maps a file for each object that does not fit into its store
                     spilled += sum(one.size for one in process.memory_maps() if one.path.startswith(temp))
@@ -104,7 +106,7 @@ class Measured:
                     kind = self.shards if "Shard" in title else self.control
                     if found := [1024 * int(one) for one in re.findall(r"(?:VmHWM|RssShmem):\s*(\d+)", status)]:
                         kind[process.pid] = found[0], max(found[1], kind.get(process.pid, (0, 0))[1])
-            self.spilled = max(self.spilled, spilled)
+        self.spilled = max(self.spilled, spilled)
 
 
 @cache
