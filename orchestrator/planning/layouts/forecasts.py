@@ -6,18 +6,22 @@ import dataclasses
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import cache, partial
 
 import numpy as np
 
 from actors.steps.pipeline.schedules import schedule_of
 from actors.transport.wire.frame import MAX_PAYLOAD
 from orchestrator.config.run_config import RunConfig
+from orchestrator.planning.layouts.host_time import AVERAGING_S, host_s
 from orchestrator.planning.layouts.placement import Floats, Groups, StageCost, stages_of
 from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.steps.pipeline_simulation import BoundaryBytes, StageReplica
 from orchestrator.planning.steps.planned_step import PlannedStep, StepForecast, agreement_s, allreduce_s
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
+from sharding.plan.partition import StageSpec, trained_parameters
+from sharding.sections import Sections
 from sharding.train_config import TrainConfig
 
 HANDLING_S = 0.004
@@ -144,7 +148,8 @@ class LayoutForecasts:
 
     def __init__(self, config: RunConfig, participants: Sequence[PlannedParticipant]) -> None:
         self.costs, self.participants = StageCosts(config), participants
-        self._config = config
+        self._config, self._sections = config, Sections(**Sections.taken_from(config))
+        self._trained = cache(partial(trained_parameters, self.costs.model))
 
     def step(self, layout: RunLayout) -> PlannedStep:
         """Return the step of a layout."""
@@ -171,13 +176,22 @@ class LayoutForecasts:
             self._update_s(layout.layers, layout.groups),
             DECISION_BYTES + MEMBER_BYTES * len(replicas),
             costs.round_steps,
-            [costs.rounding_s(stage) for stage in stages_of(layout.layers)],
+            [self._least_averaging_s(stage) for stage in stages_of(layout.layers)],
         )
 
     def _update_s(self, layers: Sequence[int], groups: Groups) -> float:
-        """Return the longest update of all participants."""
-        slowest = (min(self.participants[number].flops for number in group) for group in groups)
-        return max(map(self.costs.update_s, stages_of(layers), slowest))
+        """Return the longest update of all participants, with their hosts' work."""
+        costs, run, longest = self.costs, self._sections, 0.0
+        for stage, group in zip(stages_of(layers), groups, strict=True):
+            members, count = [self.participants[number] for number in group], self._trained(stage)
+            for on_gpu in {one.on_gpu for one in members}:
+                update_s = costs.update_s(stage, min(one.flops for one in members if one.on_gpu == on_gpu))
+                longest = max(longest, update_s + count * host_s(run, len(group), costs.round_steps, on_gpu=on_gpu))
+        return longest
+
+    def _least_averaging_s(self, stage: StageSpec) -> float:
+        """Return how long a replica's processor works on an average."""
+        return self.costs.rounding_s(stage) or AVERAGING_S * self._trained(stage)
 
     def fits_message(self, microbatch_size: int) -> bool:
         """Whether the activation of a microbatch is small enough for a message."""
@@ -207,7 +221,7 @@ class LayoutForecasts:
             numbers,
             schedule_of(train).in_flight(len(stages)),
             self.costs.round_steps,
-            [self.costs.rounding_s(stage) for stage in stages],
+            [self._least_averaging_s(stage) for stage in stages],
         )
 
     def forecast(self, layout: RunLayout, *, record: bool = False) -> PlannedLayout:

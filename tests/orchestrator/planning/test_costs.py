@@ -93,6 +93,15 @@ def test_the_step_of_a_layout_has_the_times_and_bytes_of_its_participants() -> N
     assert (planned.members, planned.tokens_per_s) == ((1, 0), 48 / planned.forecast.seconds)
 
 
+def test_a_gpu_waits_for_its_host_only_with_replicas_or_offload() -> None:
+    def update_ns(groups, *settings: str) -> float:
+        cards = [dataclasses.replace(one, flops=1e18, on_gpu=True) for one in [*TWO, *TWO]]
+        return LayoutForecasts(config(*settings), cards).step(RunLayout((1, 1), groups, 2, 6)).update_s / 2712 * 1e9
+
+    found = update_ns(((0,), (1,))), update_ns(((0, 1), (2, 3))), update_ns(((0,), (1,)), "local.offload=cpu")
+    assert found == pytest.approx((0.15, 1.55, 2.9), rel=0.01)
+
+
 def test_a_microbatch_must_fit_into_a_message() -> None:
     fits = LayoutForecasts(config(), TWO).fits_message
     assert fits(MAX_PAYLOAD // 128) and not fits(MAX_PAYLOAD // 128 + 1)

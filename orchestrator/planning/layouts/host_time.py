@@ -1,0 +1,22 @@
+"""The time in which a participant's device waits for its host. All figures are seconds for a trained parameter."""
+
+from __future__ import annotations
+
+from sharding.sections import Sections
+
+GPU_UPDATE_S = 0.15e-9
+"""AdamW's kernels move 150 bytes, at 1 TB/s. Not measured."""
+COPY_S = 0.7e-9
+"""To copy a value between the pinned block and the shared buffer, measured on a CPU core. The bus works meanwhile."""
+HOST_UPDATE_S = 1.5e-9
+"""An update in the machine's memory: a third of that on one core, measured, as four threads share the memory's bus."""
+AVERAGING_S = 15e-9
+"""An exact average on links without a limit: TLS, sums and hashes, measured on a CPU core."""
+
+
+def host_s(run: Sections, replicas: int, round_steps: float, *, on_gpu: bool) -> float:
+    """Return what a step takes besides the FLOPs of its update and the averaging. The hash is beside the next step."""
+    local_steps = run.averaging.has_local_steps
+    each_round = local_steps * HOST_UPDATE_S + 2 * COPY_S * (on_gpu and (replicas > 1 or local_steps))
+    each_step = GPU_UPDATE_S if run.local.offload == "none" else HOST_UPDATE_S + 2 * COPY_S
+    return on_gpu * each_step + each_round / round_steps
