@@ -91,7 +91,8 @@ class LocalConfig:
     """Compile decoder blocks with torch.compile: they compute faster, after minutes of compilation. It needs a C++
     compiler."""
     deepspeed: dict[str, Any] = field(default_factory=dict)
-    """More settings for DeepSpeed, as in its config file, for example {zero_optimization: {overlap_comm: true}}."""
+    """More settings for DeepSpeed, as in its config file, such as {zero_optimization:
+    {stage3_max_live_parameters: 1e8}}. Those of its own backward pass and step have no effect."""
     ignore_memory_estimate: bool = False
     """Start although a device seems to have too little memory for its stage."""
     overrides: list[LocalOverride] = field(default_factory=list)

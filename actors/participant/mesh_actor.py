@@ -18,6 +18,7 @@ import ray
 from actors.participant.checkpoints import check_store
 from actors.participant.process import ParticipantProcess
 from actors.shards.free_memory import FreeMemory, free_memory
+from sharding.zero.heap import keep_heap
 
 if TYPE_CHECKING:
     from actors.interface.spec import ParticipantSpec
@@ -25,6 +26,8 @@ if TYPE_CHECKING:
 
 MAX_CALLS = 64
 """Ray calls that are answered at the same time; others wait."""
+KEPT_HEAP = 128 << 20
+"""Room for the chunks of an average that are under way. Without it, each one costs page faults."""
 
 
 @ray.remote(num_cpus=0, max_restarts=-1, max_concurrency=MAX_CALLS)
@@ -32,6 +35,7 @@ class MeshActor:
     """The control process of one participant: identity, links, gossip and the step protocol."""
 
     def __init__(self, spec: ParticipantSpec) -> None:
+        keep_heap(KEPT_HEAP)
         context = ray.get_runtime_context()
         me = context.current_actor
         self._spec = spec

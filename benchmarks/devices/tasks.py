@@ -21,6 +21,7 @@ from sharding.model.stage import build_stage
 from sharding.optimizers.exact_products import orthogonalized
 from sharding.plan.flops import BACKWARD_COST, forward_flops
 from sharding.plan.partition import StageSpec, partition
+from sharding.train_config import TrainConfig
 from sharding.zero.heap import trim_heap
 
 Round = Callable[[], dict[str, Any]]
@@ -33,8 +34,7 @@ def build_engine(settings: RankSettings, rank: int, **sections: Any) -> StageEng
         model=settings.model,
         stage=served_stage(settings),
         optimizer=OptimizerConfig(warmup_steps=0),
-        seed=1,
-        total_steps=STEPS,
+        train=TrainConfig(steps=STEPS, seed=1),
         local=settings.local,
         rank=rank,
         rendezvous=settings.rendezvous,

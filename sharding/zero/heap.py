@@ -11,12 +11,15 @@ M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3
 """Parameters of glibc's `mallopt`."""
 
 
-def keep_heap() -> None:
-    """Keep the memory of freed tensors of up to 32 MiB, so that the next step causes no page faults."""
+def keep_heap(most_free: int = 2**31 - 1) -> None:
+    """Keep the memory of freed tensors of up to 32 MiB, so that the next step causes no page faults.
+
+    most_free: bytes at the heap's end that are kept.
+    """
     with contextlib.suppress(AttributeError):  # another C library
         libc = ctypes.CDLL(None)
         libc.mallopt(M_MMAP_THRESHOLD, 32 << 20)
-        libc.mallopt(M_TRIM_THRESHOLD, 2**31 - 1)
+        libc.mallopt(M_TRIM_THRESHOLD, most_free)
 
 
 def trim_heap(parameters: int) -> None:
