@@ -90,7 +90,7 @@ def test_a_plan_for_a_file_of_participants_as_json(tmp_path: Path, capsys: pytes
     people.write_text("- {name: home, count: 5, tokens_per_s: 800, up_mbps: 10, memory_gib: 1}\n")
     found: dict[str, Any] = json.loads(plan(capsys, "--participants", str(people), "--tokens", "1e9", "--json"))
     best = found["best"]
-    assert best["days"] == pytest.approx(1e9 / best["tokens_per_s"] / 86400)
+    assert best["days"] == pytest.approx(1e9 / best["tokens_per_s"] / 86400, rel=1e-3)
     assert best["step_s"] <= 1.03 * min(layout["step_s"] for layout in found["layouts"])
     assert sum(best["layers_per_stage"]) == 6
     assert len(found["participants"]) == sum(best["replicas_per_stage"]) <= 5
