@@ -8,7 +8,7 @@ from actors.messaging.gossip_driver import GossipDriver
 from actors.run_events.base import RunEvent
 from actors.run_events.participant import AddressChanged
 from actors.transport.connections.address import join_address, split_address
-from actors.transport.gossip.outside_host import OutsideHost
+from actors.transport.gossip.access_link import OutsideHost
 
 
 def follow_address(address: str, gossip: GossipDriver, report: Callable[[RunEvent], None]) -> OutsideHost | None:

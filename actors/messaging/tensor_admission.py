@@ -13,8 +13,7 @@ from actors.steps.core.arrays import largest_chunk
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.pipeline.messages import Backward, Forward
 from actors.steps.state_transfer.chunks import Chunking, state_chunk_size
-from actors.steps.state_transfer.messages import StateChunk, TransferKind
-from actors.steps.state_transfer.weight_messages import WeightsChunk
+from actors.steps.state_transfer.messages import StateChunk, TransferKind, WeightsChunk
 from actors.transport.wire.values import Array, TensorSpec
 from sharding.codecs.formats import Direction, message_format, token_dtype
 from sharding.codecs.gradient_layout import gradient_layout

@@ -41,8 +41,7 @@ from actors.run_events.participant import AddressChanged, RoomAwaited, StateInDo
 from actors.run_events.storage import ReportNotWritten
 from actors.shards.free_memory import free_memory
 from actors.shards.memory_fit import stage_capacity
-from actors.shards.ray_group import RayShardGroup
-from actors.shards.shard_room import ShardRoom
+from actors.shards.ray_group import RayShardGroup, ShardRoom
 from actors.steps.consensus.membership_messages import RemoveVoters
 from actors.transport.connections.address import is_loopback, is_wildcard, join_address, on_loopback, split_address
 from actors.transport.connections.messages import Renewal

@@ -10,18 +10,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import os
 from collections.abc import Callable
 from typing import Any, cast
 
 import numpy as np
 import ray
+from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from actors.interface.errors import reason
+from actors.interface.shard_needs import ShardNeeds
 from actors.interface.spec import NAMESPACE, ParticipantSpec
 from actors.shards.group import Array, BuiltStage, JobResult, ShardFailedError, ShardLostError
 from actors.shards.operations import WRITES, Answer, Operation, combine, rank_ranges
 from actors.shards.shard_actor import ShardActor
-from actors.shards.shard_room import ShardRoom
 from actors.shards.shared_vectors import SharedVectors
 from actors.steps.core.arrays import Float32, KeptGradient
 from actors.steps.core.effects import ApplyUpdate, ExportGradient, HashParameters
@@ -33,6 +35,33 @@ from sharding.plan.tensor_split import proportional_ranges
 DEATH_NOTICE_S = 2.0
 """After an error in one rank, time that Ray has to report the death of another, which would be the cause. A longer one
 delays the recovery; with a shorter one, the wrong shard may be named."""
+
+
+class ShardRoom:
+    """A placement group with a bundle for each shard. The shards use it one after the other, if they have to restart.
+
+    It belongs to the process that makes it: Ray removes it with that process, however it ends. The next process of the
+    participant makes its own.
+
+    Args:
+        name: of the participant, for the Ray dashboard.
+        needs: of the shards.
+    """
+
+    def __init__(self, name: str, needs: ShardNeeds) -> None:
+        self.needs = needs
+        here = {"ray.io/node-id": ray.get_runtime_context().get_node_id()}
+        self._group = ray.util.placement_group(
+            needs.bundles(), "STRICT_PACK", name=f"{name}/{os.getpid()}", bundle_label_selector=[here] * needs.shards
+        )
+
+    def strategy(self, rank: int) -> PlacementGroupSchedulingStrategy:
+        """Return where to start a shard. Until the room is reserved, Ray delays its start."""
+        return PlacementGroupSchedulingStrategy(self._group, placement_group_bundle_index=rank)
+
+    async def wait(self, seconds: float) -> bool:
+        """Return whether the room is reserved within this time."""
+        return bool(await asyncio.to_thread(self._group.wait, seconds))
 
 
 class RayShardGroup:

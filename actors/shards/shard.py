@@ -2,22 +2,25 @@
 
 from __future__ import annotations
 
+import dataclasses
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from functools import partial
 from typing import Any, Protocol, cast
 
+import numpy as np
 import numpy.typing as npt
 
 from actors.interface.counted_tokens import positions, split_labels
 from actors.interface.spec import ParticipantSpec
-from actors.shards.kept_gradients import KeptGradients
 from actors.shards.operations import Answer, Operation, SnapshotFailed, StateWritten
 from actors.shards.storage.part_saver import PartSaver, describe, finalize_parts, load_checkpoint
 from actors.shards.storage.state_saver import StateSaver, fetched_state, snapshot_folder
+from actors.steps.averaging.replica_round import MAX_AVERAGES
 from actors.steps.core import effects, events
-from actors.steps.core.arrays import KeptGradient
+from actors.steps.core.arrays import CHUNK, Float32, KeptGradient
+from actors.steps.core.effects import ExportGradient
 from actors.steps.core.shard_jobs import COUNTED, Job, JobKind, Purpose
 from actors.steps.pipeline.schedules import schedule_of
 from checkpoint.format.errors import CheckpointError, DivergedError, StoreError
@@ -29,6 +32,77 @@ Key = tuple[int, int]
 """(step, index) of a microbatch."""
 HASH_AT_ONCE = 1 << 21
 """Stages with fewer trained parameters are hashed with the update: that takes less time than another operation."""
+
+
+class AccumulatingEngine(Protocol):
+    """What is needed here of a `ShardEngine`."""
+
+    @property
+    def counted(self) -> Collection[tuple[int, int]]:
+        """Microbatches whose gradient is accumulated."""
+
+    def keep_gradient(self) -> float:
+        """Return the sum of the squares of this rank's part of the flat gradient, which stays on the device."""
+
+    def export_gradient(self, out: Float32 | None = None) -> Float32:
+        """Return a copy of that part; in `out`, if there is one."""
+
+
+class KeptGradients:
+    """Gradients that stay in the shard of a stage's only replica; a `KeptGradient` stands for each.
+
+    All ranks must make the same calls.
+
+    A decision may name one that was reported before the step's work was discarded or continued. So they are kept until
+    an update: the newest one on the device, and earlier ones, which are rare, in the machine's memory.
+    """
+
+    def __init__(self, engine: AccumulatingEngine) -> None:
+        self._engine = engine
+        self._newest: tuple[ExportGradient, KeptGradient] | None = None
+        """Request and answer, while another such request would have the same values."""
+        self._copies: dict[int, Float32] = {}
+
+    def keep(self, request: ExportGradient, export: Callable[[], Float32] | None = None) -> KeptGradient:
+        """Answer a request. `export` returns its values, unless they are the accumulated gradient."""
+        if self._newest is not None and self._newest[0] == dataclasses.replace(request, number=self._newest[0].number):
+            return self._newest[1]
+        self.detach()
+        squares = _sum_of_squares(self._copy(request.number, export())) if export else self._engine.keep_gradient()
+        self._newest = request, KeptGradient(request.number, squares)
+        return self._newest[1]
+
+    def before_counting(self, key: tuple[int, int]) -> None:
+        """A microbatch is about to be counted, unless it is a repeat."""
+        if self._newest is not None and key not in self._engine.counted:
+            self.detach()
+
+    def detach(self) -> None:
+        """The accumulated gradient is about to change."""
+        newest, self._newest = self._newest, None
+        if newest is not None and newest[1].number not in self._copies:
+            self._copy(newest[1].number, self._engine.export_gradient())
+
+    def take(self, average: Float32 | KeptGradient) -> Float32 | None:
+        """Return the values of the decided average, None for those on the device, and forget all gradients."""
+        copies, newest = self._copies, self._newest
+        self._copies, self._newest = {}, None
+        if not isinstance(average, KeptGradient):
+            return average
+        if newest is not None and newest[1].number == average.number:
+            return copies.get(average.number)
+        return copies[average.number]
+
+    def _copy(self, number: int, values: Float32) -> Float32:
+        self._copies[number] = values
+        if len(self._copies) > MAX_AVERAGES:
+            del self._copies[next(iter(self._copies))]
+        return values
+
+
+def _sum_of_squares(values: Float32) -> float:
+    chunks = (values[begin : begin + CHUNK].astype(np.float64) for begin in range(0, len(values), CHUNK))
+    return sum((float(np.dot(wide, wide)) for wide in chunks), 0.0)
 
 
 class EngineLoss(Protocol):

@@ -43,8 +43,7 @@ from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin
 from actors.steps.pipeline.stage_worker import StageWorker
 from actors.steps.state_transfer.fetcher import StateFetcher
 from actors.steps.state_transfer.provider import StateProvider
-from actors.steps.state_transfer.weight_fetcher import WeightFetcher
-from actors.steps.state_transfer.weight_provider import WeightProvider
+from actors.steps.state_transfer.weight_transfer import WeightFetcher, WeightProvider
 
 NO_DECISION = Decision(-1, -1, (), -1)
 """What a process starts with that does not know the run's state: any decision is newer."""

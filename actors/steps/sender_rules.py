@@ -24,7 +24,6 @@ from actors.steps.planning.record_bounds import MAX_TEXT, are_counts, is_profile
 from actors.steps.schema.bitmap import is_below
 from actors.steps.schema.message import Message
 from actors.steps.state_transfer import messages as transfer
-from actors.steps.state_transfer import weight_messages as weights
 
 Rule = Callable[[StepContext, str, Any], str]
 """(Context, sender, message) -> what is wrong; empty if nothing is."""
@@ -183,11 +182,11 @@ RULES: dict[type[Message], Rule | None] = {
     transfer.StateChunk: None,
     transfer.ChunkUnavailable: None,
     transfer.StateMismatch: None,
-    weights.WeightsRequest: None,
-    weights.WeightsOffer: None,
-    weights.WeightsChunkRequest: None,
-    weights.WeightsChunk: None,
-    weights.WeightsUnavailable: None,
+    transfer.WeightsRequest: None,
+    transfer.WeightsOffer: None,
+    transfer.WeightsChunkRequest: None,
+    transfer.WeightsChunk: None,
+    transfer.WeightsUnavailable: None,
     durability.PartWritten: _served,
     durability.StageComplete: _served,
     durability.CheckpointAnnounced: None,

@@ -1,13 +1,64 @@
-"""Finds what a user meant by an unknown name."""
+"""Finds what a user meant by an unknown name.
+
+`_NAMES` has the names of other trainers: transformers, TRL, peft, axolotl, nanoGPT, Megatron, DeepSpeed.
+"""
 
 from __future__ import annotations
 
 from difflib import SequenceMatcher
 
 from orchestrator.compat.setting_names import NEW_NAMES
-from orchestrator.config.other_names import OTHER_NAMES
 from orchestrator.config.settings import sections, user_settings
 
+_NAMES = {
+    "model.pretrained": "model_name model_name_or_path pretrained_model_name_or_path base_model model_id model_path",
+    "model.hidden_size": "n_embd d_model dim hidden_dim embed_dim",
+    "model.num_layers": "num_hidden_layers n_layer n_layers depth",
+    "model.num_heads": "num_attention_heads n_head n_heads",
+    "model.num_kv_heads": "num_key_value_heads n_kv_heads n_kv_head num_query_groups",
+    "model.intermediate_size": "ffn_hidden_size d_ff ffn_dim n_inner",
+    "model.norm_eps": "rms_norm_eps layer_norm_epsilon layer_norm_eps",
+    "model.max_positions": "max_position_embeddings n_positions",
+    "model.tie_embeddings": "tie_word_embeddings",
+    "model.lora_rank": "lora_r r",
+    "model.lora_targets": "target_modules lora_target_modules",
+    "optimizer.name": "optim optimizer",
+    "optimizer.lr": "learning_rate max_lr peak_lr",
+    "optimizer.beta1": "adam_beta1 betas",
+    "optimizer.beta2": "adam_beta2",
+    "optimizer.eps": "adam_epsilon adam_eps epsilon",
+    "optimizer.weight_decay": "wd",
+    "optimizer.max_grad_norm": "grad_clip gradient_clipping gradient_clip_val clip_grad clip_grad_norm max_norm",
+    "optimizer.schedule": "lr_scheduler lr_scheduler_type lr_schedule lr_decay_style scheduler",
+    "optimizer.warmup_steps": "warmup warmup_iters warmup_ratio num_warmup_steps lr_warmup_iters lr_warmup_steps",
+    "optimizer.min_lr_ratio": "min_lr",
+    "train.steps": "max_steps max_iters num_steps train_steps train_iters total_steps num_training_steps "
+    "num_iterations iters epochs num_epochs max_epochs num_train_epochs",
+    "train.num_microbatches": "gradient_accumulation_steps grad_accum grad_accum_steps accumulate_grad_batches "
+    "global_batch_size train_batch_size",
+    "train.microbatch_size": "batch_size micro_batch_size per_device_train_batch_size train_micro_batch_size_per_gpu "
+    "device_batch_size local_batch_size",
+    "train.seq_len": "block_size max_length max_seq_len max_seq_length seq_length sequence_len sequence_length "
+    "context_length context_size cutoff_len n_ctx",
+    "train.validate_every": "eval_steps eval_interval eval_every val_check_interval",
+    "train.validation_microbatches": "eval_iters",
+    "data.source": "dataset datasets dataset_name dataset_path data_path data_dir data_files train_file path",
+    "data.field": "dataset_text_field text_field text_column text_key column",
+    "data.tokenizer": "tokenizer_name tokenizer_path",
+    "data.holdout": "val_set_size validation_split validation_split_percentage test_size",
+    "layout.stages": "pipeline_parallel_size pipeline_model_parallel_size pipeline_parallel_degree num_stages pp",
+    "local.tensor_parallel": "tensor_parallel_size tensor_model_parallel_size tensor_parallel_degree tp",
+    "local.dtype": "bf16 fp16 precision mixed_precision torch_dtype",
+    "local.activation_checkpointing": "gradient_checkpointing",
+    "averaging.interval": "local_steps inner_steps sync_every",
+    "checkpoint.url": "output_dir out_dir save_dir checkpoint_dir",
+    "checkpoint.interval": "save_steps save_interval save_every",
+    "checkpoint.keep_last": "save_total_limit keep_latest_k",
+    "checkpoint.resume": "resume_from_checkpoint resume_from",
+    "telemetry.wandb": "report_to wandb_log wandb_mode",
+}
+OTHER_NAMES = {name: key for key, names in _NAMES.items() for name in names.split()}
+"""Name without a section -> the setting that comes nearest. It is only suggested: units and meanings differ."""
 RENAMED = NEW_NAMES | {
     "model.activation_checkpointing": "local.activation_checkpointing",
     "layout.local_data_parallel": "local.data_parallel",

@@ -14,8 +14,8 @@ from actors.transport.connections.address import is_loopback, split_address
 from actors.transport.connections.handshake import understand_each_other
 from actors.transport.connections.messages import LINK_MESSAGES, PROTOCOL, SOFTWARE, Hello, Refusal
 from actors.transport.connections.sockets import own_addresses
+from actors.transport.gossip.access_link import FRAME_BYTES
 from actors.transport.gossip.gossip_connection import FrameKind
-from actors.transport.gossip.speed_test import FRAME_BYTES
 from actors.transport.security.identity import Identity
 from actors.transport.security.tls import client_context
 from actors.transport.wire.errors import WireError

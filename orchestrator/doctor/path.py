@@ -13,8 +13,8 @@ from statistics import median
 from actors.transport.connections.address import split_address
 from actors.transport.connections.messages import LINK_MESSAGES, Observed
 from actors.transport.connections.sockets import address_of, loss_of, set_options
+from actors.transport.gossip.access_link import FRAME_BYTES
 from actors.transport.gossip.gossip_connection import FrameKind
-from actors.transport.gossip.speed_test import FRAME_BYTES
 from actors.transport.security.tls import client_context
 from actors.transport.wire.errors import WireError
 from orchestrator.doctor.finding import Finding, Level, good

@@ -17,7 +17,7 @@ from dataclasses import replace
 from actors.discovery.port_mapping import mapped_port
 from actors.interface.listen_address import ListenAddress
 from actors.transport.connections.address import join_address
-from actors.transport.gossip.dial_back import DIAL_BACK_S, NONCE_BYTES, answer_prefix, dial_back_request
+from actors.transport.gossip.access_link import DIAL_BACK_S, NONCE_BYTES, answer_prefix, dial_back_request
 from orchestrator.config.run_config import RunConfig
 from orchestrator.doctor.finding import Finding, Level, good
 from orchestrator.doctor.greeting import Greeter, greet_all

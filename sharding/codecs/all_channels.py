@@ -12,8 +12,15 @@ from torch.nn.functional import pad
 
 from sharding.codecs.base import NOTHING, Arrays, Known, check_arrays
 from sharding.codecs.coefficients.calibration import Calibration
-from sharding.codecs.coefficients.matrix_quantizer import ONE, TINY, from_logarithm, root_mean_square, to_logarithm
-from sharding.codecs.coefficients.row_quantizer import decode_rows, encode_rows
+from sharding.codecs.coefficients.quantizers import (
+    ONE,
+    TINY,
+    decode_rows,
+    encode_rows,
+    from_logarithm,
+    root_mean_square,
+    to_logarithm,
+)
 from sharding.codecs.coefficients.table_size import ROW
 from sharding.codecs.formats import AllChannelsFormat
 from sharding.codecs.shared_memory import share_memory

@@ -12,16 +12,17 @@ from torch.nn.functional import pad
 
 from sharding.codecs.base import NOTHING, Arrays, Known, check_arrays
 from sharding.codecs.coefficients.filling import filling
-from sharding.codecs.coefficients.matrix_quantizer import (
+from sharding.codecs.coefficients.prediction import Prediction
+from sharding.codecs.coefficients.quantizers import (
     TINY,
     decode_matrix,
+    decode_rotated,
     encode_matrix,
+    encode_rotated,
     from_logarithm,
     root_mean_square,
     to_logarithm,
 )
-from sharding.codecs.coefficients.prediction import Prediction
-from sharding.codecs.coefficients.rotated_quantizer import decode_rotated, encode_rotated
 from sharding.codecs.coefficients.table_size import LISTED
 from sharding.codecs.formats import TransformFormat
 from sharding.codecs.shared_memory import on_device

@@ -16,8 +16,8 @@ from actors.shards.storage.frozen_weights import WeightChunks
 from actors.steps.core import effects
 from actors.steps.core.arrays import digest
 from actors.steps.state_transfer.fetcher import MAX_AHEAD
-from actors.steps.state_transfer.weight_messages import WeightsChunk
-from actors.steps.state_transfer.weight_provider import WeightProvider
+from actors.steps.state_transfer.messages import WeightsChunk
+from actors.steps.state_transfer.weight_transfer import WeightProvider
 from orchestrator.simulation.runtime.numpy_engine import NumpyEngine
 from orchestrator.simulation.runtime.world import RuntimeWorld
 from sharding.plan.partition import whole_stage

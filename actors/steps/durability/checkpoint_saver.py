@@ -1,6 +1,6 @@
 """Writing a commit to the checkpoint store: each replica of a stage writes a part, and the manifest comes last.
 
-    SavePart ─> PartWritten (to the stage) ─> all parts: FinalizeStage ─> StageComplete (to all)
+SavePart ─> PartWritten (to the stage) ─> all parts: FinalizeStage ─> StageComplete (to all)
         ─> all stages: CommitCheckpoint ─> CheckpointAnnounced (to all)
 
 The first reachable replica finalizes the stage, and the first reachable holder of the commit writes the manifest. If it
@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
 
 from actors.run_events.checkpoints import (
     CheckpointAbandoned,
@@ -32,7 +33,6 @@ from actors.steps.core.part import Part, on_event, on_message, on_timer
 from actors.steps.core.round_bounds import is_due
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import has_store, without_store, writers
-from actors.steps.durability.checkpoint_progress import CheckpointProgress
 from actors.steps.durability.messages import CheckpointAnnounced, PartWritten, StageComplete
 
 LAST_SAVE_TIMEOUTS = 30.0
@@ -45,6 +45,42 @@ MAX_REASON = 400
 """Characters of a reason that is sent to others."""
 MAX_NAMED = 3
 """Replicas that a warning names."""
+
+
+@dataclass
+class CheckpointProgress:
+    """One checkpoint, as far as is known here."""
+
+    place: tuple[int, int]
+    """Timeline and commit."""
+    holders: dict[str, int]
+    """Participants that held the commit and have a part to write, in order -> stage."""
+    stage: int
+    """This participant's stage."""
+    asked: set[int] = field(default_factory=set)
+    """Parts that this participant's shards write."""
+    mine: dict[int, bytes] = field(default_factory=dict)
+    """Parts that they have written -> receipt."""
+    parts: dict[int, bytes] = field(default_factory=dict)
+    """Written parts of this stage -> receipt, regardless of the writer."""
+    stages: dict[int, bytes] = field(default_factory=dict)
+    """Complete stages -> receipt."""
+    unable: set[str] = field(default_factory=set)
+    """Holders that have lost the commit."""
+    turn: int = 0
+    """How often a holder whose turn it was has not acted in time."""
+    sealing: bool = False
+    committing: bool = False
+
+    @property
+    def writers(self) -> list[str]:
+        """The holders of this stage; the n-th of them writes part n."""
+        return [peer for peer, stage in self.holders.items() if stage == self.stage]
+
+    @property
+    def written(self) -> bool:
+        """Whether all parts of this stage are in the store."""
+        return len(self.parts) == len(self.writers)
 
 
 def last_save_s(min_timeout_s: float, stage_bytes: Iterable[int]) -> float:

@@ -10,7 +10,7 @@ from actors.steps.leadership.leader_phase import LeaderPhase, Phase
 from actors.steps.leadership.led_slot import PauseReason
 from actors.steps.planning.averaging_rounds import AveragingOutcome
 from actors.steps.state_transfer.messages import StateMismatch
-from actors.steps.view_change.disputed_parameters import agreed_rollback
+from actors.steps.view_change.rollback import agreed_rollback
 
 
 class AveragePhase(Phase):

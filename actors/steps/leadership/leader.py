@@ -30,10 +30,9 @@ from actors.steps.core.step_state import StepContext
 from actors.steps.durability.checkpoint_saver import CheckpointSaver
 from actors.steps.leadership.average_phase import AveragePhase
 from actors.steps.leadership.gather_phase import GatherPhase
-from actors.steps.leadership.leader_phase import Idle, LeaderPhase, Phase
+from actors.steps.leadership.leader_phase import Idle, LeaderPhase, Phase, VotePhase
 from actors.steps.leadership.led_slot import LedSlot
 from actors.steps.leadership.signed_proposals import see
-from actors.steps.leadership.vote_phase import VotePhase
 from actors.steps.leadership.work_phase import WorkPhase
 from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
 from actors.steps.view_change.admission_queue import AdmissionQueue

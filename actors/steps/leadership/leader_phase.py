@@ -1,4 +1,4 @@
-"""What all phases of leading a slot have in common: one method handles each event and returns the next phase."""
+"""The phases of leading a slot, and the two that only wait. A method handles each event and returns the next phase."""
 
 from __future__ import annotations
 
@@ -91,3 +91,19 @@ class Idle(Phase):
     """Another member leads, or none."""
 
     name = LeaderPhase.IDLE
+
+
+class VotePhase(Phase):
+    """Paxos phase 2: Accept is sent, and repeated with every heartbeat. Only a decision or another leader ends it."""
+
+    name = LeaderPhase.VOTE
+
+    def enter(self) -> LeaderPhase:
+        """Propose."""
+        context, slot = self._context, self._slot
+        assert slot.proposal is not None
+        context.timeouts.cancel(("done",))
+        context.timeouts.cancel(("prepared",))
+        slot.broadcast.next()
+        slot.broadcast.ask_for_votes(slot.proposal)
+        return self.name

@@ -5,6 +5,11 @@ and thereby stashed.
 
 A microbatch whose route changes starts again at its origin. A stage that has counted it computes it again, but does not
 count it again.
+
+With local steps, a replica needs no order for its inner steps: each plan has microbatches of one step. Its step is
+over when it has counted those that pass it, or when work of another step arrives. It takes at most n inner steps for
+the round's n-th step. So repeats of a lost replica's microbatches join the open step of a replica that has come
+further, and one that begins anew goes through them step by step.
 """
 
 from __future__ import annotations
@@ -26,7 +31,6 @@ from actors.steps.core.round_bounds import has_local_steps
 from actors.steps.core.shard_jobs import COUNTED, JobKind, Payload, Purpose, Tensors
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.timers import Backoff
-from actors.steps.pipeline.inner_steps import InnerSteps
 from actors.steps.pipeline.messages import Backward, Forward, MicrobatchDone, MicrobatchLate, PipelineDone
 from actors.steps.pipeline.schedules import SCHEDULES
 from actors.steps.pipeline.shard_queue import ShardQueue
@@ -37,6 +41,41 @@ SPEED_CHANGE = 1.2
 """Within a round of local steps, the leader is told when the speed has changed by this factor."""
 
 Key = tuple[Purpose, int]
+
+
+class InnerSteps:
+    """The inner steps of one replica since it had the weights with which the round began."""
+
+    def __init__(self) -> None:
+        self.plan: PlanNumber = (0, 0, 0)
+        """The newest plan of which something has arrived."""
+        self.place = -1
+        """Place of that plan's step in the round, from 0 on; -1 before the first."""
+        self.has_counted = False
+        """Whether the replica has counted a microbatch since the plans turned to that step."""
+        self._has_gradient = False
+        self._taken = 0
+
+    def is_over(self, plan: PlanNumber, place: int) -> bool:
+        """Whether work of this plan and step shows that the plans have turned to another step."""
+        return plan > self.plan and place != self.place
+
+    def follow(self, plan: PlanNumber, place: int) -> None:
+        """Work of this plan and step has arrived."""
+        if self.is_over(plan, place):
+            self.place, self.has_counted = place, False
+        self.plan = max(self.plan, plan)
+
+    def count(self) -> None:
+        """The replica has counted a microbatch."""
+        self.has_counted = self._has_gradient = True
+
+    def take(self) -> bool:
+        """The replica's work of the step is over. Return whether it takes an inner step."""
+        if not self._has_gradient or self._taken > self.place:
+            return False
+        self._has_gradient, self._taken = False, self._taken + 1
+        return True
 
 
 @dataclass
@@ -202,7 +241,7 @@ class StageWorker(Part):
         if kind in COUNTED and self._is_local:
             self._plans[entry.job] = entry.message.route.plan
 
-    # Local steps; see `inner_steps.py`
+    # Local steps; see `InnerSteps`
 
     @property
     def _is_local(self) -> bool:

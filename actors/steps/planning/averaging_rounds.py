@@ -20,9 +20,8 @@ from actors.steps.planning.commit_proposal import (
     round_record,
     step_decision,
 )
-from actors.steps.planning.disputed_averages import disproved
 from actors.steps.planning.member_reports import MemberReports
-from actors.steps.planning.signed_averages import has_signed, statement
+from actors.steps.planning.signed_averages import disproved, has_signed, statement
 from actors.steps.schema.bitmap import to_bitmap
 
 MAX_MISMATCHES = 2

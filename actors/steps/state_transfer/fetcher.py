@@ -17,7 +17,7 @@ from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event, on_message, on_timer
 from actors.steps.core.shard_jobs import Tensors
 from actors.steps.core.step_state import StepContext
-from actors.steps.state_transfer.chunk_fetch import AverageFetch, ChunkFetch, RoundedFetch
+from actors.steps.state_transfer.chunk_fetch import AverageFetch, ChunkFetch, RoundedFetch, Transfers
 from actors.steps.state_transfer.chunks import Chunking, state_chunk_size
 from actors.steps.state_transfer.messages import (
     ChunkUnavailable,
@@ -27,8 +27,7 @@ from actors.steps.state_transfer.messages import (
     StateRequest,
     TransferKind,
 )
-from actors.steps.state_transfer.transfers import Transfers
-from actors.steps.state_transfer.weight_fetcher import WeightFetcher
+from actors.steps.state_transfer.weight_transfer import WeightFetcher
 
 MAX_AHEAD = 16
 """Averages that are kept while their state is missing. With more of them, a newer state is requested."""

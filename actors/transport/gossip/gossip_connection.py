@@ -16,7 +16,7 @@ from typing import Protocol
 from actors.transport.connections.address import split_address
 from actors.transport.connections.messages import LINK_MESSAGES, Envelope, Hello, Observed, Refusal
 from actors.transport.connections.sockets import address_of
-from actors.transport.gossip.speed_test import MAX_BYTES
+from actors.transport.gossip.access_link import MAX_BYTES
 from actors.transport.security.tls import peer_id_of
 from actors.transport.wire.errors import IdentityError, WireError
 
@@ -63,7 +63,7 @@ class GossipOwner(Protocol):
         """An accepted peer passes on a message."""
 
     def gossip_speed_test(self, connection: GossipConnection, request: bytes) -> bytes:
-        """Return the answer to an accepted peer that measures its connection; see `speed_test`."""
+        """Return the answer to an accepted peer that measures its connection; see `access_link`."""
 
     def gossip_dial_back(self, connection: GossipConnection, host: str, request: bytes) -> None:
         """An accepted peer, whose connection comes from `host`, asks whether it can be reached. Raises WireError."""

@@ -20,10 +20,8 @@ from actors.transport.connections.profile import LinkProfile
 from actors.transport.connections.refusals import Refusals
 from actors.transport.connections.sockets import dial
 from actors.transport.emulation.shaping import Shape
-from actors.transport.gossip.dial_back import DialBacks
+from actors.transport.gossip.access_link import DialBacks, OutsideHost, SpeedTests
 from actors.transport.gossip.gossip_connection import FrameKind, GossipConnection
-from actors.transport.gossip.outside_host import OutsideHost
-from actors.transport.gossip.speed_test import SpeedTests
 from actors.transport.wire.values import Peer
 
 logger = logging.getLogger("tessera.transport")

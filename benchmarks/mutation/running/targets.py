@@ -31,7 +31,7 @@ AREAS = (
     Area("checkpoint", ("checkpoint/*.py",)),
     Area("frames", (*_in("actors/transport/wire", "frame", "parser", "schema", "fields"),
                     *_in("actors/transport/links", "liveness", "outbox", "uplink_scheduler"),
-                    *_in("actors/transport/connections", "handshake", "refusals", "peer_usage", "handshake_limits"),
+                    *_in("actors/transport/connections", "handshake", "refusals", "peer_usage", "acceptor"),
                     *_in("actors/transport", "security/vouchers", "relay/forwarding", "relay/request"))),
     Area("codecs", ("sharding/codecs/*.py",)),
     Area("planning", ("orchestrator/planning/*.py",),

@@ -12,9 +12,9 @@ from actors.steps.core.arrays import KeptGradient, digest
 from actors.steps.core.shard_jobs import Job, JobKind, Purpose
 from actors.steps.protocol import StepProtocol
 from actors.steps.state_transfer.chunks import ChunksInMemory
-from orchestrator.simulation.steps.disks import Disks
 from orchestrator.simulation.steps.exact_model import LENGTH, Engine, parameter_hash
 from orchestrator.simulation.steps.invariants import Invariants
+from orchestrator.simulation.steps.stores import Disks
 from orchestrator.simulation.world import DOWN, Condition, Node, World
 
 MAX_BUILD_S = 2.0

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from actors.steps.core import effects, events
 from actors.steps.protocol import StepProtocol
-from orchestrator.simulation.steps.checkpoint_store import CheckpointStore
-from orchestrator.simulation.steps.disks import Disks, SnapshotKey
 from orchestrator.simulation.steps.exact_model import Engine, Vector, parameter_hash
 from orchestrator.simulation.steps.invariants import Invariants
 from orchestrator.simulation.steps.shards import Shards
+from orchestrator.simulation.steps.stores import CheckpointStore, Disks, SnapshotKey
 from orchestrator.simulation.world import Node, World
 
 CheckpointEffect = (

@@ -1,6 +1,6 @@
 """A training run in virtual time: the step protocol of real participants, with an exact model and with faults.
 
-`invariants` says what must hold, `fault_injector` what can go wrong, `liveness` when a run cannot finish.
+`invariants` says what must hold and when a run cannot finish, `fault_injector` what can go wrong.
 """
 
 from __future__ import annotations
@@ -24,15 +24,13 @@ from actors.steps.state_transfer.messages import StateChunk, TransferKind
 from orchestrator.simulation.faults import WorldFault
 from orchestrator.simulation.membership.stub_crypto import StubCrypto
 from orchestrator.simulation.network import Quality
-from orchestrator.simulation.steps.checkpoint_store import CheckpointStore
-from orchestrator.simulation.steps.disks import Disks
 from orchestrator.simulation.steps.exact_model import LAYOUT
 from orchestrator.simulation.steps.fault_injector import FaultInjector, ScheduleInjector
-from orchestrator.simulation.steps.invariants import Invariants
-from orchestrator.simulation.steps.liveness import why_unrecoverable
+from orchestrator.simulation.steps.invariants import Invariants, why_unrecoverable
 from orchestrator.simulation.steps.peer_oracle import PeerOracle
 from orchestrator.simulation.steps.shards import Shards
 from orchestrator.simulation.steps.storage import Storage
+from orchestrator.simulation.steps.stores import CheckpointStore, Disks
 from orchestrator.simulation.trace import Trace
 from orchestrator.simulation.world import DOWN, Node, World
 

@@ -1,15 +1,251 @@
-"""Chooses the progress display: live on a terminal, one line for each step elsewhere."""
+"""Progress displays: live on a terminal, one line for each step elsewhere."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import time
+from collections.abc import Callable, Mapping
 from typing import Any
 
-from rich.console import Console
+from rich.console import Console, Group, RenderableType
+from rich.live import Live
+from rich.progress_bar import ProgressBar
+from rich.table import Table
+from rich.text import Text
 
+from actors.interface.status import Event, MeshStatus
+from actors.run_events.base import Severity
+from actors.steps.consensus.commit_record import CommitRecord
+from orchestrator.telemetry.format.text import count, duration, loss, shorten, size, sparkline
+from orchestrator.telemetry.incidents.incident import Incident
 from orchestrator.telemetry.sinks.base import Sink
-from orchestrator.telemetry.terminal.lines import LineProgress
-from orchestrator.telemetry.terminal.live import LiveProgress
+from orchestrator.telemetry.terminal.mesh_map import stage_map
+from orchestrator.telemetry.terminal.progress_stats import ProgressStats
+
+SYMBOLS = {Severity.INFO: "·", Severity.WARNING: "!", Severity.ERROR: "✗"}
+"""Before a line. They alone distinguish the severities."""
+WAIT_INTERVAL_S = 20.0
+"""Between lines that say for whom a run waits."""
+COLOURS = {Severity.INFO: "", Severity.WARNING: "yellow", Severity.ERROR: "bold red"}
+MAX_BOUNDARIES = 4
+"""With more boundaries than this their mean and range are shown instead of each."""
+
+
+def incident_line(incident: Incident) -> str:
+    """Return an incident on one line, without control characters."""
+    return shorten(f"{SYMBOLS[incident.severity]} {incident.sentence}", 500)
+
+
+def event_line(event: Event) -> str:
+    """Return an event on one line, without control characters."""
+    return shorten(f"{event.participant or 'run'}: {event.kind}: {event.detail}", 300)
+
+
+class LineProgress:
+    """Prints everything in order; see `Sink`."""
+
+    def __init__(
+        self,
+        console: Console,
+        steps: int = 0,
+        *,
+        verbose: bool = False,
+        codec: Mapping[str, Any] | None = None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._console, self._verbose, self._clock = console, verbose, clock
+        self._stats = ProgressStats(steps, codec, clock)
+        self._phase, self._phase_at = "", 0.0
+
+    def phase(self, text: str) -> None:
+        """Print what is done before training starts. Who is awaited changes often, and is printed less often."""
+        what, now = text.partition(":")[0], self._clock()
+        if text != self._phase and (what != self._phase.partition(":")[0] or now - self._phase_at > WAIT_INTERVAL_S):
+            self._phase, self._phase_at = text, now
+            self._print(f"· {text}")
+
+    def commit(self, record: CommitRecord) -> None:
+        """Print a step, unless that was done during its round of local steps."""
+        is_printed = record.loss is not None and self._stats.uncommitted.get(record.step) == record.loss
+        self._stats.add(record)
+        parts = []
+        if (record.tokens or record.loss is not None) and not is_printed:
+            traffic = [f"boundaries {size(sum(record.boundary_bytes.values()))}"]
+            traffic.append(f"averaging {size(record.averaging_bytes)}")
+            if record.round is not None:
+                steps = record.round[1] - record.round[0]
+                ends = record.commit == record.round[1]
+                traffic = [f"round of {steps} averaged, {size(steps * record.averaging_bytes)}"] if ends else []
+            parts += self._step(record.step, record.loss, traffic)
+        if record.validation_loss is not None:
+            parts.append(f"validation at commit {record.step}: {loss(record.validation_loss)}")
+        if parts or not is_printed:
+            self._print(" | ".join(parts))
+
+    def status(self, status: MeshStatus) -> None:
+        """Print the steps of a round of local steps as they are completed."""
+        self._stats.set_participants(status.participants)
+        for step in self._stats.add_round(status.round_losses):
+            self._print(" | ".join(self._step(step, status.round_losses[step], [])))
+
+    def _step(self, step: int, step_loss: float | None, traffic: list[str]) -> list[str]:
+        stats = self._stats
+        total = f"/{stats.steps}" if stats.steps else ""
+        parts = [f"step {step + 1}{total}", f"loss {loss(step_loss)}"]
+        if stats.last is None:  # the speed is known with the first commit
+            return parts
+        return [*parts, f"{count(stats.tokens_per_s)} tokens/s", *traffic, f"{duration(stats.remaining_s)} left"]
+
+    def event(self, event: Event) -> None:
+        """Print an event if the user wants details."""
+        self._stats.add_event(event)
+        if self._verbose:
+            self._print(f"  {event_line(event)}")
+
+    def incident(self, incident: Incident) -> None:
+        """Print an incident."""
+        self._print(incident_line(incident))
+
+    def close(self, outcome: str = "", failure: str = "") -> None:
+        """Print the summary."""
+        for line in self._stats.summary(outcome, failure):
+            self._print(line)
+
+    def _print(self, line: str) -> None:
+        self._console.print(line, highlight=False, soft_wrap=True, markup=False)
+
+
+class LiveProgress:
+    """Shows progress bar, losses, speed, traffic, and the stages; see `Sink`.
+
+    rich draws it in its own thread. An error there would end that thread silently. It is raised by the next call
+    instead, so that the caller disables the display.
+    """
+
+    def __init__(
+        self,
+        console: Console,
+        run_id: str = "",
+        steps: int = 0,
+        *,
+        verbose: bool = False,
+        codec: Mapping[str, Any] | None = None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._run_id, self._phase, self._verbose = run_id, "starting", verbose
+        self._stats = ProgressStats(steps, codec, clock)
+        self._status: MeshStatus | None = None
+        self._clock, self._began = clock, clock()
+        self._error: Exception | None = None
+        self._closed = False
+        self._live = Live(
+            console=console,
+            refresh_per_second=4,
+            get_renderable=self._render,
+            redirect_stdout=False,  # what others print goes to a file, see `others_write_to`
+            redirect_stderr=False,
+        )
+        self._live.start()
+
+    def phase(self, text: str) -> None:
+        """Show what is done before training starts."""
+        self._check()
+        self._phase = text
+
+    def commit(self, record: CommitRecord) -> None:
+        """Show a step."""
+        self._check()
+        self._stats.add(record)
+
+    def status(self, status: MeshStatus) -> None:
+        """Show the mesh."""
+        self._check()
+        self._status = status
+        self._stats.set_participants(status.participants)
+        self._stats.add_round(status.round_losses)
+
+    def event(self, event: Event) -> None:
+        """Print an event above the display if the user wants details."""
+        self._check()
+        self._stats.add_event(event)
+        if self._verbose:
+            self._live.console.print(Text(f"  {event_line(event)}", "dim"))
+
+    def incident(self, incident: Incident) -> None:
+        """Print an incident above the display, where it stays."""
+        self._check()
+        symbol, _, sentence = incident_line(incident).partition(" ")
+        line = Table.grid(padding=(0, 1))  # further lines are indented
+        line.add_row(symbol, Text(sentence), style=COLOURS[incident.severity])
+        self._live.console.print(line)
+
+    def close(self, outcome: str = "", failure: str = "") -> None:
+        """Stop redrawing and print the summary. Further calls do nothing."""
+        if self._closed:
+            return
+        self._closed = True
+        self._live.stop()
+        for line in self._stats.summary(outcome, failure):
+            self._live.console.print(line, highlight=False, markup=False)
+
+    def _check(self) -> None:
+        if self._error is not None:
+            error, self._error = self._error, None
+            raise error
+
+    def _render(self) -> RenderableType:
+        try:
+            return self._picture()
+        except Exception as error:  # the next call raises it in the caller's thread
+            self._error = error
+            return Text(f"display: {type(error).__name__}", "red")
+
+    def _picture(self) -> RenderableType:
+        lines: list[RenderableType] = [self._bar()]
+        last = self._stats.last
+        if last is None and not self._stats.uncommitted:
+            waited = Text(f"{duration(self._clock() - self._began)}  ", "dim", no_wrap=True, overflow="ellipsis")
+            lines.append(waited.append(self._phase, "default"))
+        else:
+            lines += [self._losses(), *([] if last is None else [self._traffic(last)])]
+        if self._status is not None:
+            lines.append(stage_map(self._status))
+        return Group(*lines)
+
+    def _bar(self) -> RenderableType:
+        stats = self._stats
+        table = Table.grid(padding=(0, 2), expand=True)
+        table.add_column(no_wrap=True)
+        table.add_column(ratio=1)
+        table.add_column(no_wrap=True, justify="right")
+        right = f"{stats.complete_steps}/{stats.steps} steps" if stats.steps else f"{stats.complete_steps} steps"
+        if stats.remaining_s:
+            right += f"  {duration(stats.remaining_s)} left"
+        bar = ProgressBar(total=max(1, stats.steps), completed=stats.complete_steps)
+        table.add_row(Text(f"tessera {shorten(self._run_id, 26)}", "bold"), bar, Text(right))
+        return table
+
+    def _losses(self) -> Text:
+        line = Text(no_wrap=True, overflow="ellipsis")
+        line.append("loss ", "dim").append(loss(self._stats.loss), "bold").append(" ")
+        line.append(sparkline(self._stats.sampled_losses(), 20), "cyan")
+        line.append("  validation ", "dim").append(loss(self._stats.validation), "bold")
+        return line.append("  ").append(f"{count(self._stats.tokens_per_s)} tokens/s", "bold")
+
+    def _traffic(self, last: CommitRecord) -> Text:
+        line = Text(no_wrap=True, overflow="ellipsis")
+        line.append("per step: ", "dim").append(boundary_text(last.boundary_bytes))
+        line.append("  averaging ", "dim").append(size(last.averaging_bytes))
+        return line.append("  control ", "dim").append(size(last.control_bytes))
+
+
+def boundary_text(sent: dict[int, int]) -> str:
+    """Return the bytes over each boundary, or their mean and range if there are many."""
+    if not sent:
+        return "no boundaries"
+    if len(sent) <= MAX_BOUNDARIES:
+        return "  ".join(f"{b}→{b + 1} {size(n)}" for b, n in sorted(sent.items()))
+    mean = sum(sent.values()) / len(sent)
+    return f"{len(sent)} boundaries {size(mean)} each ({size(min(sent.values()))}–{size(max(sent.values()))})"
 
 
 def make_progress(

@@ -4,9 +4,9 @@ import pytest
 
 from orchestrator.config.given import verbatim
 from orchestrator.config.loading import as_yaml, from_yaml, load
-from orchestrator.config.other_names import OTHER_NAMES
 from orchestrator.config.run_config import ConfigError
 from orchestrator.config.settings import settings
+from orchestrator.config.suggestions import OTHER_NAMES
 from orchestrator.planning.machines.participants_file import read_participants
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from actors.transport.gossip.speed_test import SpeedTests
+from actors.transport.gossip.access_link import SpeedTests
 from benchmarks.testbed.netlab.lab import ROOT, inside, lab, unavailable
 from benchmarks.testbed.netlab.nat import PORT_RESTRICTED, SYMMETRIC, mapping_ports
 from orchestrator.doctor.finding import Level

@@ -15,8 +15,8 @@ from actors.steps.consensus.commit_record import StepProfile, add_profiles
 from orchestrator.telemetry.profile.bottleneck import Bottleneck, Limit, find_bottleneck
 from orchestrator.telemetry.profile.run_profile import RunProfile, time_shares
 from orchestrator.telemetry.report.report import Report
-from orchestrator.telemetry.terminal.lines import LineProgress
 from orchestrator.telemetry.terminal.mesh_map import render_status
+from orchestrator.telemetry.terminal.progress import LineProgress
 from tests.orchestrator.telemetry.runs import commits, participants, status
 
 STAGES = {"a0": 0, "b0": 0, "a1": 1, "b1": 1, "a2": 2, "b2": 2}

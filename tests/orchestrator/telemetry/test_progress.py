@@ -19,10 +19,8 @@ from actors.run_events.base import Severity
 from actors.steps.consensus.commit_record import LocalSteps
 from orchestrator.output.standard_streams import others_write_to
 from orchestrator.telemetry.incidents.incident import Notice
-from orchestrator.telemetry.terminal.lines import LineProgress
-from orchestrator.telemetry.terminal.live import LiveProgress, boundary_text
 from orchestrator.telemetry.terminal.mesh_map import render_status, status_json
-from orchestrator.telemetry.terminal.progress import make_progress
+from orchestrator.telemetry.terminal.progress import LineProgress, LiveProgress, boundary_text, make_progress
 from orchestrator.telemetry.terminal.progress_stats import ProgressStats
 from tests.orchestrator.telemetry import runs
 

@@ -11,13 +11,21 @@ from torch.utils.flop_counter import FlopCounterMode
 
 from sharding.codecs.base import Known
 from sharding.codecs.boundary import build_boundary
-from sharding.codecs.coefficients.bit_allocation import MOST_BITS, STEPS_PER_BIT, allocate_bits
 from sharding.codecs.coefficients.filling import filling
-from sharding.codecs.coefficients.level_tables import to_codes
-from sharding.codecs.coefficients.matrix_quantizer import decode_matrix, encode_matrix, from_logarithm, to_logarithm
 from sharding.codecs.coefficients.normal_levels import normal_levels
-from sharding.codecs.coefficients.planes import pack, unpack
 from sharding.codecs.coefficients.prediction import Prediction
+from sharding.codecs.coefficients.quantizers import (
+    MOST_BITS,
+    STEPS_PER_BIT,
+    allocate_bits,
+    decode_matrix,
+    encode_matrix,
+    from_logarithm,
+    pack,
+    to_codes,
+    to_logarithm,
+    unpack,
+)
 from sharding.codecs.coefficients.table_size import learning_flops
 from sharding.codecs.formats import Direction
 from sharding.codecs.transform import TransformCodec

@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 import torch
 
-from sharding.optimizers import sliced_products
+from sharding.optimizers import exact_products
 from sharding.optimizers.exact_products import exact_product, orthogonalized
 from tests.sharding.gpu.processes import on_gpus
 
@@ -19,7 +19,7 @@ def orthogonalise_on_both(gpu, *_):
     matrices = [torch.randn(shape, generator=generator) for shape in ((64, 160), (70, 33), (1, 7), (4, 5))]
     matrices[1] *= 10.0 ** torch.randint(-9, 3, (70, 1), generator=generator)
     matrices[3][1:] = -0.0
-    sliced_products.multiplies_bytes(matrices[0].cuda().device)
+    exact_products.multiplies_bytes(matrices[0].cuda().device)
     with gpu.counting() as counts:
         found = [orthogonalized(one.cuda()).cpu().numpy().tobytes() for one in matrices]
     diverged = exact_product(torch.tensor([[torch.nan, 1.0]]).double().cuda(), torch.ones(2, 1).double().cuda())
@@ -30,7 +30,7 @@ def orthogonalise_on_both(gpu, *_):
 def orthogonalise_without_int8(*arguments):
     with (
         mock.patch("torch._int_mm", side_effect=RuntimeError("CUBLAS_STATUS_NOT_SUPPORTED")),
-        mock.patch.object(sliced_products.log, "warning") as warn,
+        mock.patch.object(exact_products.log, "warning") as warn,
     ):
         return *orthogonalise_on_both(*arguments), warn.call_count
 
@@ -45,7 +45,7 @@ def test_a_gpu_without_products_of_bytes_gets_them_too_and_warns_once():
 
 @pytest.mark.parametrize("value", [2**22, -(2**22), -32896, 32639])
 def test_products_of_the_most_extreme_bytes_are_exact(value):
-    terms = 512 if abs(value) == 2**22 else sliced_products.MAX_TERMS
+    terms = 512 if abs(value) == 2**22 else exact_products.MAX_TERMS
     a = torch.full((1, terms), float(value), dtype=torch.float64)
-    assert sliced_products.sliced_product(a, a).item() == terms * value**2
-    assert sliced_products.sliced_product(a, -a).item() == -terms * value**2
+    assert exact_products.sliced_product(a, a).item() == terms * value**2
+    assert exact_products.sliced_product(a, -a).item() == -terms * value**2

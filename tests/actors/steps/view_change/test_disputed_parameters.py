@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from actors.steps.view_change.disputed_parameters import agreed_rollback
+from actors.steps.view_change.rollback import agreed_rollback
 from tests.actors.steps.support.builders import context_of, decision_of, prepared_of, voters
 
 SNAPSHOTS = (10, 20, 30, 38)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from actors.transport.connections.handshake_limits import (
+from actors.transport.connections.acceptor import (
     HANDSHAKES_PER_S,
     FairPlaces,
     FairRate,

@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-from actors.transport.gossip.outside_host import OutsideHost
+from actors.transport.gossip.access_link import OutsideHost
 from tests.actors.transport.gossip.gossiping import in_loop, talkers
 from tests.actors.transport.virtual import ready_tasks_have_run
 

@@ -56,7 +56,7 @@ def test_a_real_participant_answers_those_with_a_ticket(tmp_path: Path) -> None:
 def test_the_command_starts_a_participant_with_its_limits_and_an_address_that_works(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], setting: str, advertised: str
 ) -> None:
-    for module in ("orchestrator.doctor.reachability", "actors.transport.gossip.dial_back"):
+    for module in ("orchestrator.doctor.reachability", "actors.transport.gossip.access_link"):
         monkeypatch.setattr(f"{module}.DIAL_BACK_S", 0.2 if advertised == "none" else 120.0)
     monkeypatch.setattr("orchestrator.doctor.greeting.TIMEOUT_S", 120.0)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))

@@ -1,4 +1,4 @@
-"""Fetching the frozen weights of this stage from replicas, before the shards are built.
+"""Fetching the frozen weights of this stage from replicas, before the shards are built, and providing them.
 
 They do not depend on a commit, so the fetch may take any number of steps. Where offers differ, the one of most replicas
 is fetched. Whether it was right shows afterwards: the hash of a stage's parameters covers its frozen weights, and is
@@ -12,21 +12,22 @@ from collections import Counter
 
 from actors.run_events.weights import WeightsAwaited, WeightsDamaged, WeightsFetching, WeightsOverdue
 from actors.steps.core.arrays import digest
-from actors.steps.core.effects import DropWeights, KeepWeights, StoreWeights
-from actors.steps.core.events import ShardsReady, WeightsMissing, WeightsStored
+from actors.steps.core.effects import DropWeights, KeepWeights, OpenWeights, StoreWeights
+from actors.steps.core.events import ShardsReady, WeightsMissing, WeightsOpened, WeightsStored
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event, on_message, on_timer
-from actors.steps.core.shard_jobs import Tensors
+from actors.steps.core.shard_jobs import ChunkOf, Tensors
 from actors.steps.core.step_state import StepContext
 from actors.steps.state_transfer.chunk_fetch import ChunkRequests
 from actors.steps.state_transfer.chunks import Chunking, weights_chunking
-from actors.steps.state_transfer.weight_messages import (
+from actors.steps.state_transfer.messages import (
     WeightsChunk,
     WeightsChunkRequest,
     WeightsOffer,
     WeightsRequest,
     WeightsUnavailable,
 )
+from actors.steps.state_transfer.provider import may_receive
 from sharding.pretrained.stage_tensors import TYPE_BYTES
 
 REQUEST_HEARTBEATS = 5
@@ -284,3 +285,57 @@ class WeightFetcher(Part):
         if change.stage_changed:
             self._stop()
             self._faults.clear()
+
+
+class WeightProvider(Part):
+    """The sending side. The weights are hashed when the first replica asks for them."""
+
+    def __init__(self, context: StepContext) -> None:
+        super().__init__(context)
+        self._opened = WeightsOpened()
+        self._asked: set[str] = set()
+        """Replicas that wait until the weights are hashed."""
+
+    @on_message(WeightsRequest)
+    def on_request(self, peer: str, message: WeightsRequest) -> None:
+        """Offer the weights. While the shards are being built there is no answer: the request is repeated."""
+        context = self._context
+        if not may_receive(context, peer):
+            return
+        if context.held.lacks_weights:
+            context.send(peer, WeightsUnavailable(lacks=True))
+        elif self._opened.chunks is not None:
+            self._answer(peer)
+        elif context.held.built:
+            if not self._asked:
+                context.out.append(OpenWeights())
+            self._asked.add(peer)
+
+    @on_event(WeightsOpened)
+    def opened(self, event: WeightsOpened) -> None:
+        """Answer those that have asked."""
+        if self._asked:  # else the shards were lost meanwhile
+            self._opened = event
+        for peer in sorted(self._asked):
+            self._answer(peer)
+        self._asked.clear()
+
+    def _answer(self, peer: str) -> None:
+        types, chunks = self._opened.types, self._opened.chunks
+        self._context.send(peer, WeightsUnavailable(False) if chunks is None else WeightsOffer(types, chunks.hashes))
+
+    @on_message(WeightsChunkRequest)
+    def on_chunk_request(self, peer: str, message: WeightsChunkRequest) -> None:
+        """Send a chunk."""
+        context, chunks = self._context, self._opened.chunks
+        if not may_receive(context, peer):
+            return
+        if chunks is None or not 0 <= message.chunk < len(chunks.hashes):
+            context.send(peer, WeightsUnavailable(lacks=False))
+        else:
+            context.send(peer, WeightsChunk(message.chunk), ChunkOf(chunks, message.chunk))
+
+    def shards_lost(self) -> None:
+        """The next shards may be of another stage, or have other weights."""
+        self._opened = WeightsOpened()
+        self._asked.clear()
