@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 from actors.run_events.participant import ClaimRefused, PeerUnreachable
@@ -10,7 +11,7 @@ from actors.steps.consensus.messages import DecisionRequest
 from actors.steps.core import events
 from actors.steps.core.effects import SuspectPeer
 from actors.steps.core.events import Event
-from actors.steps.core.hooks import DecisionChange, Hooks
+from actors.steps.core.hooks import Hooks
 from actors.steps.core.part import Part
 from actors.steps.core.shard_jobs import Payload
 from actors.steps.core.step_state import StepContext
@@ -31,6 +32,8 @@ ORDER: tuple[tuple[type[Part], type[Part], str], ...] = (
     ),
 )
 """Parts of which the first sees each hook before the second, and why. All others see it in any order."""
+ADMITTING = {"slot_begun", "parameters_ready", "parameters_hashed"}
+"""Hooks after which messages that were kept are tried again."""
 MAX_OWN_MESSAGES = 100_000
 """Messages to itself within one event: more are a fault of this program."""
 
@@ -47,64 +50,17 @@ class AllParts(Hooks):
 
     def __init__(self, parts: Sequence[Part]) -> None:
         ordered = in_order(parts)
-        self._overriding = {
-            name: [part for part in ordered if getattr(type(part), name) is not hook]
-            for name, hook in vars(Hooks).items()
-            if not name.startswith("_")
-        }
+        for name, hook in vars(Hooks).items():
+            if not name.startswith("_"):
+                overriding = [part for part in ordered if getattr(type(part), name) is not hook]
+                setattr(self, name, partial(self._call, name, overriding))
         self.admits_more = False
         """Whether messages that were kept may be admitted now."""
 
-    def peer_up(self, peer: str) -> None:
-        for part in self._overriding["peer_up"]:
-            part.peer_up(peer)
-
-    def peer_lost(self, peer: str) -> None:
-        for part in self._overriding["peer_lost"]:
-            part.peer_lost(peer)
-
-    def peer_forgotten(self, peer: str) -> None:
-        for part in self._overriding["peer_forgotten"]:
-            part.peer_forgotten(peer)
-
-    def claim_refused(self, peer: str, message: object, wrong: str) -> None:
-        for part in self._overriding["claim_refused"]:
-            part.claim_refused(peer, message, wrong)
-
-    def decided(self, change: DecisionChange) -> None:
-        for part in self._overriding["decided"]:
-            part.decided(change)
-
-    def slot_begun(self) -> None:
-        for part in self._overriding["slot_begun"]:
-            part.slot_begun()
-        self.admits_more = True
-
-    def shards_lost(self) -> None:
-        for part in self._overriding["shards_lost"]:
-            part.shards_lost()
-
-    def parameters_ready(self) -> None:
-        for part in self._overriding["parameters_ready"]:
-            part.parameters_ready()
-        self.admits_more = True
-
-    def parameters_hashed(self) -> None:
-        for part in self._overriding["parameters_hashed"]:
-            part.parameters_hashed()
-        self.admits_more = True
-
-    def parameters_missing(self) -> None:
-        for part in self._overriding["parameters_missing"]:
-            part.parameters_missing()
-
-    def stores_changed(self) -> None:
-        for part in self._overriding["stores_changed"]:
-            part.stores_changed()
-
-    def checkpoints_changed(self) -> None:
-        for part in self._overriding["checkpoints_changed"]:
-            part.checkpoints_changed()
+    def _call(self, hook: str, parts: list[Part], *arguments: object, **named: object) -> None:
+        for part in parts:
+            getattr(part, hook)(*arguments, **named)
+        self.admits_more |= hook in ADMITTING
 
 
 def in_order(parts: Sequence[Part]) -> list[Part]:

@@ -7,8 +7,8 @@ authenticated.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Any
+from dataclasses import dataclass, fields
+from typing import Any, get_args
 
 import msgpack
 
@@ -103,19 +103,10 @@ class MissingStatements:
 
 
 Message = Ping | Ack | PingRequest | Nack | Gossip | Sync | Digest | RecordRequest | MissingStatements
-_KINDS: tuple[type[Any], ...] = (Ping, Ack, PingRequest, Nack, Gossip, Sync, Digest, RecordRequest, MissingStatements)
+_KINDS: tuple[type[Any], ...] = get_args(Message)
 _NUMBERS: dict[type[Any], int] = {kind: number for number, kind in enumerate(_KINDS)}
-_FIELDS: dict[type[Any], tuple[tuple[str, type], ...]] = {
-    Ping: (("seq", int), ("view_hash", int), ("updates", list)),
-    Ack: (("seq", int), ("view_hash", int), ("updates", list)),
-    PingRequest: (("seq", int), ("target", bytes), ("updates", list)),
-    Nack: (("seq", int), ("refused", bool)),
-    Gossip: (("updates", list),),
-    Sync: (("view_hash", int), ("is_reply", bool), ("updates", list)),
-    Digest: (("view_hash", int), ("entries", bytes)),
-    RecordRequest: (("ids", bytes),),
-    MissingStatements: (("updates", list),),
-}
+_WIRE_TYPES: dict[object, type] = {"int": int, "bool": bool, "bytes": bytes, "str": bytes, "tuple[bytes, ...]": list}
+_FIELDS = {kind: [(one.name, _WIRE_TYPES[one.type]) for one in fields(kind)] for kind in _KINDS}
 
 
 def encode(message: Message) -> bytes:
@@ -141,8 +132,8 @@ def decode(data: bytes) -> Message:
     expected = _FIELDS[kind]
     if len(values) != len(expected) + 1:
         raise RefusedError("malformed", f"{kind.__name__} has {len(expected)} fields")
-    fields = [_field(kind.__name__, name, of, value) for (name, of), value in zip(expected, values[1:], strict=True)]
-    message: Message = kind(*fields)
+    read = [_field(kind.__name__, name, of, value) for (name, of), value in zip(expected, values[1:], strict=True)]
+    message: Message = kind(*read)
     return message
 
 
