@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
+from dataclasses import dataclass
 
 from actors.membership.failure_detector import FailureDetector
 from actors.membership.local_record import LocalRecord
@@ -56,69 +57,61 @@ class UnprovenStatements:
         return [self._held.pop(key) for key in keys]
 
 
+@dataclass(eq=False, repr=False)
 class StatementHandler:
-    """Verifies and applies statements. Each one that changes nothing is counted by its reason.
+    """Verifies and applies statements. Each one that changes nothing is counted by its reason."""
 
-    Args:
-        context: shared state.
-        local_record: handles statements about this member.
-        detector: handles suspicions and deaths of others.
-        revocations: knows who may not take part.
-        on_arrival: called with a member that is in the view for the first time, or again.
-    """
+    context: MembershipContext
+    """Shared state."""
+    local_record: LocalRecord
+    """Handles statements about this member."""
+    detector: FailureDetector
+    """Handles suspicions and deaths of others."""
+    revocations: Revocations
+    """Knows who may not take part."""
+    on_arrival: Callable[[str], None]
+    """Called with a member that is in the view for the first time, or again."""
 
-    def __init__(
-        self,
-        context: MembershipContext,
-        local_record: LocalRecord,
-        detector: FailureDetector,
-        revocations: Revocations,
-        on_arrival: Callable[[str], None],
-    ) -> None:
-        self._context = context
-        self._local_record = local_record
-        self._detector = detector
-        self._revocations = revocations
-        self._on_arrival = on_arrival
+    def __post_init__(self) -> None:
         self._unproven = UnprovenStatements()
 
     def apply(self, statements: Iterable[bytes]) -> None:
         """Verify and apply signed statements in order."""
         for wire in statements:
             try:
-                statement = self._context.signer.read(wire)
+                statement = self.context.signer.read(wire)
             except RefusedError as error:
-                self._context.refused[error.reason] += 1
+                self.context.refused[error.reason] += 1
                 continue
             if isinstance(statement, MemberRecord):
                 self._on_record(statement)
             elif isinstance(statement, Revocation):
-                self._revocations.apply(statement)
+                self.revocations.apply(statement)
             elif isinstance(statement, AnswerStatement):
-                self._detector.on_answer(statement)
+                self.detector.on_answer(statement)
             else:
                 self._on_failure(statement)
 
     def _on_failure(self, statement: FailureStatement) -> None:
-        context, records = self._context, self._context.table.records
+        context, records = self.context, self.context.table.records
         if statement.subject == context.local_id:
-            self._local_record.refute(statement)
+            self.local_record.refute(statement)
         elif statement.subject not in records or statement.reporter not in records:
             context.refused["unknown-member"] += 1
         elif statement.incarnation > records[statement.subject].incarnation:
             self._unproven.add(statement)
         elif statement.state is FailureState.DEAD:
-            self._detector.mark_dead(statement)
+            self.detector.mark_dead(statement)
         else:
-            self._detector.on_suspicion(statement)
+            self.detector.on_suspicion(statement)
 
     def _on_record(self, record: MemberRecord) -> None:
         """The higher incarnation wins; of two records with one incarnation, the higher digest wins everywhere."""
-        context, peer = self._context, record.peer_id
+        context, peer = self.context, record.peer_id
         if peer == context.local_id:
-            self._local_record.on_record(record)
+            self.local_record.on_record(record)
             return
-        if refusal := self._revocations.refuses(record):
+        if refusal := self.revocations.refuses(record):
             context.refused[refusal] += 1
             return
         known, departure = context.table.records.get(peer), context.table.departed.get(peer)
@@ -142,33 +135,33 @@ class StatementHandler:
             context.broadcasts.heard(peer)
 
     def _add(self, record: MemberRecord) -> None:
-        context = self._context
+        context = self.context
         if len(context.table.records) >= MAX_MEMBERS:
             context.refused["too-many-members"] += 1
         else:
             self._put(record, MemberChange.JOINED)
 
     def _replace(self, record: MemberRecord) -> None:
-        context, peer = self._context, record.peer_id
+        context, peer = self.context, record.peer_id
         departed = peer in context.table.departed
         if record.state is MemberState.LEFT:
             if not departed:
-                self._detector.mark_left(record)
+                self.detector.mark_left(record)
         elif departed:
             restarted = record.generation != context.table.records[peer].generation
-            self._detector.on_return(context.table.departed[peer], restarted=restarted)
+            self.detector.on_return(context.table.departed[peer], restarted=restarted)
             self._put(record, MemberChange.BACK)
         else:
-            refuted = self._detector.on_higher_incarnation(peer, record.incarnation)
+            refuted = self.detector.on_higher_incarnation(peer, record.incarnation)
             self._put(record, MemberChange.REFUTED if refuted else MemberChange.UPDATED)
 
     def _put(self, record: MemberRecord, change: MemberChange) -> None:
-        context, peer = self._context, record.peer_id
+        context, peer = self.context, record.peer_id
         context.table.put(record)
         context.broadcasts.add(peer, record.wire)
         context.changed(peer, change)
         if change in (MemberChange.JOINED, MemberChange.BACK):
-            self._on_arrival(peer)
+            self.on_arrival(peer)
             returned = change is MemberChange.BACK
             context.report(MemberJoined(record.name, peer, record.incarnation, returned))
         for statement in self._unproven.take(peer, record.incarnation):

@@ -8,6 +8,7 @@ import json
 import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from actors.interface.errors import StoreUnusableError
@@ -30,51 +31,44 @@ from checkpoint.storage.run_claims import check_writable, read_claims
 from checkpoint.storage.store import Store
 
 
+@dataclass(eq=False, repr=False)
 class RunCheckpoints:
-    """Calls to the store run in threads, beside the event loop.
+    """Calls to the store run in threads, beside the event loop."""
 
-    Args:
-        spec: the participant, with the run's store.
-        protocol: of the participant; its decision and view are saved with the checkpoint.
-        tell: takes events for the protocol.
-        report: called with events for the user.
-        records: of the decided steps; the newest last.
-    """
-
-    def __init__(
-        self,
-        spec: ParticipantSpec,
-        protocol: StepProtocol,
-        tell: Callable[[events.Event], None],
-        report: Callable[[RunEvent], None],
-        records: Sequence[CommitRecord],
-    ) -> None:
-        self._spec, self._protocol, self._tell, self._report = spec, protocol, tell, report
-        self._records = records
+    spec: ParticipantSpec
+    """The participant, with the run's store."""
+    protocol: StepProtocol
+    """Of the participant; its decision and view are saved with the checkpoint."""
+    tell: Callable[[events.Event], None]
+    """Takes events for the protocol."""
+    report: Callable[[RunEvent], None]
+    """Called with events for the user."""
+    records: Sequence[CommitRecord]
+    """Of the decided steps; the newest last."""
 
     async def list_whole(self) -> None:
         """List the checkpoints that have all their files; `CheckpointsListed` answers, unless the store fails."""
         try:
-            found = await asyncio.to_thread(whole_checkpoints, self._spec.checkpoint.url, _policy(self._spec))
+            found = await asyncio.to_thread(whole_checkpoints, self.spec.checkpoint.url, _policy(self.spec))
         except Exception as error:
-            self._report(CheckpointsNotListed(str(error) or type(error).__name__))
+            self.report(CheckpointsNotListed(str(error) or type(error).__name__))
             return
-        self._tell(events.CheckpointsListed(found))
+        self.tell(events.CheckpointsListed(found))
 
     async def commit(self, effect: effects.CommitCheckpoint) -> None:
         """Write the manifest, and delete old checkpoints; `CheckpointCommitted` or `SaveFailed` answers."""
         place = (effect.timeline, effect.commit)
-        context = self._protocol.context
+        context = self.protocol.context
         state: dict[str, Any] = {"slot": context.decision.slot, "view": context.view.number}
-        if (loss := loss_at(self._records, effect.commit)) is not None:
+        if (loss := loss_at(self.records, effect.commit)) is not None:
             state["loss"] = loss
         try:
-            completed = await asyncio.to_thread(commit_checkpoint, self._spec, *place, effect.receipts, state)
+            completed = await asyncio.to_thread(commit_checkpoint, self.spec, *place, effect.receipts, state)
         except Exception as error:  # an error of any store library costs this checkpoint, and nothing else
-            self._tell(events.SaveFailed(*place, str(error) or type(error).__name__))
+            self.tell(events.SaveFailed(*place, str(error) or type(error).__name__))
             return
-        self._report(completed)
-        self._tell(events.CheckpointCommitted(*place))
+        self.report(completed)
+        self.tell(events.CheckpointCommitted(*place))
 
 
 def check_store(spec: ParticipantSpec) -> None:

@@ -9,6 +9,7 @@ import random
 import socket
 import ssl
 from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
 
 from actors.transport.connections.connection import Connection
 from actors.transport.connections.handshake import NOT_READY
@@ -27,44 +28,39 @@ FIRST_RETRY_S, MAX_RETRY_S = 30.0, 3600.0
 """A relayed connection looks for a direct one again after a time that doubles from the first to the second."""
 
 
+@dataclass(eq=False, repr=False)
 class Dialer:
-    """Connects lanes, and replaces relayed connections by direct ones.
+    """Connects lanes, and replaces relayed connections by direct ones."""
 
-    Args:
-        context: for the TLS handshake.
-        factory: makes the protocol of a connection over this path.
-        handshake_s: time limit for the connection, and again for the TLS handshake.
-        buffer: bytes of the socket buffers; None for the system's choice.
-        connections: to which it adds new ones.
-        relayed: calls peers behind routers.
-        refusals: counts failed handshakes.
-    """
+    context: ssl.SSLContext
+    """For the TLS handshake."""
+    factory: Callable[[Path], Connection]
+    """Makes the protocol of a connection over this path."""
+    handshake_s: float
+    """Time limit for the connection, and again for the TLS handshake."""
+    buffer: int | None
+    """Bytes of the socket buffers; None for the system's choice."""
+    connections: OpenConnections
+    """To which it adds new ones."""
+    relayed: RelayedConnections
+    """Calls peers behind routers."""
+    refusals: Refusals
+    """Counts failed handshakes."""
 
-    def __init__(
-        self,
-        context: ssl.SSLContext,
-        factory: Callable[[Path], Connection],
-        handshake_s: float,
-        buffer: int | None,
-        connections: OpenConnections,
-        relayed: RelayedConnections,
-        refusals: Refusals,
-    ) -> None:
-        self._context, self._factory, self._handshake_s, self._buffer = context, factory, handshake_s, buffer
-        self._connections, self._relayed, self._refusals = connections, relayed, refusals
+    def __post_init__(self) -> None:
         self._punches: set[asyncio.Task[None]] = set()
 
     async def dial(self, link: PeerLink, lane: Lane) -> bool:
         """Connect a lane, and return whether that succeeded."""
-        if not (link.peer.address or self._relayed.hidden):
+        if not (link.peer.address or self.relayed.hidden):
             if lane is Lane.CONTROL:
-                self._relayed.ask_to_dial(link.peer)
+                self.relayed.ask_to_dial(link.peer)
             await asyncio.sleep(REPEAT_S)
             return False
         try:
             sock = await self._connect_directly(link)
             if sock is None:
-                call = await self._relayed.call(link.peer, lane, self._handshake_s)
+                call = await self.relayed.call(link.peer, lane, self.handshake_s)
                 self._start(self._replace(link, lane, call))
                 connection = await self._secure(call.sock, Path.RELAYED)
                 self._start(self._try_again_later(link, lane, connection, call.relay))
@@ -88,15 +84,15 @@ class Dialer:
         if not link.peer.address:
             return None
         try:
-            async with asyncio.timeout(min(self._handshake_s, CONNECT_S)):
-                return await connect(link.peer.address, self._buffer)
+            async with asyncio.timeout(min(self.handshake_s, CONNECT_S)):
+                return await connect(link.peer.address, self.buffer)
         except ConnectionRefusedError:  # its machine is there, and its process is not
             raise
         except OSError:  # it may have another address by now, or a firewall is in between
             return None
 
     async def _secure(self, sock: socket.socket, path: Path) -> Connection:
-        return await secure(sock, self._context, lambda: self._factory(path), self._handshake_s)
+        return await secure(sock, self.context, lambda: self.factory(path), self.handshake_s)
 
     async def _agree(self, link: PeerLink, lane: Lane, connection: Connection) -> bool:
         """Exchange hellos; return whether the lane has a connection.
@@ -105,11 +101,11 @@ class Dialer:
         """
         place = link.lanes[lane]
         earlier = place.connection
-        self._connections.assign(connection, link, lane)
+        self.connections.assign(connection, link, lane)
         try:
             if connection.peer_id != link.peer.peer_id:
                 detail = f"{link.peer.name} at {link.peer.address} is {connection.peer_id[:8]}"
-                self._refusals.count("wrong-identity", f"{detail}, not {link.peer.peer_id[:8]}", connection.peer_id)
+                self.refusals.count("wrong-identity", f"{detail}, not {link.peer.peer_id[:8]}", connection.peer_id)
                 return False
             if earlier is not None:
                 earlier.pause("it is replaced", True)
@@ -139,7 +135,7 @@ class Dialer:
                 if (sock := await self._connect_directly(link)) is not None:
                     await self._move(link, lane, await self._secure(sock, Path.DIRECT))
                     continue
-                call = await self._relayed.call_through(relay, link.peer, self._handshake_s, ipv6=ipv6)
+                call = await self.relayed.call_through(relay, link.peer, self.handshake_s, ipv6=ipv6)
                 self._start(self._replace(link, lane, call))
                 unneeded = await self._secure(call.sock, Path.RELAYED)
                 unneeded.send_now(Refusal(NOT_READY, "the call was only for the addresses"))
@@ -161,6 +157,6 @@ class Dialer:
     def _note_failure(self, link: PeerLink, error: Exception) -> None:
         if type(error).__module__ == "ssl":
             detail = f"dialling {link.peer.name} at {link.peer.address}: {error}"
-            self._refusals.count("tls-handshake", detail, link.peer.peer_id)
+            self.refusals.count("tls-handshake", detail, link.peer.peer_id)
         else:
             logger.debug("cannot dial %s at %s: %s", link.peer.name, link.peer.address, error)

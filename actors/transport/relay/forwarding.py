@@ -82,33 +82,28 @@ class RelayBudget:
         return self._free_at[caller] - now
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, repr=False)
 class _Call:
     request: RelayRequest
     answer: asyncio.Future[socket.socket]
 
 
+@dataclass(eq=False, repr=False)
 class Forwarding:
-    """Accepts calls and answers of members, and copies bytes between them.
+    """Accepts calls and answers of members, and copies bytes between them."""
 
-    Args:
-        run_id: of the run.
-        is_member: whether a peer belongs to the run.
-        verify: checks a peer's signature.
-        tell: sends a link message to a member; returns whether there is a way to it.
-        refusals: counts what is refused.
-    """
+    run_id: str
+    """Of the run."""
+    is_member: Callable[[str], bool]
+    """Whether a peer belongs to the run."""
+    verify: Callable[[str, bytes, bytes], bool]
+    """Checks a peer's signature."""
+    tell: Callable[[str, RelayCall | RelayAnswer], bool]
+    """Sends a link message to a member; returns whether there is a way to it."""
+    refusals: Refusals
+    """Counts what is refused."""
 
-    def __init__(
-        self,
-        run_id: str,
-        is_member: Callable[[str], bool],
-        verify: Callable[[str, bytes, bytes], bool],
-        tell: Callable[[str, RelayCall | RelayAnswer], bool],
-        refusals: Refusals,
-    ) -> None:
-        self._run_id, self._is_member, self._verify = run_id, is_member, verify
-        self._tell, self._refusals = tell, refusals
+    def __post_init__(self) -> None:
         self._calls: dict[str, _Call] = {}
         """Token -> a call that waits for its answer."""
         self.budget = RelayBudget()
@@ -119,9 +114,9 @@ class Forwarding:
         kept = False
         try:
             set_options(sock, None)
-            request = await read_request(sock, self._verify, ANSWER_S)
-            if request is None or request.run_id != self._run_id or not self._is_member(request.sender):
-                self._refusals.count("relay", f"{source} is no member of this run", source)
+            request = await read_request(sock, self.verify, ANSWER_S)
+            if request is None or request.run_id != self.run_id or not self.is_member(request.sender):
+                self.refusals.count("relay", f"{source} is no member of this run", source)
             elif request.to:
                 await self._call(request, sock)
             else:
@@ -135,20 +130,20 @@ class Forwarding:
     async def _call(self, request: RelayRequest, sock: socket.socket) -> None:
         caller, budget = request.sender, self.budget
         if budget.total >= MAX_RELAYED or budget.connections(caller) >= MAX_PER_CALLER:
-            self._refusals.count("relay", f"{caller[:8]} asks for more relayed connections than there may be", caller)
+            self.refusals.count("relay", f"{caller[:8]} asks for more relayed connections than there may be", caller)
             return
         if budget.is_spent(asyncio.get_running_loop().time()):
             return  # the caller asks another relay
         call = _Call(request, asyncio.get_running_loop().create_future())
         message = RelayCall(request.token, _addresses(request, sock))
-        if request.token in self._calls or not self._tell(request.to, message):
+        if request.token in self._calls or not self.tell(request.to, message):
             return
         self._calls[request.token] = call
         budget.open(caller)
         try:
             async with asyncio.timeout(ANSWER_S):
                 while not (await asyncio.wait([call.answer], timeout=REPEAT_S))[0]:
-                    self._tell(request.to, message)
+                    self.tell(request.to, message)
             await splice(sock, call.answer.result(), budget, caller)
         except TimeoutError:
             return
@@ -164,7 +159,7 @@ class Forwarding:
         if call is None or call.request.to != request.sender or call.answer.done():
             return False
         call.answer.set_result(sock)
-        self._tell(call.request.sender, RelayAnswer(request.token, _addresses(request, sock)))
+        self.tell(call.request.sender, RelayAnswer(request.token, _addresses(request, sock)))
         return True
 
 
