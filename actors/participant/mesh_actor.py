@@ -17,7 +17,7 @@ import ray
 
 from actors.participant.checkpoints import check_store
 from actors.participant.process import ParticipantProcess
-from actors.shards.free_memory import FreeMemory, free_memory
+from actors.shards.memory_fit import FreeMemory, free_memory
 from sharding.zero.heap import keep_heap
 
 if TYPE_CHECKING:

@@ -39,8 +39,7 @@ from actors.participant.runtime import Endpoint, ParticipantRuntime
 from actors.participant.storage.participant_folder import ParticipantFolder
 from actors.run_events.participant import AddressChanged, RoomAwaited, StateInDoubt
 from actors.run_events.storage import ReportNotWritten
-from actors.shards.free_memory import free_memory
-from actors.shards.memory_fit import stage_capacity
+from actors.shards.memory_fit import free_memory, stage_capacity
 from actors.shards.ray_group import RayShardGroup, ShardRoom
 from actors.steps.consensus.membership_messages import RemoveVoters
 from actors.transport.connections.address import is_loopback, is_wildcard, join_address, on_loopback, split_address

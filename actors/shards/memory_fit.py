@@ -1,17 +1,40 @@
-"""Whether stages fit into the free memory of a machine and its GPUs."""
+"""The free memory of a machine and its GPUs, and whether stages fit into it."""
 
 from __future__ import annotations
 
 import dataclasses
 import math
+import os
 from collections.abc import Sequence
+from dataclasses import dataclass
+
+from ray._private.utils import estimate_available_memory  # it knows the limit of a container, as psutil does not
 
 from actors.interface.spec import ParticipantSpec, step_setup
-from actors.shards.free_memory import FreeMemory
 from actors.steps.pipeline.schedules import schedule_of
+from sharding.measurement.nvidia import find_driver
 from sharding.plan.memory import Duties, MemoryEstimate, Microbatches, estimate_memory
 from sharding.plan.partition import StageSpec
 from sharding.sections import Sections
+
+
+@dataclass(frozen=True)
+class FreeMemory:
+    """In bytes."""
+
+    machine: int
+    gpus: tuple[int, ...] = ()
+    """Of each GPU."""
+
+
+def free_memory() -> FreeMemory:
+    """Ask the operating system, and NVIDIA's driver if there is one."""
+    gpus: tuple[int, ...] = ()
+    if (driver := find_driver()) is not None:
+        # Some versions of Ray hide all GPUs from an actor that has reserved none.
+        cards = driver.visible_cards() if os.environ.get("CUDA_VISIBLE_DEVICES") else driver.cards
+        gpus = tuple(card.free_bytes for card in cards if card.free_bytes is not None)
+    return FreeMemory(estimate_available_memory(), gpus)
 
 
 @dataclasses.dataclass(frozen=True)

@@ -11,7 +11,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping, Sequence
 
-from actors.transport.aside_router import AsideRouter
+from actors.transport.aside_router import AsideRouter, Envelopes
 from actors.transport.base import TransportEvents
 from actors.transport.connections.acceptor import Acceptor
 from actors.transport.connections.address import join_address
@@ -41,7 +41,6 @@ from actors.transport.link_table import LinkTable, OpenConnections
 from actors.transport.links.busy_time import SentCounter, TransferTime
 from actors.transport.links.link import PeerLink
 from actors.transport.links.uplink_scheduler import UplinkScheduler
-from actors.transport.overlay.envelopes import Envelopes
 from actors.transport.relay.relayed import RelayedConnections
 from actors.transport.security.identity import Identity
 from actors.transport.security.tls import TlsContexts

@@ -27,9 +27,8 @@ from orchestrator.doctor.machine import (
     check_shared_memory,
     has_nvidia_gpu,
 )
-from orchestrator.doctor.participants import check_participant, other_addresses
 from orchestrator.doctor.path import check_path, check_speed, measure_speed, observe
-from orchestrator.doctor.reachability import reachable
+from orchestrator.doctor.reachability import check_participant, other_addresses, reachable
 
 COLOURS = {Level.GOOD: "green", Level.WARNING: "yellow", Level.PROBLEM: "bold red"}
 

@@ -1,4 +1,4 @@
-"""Finds out whether the participants of a run can connect to this machine, by asking them to try.
+"""Whether this machine reaches the participants of a run, and whether they can connect to it: it asks them to try.
 
 The machine's own address does not show it: a public one may be behind a firewall, and a private one may have a
 forwarded port.
@@ -10,13 +10,18 @@ import contextlib
 import ipaddress
 import secrets
 import socket
+import ssl
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from datetime import UTC, datetime
+
+from cryptography import x509
+from cryptography.x509.oid import NameOID
 
 from actors.discovery.port_mapping import mapped_port
 from actors.interface.listen_address import ListenAddress
-from actors.transport.connections.address import join_address
+from actors.transport.connections.address import join_address, split_address
 from actors.transport.gossip.access_link import DIAL_BACK_S, NONCE_BYTES, answer_prefix, dial_back_request
 from orchestrator.config.run_config import RunConfig
 from orchestrator.doctor.finding import Finding, Level, good
@@ -27,6 +32,7 @@ from orchestrator.run.participants.invitations import read_invitation
 MAX_ANSWER_BYTES = 128
 ABOUT = "from outside"
 HIDDEN = "others cannot connect to this machine, so it connects to them"
+TIMEOUT_S = 5.0
 
 
 @contextlib.contextmanager
@@ -86,3 +92,68 @@ def _answers(listener: socket.socket, prefix: bytes, count: int) -> list[str]:
             if answer.startswith(prefix):
                 hosts.append(str(ipaddress.ip_address(answer.removeprefix(prefix).decode())))
     return hosts
+
+
+def other_addresses(config: RunConfig) -> list[str]:
+    """Return the addresses of the participants at other sites, if the config has an invitation. Raises ConfigError."""
+    if config.mesh.mode.is_whole:
+        return []
+    here = config.mesh.participants
+    return [member.address for member in read_invitation(config)[1] if member.name not in here]
+
+
+def check_participant(address: str) -> Iterator[Finding]:
+    """Connect to `host:port`, and say who answers, and how quickly.
+
+    Anybody may ask a participant for its certificate. It then refuses this process, which shows none.
+    """
+    try:
+        host, port = split_address(address)
+        began = time.monotonic()
+        with socket.create_connection((host, port), TIMEOUT_S) as connection:
+            took = time.monotonic() - began
+            certificate = _certificate(connection)
+    except ValueError as error:
+        yield Finding(address, Level.PROBLEM, str(error), "Correct the address")
+    except socket.gaierror as error:
+        yield Finding(
+            address, Level.PROBLEM, f"the name is not known: {error.strerror}", "Correct it, or check the DNS"
+        )
+    except ssl.SSLError:
+        text = "what answers there is no participant"
+        yield Finding(address, Level.PROBLEM, text, "Check the port, and to which machine the router forwards it")
+    except ConnectionRefusedError:
+        text = "the machine answers, but nothing listens at this port"
+        yield Finding(
+            address, Level.PROBLEM, text, "Start the participant, and check that the router forwards the port"
+        )
+    except OSError as error:
+        text = f"no answer: {error.strerror or 'the time is up'}"
+        yield Finding(address, Level.PROBLEM, text, "Check that the machine is on, and its firewall and router")
+    else:
+        yield _described(address, certificate, took)
+
+
+def _certificate(connection: socket.socket) -> x509.Certificate:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE  # nothing is trusted: the answer is only shown
+    with context.wrap_socket(connection) as secured:
+        der = secured.getpeercert(binary_form=True)
+    if der is None:
+        raise ssl.SSLError("no certificate")
+    return x509.load_der_x509_certificate(der)
+
+
+def _described(address: str, certificate: x509.Certificate, took: float) -> Finding:
+    def named(oid: x509.ObjectIdentifier) -> str:
+        return ", ".join(str(attribute.value) for attribute in certificate.subject.get_attributes_for_oid(oid))
+
+    name, run, now = named(NameOID.COMMON_NAME), named(NameOID.ORGANIZATION_NAME), datetime.now(UTC)
+    if now < certificate.not_valid_before_utc:
+        text = f"the certificate of {name} is valid only from {certificate.not_valid_before_utc:%Y-%m-%d %H:%M} UTC"
+        return Finding(address, Level.PROBLEM, text, f"Set the clock of this machine: it says {now:%Y-%m-%d %H:%M} UTC")
+    if now > certificate.not_valid_after_utc:
+        text = f"the certificate of {name} has expired"
+        return Finding(address, Level.PROBLEM, text, "Ask the run's owner for another invitation")
+    return good(address, f"{name} of run {run} answers after {took * 1000:.0f} ms")

@@ -82,7 +82,7 @@ class RelayBudget:
         return self._free_at[caller] - now
 
 
-@dataclass(eq=False, repr=False)
+@dataclass(eq=False)
 class _Call:
     request: RelayRequest
     answer: asyncio.Future[socket.socket]

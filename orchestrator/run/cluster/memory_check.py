@@ -9,8 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, TypeAlias
 
 from actors.interface.spec import ParticipantSpec
-from actors.shards.free_memory import FreeMemory
-from actors.shards.memory_fit import participant_memory, shortage
+from actors.shards.memory_fit import FreeMemory, participant_memory, shortage
 from orchestrator.config.run_config import ConfigError
 from sharding.plan.partition import partition, stage_parameters
 

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import heapq
 import itertools
-from typing import Any
+from collections import deque
+from dataclasses import dataclass
+from typing import Any, ClassVar
 
 from actors.interface.status import Event
-from actors.run_events.base import RunEvent
+from actors.run_events.base import RunEvent, Severity
 from actors.run_events.driver import (
     NewcomerFailed,
     NewcomerStarted,
@@ -17,19 +19,36 @@ from actors.run_events.driver import (
 )
 from actors.run_events.faults import FaultInjected
 from actors.run_events.leadership import StepPaused, StepResumed
-from actors.run_events.membership import MemberDied, MemberJoined, MemberLeft
+from actors.run_events.membership import MemberDied, MemberJoined, MemberLeft, PartitionDetected, PartitionHealed
 from actors.run_events.parameters import SnapshotRestored, StateFetched
-from actors.run_events.participant import LeaveAnnounced, ProcessRestarted, StageRequested, StageServed, StateDropped
+from actors.run_events.participant import (
+    LeaveAnnounced,
+    MessageRefused,
+    ProcessRestarted,
+    StageRequested,
+    StageServed,
+    StateDropped,
+)
 from actors.run_events.planning import RollbackProposed, RolledBack, ViewChanged
 from actors.run_events.run_end import ParticipantLeft, RunFinished
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.telemetry.incidents.arrivals import Arrivals
-from orchestrator.telemetry.incidents.incident import Incident
-from orchestrator.telemetry.incidents.notices import Notices
+from orchestrator.telemetry.incidents.incident import Incident, Notice, about
 from orchestrator.telemetry.incidents.outages import Outages, in_few_lines
-from orchestrator.telemetry.incidents.pauses import Pauses
 from orchestrator.telemetry.incidents.run_history import RunHistory, StepTime
 
+GATHER_S = 2.0
+"""After this time a notice is shown, with the number of participants that report the same."""
+REPEAT_S = 600.0
+"""What is reported again within this time is not told again."""
+MAX_KNOWN = 1000
+"""Notices that are remembered."""
+UNUSUAL_REFUSALS = ("wrong-version", "wrong-run", "wrong-identity", "handler-failed", "accept")
+"""Reasons. Others occur whenever a participant restarts, or a port scanner comes by; `tessera status` counts them."""
+SUBJECTS = ("participant", "peer", "name", "leader")
+"""Fields that say who reports, not what."""
+MIN_PAUSE_S = 5.0
+"""Shorter pauses are part of what caused them."""
 FOLLOWED: dict[str, type[RunEvent]] = {
     one.__name__: one
     for one in (
@@ -45,6 +64,135 @@ REORDER_S = 1.0
 reads everything later."""
 MAX_WAITING = 4096
 """Beyond this, the earliest do not wait any longer: a journal that is read brings a whole run at once."""
+
+
+class Notices:
+    """Shows events that are not part of a larger incident, each only once."""
+
+    def __init__(self, history: RunHistory) -> None:
+        self._history = history
+        self._known: dict[object, Notice] = {}
+        self._unsettled: deque[Notice] = deque(maxlen=MAX_KNOWN)
+
+    def take(self, at: float, event: Event) -> None:
+        """Take an event."""
+        self._follow_partition(event)
+        if event.severity == Severity.DETAIL or (_is_refusal(event) and self._is_expected(event)):
+            return
+        key = _key(event)
+        known = self._known.get(key)
+        if known is not None and at - known.began < REPEAT_S:
+            known.others += event.participant != known.participant and not known.is_settled
+            known.repeats += 1
+            return
+        text = f"a message or connection was refused: {event.detail}" if _is_refusal(event) else event.detail
+        notice = Notice(at, Severity(event.severity), event.participant, at, text=text)
+        self._known.pop(key, None)
+        self._known[key] = notice
+        if len(self._known) > MAX_KNOWN:
+            del self._known[next(iter(self._known))]
+        self._unsettled.append(notice)
+        self._history.add(notice)
+
+    def _is_expected(self, refusal: Event) -> bool:
+        return self._history.is_over or refusal.data.get("reason") not in UNUSUAL_REFUSALS
+
+    def _follow_partition(self, event: Event) -> None:
+        if event.name == PartitionDetected.__name__:
+            self._history.partitioned.update(event.data.get("silent", ()))
+        elif event.name == PartitionHealed.__name__:
+            self._history.partitioned.clear()
+
+    def forget(self) -> None:
+        """Tell the next events even if they repeat earlier ones."""
+        self._known.clear()
+
+    def advance(self, now: float) -> None:
+        """Settle notices that are old enough."""
+        for notice in self._unsettled:
+            notice.is_settled |= now - notice.began >= GATHER_S
+        while self._unsettled and self._unsettled[0].is_settled:
+            self._unsettled.popleft()
+
+
+def _is_refusal(event: Event) -> bool:
+    return event.name == MessageRefused.__name__
+
+
+def _key(event: Event) -> object:
+    """Return what is equal if two events tell the same."""
+    if _is_refusal(event):
+        return event.name, event.data.get("reason")
+    return event.name or event.detail, repr({key: value for key, value in event.data.items() if key not in SUBJECTS})
+
+
+@dataclass
+class LongPause(Incident):
+    """The run cannot continue."""
+
+    reason: str = ""
+    patience_s: ClassVar[float] = MIN_PAUSE_S
+
+    @property
+    def sentence(self) -> str:
+        """Why, and for how long."""
+        if self.ended is None:
+            return f"training is paused: {self.reason}"
+        end = ", and the run ended before it continued" if self.cut_short else ""
+        return f"training was paused for {about(self.ended - self.began)}{end}: {self.reason}"
+
+
+class Pauses:
+    """Follows pauses and rollbacks."""
+
+    def __init__(self, history: RunHistory) -> None:
+        self._history = history
+        self._pause: LongPause | None = None
+        self._shown = False
+        self._lost_stages: tuple[int, ...] = ()
+        self._rollbacks: set[tuple[int, int]] = set()
+
+    def take(self, at: float, reporter: str, event: RunEvent) -> None:
+        """Take an event."""
+        match event:
+            case StepPaused(reason=reason) if self._history.steps.began:  # before, stages are being built
+                if self._pause is None:
+                    self._pause, self._shown = LongPause(at, Severity.WARNING), False
+                self._pause.reason = reason
+            case StepResumed():
+                self._end(at)
+            case RollbackProposed(stages=stages):
+                self._lost_stages = stages
+            case RolledBack(step=step, commit=commit) if (step, commit) not in self._rollbacks:
+                self._end(at)
+                self._rollbacks.add((step, commit))
+                self._history.rolled_back_at = at
+                self._history.add(Notice(at, Severity.WARNING, ended=at, text=self._rollback(step, commit)))
+                self._lost_stages = ()
+            case _:
+                pass
+
+    def _rollback(self, step: int, commit: int) -> str:
+        stages = ", ".join(map(str, self._lost_stages))
+        why = f"All replicas of stage {stages} were lost, so the run" if stages else "The run"
+        steps = f"step {step} is" if step == commit + 1 else f"steps {commit + 1} to {step} are"
+        repeated = f"; {steps} trained again" if step > commit else ""
+        return f"{why} went back to the state before step {commit + 1}{repeated}"
+
+    def advance(self, now: float, committed: bool) -> None:
+        """Show a pause that lasts, and end it with the next commit."""
+        if committed:
+            self._end(now)
+        elif self._pause is not None and not self._shown and now - self._pause.began >= MIN_PAUSE_S:
+            self._shown = True
+            self._history.add(self._pause)
+
+    def _end(self, at: float) -> None:
+        if self._pause is not None:
+            self._pause.ended, self._pause.is_settled = at, True
+            if not self._shown and at - self._pause.began >= MIN_PAUSE_S:
+                self._history.add(self._pause)
+            self._pause = None
 
 
 class IncidentLog:

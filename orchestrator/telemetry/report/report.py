@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import time
 from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -15,7 +16,7 @@ from actors.run_events.driver import DataFound
 from actors.run_events.membership import MemberDied, MemberJoined, MemberLeft
 from actors.run_events.participant import PeerUnreachable
 from actors.run_events.planning import RolledBack, ViewChanged
-from actors.steps.consensus.commit_record import CommitRecord
+from actors.steps.consensus.commit_record import CommitRecord, StepProfile
 from checkpoint.compat.moved import moved_name
 from orchestrator.compat.setting_names import with_old_names
 from orchestrator.installation.versions import versions
@@ -24,11 +25,12 @@ from orchestrator.telemetry.format.files import Journal, dump, plain, write_atom
 from orchestrator.telemetry.incidents.log import IncidentLog
 from orchestrator.telemetry.page.html import render_page
 from orchestrator.telemetry.profile.bottleneck import codec_of
-from orchestrator.telemetry.profile.run_profile import RunProfile, newest_timeline
-from orchestrator.telemetry.report.participant_timelines import ParticipantTimelines
+from orchestrator.telemetry.profile.run_profile import RunProfile, newest_timeline, profile_dict
 from orchestrator.telemetry.report.step_series import StepSeries
 from orchestrator.telemetry.report.totals import totals
 
+MAX_SEGMENTS = 100
+"""Of one participant. Beyond this, the shortest becomes part of the one before it."""
 SCHEMA = "tessera.report/1"
 MAX_EVENTS = 10_000
 """Events in a report. The oldest are dropped first."""
@@ -43,6 +45,91 @@ SHARED_FACTS = frozenset(
 SAME_FACT_S = 60.0
 """Those with equal content are the same within this time."""
 OUTCOMES = ("finished", "failed", "stopped")
+
+
+@dataclass
+class Segment:
+    """A period in which a participant's stage and state did not change; Unix time in seconds."""
+
+    start: float
+    end: float
+    stage: int
+    state: str
+
+
+@dataclass
+class ParticipantTimeline:
+    """One participant: its last status, and its segments in order."""
+
+    status: ParticipantStatus
+    segments: list[Segment] = field(default_factory=list)
+    max_share: float = 0.0
+    segments_merged: int = 0
+
+    def update(self, status: ParticipantStatus, time: float) -> None:
+        """Extend the last segment, or begin a new one if stage or state has changed."""
+        self.status = status
+        self.max_share = max(self.max_share, status.share)
+        last = self.segments[-1] if self.segments else None
+        if last is not None:
+            last.end = max(last.end, time)
+        if last is None or (last.stage, last.state) != (status.stage, status.state):
+            self.segments.append(Segment(time, time, status.stage, status.state))
+        if len(self.segments) > MAX_SEGMENTS:
+            segments = self.segments
+            shortest = min(range(1, len(segments) - 1), key=lambda place: segments[place].end - segments[place].start)
+            segments[shortest - 1].end = segments.pop(shortest).end
+            self.segments_merged += 1
+
+    def to_dict(self, profile: StepProfile | None) -> dict[str, Any]:
+        """Return its entry of `participants` in report.json."""
+        status = self.status
+        return {
+            "name": status.name,
+            "stage": status.stage,
+            "parameters": status.parameters,
+            "share": status.share,
+            "first_layer": status.first_layer,
+            "last_layer": status.last_layer,
+            "embedding": status.embedding,
+            "head": status.head,
+            "state": status.state,
+            "devices": status.devices,
+            "tokens_per_s": status.tokens_per_s,
+            "first_seen": self.segments[0].start,
+            "last_seen": self.segments[-1].end,
+            "segments": [vars(segment).copy() for segment in self.segments],
+            "segments_merged": self.segments_merged,
+            "profile": None if profile is None else profile_dict(profile),
+        }
+
+
+class ParticipantTimelines:
+    """All participants that a run has had, by name."""
+
+    def __init__(self) -> None:
+        self._lanes: dict[str, ParticipantTimeline] = {}
+
+    def update(self, participants: Iterable[ParticipantStatus], time: float) -> None:
+        """Update some or all participants. Those that are missing keep their last status."""
+        for status in participants:
+            self._lanes.setdefault(status.name, ParticipantTimeline(status)).update(status, time)
+
+    def close(self, time: float) -> None:
+        """Extend the last segments of all participants that are not dead to the end of the run."""
+        for lane in self._lanes.values():
+            if lane.status.state != "dead":
+                lane.segments[-1].end = max(lane.segments[-1].end, time)
+
+    @property
+    def max_share(self) -> float | None:
+        """Largest share of the model that one participant ever held; None without participants."""
+        return max((lane.max_share for lane in self._lanes.values()), default=None)
+
+    def to_list(self, profiles: Mapping[str, StepProfile]) -> list[dict[str, Any]]:
+        """Return the entries for report.json, by stage and name."""
+        ordered = sorted(self._lanes.values(), key=lambda lane: (lane.status.stage, lane.status.name))
+        return [lane.to_dict(profiles.get(lane.status.name)) for lane in ordered]
 
 
 class Report:

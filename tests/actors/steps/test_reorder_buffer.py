@@ -7,9 +7,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from actors.steps import reorder_buffer
+from actors.steps import dispatcher
 from actors.steps.core.shard_jobs import Purpose, TokensOf
-from actors.steps.reorder_buffer import ReorderBuffer
+from actors.steps.dispatcher import ReorderBuffer
 
 
 def test_messages_are_returned_in_their_order_of_arrival() -> None:
@@ -24,8 +24,8 @@ def test_messages_are_returned_in_their_order_of_arrival() -> None:
 def test_a_peer_that_sends_too_much_loses_its_own_oldest_messages(
     monkeypatch: pytest.MonkeyPatch, payload: tuple[Any, ...]
 ) -> None:
-    monkeypatch.setattr(reorder_buffer, "MAX_MESSAGES", 50)
-    monkeypatch.setattr(reorder_buffer, "MAX_BYTES", 50_000)
+    monkeypatch.setattr(dispatcher, "MAX_MESSAGES", 50)
+    monkeypatch.setattr(dispatcher, "MAX_BYTES", 50_000)
     kept = ReorderBuffer()
     kept.keep("honest", "first", payload)
     for number in range(500):
@@ -37,7 +37,7 @@ def test_a_peer_that_sends_too_much_loses_its_own_oldest_messages(
 
 
 def test_a_message_above_the_limit_is_kept_alone(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reorder_buffer, "MAX_BYTES", 100)
+    monkeypatch.setattr(dispatcher, "MAX_BYTES", 100)
     kept = ReorderBuffer()
     for number in range(3):
         kept.keep("peer", number, (np.zeros(1000, np.uint8),))

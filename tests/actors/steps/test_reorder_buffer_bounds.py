@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from actors.steps.core.shard_jobs import Payload, Purpose, TokensOf
-from actors.steps.reorder_buffer import ReorderBuffer
+from actors.steps.dispatcher import ReorderBuffer
 
 MIB = 1 << 20
 

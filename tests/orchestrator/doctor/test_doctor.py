@@ -19,10 +19,10 @@ from actors.transport.security.identity import Identity, Owner
 from actors.transport.security.tls import server_context
 from orchestrator.cli.main import main
 from orchestrator.config.run_config import RunConfig
-from orchestrator.doctor import machine, participants
+from orchestrator.doctor import machine, reachability
 from orchestrator.doctor.finding import Finding, Level
 from orchestrator.doctor.machine import check_folders, check_proxy, check_ray_token
-from orchestrator.doctor.participants import check_participant
+from orchestrator.doctor.reachability import check_participant
 from sharding.measurement.nvidia import Card, Driver
 
 
@@ -65,7 +65,7 @@ def test_a_wrong_clock_and_an_old_certificate_are_told_apart(
         def now(cls, tz: object = None) -> datetime:  # type: ignore[override]
             return datetime(year, 1, 1, tzinfo=UTC)
 
-    monkeypatch.setattr(participants, "datetime", Clock)
+    monkeypatch.setattr(reachability, "datetime", Clock)
     (found,) = check_participant(served)
     assert found.level is Level.PROBLEM and text in found.text and found.remedy.startswith(remedy)
 

@@ -9,7 +9,7 @@ from rich.console import Console
 from actors.interface.status import VoteStatus
 from actors.run_events.base import Severity
 from orchestrator.telemetry.incidents.incident import Notice
-from orchestrator.telemetry.incidents.pauses import LongPause
+from orchestrator.telemetry.incidents.log import LongPause
 from orchestrator.telemetry.page.timeline import tone
 from orchestrator.telemetry.terminal.mesh_map import render_status, vote_lines
 from tests.orchestrator.telemetry.runs import participants, status

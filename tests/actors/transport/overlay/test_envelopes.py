@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
+from actors.transport.aside_router import WINDOW, Envelopes
 from actors.transport.connections.messages import LinkGossip
-from actors.transport.overlay.envelopes import WINDOW, Envelopes
 from actors.transport.security.identity import Identity
 from actors.transport.wire.errors import WireError
 

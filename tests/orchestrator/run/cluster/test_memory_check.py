@@ -9,8 +9,7 @@ from pathlib import Path
 import pytest
 
 from actors.interface.spec import ParticipantSpec, step_setup
-from actors.shards.free_memory import FreeMemory
-from actors.shards.memory_fit import participant_memory, shortage, stage_capacity
+from actors.shards.memory_fit import FreeMemory, participant_memory, shortage, stage_capacity
 from orchestrator.config.loading import load
 from orchestrator.run.cluster.machines import Machine, room_for
 from orchestrator.run.cluster.memory_check import GIB, TooLittleMemoryError, check_memory
