@@ -236,8 +236,8 @@ def final_loss(seed: int, *, kills: bool) -> tuple[float, int]:
 
 @pytest.mark.long
 @pytest.mark.usefixtures("one_rank")
-def test_one_of_nine_killed_in_every_fifth_round_costs_less_than_a_hundredth_of_loss() -> None:
+def test_one_of_nine_killed_in_every_fifth_round_costs_less_than_a_hundredth_of_the_loss() -> None:
     (undisturbed, _), (disturbed, killed) = final_loss(0, kills=False), final_loss(0, kills=True)
     print(f"validation loss {undisturbed:.4f} undisturbed, and {disturbed:.4f} with {killed} kills")  # noqa: T201
     assert killed >= 9
-    assert abs(disturbed - undisturbed) < 0.01
+    assert disturbed == pytest.approx(undisturbed, rel=0.01)
