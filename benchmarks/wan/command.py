@@ -7,6 +7,7 @@ import sys
 from collections.abc import Callable, Sequence
 
 from benchmarks.wan.real_runs import RealRuns
+from benchmarks.wan.replicas import ReplicaRuns, slow_uplink_gain
 from benchmarks.wan.unlike_machines import heterogeneous_efficiency
 from benchmarks.wan.virtual_runs import VirtualRuns
 from benchmarks.wan.wan_run import COMMON, RUNS, WanRun
@@ -23,6 +24,9 @@ class ComparedRuns:
     def __init__(self, runs: RealRuns | VirtualRuns, settings: Sequence[str]) -> None:
         self._runs, self._settings = runs, settings
         self._done: dict[str, WanRun] = {}
+        self.replicas = ReplicaRuns(runs.rounds, settings)
+        self.virtual_replicas = ReplicaRuns(VirtualRuns().rounds, settings)
+        """For sixteen participants, which would wait for the processors of a small machine."""
 
     def __getitem__(self, name: str) -> WanRun:
         """Return a run of `RUNS`."""
@@ -39,6 +43,10 @@ class ComparedRuns:
         """Return the figure of participants with unlike speeds."""
         return heterogeneous_efficiency([*COMMON, *self._settings])
 
+    def slow_uplink(self) -> float:
+        """Return the figure of unequal shares of an average."""
+        return slow_uplink_gain(self._settings)
+
 
 FIGURES: dict[str, Callable[[ComparedRuns], float]] = {
     "wan_efficiency_boundary": lambda runs: runs.ratio("unlimited", "default codec"),
@@ -47,10 +55,12 @@ FIGURES: dict[str, Callable[[ComparedRuns], float]] = {
     "zero_bubble_gain": lambda runs: runs.ratio("unlimited, 1f1b", "unlimited") - 1,
     "heterogeneous_efficiency": ComparedRuns.unlike_machines,
     "dense_wan_efficiency_boundary": lambda runs: runs.ratio("unlimited", "dense"),
-    "wan_efficiency": lambda runs: runs.ratio("unlimited, 2 replicas", "default codec, 2 replicas"),
+    "wan_efficiency": lambda runs: runs.replicas.efficiency(2),
+    "wan_efficiency_4_replicas": lambda runs: runs.virtual_replicas.efficiency(4),
+    "wan_efficiency_exact": lambda runs: runs.replicas.exact_efficiency(),
+    "averaging_bytes_ratio": lambda runs: runs.replicas.bytes_ratio(),
+    "slow_uplink_gain": ComparedRuns.slow_uplink,
 }
-REAL_ONLY = "wan_efficiency"
-"""It needs averages of their real size."""
 
 
 def options(command: argparse.ArgumentParser) -> None:
@@ -66,7 +76,6 @@ def run(given: argparse.Namespace) -> dict[str, float]:
     with VirtualRuns() if given.virtual else RealRuns() as made:
         runs = ComparedRuns(made, given.set)
         for name in given.only:
-            if not (given.virtual and name == REAL_ONLY):
-                found[name] = FIGURES[name](runs)
-                sys.stderr.write(f"{name}: {found[name]:.3f}\n")
+            found[name] = FIGURES[name](runs)
+            sys.stderr.write(f"{name}: {found[name]:.3f}\n")
         return found | made.figures()

@@ -9,7 +9,7 @@ from typing import Any, Self
 
 from benchmarks.testbed.cluster import BenchCluster, bench_cluster, step_durations
 from benchmarks.testbed.cpu_usage import CpuUsage
-from benchmarks.wan.wan_run import STAGES, WanRun
+from benchmarks.wan.wan_run import STAGES, Round, WanRun, rounds_of
 
 
 class RealRuns:
@@ -28,12 +28,8 @@ class RealRuns:
         self._open.close()
 
     def measure(self, settings: Sequence[str]) -> WanRun:
-        """Make a run."""
-        if self._cluster is None:
-            self._cluster = self._open.enter_context(bench_cluster())
-        with self._cpu:
-            report = self._cluster.run("simulate", settings, f"wan{len(self._reports)}", seconds=900)
-        self._reports.append(report)
+        """Make a run of single steps."""
+        report = self._run(settings)
         seconds, tokens = fmean(step_durations(report, skip=0)), sum(step["tokens"] for step in report["steps"])
         return WanRun(
             seconds,
@@ -41,6 +37,18 @@ class RealRuns:
             tokens / len(report["steps"]),
             fmean(one["profile"]["time"]["link"] * seconds for one in report["participants"]),
         )
+
+    def rounds(self, settings: Sequence[str]) -> list[Round]:
+        """Make a run with replicas."""
+        return rounds_of(self._run(settings)["steps"])
+
+    def _run(self, settings: Sequence[str]) -> dict[str, Any]:
+        if self._cluster is None:
+            self._cluster = self._open.enter_context(bench_cluster())
+        with self._cpu:
+            report = self._cluster.run("simulate", settings, f"wan{len(self._reports)}", seconds=1800)
+        self._reports.append(report)
+        return report
 
     def figures(self) -> dict[str, float]:
         """Return what tells whether the machine was idle enough."""

@@ -7,10 +7,14 @@ between stages of an 8B model on graphics cards for games with 80 Mbit/s.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Final
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass
+from itertools import groupby
+from typing import Any, Final
 
 from actors.transport.emulation.shaping import OVERHEAD
+from orchestrator.config.loading import load
+from orchestrator.installation.run_configs import RUN_CONFIGS
 
 STAGES: Final = 4
 LINK_MBPS: Final = 1
@@ -46,16 +50,46 @@ SHAPED = [
 ]
 """Stages between two others have two links."""
 DENSE = ["codec.name=dense"]
-TWO = ["layout.replicas=2"]
 RUNS: dict[str, list[str]] = {
     "unlimited": [*DENSE, "train.steps=4"],
     "unlimited, 1f1b": [*DENSE, "train.steps=4", "train.schedule=1f1b"],
     "default codec": [*SHAPED, "train.steps=4"],
     "dense": [*SHAPED, *DENSE, "codec.dtype=bf16", "train.steps=3"],
-    "unlimited, 2 replicas": [*DENSE, *TWO, "train.steps=4"],
-    "default codec, 2 replicas": [*SHAPED, *TWO, "train.steps=3"],
 }
 """Name -> settings."""
+SUMMED = ("seconds", "work_seconds", "averaging_bytes")
+HOME_CONFIG = RUN_CONFIGS / "mixed_homes.yaml"
+
+
+def home_averaging() -> list[str]:
+    """Return the `averaging` settings of the config that is shipped for homes."""
+    return [f"averaging.{name}={value}" for name, value in asdict(load(str(HOME_CONFIG)).averaging).items()]
+
+
+@dataclass(frozen=True)
+class Round:
+    """One decision, of one step or of several local steps."""
+
+    steps: int
+    seconds: float
+    """From the decision before it."""
+    averaging_s: float
+    """The part after all microbatches were counted."""
+    averaging_bytes: int
+    """Sent by all replicas, with the headers of their messages."""
+
+
+def rounds_of(steps: Sequence[Mapping[str, Any]]) -> list[Round]:
+    """Return the rounds that the steps of a report belong to. The first lacks the time of its vote."""
+    rounds: list[Round] = []
+    before = None
+    for _, group in groupby((one for one in steps if one["tokens"]), lambda one: one.get("round") or one["step"]):
+        of_round = list(group)
+        seconds, work_s, nbytes = (sum(one[name] for one in of_round) for name in SUMMED)
+        decided = of_round[0]["time"]
+        rounds.append(Round(len(of_round), seconds if before is None else decided - before, seconds - work_s, nbytes))
+        before = decided
+    return rounds
 
 
 @dataclass(frozen=True)

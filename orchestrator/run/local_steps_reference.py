@@ -19,6 +19,7 @@ from orchestrator.run.round_routes import RoundRoutes, Route
 from sharding.codecs.base import Known
 from sharding.codecs.boundary import build_boundaries
 from sharding.codecs.gradient_layout import gradient_layout
+from sharding.codecs.learning_steps import collects_sums
 from sharding.codecs.whole_model import Crossing
 from sharding.config import OptimizerConfig
 from sharding.model.stage import Stage, build_stage
@@ -118,7 +119,7 @@ class ReplicatedModel:
             module.activation_checkpointing = config.local.activation_checkpointing
         self._stages = [_ReplicatedStage(module, config.optimizer) for module in modules]
         self._layouts = [gradient_layout(model, stage) for stage in stages]
-        self._crossings = [Crossing(boundary) for boundary in build_boundaries(config.codec, model, len(stages))]
+        self._crossings = list(map(Crossing, build_boundaries(config.codec, model, len(stages), config.averaging)))
         self._round, self._step = next(self._rounds, RoundRoutes(-1, [[("",) * len(stages)]])), 0
 
     def begin_step(self, step: int) -> range:
@@ -138,7 +139,7 @@ class ReplicatedModel:
         for stage, name, crossing in zip(self._stages, route, (*self._crossings, None), strict=True):
             x = stage.replica(name).stage(x)
             if crossing is not None:
-                crossing.coding = coding
+                crossing.coding, crossing.collects = coding, collects_sums(self._averaging, self._step)
                 x = crossing(x, known)
         return x
 

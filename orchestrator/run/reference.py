@@ -19,9 +19,10 @@ from actors.run_events.codec import CodecChecked, codec_checked
 from actors.steps.core.setup import TrainConfig
 from actors.steps.core.shard_jobs import Purpose
 from sharding.codecs.boundary import build_boundaries
+from sharding.codecs.learning_steps import EXACT, collects_sums
 from sharding.codecs.preparation import codec_steps
 from sharding.codecs.whole_model import Crossings
-from sharding.config import DENSE, CodecConfig, ModelConfig, OptimizerConfig
+from sharding.config import DENSE, AveragingConfig, CodecConfig, ModelConfig, OptimizerConfig
 from sharding.model.loss import mean_cross_entropy
 from sharding.model.stage import Stage, whole_model
 from sharding.optimizers.builder import build_whole_optimizer, set_learning_rate
@@ -58,20 +59,23 @@ def run_reference(
     codec: CodecConfig = DENSE,
     *,
     activation_checkpointing: bool = False,
+    averaging: AveragingConfig = EXACT,
 ) -> None:
     """Train a new model for train.steps steps and call `on_step` after each. `model` needs a vocabulary size.
 
     Activations and gradients pass through `codec` where a mesh of `stages` stages sends them, whose numbers
-    of layers are `layers_per_stage`.
+    of layers are `layers_per_stage`. `averaging` says in which steps the codec learns.
     """
     torch.set_num_threads(threads)
     whole = whole_model(model, train.seed)
     whole.activation_checkpointing = activation_checkpointing
-    crossings = Crossings(whole, partition(model, stages, layers_per_stage), build_boundaries(codec, model, stages))
+    boundaries = build_boundaries(codec, model, stages, averaging)
+    crossings = Crossings(whole, partition(model, stages, layers_per_stage), boundaries)
     steps = codec_steps(codec, model, train, stages)
 
     def begin_step(step: int) -> None:
         crossings.finish_step()
+        crossings.collect(collects_sums(averaging, step))
         if steps.calibrates(step - 1) and not steps.calibrates(step):
             crossings.finish_calibration()
 

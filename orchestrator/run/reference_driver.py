@@ -87,6 +87,7 @@ def _train(config: RunConfig, rounds: Iterable[RoundRoutes], telemetry: Telemetr
                 layers_per_stage=config.layout.layers_per_stage,
                 codec=config.codec,
                 activation_checkpointing=config.local.activation_checkpointing,
+                averaging=config.averaging,
             )
         outcome = "finished"
     except KeyboardInterrupt:

@@ -20,10 +20,11 @@ from sharding.codecs.formats import (
     TransformFormat,
     message_format,
 )
+from sharding.codecs.learning_steps import EXACT, predicts_gradients
 from sharding.codecs.preparation import codec_for, is_calibrated
 from sharding.codecs.quantized import QuantizedCodec
 from sharding.codecs.transform import TransformCodec
-from sharding.config import CodecConfig, ModelConfig
+from sharding.config import AveragingConfig, CodecConfig, ModelConfig
 from sharding.dtypes import DTYPES
 from sharding.plan.codec_steps import Coding
 
@@ -89,25 +90,35 @@ class Boundary:
         return self.calibration.observe(x_BTD, g_BTD, known.ids)
 
 
-def build_boundary(codec: CodecConfig, model: ModelConfig, compute_type: str = "") -> Boundary:
+def build_boundary(
+    codec: CodecConfig, model: ModelConfig, compute_type: str = "", averaging: AveragingConfig = EXACT
+) -> Boundary:
     """Return the codecs that the config asks for, with the settings that it has for all boundaries.
 
     Args:
         codec: settings of the run.
         model: of the run. Its type is that of the messages of a dense codec.
         compute_type: type of decoded tensors, fp32 or bf16. If empty, that of the model.
+        averaging: of the run; it says how often the codecs learn.
     """
     dtype = getattr(torch, DTYPES[compute_type or model.dtype].torch_name)
     calibration = Calibration(model.vocab_size, model.hidden_size) if is_calibrated(codec, model) else None
     boundaries = {}
     for coding in Coding:
-        forward, backward = (_codec(codec_for(coding, codec), model, way, dtype, calibration) for way in Direction)
+        forward, backward = (
+            _codec(codec_for(coding, codec), model, way, dtype, calibration, averaging) for way in Direction
+        )
         boundaries[coding] = Boundary(forward, backward)
     return replace(boundaries.pop(Coding.CODEC), calibration=calibration, others=boundaries)
 
 
 def _codec(
-    codec: CodecConfig, model: ModelConfig, direction: Direction, dtype: torch.dtype, calibration: Calibration | None
+    codec: CodecConfig,
+    model: ModelConfig,
+    direction: Direction,
+    dtype: torch.dtype,
+    calibration: Calibration | None,
+    averaging: AveragingConfig,
 ) -> Codec:
     format_ = message_format(codec, model, direction)
     match format_:
@@ -116,11 +127,14 @@ def _codec(
         case QuantizedFormat():
             return QuantizedCodec(format_, dtype, dither=direction is Direction.BACKWARD and format_.bits < 8)
         case TransformFormat():
-            return TransformCodec(format_, dtype, model.vocab_size)
+            predicts = direction is Direction.FORWARD or predicts_gradients(averaging)
+            return TransformCodec(format_, dtype, model.vocab_size, predicts)
         case AllChannelsFormat():
             return AllChannelsCodec(format_, dtype, calibration)
 
 
-def build_boundaries(codec: CodecConfig, model: ModelConfig, stages: int) -> tuple[Boundary, ...]:
+def build_boundaries(
+    codec: CodecConfig, model: ModelConfig, stages: int, averaging: AveragingConfig = EXACT
+) -> tuple[Boundary, ...]:
     """Return the codecs of all boundaries of a pipeline, in its order."""
-    return tuple(build_boundary(codec.at(number), model) for number in range(stages - 1))
+    return tuple(build_boundary(codec.at(number), model, averaging=averaging) for number in range(stages - 1))

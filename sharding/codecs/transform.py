@@ -41,11 +41,12 @@ class TransformCodec:
         format_: of the messages.
         dtype: type of the decoded tensors.
         vocab_size: number of token ids.
+        predicts: whether it learns a prediction beside the basis.
     """
 
-    def __init__(self, format_: TransformFormat, dtype: torch.dtype, vocab_size: int) -> None:
+    def __init__(self, format_: TransformFormat, dtype: torch.dtype, vocab_size: int, predicts: bool = True) -> None:
         self.format, self._dtype = format_, dtype
-        self.prediction = Prediction(vocab_size, format_.kept, rate=0.5 if format_.by_channel else 0.3)
+        self.prediction = Prediction(vocab_size, format_.kept, rate=predicts * (0.5 if format_.by_channel else 0.3))
         self._unpacked: tuple[Arrays, Tensor] | None = None
         """The last message with its coefficients, which `observe` needs right after the gradient."""
 

@@ -38,6 +38,8 @@ class Crossing:
         self.boundary = boundary
         self.coding = Coding.CODEC
         """Of the next microbatches."""
+        self.collects = True
+        """Whether the codecs will learn from them."""
         self._sums: dict[Direction, Tensor] = {}
 
     def __call__(self, x_BTD: Tensor, known: Known = NOTHING) -> Tensor:
@@ -49,7 +51,8 @@ class Crossing:
         """Return the gradient that the previous stage receives, and add up what both sides learn."""
         boundary = self.boundary.using(self.coding)
         arrays, device = boundary.encode_gradient(g_BTD, activations, known), str(g_BTD.device)
-        for direction, sums in boundary.observe(activations, arrays, known, device).items():
+        seen = boundary.observe(activations, arrays, known, device) if self.collects else {}
+        for direction, sums in seen.items():
             self._sums[direction] = self._sums[direction] + sums if direction in self._sums else sums
         if self.coding is Coding.CALIBRATION and self.boundary.calibration is not None:
             self.boundary.calibration.add(self.boundary.calibration_sums(activations, arrays, known, device))
@@ -92,6 +95,11 @@ class Crossings:
         self._labels_BT = labels_BT
         for crossing in self._crossings:
             crossing.coding = coding
+
+    def collect(self, collects: bool) -> None:
+        """Say whether the codecs will learn from the next microbatches."""
+        for crossing in self._crossings:
+            crossing.collects = collects
 
     def finish_calibration(self) -> None:
         """Learn from all microbatches that have travelled for it."""

@@ -28,6 +28,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from sharding.codecs.base import Array, Arrays, Known
+from sharding.codecs.learning_steps import collects_sums
 from sharding.codecs.shared_memory import share_memory
 from sharding.config import DENSE, CodecConfig
 from sharding.engine.accumulator import Accumulator, sum_of_squares
@@ -159,7 +160,7 @@ class StageEngine:
         spare_cores = 1 if self.device == "cpu" else min(OFFLOAD_THREADS, (os.cpu_count() or 1) // local.world_size)
         threads, release = max(local.threads, spare_cores), disk.release if disk else lambda: None
         self._updater = WeightUpdate(self._parameters, groups, self._optimizer, self._slices, ranks, threads, release)
-        self._codecs = StageCodecs(spec.codec, spec.model, spec.stage, compute_type, self.device)
+        self._codecs = StageCodecs(spec.codec, spec.model, spec.stage, compute_type, self.device, spec.averaging)
         shapes = {name: one.shape for name, one in self._slices.items()}
         self._matrices = build_matrix_updates(shapes, spec.optimizer, ranks, self.device)
         self._named = NamedState(
@@ -279,7 +280,8 @@ class StageEngine:
             for name, one in zip(self._others, gradients[len(inputs) :], strict=True):
                 self._accumulator.add(name, one)
             before, after = Messages(microbatch.received, sent), Messages(microbatch.sent, gradient)
-            self._codecs.count(microbatch.known, before, after, self._accumulator.add)
+            if collects_sums(self.spec.averaging, key[0]):
+                self._codecs.count(microbatch.known, before, after, self._accumulator.add)
             self._counted.add(key)
         return sent or None
 

@@ -3,6 +3,7 @@
 `transform` learns from sums over all tokens of a step. Each shard adds the messages of the microbatches that it counts,
 and the sums travel as a part of the flat gradient. So every microbatch is in them exactly once, all replicas of a stage
 have the same sums, and the stages on both sides of a boundary learn the same, without a message between them.
+A run with local steps or rounded averages collects them only in some steps: see `sharding.codecs.learning_steps`.
 For pretrained weights it learns only in the steps of a calibration, whose sums travel instead of the flat gradient.
 """
 
@@ -19,9 +20,10 @@ from sharding.codecs.base import Array, Arrays, Known
 from sharding.codecs.boundary import Boundary, build_boundary
 from sharding.codecs.coefficients.calibration import Calibration
 from sharding.codecs.coefficients.prediction import Prediction
+from sharding.codecs.learning_steps import EXACT
 from sharding.codecs.shared_memory import share_memory
 from sharding.codecs.transform import TransformCodec
-from sharding.config import CodecConfig, ModelConfig
+from sharding.config import AveragingConfig, CodecConfig, ModelConfig
 from sharding.engine.named_state import SliceAddress, StateSlice
 from sharding.parallel.slices import ParameterSlice, whole_tensor
 from sharding.plan.partition import StageSpec
@@ -47,14 +49,21 @@ class StageCodecs:
         stage: the stage.
         compute_type: type of decoded tensors, fp32 or bf16.
         device: where tensors are encoded and decoded.
+        averaging: of the run.
     """
 
     def __init__(
-        self, codec: CodecConfig, model: ModelConfig, stage: StageSpec, compute_type: str, device: str
+        self,
+        codec: CodecConfig,
+        model: ModelConfig,
+        stage: StageSpec,
+        compute_type: str,
+        device: str,
+        averaging: AveragingConfig = EXACT,
     ) -> None:
-        self.before = build_boundary(codec.at(stage.index - 1), model, compute_type)
+        self.before = build_boundary(codec.at(stage.index - 1), model, compute_type, averaging)
         """Of the boundary to the previous stage; unused on stage 0."""
-        self.after = build_boundary(codec.at(stage.index), model, compute_type)
+        self.after = build_boundary(codec.at(stage.index), model, compute_type, averaging)
         """Of the boundary to the next stage; unused on the last one."""
         self._device = device
         ends: dict[str, Boundary] = {} if stage.embedding else {f"before.{stage.first_layer}": self.before}
@@ -97,8 +106,9 @@ class StageCodecs:
                 add(f"codec.{end}.{direction}", sums * UNNOTICED)
 
     def take(self, name: str, average: Tensor) -> None:
-        """Learn from the sums of a whole step, which were a part of its averaged gradient."""
-        self._learners[name].prediction.learn(average / UNNOTICED)
+        """Learn from the sums of a whole step, which were a part of its average, unless it has collected none."""
+        if average.any():
+            self._learners[name].prediction.learn(average / UNNOTICED)
 
     # A step that calibrates
 

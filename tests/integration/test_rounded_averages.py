@@ -11,13 +11,19 @@ import pytest
 
 from actors.steps.core import effects
 from actors.steps.state_transfer.messages import StateChunk, TransferKind
+from orchestrator.simulation.faults import WorldFault
 from orchestrator.simulation.runtime import seeds
+from orchestrator.simulation.runtime.faults import begin
 from orchestrator.simulation.runtime.numpy_model import base_spec
 from orchestrator.simulation.runtime.world import RuntimeWorld
 from orchestrator.simulation.seeds import many
-from sharding.config import AveragingConfig
+from sharding.config import AveragingConfig, CodecConfig
 from tests.effort import by_effort
+from tests.integration.engine_world import EngineWorld
+from tests.integration.test_rounds import SourceCode, llama
+from tests.sharding.support.engines import one_rank
 
+__all__ = ["one_rank"]
 pytestmark = pytest.mark.slow
 
 
@@ -50,3 +56,23 @@ def test_a_guest_replays_the_bytes_that_the_replicas_have_decoded(replicas, dtyp
         assert world.settle(600) == ""
         assert world.invariants.steps[15].counted["guest"]
         assert dtype in replayed and not world.invariants.notes["refused"]
+
+
+@pytest.mark.usefixtures("one_rank")
+@pytest.mark.parametrize("averaging", [AveragingConfig(2, 4), AveragingConfig(1, 4)])
+def test_both_sides_of_a_boundary_learn_the_same_and_other_steps_send_no_sums(averaging):
+    """The real engine, soon with two replicas on one side and three on the other."""
+    spec = base_spec(2, 3, steps=11, num_microbatches=3, seq_len=16, validate_every=0)
+    spec = replace(spec, model=llama(32, 2), codec=CodecConfig("transform", ratio=8), averaging=averaging)
+    with EngineWorld(0, [3, 3], spec, SourceCode(spec)) as world:
+        world.until(lambda: 0 in world.invariants.steps, 60)
+        begin(world, WorldFault(world.now, "leave", ("s0r1",), 0.0))
+        world.until(lambda: world.liveness.finished, 120)
+        sent = [world.invariants.steps[step].averaging_bytes for step in (6, 10)]
+        learned = [
+            [values for one, values in world.named(name).shards.engine.named_state() if ".codec." in one.name]
+            for name in ("s0r0", "s1r2")
+        ]
+    assert len(learned[0]) == 2 and sent[0] > 2 * sent[1]
+    for before, after in zip(*learned, strict=True):
+        assert before.abs().sum() > 0 and (before - after).abs().max() < 1e-5

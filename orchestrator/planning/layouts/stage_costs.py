@@ -20,6 +20,7 @@ from sharding.codecs.formats import (
     message_format,
 )
 from sharding.codecs.gradient_layout import gradient_layout
+from sharding.codecs.learning_steps import collecting_share
 from sharding.config import CodecConfig, ModelConfig
 from sharding.plan.flops import backward_cost, forward_flops, muon_flops
 from sharding.plan.partition import StageSpec, partition, share, trained_parameters
@@ -73,6 +74,7 @@ class StageCosts:
         self._sections = Sections(**Sections.taken_from(config, model=self.model))
         self._averaging = config.averaging
         self.round_steps = mean_round_steps(config)
+        self._sums_a_round = min(1.0, self.round_steps * collecting_share(config.averaging, config.train.steps))
         """Steps from one average to the next."""
         self._known: dict[tuple[int, int, bool, bool, int], StageCost] = {}
 
@@ -113,7 +115,7 @@ class StageCosts:
     def gradient_bytes(self, stage: StageSpec) -> float:
         """Return the size of what the replicas of a stage average in a round."""
         layout = gradient_layout(self.model, stage, self._codec)
-        return float(rounded_bytes(layout, self._averaging.bits) + SUM_BYTES * layout.sums)
+        return float(rounded_bytes(layout, self._averaging.bits) + SUM_BYTES * layout.sums * self._sums_a_round)
 
     def rounding_s(self, stage: StageSpec) -> float:
         """Return how long a replica rounds an average, which it does while the chunks travel."""
@@ -126,7 +128,7 @@ class StageCosts:
         flops = UPDATE_FLOPS * trained_parameters(self.model, stage)
         if self._sections.optimizer.name == "muon":
             flops += MUON_COST * muon_flops(self.model, stage)
-        return flops / flops_per_s + learning_s / self.round_steps
+        return flops / flops_per_s + learning_s * self._sums_a_round / self.round_steps
 
     def _codecs(self, stage: StageSpec) -> Iterator[tuple[CodecConfig, Direction]]:
         """Yield the codec of each boundary of a stage, and the direction in which the stage sends there."""

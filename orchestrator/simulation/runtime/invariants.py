@@ -50,7 +50,7 @@ class RunInvariants:
 
     Args:
         spec: any participant of the run.
-        reference: the training in one process.
+        reference: the training in one process; without commits for another model, whose values are not checked.
         broken: called with a sentence for each broken invariant.
         now: returns the world's time.
     """
@@ -79,7 +79,8 @@ class RunInvariants:
         """(Stage, timeline, step) -> the average that was applied first, and its clip factor."""
         self._parameters: dict[tuple[int, int, int], str] = {}
         """(Stage, timeline, commit) -> hash of the parameters."""
-        self._rounds = RoundOracle(spec, broken) if spec.averaging.has_local_steps else None
+        self._checks_values = bool(reference.commits)
+        self._rounds = RoundOracle(spec, broken) if spec.averaging.has_local_steps and self._checks_values else None
         self._tolerance = ROUNDED_TOLERANCE.get(spec.averaging.bits, TOLERANCE)
         self.notes: Counter[str] = Counter()
 
@@ -202,7 +203,7 @@ class RunInvariants:
                 self._broken(f"{self._name(participant)} commits another step {record.step} than others did")
             return
         self.steps[record.step] = record
-        if record.validation_loss is not None:
+        if record.validation_loss is not None and self._checks_values:
             wanted = self._validation(participant.context.decision.rollbacks[: record.era], record.step)
             self._near(record.step, "validation loss", record.validation_loss, wanted)
         if not record.tokens:
@@ -216,7 +217,7 @@ class RunInvariants:
             hashes = {record.hashes[name] for name in names if record.hashes.get(name)}
             if len(hashes) != 1:
                 self._broken(f"step {record.step}: replicas of stage {stage} held {len(hashes)} different parameters")
-        if self._rounds is None:
+        if self._rounds is None and self._checks_values:
             self._near(record.step, "loss", record.loss, self._reference.losses[record.step])
             self._near(record.step, "gradient norm", record.grad_norm, self._reference.norms[record.step])
 
@@ -234,6 +235,8 @@ class RunInvariants:
 
     def holds(self, participant: StepProtocol | None, engine: NumpyEngine) -> None:
         """Check new parameters of a participant's shards."""
+        if not self._checks_values:
+            return
         commit, stage = engine.commit, engine.stage.index
         rollbacks = participant.context.decision.rollbacks if participant is not None else ()
         name = engine.spec.name

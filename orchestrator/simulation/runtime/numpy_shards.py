@@ -42,6 +42,7 @@ class NumpyShardGroup:
         compute_s: time for a microbatch, forward and backward.
         holds: called with the engine whenever its parameters have changed.
         exports: called with the engine whenever it has exported.
+        engine: makes another engine than the NumPy model's, from the spec and a seed.
     """
 
     def __init__(
@@ -52,6 +53,7 @@ class NumpyShardGroup:
         compute_s: float,
         holds: Callable[[NumpyEngine], None] = lambda engine: None,
         exports: Callable[[NumpyEngine], None] = lambda engine: None,
+        engine: Callable[[ParticipantSpec, int], Any] | None = None,
     ) -> None:
         self._spec, self._on_lost, self._rng, self._compute_s, self._holds = spec, on_lost, rng, compute_s, holds
         self._exports = exports
@@ -61,7 +63,7 @@ class NumpyShardGroup:
         self._closed = False
         self._speed, self._slow_until = 1.0, 0.0
         self._times = ShardTimes()
-        self.engine = NumpyEngine(spec, rng.getrandbits(32))
+        self.engine: NumpyEngine = (engine or NumpyEngine)(spec, rng.getrandbits(32))
         self._shard = Shard(spec, 0, self.engine)
 
     # --- time ------------------------------------------------------------------------------------------------------
@@ -130,8 +132,9 @@ class NumpyShardGroup:
         """Build the stage."""
         engine = self.engine
         count, state = engine.parameters_count, tuple(map(TensorSlice.of, engine.state_inventory()))
+        length = len(engine.export_gradient())
         return await self._do(
-            self._rng.uniform(0.1, BUILD_S), lambda: BuiltStage(engine.parameter_hash(), count, count, state)
+            self._rng.uniform(0.1, BUILD_S), lambda: BuiltStage(engine.parameter_hash(), count, length, state)
         )
 
     def run(self, job: Job, tensors: tuple[Array, ...]) -> Awaitable[JobResult]:

@@ -97,6 +97,7 @@ class RuntimeWorld:
         compute_s: mean time of a microbatch at one stage.
         trace: records what happens.
         training: the reference training of `spec`, if it is already computed.
+        engine: makes the engines of another model, from a spec and a seed. Their values are not checked.
     """
 
     def __init__(
@@ -108,6 +109,7 @@ class RuntimeWorld:
         compute_s: float = 0.3,
         trace: Trace | None = None,
         training: Reference | None = None,
+        engine: Callable[[ParticipantSpec, int], Any] | None = None,
     ) -> None:
         replicas = list(layout)
         self.seed, self.compute_s, self.trace = seed, compute_s, trace
@@ -123,7 +125,8 @@ class RuntimeWorld:
         """Whether a participant may give up before the last step."""
         self.reached: Counter[str] = Counter()
         self.closed = False
-        training = training if training is not None else reference(self.spec, CountingTokens(self.spec))
+        self._engine = engine
+        training = Reference([], [], [], []) if engine else training or reference(self.spec, CountingTokens(self.spec))
         self.reference = training
         self.invariants = RunInvariants(self.spec, training, self.problems.append, lambda: self.now)
         self.liveness = LivenessChecks(self.homes, self.invariants, self.problems.append, lambda: self.now)
@@ -182,6 +185,7 @@ class RuntimeWorld:
                 self.compute_s / self.speeds.get(home.name, 1.0),
                 lambda engine: self.invariants.holds(home.participant, engine),
                 self.invariants.exports,
+                self._engine,
             )
             return made
 
@@ -334,7 +338,7 @@ class RuntimeWorld:
             raise self.violation(f"steps {missing} were never committed")
         for home in self.up():
             engine = home.shards.engine if home.shards is not None else None
-            if engine is not None and engine.commit == self.spec.train.steps:
+            if engine is not None and not self._engine and engine.commit == self.spec.train.steps:
                 self.invariants.holds(home.participant, engine)
         self.check()
         return ""

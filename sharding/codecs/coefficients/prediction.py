@@ -37,7 +37,8 @@ class Prediction:
     Args:
         vocab_size: number of token ids.
         kept: number of channels.
-        rate: share of a step's mean error by which each of a token's two vectors is corrected; at most 0.5.
+        rate: share of a step's mean error by which each of a token's two vectors is corrected; at most 0.5. With 0,
+            only the basis is learned.
     """
 
     def __init__(self, vocab_size: int, kept: int, rate: float) -> None:
@@ -69,6 +70,8 @@ class Prediction:
         basis_KK, products_KK = self._basis_KK.to("cpu", torch.float64), products.view(self._kept, -1)
         errors_VK = errors.view(-1, self._kept) / (counts_V.clamp(min=0) + PRIOR).unsqueeze(-1)
         self._table_VK = (self._table_VK.cpu() + self._rate * precise_product(errors_VK, basis_KK.T)).float()
+        if not self._rate:
+            self._table_VK.zero_()  # it may have been loaded from a run with other settings
         if (variances_K := products_KK.diagonal()).any():
             ridge = RIDGE * math.fsum(variances_K.tolist()) / self._kept
             damped_KK = TURN * products_KK + ((1 - TURN) * variances_K + ridge).diag()

@@ -1,0 +1,51 @@
+"""The steps whose messages `transform` learns from. Pure functions of the settings, so both sides agree. No torch.
+
+Its sums travel exactly, and can be several times as large as a rounded average. So a run that saves bytes collects them
+only in the last step of each span. Spans grow with the age of the run, because the start needs short ones: there, the
+prediction of a gradient is soon out of date, and then makes a training diverge.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from functools import lru_cache
+
+from sharding.config import AveragingConfig
+
+EXACT = AveragingConfig()
+"""With these settings, it learns in every step."""
+GROWTH = 0.125
+"""A span has one step, and this share of the steps before it; more only if rounds grow faster."""
+
+
+def rounds_between_sums(averaging: AveragingConfig) -> int:
+    """Return how many full rounds a span has at most: 1, 4, 8 or 16 with 32, 16, 8 or 4 bits."""
+    return 1 if averaging.bits == 32 else 64 // averaging.bits
+
+
+def collects_sums(averaging: AveragingConfig, step: int) -> bool:
+    """Whether the messages of a step are added to the sums."""
+    ends, longest = _spans(averaging)
+    return step + 1 in ends if step < ends[-1] else (step + 1 - ends[-1]) % longest == 0
+
+
+def collecting_share(averaging: AveragingConfig, steps: int) -> float:
+    """Return the share of a run's steps that collect sums."""
+    ends, longest = _spans(averaging)
+    return (bisect_right(ends, steps) - 1 + max(0, steps - ends[-1]) // longest) / steps if steps else 1.0
+
+
+def predicts_gradients(averaging: AveragingConfig) -> bool:
+    """Whether the codec learns often enough at the start for that."""
+    if not averaging.has_local_steps:
+        return averaging.bits == 32 or averaging.growth <= GROWTH
+    return 0 < averaging.growth <= GROWTH
+
+
+@lru_cache(maxsize=8)
+def _spans(averaging: AveragingConfig) -> tuple[tuple[int, ...], int]:
+    """Return 0 and the step after each span that is still growing, and the length of all later ones."""
+    ends, growth, longest = [0], max(GROWTH, averaging.growth), averaging.interval * rounds_between_sums(averaging)
+    while (length := 1 + int(growth * ends[-1])) < longest:
+        ends.append(ends[-1] + length)
+    return tuple(ends), longest
