@@ -10,8 +10,11 @@ import dataclasses
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+import numpy as np
+
 from actors.steps.core import effects, events
 from actors.steps.core.arrays import KeptGradient
+from checkpoint.compat.moved import deprecated
 
 Operation = effects.ShardOperation
 
@@ -52,6 +55,15 @@ def rank_ranges(length: int, ranks: int) -> list[range]:
     """Return the elements of a flat vector that each rank exports and applies."""
     size = -(-length // ranks)
     return [range(min(length, rank * size), min(length, (rank + 1) * size)) for rank in range(ranks)]
+
+
+def split(operation: Operation, lengths: Sequence[int]) -> list[Operation]:
+    """Deprecated: return the operation for each rank, with its `lengths[rank]` elements of an average."""
+    deprecated("split")
+    if isinstance(operation, effects.ApplyUpdate) and isinstance(operation.average, np.ndarray):
+        parts = np.split(operation.average, np.cumsum(lengths)[:-1])
+        return [dataclasses.replace(operation, average=part) for part in parts]
+    return [operation] * len(lengths)
 
 
 def combine(answers: Sequence[Answer]) -> Answer:

@@ -29,6 +29,7 @@ from actors.steps.core.arrays import Float32, KeptGradient
 from actors.steps.core.effects import ApplyUpdate, ExportGradient, HashParameters
 from actors.steps.core.events import GradientExported
 from actors.steps.core.shard_jobs import Job
+from checkpoint.compat.moved import deprecated
 from sharding.codecs.preparation import calibration_values
 from sharding.plan.tensor_split import proportional_ranges
 
@@ -176,6 +177,11 @@ class RayShardGroup:
             operation = dataclasses.replace(operation, average=np.empty(0, np.float32))
         parts = [self._vectors.part(vector, elements) for elements in rank_ranges(len(vector), len(self._actors))]
         return [actor.execute.remote(operation, part) for actor, part in zip(self._actors, parts, strict=True)]
+
+    async def inventory(self) -> list[Any]:
+        """Deprecated: return `ShardActor.inventory` of each device."""
+        deprecated("inventory")
+        return await self._answers([actor.inventory.remote() for actor in self._actors])
 
     def slow_down(self, factor: float, seconds: float) -> None:
         """Fault injection: for `seconds`, jobs take `factor` times as long."""

@@ -154,6 +154,16 @@ class ShardActor:
         answer: Answer = self._shard.finish(operation)
         return answer
 
+    def inventory(self) -> dict[str, Any]:
+        """Deprecated: return the engine's parameters, and the elements of those of all modules that still exist."""
+        from torch.nn import Module
+
+        gc.unfreeze()  # or `get_objects` leaves out what `build` has made
+        modules = [one for one in gc.get_objects() if issubclass(type(one), Module)]
+        gc.freeze()
+        constructed = sum(one.numel() for module in modules for one in module.parameters(recurse=False))
+        return {"held": self._engine.inventory(), "constructed": constructed}
+
     @ray.method(concurrency_group="control")
     def slow_down(self, factor: float, seconds: float) -> None:
         """Fault injection: for `seconds`, jobs take `factor` times as long."""

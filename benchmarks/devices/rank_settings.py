@@ -25,7 +25,7 @@ class RankSettings:
     """Microbatches between their passes, where peak memory is measured."""
     fused_attention: bool = True
     """False: compute scores, softmax and weighted sum one after the other."""
-    pretended: bool = False
-    """Each rank has a pretended GPU."""
     rendezvous: str = ""
     """Of the process group."""
+    pretended: bool = False
+    """Each rank has a pretended GPU."""

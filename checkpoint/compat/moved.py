@@ -128,6 +128,11 @@ def warn(old: str, new: str, stacklevel: int = 3) -> None:
     warnings.warn(f"{old} is now {new}.", FutureWarning, stacklevel=stacklevel)
 
 
+def deprecated(name: str) -> None:
+    """Tell the caller of the calling function that only programs of earlier releases use it."""
+    warnings.warn(f"{name} is deprecated.", FutureWarning, stacklevel=3)
+
+
 def moved_name(module: str, name: str) -> Any:
     """Return what a module had under this name; for its `__getattr__`. Raises AttributeError."""
     old = f"{module}.{name}"

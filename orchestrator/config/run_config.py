@@ -60,7 +60,7 @@ class RunConfig:
     local: LocalConfig = field(default_factory=LocalConfig)
     consensus: ConsensusConfig = field(default_factory=ConsensusConfig)
     codec: CodecConfig = field(default_factory=CodecConfig)
-    averaging: AveragingConfig = field(default_factory=AveragingConfig)
+    averaging: AveragingConfig = field(default_factory=AveragingConfig, kw_only=True)
     mesh: MeshConfig = field(default_factory=MeshConfig)
     limits: LimitsConfig = field(default_factory=LimitsConfig)
     emulate: EmulateConfig = field(default_factory=EmulateConfig)

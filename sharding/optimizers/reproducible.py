@@ -128,14 +128,14 @@ def chunks(*tensors: Tensor) -> Iterator[list[Tensor]]:
         yield [one[begin : begin + size] for one in flat]
 
 
-def square_root(values: Values, out: Values = None) -> Values:
+def square_root(tensor: Values, out: Values = None) -> Values:
     """Return the correctly rounded square root of each element.
 
     On a CPU, torch calls MKL, whose last bit can differ from run to run; numpy uses the processor's instruction.
     """
-    if isinstance(values, Tensor) and values.is_cpu:
-        return torch.from_numpy(np.sqrt(values.numpy(), out=None if out is None else out.numpy()))
-    return _library(values).sqrt(values, out=out)
+    if isinstance(tensor, Tensor) and tensor.is_cpu:
+        return torch.from_numpy(np.sqrt(tensor.numpy(), out=None if out is None else out.numpy()))
+    return _library(tensor).sqrt(tensor, out=out)
 
 
 class SGD(UpdateRule):

@@ -8,9 +8,13 @@ import subprocess
 import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
 import yaml
 
+from actors.shards.operations import split
+from actors.steps.core.effects import ApplyUpdate
+from actors.steps.core.setup import StepSetup
 from actors.steps.core.step_state import HeldParameters
 from checkpoint.compat.moved import MODULES, NAMES
 from checkpoint.format.slices import TensorSlice
@@ -20,7 +24,8 @@ from orchestrator.compat.setting_names import NEW_NAMES
 from orchestrator.config.checks import check_not_emulated
 from orchestrator.config.loading import as_dict, load
 from orchestrator.config.old_settings import renamed_arguments
-from orchestrator.config.run_config import ConfigError
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.planning.machines.participants_file import GpuModel
 from orchestrator.run.participants.run_settings import flat
 from tests.releases.conftest import only
 
@@ -125,3 +130,18 @@ def test_a_merged_module_is_found_by_the_first_import_of_a_process(module: str) 
     name = {"actors": "RateMeter", "orchestrator": "check_route"}[module.partition(".")[0]]
     done = subprocess.run([sys.executable, "-c", f"from {module} import {name}"], capture_output=True, text=True)
     assert done.returncode == 0 and f"{module}.{name} is now {MODULES[module]}.{name}" in done.stderr
+
+
+def test_constructors_take_their_released_arguments_by_position() -> None:
+    usual = RunConfig()
+    first = "run_id model optimizer train data layout local consensus codec mesh limits emulate ray".split()  # noqa: SIM905
+    assert RunConfig(*(getattr(usual, name) for name in first)) == usual
+    assert GpuModel(65, 16).memory_gib == 16
+    setup = StepSetup(2, 9, 4, 128, 3, 0, 1, 1.0, lambda step: 0.1, "hash", 10.0)
+    assert (setup.stages, setup.steps, setup.num_microbatches, setup.tokens_per_microbatch) == (2, 9, 4, 128)
+
+
+def test_an_average_is_split_as_in_a_release() -> None:
+    with pytest.warns(FutureWarning, match="split is deprecated"):
+        parts = split(ApplyUpdate(0, np.arange(5, dtype=np.float32), 1.0), [3, 2])
+    assert [part.average.tolist() for part in parts] == [[0, 1, 2], [3, 4]]

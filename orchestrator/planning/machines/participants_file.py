@@ -48,8 +48,8 @@ class GpuModel:
     tflops: float
     """10**12 FLOP/s of dense bf16 matrix products with fp32 sums (fp16 where there is no bf16)."""
     memory_gib: float
-    fp32_tflops: float
-    """The same in fp32, which uses no tensor cores."""
+    fp32_tflops: float = 0.0
+    """The same in fp32, which uses no tensor cores; 0: as `tflops`."""
     has_bf16: bool = True
 
 
@@ -196,7 +196,12 @@ def _participant(
     memory = entry.memory_gib or math.inf
     if entry.gpu is not None:
         gpu = GPUS[entry.gpu]
-        flops = (gpu.tflops if bf16 and gpu.has_bf16 else gpu.fp32_tflops) * 1e12 * TRAINING_SHARE * entry.gpus
+        flops = (
+            (gpu.tflops if bf16 and gpu.has_bf16 else gpu.fp32_tflops or gpu.tflops)
+            * 1e12
+            * TRAINING_SHARE
+            * entry.gpus
+        )
         memory = entry.memory_gib or gpu.memory_gib * entry.gpus
     elif entry.tflops is not None:
         flops = entry.tflops * 1e12

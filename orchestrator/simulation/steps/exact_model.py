@@ -56,15 +56,10 @@ class Engine:
 
     parameters: Vector = field(default_factory=lambda: np.zeros(LENGTH, np.float32))
     accumulated: Vector = field(default_factory=lambda: np.zeros(LENGTH, np.float32))
-    moved: Vector = field(default_factory=lambda: np.zeros(LENGTH, np.float32))
-    """By the inner steps of the round."""
-    inner_steps: int = 0
     counted: set[int] = field(default_factory=set)
     """Numbered through the round."""
     fetched: dict[int, Vector] = field(default_factory=dict)
     """Chunks of a state that arrives from other participants."""
-    kept: dict[int, Vector] = field(default_factory=dict)
-    """Gradients of the step that have stayed here, by the number of their `KeptGradient`."""
     commit: int = 0
     free_at: float = 0.0
     paused_until: float = 0.0
@@ -72,6 +67,11 @@ class Engine:
     """Shards that are not built drop jobs, which were meant for the ones before them."""
     speed: float = 1.0
     """Factor on the time of every job."""
+    moved: Vector = field(default_factory=lambda: np.zeros(LENGTH, np.float32))
+    """By the inner steps of the round."""
+    inner_steps: int = 0
+    kept: dict[int, Vector] = field(default_factory=dict)
+    """Gradients of the step that have stayed here, by the number of their `KeptGradient`."""
 
     def count(self, step: int, stage: int, index: int, rng: random.Random, before: int = 0) -> None:
         """Add a microbatch's gradient, once. `before`: microbatches of the round's earlier steps."""
