@@ -89,11 +89,16 @@ def parse(command: str) -> None:
         assert not word.startswith(tuple(f"{name}/" for name in FOLDERS)) or Path(word).exists(), f"{word} is missing"
     arguments = tessera_arguments(command)
     if arguments is not None:
-        if hasattr(parse_arguments(arguments), "dry_run"):
+        options = parse_arguments(arguments)
+        if options.command == "init":  # the next lines use its files
+            assert main(arguments) == 0
+        elif getattr(options, "config", None) and options.config.endswith("finetune.yaml"):  # it needs the Hub
+            assert Path(options.config).exists()
+        elif hasattr(options, "dry_run"):
             assert main([*arguments, "--dry-run"]) == 0
     elif words[0] == "ray":
         parse_ray(words[1:])
-    elif words[0] in ("source", "export"):
+    elif words[0] in ("source", "export", "mkdir"):
         subprocess.run(["bash", "-n", "-c", command], check=True)
     else:
         assert Path(words[0]).exists() or words[0] in ("docker", "kubectl", "pip", "systemctl"), f"what is {words[0]}?"
