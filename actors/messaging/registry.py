@@ -3,6 +3,13 @@
 from __future__ import annotations
 
 # These modules define the message classes that `Message` knows.
+import actors.steps.averaging.messages
+import actors.steps.consensus.leader_messages
+import actors.steps.consensus.membership_messages
+import actors.steps.consensus.messages
+import actors.steps.durability.messages
+import actors.steps.pipeline.messages
+import actors.steps.state_transfer.messages  # noqa: F401
 from actors.steps.schema.message import Channel, Message
 from actors.transport.wire.schema import Lane, MessageRegistry, TrafficClass
 
