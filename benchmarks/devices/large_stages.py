@@ -75,7 +75,7 @@ class Measured:
     @property
     def step_s(self) -> float:
         """From commit to commit."""
-        return median(one["seconds"] for one in self.steps[WARM_UP:])
+        return median(float(one["seconds"]) for one in self.steps[WARM_UP:])
 
     @property
     def host_s(self) -> float:

@@ -29,7 +29,7 @@ def host_blocks(values: Tensor) -> Iterator[Tensor]:
         yield values
         return
     under_way: list[tuple[Tensor, torch.cuda.Event]] = []
-    for block in values.split(BLOCK):
+    for block in torch.split(values, BLOCK):
         copied = _staging(block, block.dtype).copy_(block, non_blocking=True)
         under_way.append((copied, torch.cuda.current_stream(values.device).record_event()))
         if len(under_way) > 1:
@@ -43,10 +43,10 @@ def copy_values(target: Tensor, source: Tensor) -> Tensor:
     if flat.is_cpu == values.is_cpu:
         flat.copy_(values)
     elif flat.is_cpu:
-        for block, arrived in zip(flat.split(BLOCK), host_blocks(values), strict=True):
+        for block, arrived in zip(torch.split(flat, BLOCK), host_blocks(values), strict=True):
             block.copy_(arrived)
     else:
-        for block, given in zip(flat.split(BLOCK), values.split(BLOCK), strict=True):
+        for block, given in zip(torch.split(flat, BLOCK), torch.split(values, BLOCK), strict=True):
             staged = _staging(given, target.dtype).copy_(given)
             torch.cuda.current_stream(target.device).synchronize()  # else the processor would pin ever more blocks
             block.copy_(staged, non_blocking=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 GRADIENT_BUFFERS = (
@@ -12,7 +13,7 @@ GRADIENT_BUFFERS = (
     "grad_partitions_flat_buffers",
     "_DeepSpeedZeroOptimizer_Stage3__param_id_to_grad_partition",
 )
-PARTITIONS = {
+PARTITIONS: dict[str, Callable[[Any, int], Any]] = {
     "single_partition_of_fp32_groups": lambda zero, rank: [one[rank] for one in zero.parallel_partitioned_bit16_groups],
     "fp32_partitioned_groups_flat": lambda zero, rank: zero.fp16_partitioned_groups_flat,
 }
