@@ -91,7 +91,7 @@ class StepProtocol:
         self._quorum = quorum = Quorum(context)
         weights = WeightFetcher(context)
         saver, provider, fetcher = CheckpointSaver(context), StateProvider(context), StateFetcher(context, weights)
-        origin, averaging = MicrobatchOrigin(context), ReplicaRound(context)
+        origin, averaging = MicrobatchOrigin(context), ReplicaRound(context, provider.forget_last)
         self._leader = leader = Leader(context, saver)
         election = LeaderElection(context, leader, quorum)
         report = SelfReport(context, worker)

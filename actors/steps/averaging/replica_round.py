@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -59,10 +60,16 @@ class CompletedAverage:
 
 
 class ReplicaRound(Part):
-    """The rounds of this replica's stage, one at a time."""
+    """The rounds of this replica's stage, one at a time.
 
-    def __init__(self, context: StepContext) -> None:
+    Args:
+        context: shared state.
+        none_behind: called before an export if all replicas of the stage take part in its round.
+    """
+
+    def __init__(self, context: StepContext, none_behind: Callable[[], None] = lambda: None) -> None:
         super().__init__(context)
+        self._none_behind = none_behind
         self.order: StartAveraging | None = None
         self._reduce: AllReduce | None = None
         self._reorder_buffer: list[tuple[str, GradientSlice, Any]] = []
@@ -119,16 +126,19 @@ class ReplicaRound(Part):
         text = f"step {context.step}: the shards of {context.me.name} did not hand out their gradient"
         context.timeouts.start(context.now, ("export",), "export", text)
         self._exports += 1
-        context.out.append(
-            ExportGradient(context.step, self._exports, alone=self._is_alone(order), length=order.length)
-        )
+        group = order.groups[context.me.stage]
+        has_all = self._has_all_replicas(group)
+        if has_all and all(member.peer_id in group for member in context.view.replicas(context.me.stage)):
+            self._none_behind()
+        alone = has_all and len(group) == 1 and not order.signed
+        context.out.append(ExportGradient(context.step, self._exports, alone=alone, length=order.length))
 
-    def _is_alone(self, order: StartAveraging) -> bool:
-        """Whether no other replica averages, and none that is behind could ask for the average to apply it later."""
-        context, me = self._context, self._context.me
-        if len(order.groups[me.stage]) > 1 or order.signed:
-            return False
-        return not any(may_hold(context, peer, me.stage) for peer in context.peers.reachable if peer != me.peer_id)
+    def _has_all_replicas(self, group: Sequence[str]) -> bool:
+        """Whether no participant outside the round could ask for an average, to apply it later."""
+        context = self._context
+        return not any(
+            may_hold(context, peer, context.me.stage) for peer in context.peers.reachable if peer not in group
+        )
 
     def awaits(self, number: int) -> bool:
         """Whether the round under way needs this export. Earlier exports may hold something else."""

@@ -173,6 +173,10 @@ class StateProvider(Part):
             self._forget()
         self.serve()
 
+    def forget_last(self) -> None:
+        """No replica needs the newest average any more, so the next gradient can have its memory."""
+        self._last = None
+
     def _keep_last(self) -> None:
         """Keep the newest average."""
         last = self._last

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from dataclasses import replace
 from typing import Any
 
@@ -96,6 +97,15 @@ def test_the_gradient_stays_in_the_shards_and_only_averaging_waits_for_the_hash(
     one.tell(events.ParametersHashed(request.number, "late"))
     one.tell(events.GradientExported(1, export.number + 1, KeptGradient(2, 1.0), frozenset(one.counted)))
     assert one.wanted(effects.Committed)[1].record.hashes == {"ONLY": "late"}
+
+
+def test_an_average_that_no_replica_needs_is_let_go_before_the_next_export() -> None:
+    one = Alone(2, effects.ExportGradient)
+    one.tell(events.GradientExported(0, 1, vector(3, 6), frozenset(one.counted)))
+    average = weakref.ref(one.wanted(effects.ApplyUpdate)[0].average)
+    assert len(one.wanted(effects.ExportGradient)) == 2
+    one.done.clear()
+    assert average() is None
 
 
 def test_the_gradient_is_clipped_by_the_norm_of_all_stages() -> None:
