@@ -73,7 +73,7 @@ def test_a_share_that_stays_with_a_lost_replica_is_detected(monkeypatch: pytest.
     """The other replica repeats its microbatches, and weights its own change as if they were not its own."""
     right = NumpyEngine.export_round
 
-    def export(self: NumpyEngine, step: int, length: int) -> Any:
+    def export(self: NumpyEngine, step: int, length: int, out: Any = None) -> Any:
         return right(self, step, length) * np.float32(0.75 if len(self.counted) == 4 * length else 1.0)
 
     with_a_lost_replica()
