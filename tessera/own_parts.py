@@ -11,10 +11,11 @@ from tessera.sources import PREFIX, written_source
 
 def prepared(config: RunConfig) -> RunConfig:
     """Return the config with its block measured, its source written, and absolute paths. Raises ValueError."""
-    config, data = with_block(config), config.data
-    if data.source.startswith(PREFIX):
-        config = dataclasses.replace(config, data=dataclasses.replace(data, source=str(written_source(data))))
-    return with_absolute_paths(config)
+    config = with_block(config)
+    data = config.data.with_sources(
+        lambda one: str(written_source(one)) if one.source.startswith(PREFIX) else one.source
+    )
+    return with_absolute_paths(dataclasses.replace(config, data=data))
 
 
 def with_block(config: RunConfig) -> RunConfig:

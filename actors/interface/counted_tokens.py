@@ -76,10 +76,11 @@ class StepSamples:
         """Return the number of labels of a step, or of a validation, that count; at least 1."""
         if getattr(self._source, "every_token_counts", False):
             return positions(self._train, purpose)
-        if purpose not in self._counted or self._counted[purpose][0] != step:
+        known = self._counted.get(purpose)  # another thread may replace it
+        if known is None or known[0] != step:
             samples = (self.sample(step, index, purpose) for index in range(_microbatches(self._train, purpose)))
-            self._counted[purpose] = step, max(1, sum(int((sample[:, 1:] >= 0).sum()) for sample in samples))
-        return self._counted[purpose][1]
+            known = self._counted[purpose] = step, max(1, sum(int((sample[:, 1:] >= 0).sum()) for sample in samples))
+        return known[1]
 
     def scale(self, step: int, purpose: Purpose) -> float:
         """Return the factor for the losses of a step's microbatches; exactly 1 if all tokens count."""

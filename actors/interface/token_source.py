@@ -17,7 +17,8 @@ Int32 = npt.NDArray[np.int32]
 class TokenSource(Protocol):
     """Samples by microbatch index: a pure function of the run's config.
 
-    A token that does not count in the loss is stored as `~id`; see `counted_tokens`.
+    A token that does not count in the loss is stored as `~id`; see `counted_tokens`. A source with a true attribute
+    `may_wait` reads from a store: it is called from threads, has a deadline, and raises ValueError when that fails.
     """
 
     @property

@@ -58,6 +58,8 @@ class EffectExecutor:
                 self._shards.compute(job)
             case effects.GiveWay():
                 asyncio.get_running_loop().call_soon(self._tell, events.Resumed())
+            case effects.ReadTokens(tokens):
+                self._shards.read_tokens(tokens)
             case effects.StoreChunk():
                 self._shards.store(effect)
             case effects.OpenWeights() | effects.StoreWeights() | effects.KeepWeights() | effects.DropWeights():

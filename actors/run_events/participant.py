@@ -134,6 +134,14 @@ class CorpusDiffers(RunEvent):
 
 
 @event("data", Severity.INFO)
+class CorpusReadable(RunEvent):
+    """The corpus's store works again."""
+
+    participant: str
+    template = "{participant} can read the corpus again"
+
+
+@event("data", Severity.INFO)
 class CorpusMissing(RunEvent):
     """A participant does not have the run's corpus, as is usual for guests. Other events report a wrong one."""
 

@@ -28,6 +28,7 @@ from actors.shards.profiler import StepProfiler
 from actors.shards.stage_weights import Prepared, StageWeights
 from actors.shards.storage.chunk_writer import ChunkWriter
 from actors.shards.storage.state_saver import snapshot_folder
+from actors.shards.token_reader import TokenReader
 from actors.steps.core import effects, events
 from actors.steps.core.shard_jobs import ChunkOf, Job, Payload, TokensOf
 from actors.transport.wire.values import Array
@@ -91,6 +92,8 @@ class ShardSupervisor:
         """Of the next group."""
         self._group: ShardGroup | None = None
         self._samples: StepSamples | None = None
+        self._reader: TokenReader | None = None
+        """For a corpus whose reads may wait."""
         self._data_ok = self._opened = False
         self._tasks: set[asyncio.Task[None]] = set()
         self._closed = False
@@ -114,6 +117,11 @@ class ShardSupervisor:
             steps, first = self._spec.codec_steps, self._spec.checkpoint.first_commit
             self._samples = None if tokens is None else StepSamples(tokens, self._spec.train, steps, first)
             self._data_ok = tokens is not None and tokens.fingerprint == self._spec.fingerprint
+            if getattr(tokens, "may_wait", False):
+                train = self._spec.train
+                in_flight = train.max_in_flight or self._spec.layout.stages
+                kept = 4 * (train.num_microbatches + train.validation_microbatches + in_flight)
+                self._reader = TokenReader(self._tensors, self._tell, kept)
             if tokens is not None and not self._data_ok:
                 self._add_event(CorpusDiffers(self._spec.name, tokens.fingerprint, self._spec.fingerprint))
         except ValueError as error:
@@ -155,12 +163,13 @@ class ShardSupervisor:
                 events.ShardsReady(
                     built.parameter_hash,
                     built.parameters,
-                    self._data_ok,
+                    self._data_ok and not (self._reader and self._reader.is_failing),
                     built.gradient_length,
                     built.state_length,
                     prepared.initial,
                     prepared.fetched,
                     describe_devices(built.devices),
+                    reads_tokens=self._reader is not None,
                 )
             )
 
@@ -230,6 +239,8 @@ class ShardSupervisor:
         self._closed = True
         for task in list(self._tasks):
             task.cancel()
+        if self._reader is not None:
+            self._reader.close()
         if self._group is not None:
             self._group.close()
             self._group = None
@@ -342,12 +353,20 @@ class ShardSupervisor:
         `ChunkOf` is read from its source.
         """
         if isinstance(payload, TokensOf):
-            assert self._samples is not None, "only participants that can read the corpus are asked for tokens"
-            dtype = token_dtype(self._spec.model.vocab_size)
-            return self._samples.tensors(payload.step, payload.index, payload.purpose, dtype)
+            return self._reader.tensors(payload) if self._reader else self._tensors(payload)
         if isinstance(payload, ChunkOf):
             return (payload.source.read(payload.chunk),)
         return payload
+
+    def read_tokens(self, tokens: TokensOf) -> None:
+        """Read a microbatch beside the event loop; see `effects.ReadTokens`."""
+        if self._reader is not None and not self._closed:
+            self._spawn(self._reader.read(tokens), self._number - 1)
+
+    def _tensors(self, tokens: TokensOf) -> tuple[Array, ...]:
+        assert self._samples is not None, "only participants that can read the corpus are asked for tokens"
+        dtype = token_dtype(self._spec.model.vocab_size)
+        return self._samples.tensors(tokens.step, tokens.index, tokens.purpose, dtype)
 
     # Tests and fault injection
 

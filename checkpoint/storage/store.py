@@ -70,6 +70,11 @@ class Store:
             raise StoreError(f"{url!r} is not a URL of a folder ({_first_line(error)}).") from None
         return cls(fs, root, retry)
 
+    @property
+    def is_local(self) -> bool:
+        """Whether it is a folder of this machine."""
+        return self._local
+
     def put(self, path: str, data: bytes | bytearray | memoryview) -> None:
         """Write or replace a file atomically. Raises StoreError."""
         operation = self._put_local if self._local else self._put_object
@@ -89,6 +94,27 @@ class Store:
             return self._repeat(f"reading {path}", lambda: self._read(full, start, stop))
         except NOT_FOUND:
             raise FileNotFoundError(path) from None
+
+    def fetch(self, path: str, start: int | None = None, stop: int | None = None) -> bytes:
+        """Return a file or a range of it with one request, as the store answers. Raises like `read`."""
+        full = self._full(path) if self._root or self._local else path
+        try:
+            return bytes(self._repeat(f"reading {path}", lambda: self._fs.cat_file(full, start=start, end=stop)))
+        except NOT_FOUND:
+            raise FileNotFoundError(path) from None
+
+    def sizes(self) -> dict[str, int]:
+        """Return name -> size of the files and folders directly in the root. Raises StoreError."""
+
+        def ask() -> dict[str, int]:
+            self._fs.invalidate_cache()
+            entries = [one for one in self._fs.ls(self._root, detail=True) if one["name"] != f"{self._root}/"]
+            return {one["name"].rstrip("/").rpartition("/")[2]: int(one["size"] or 0) for one in entries}
+
+        try:
+            return self._repeat("listing the folder", ask)
+        except NOT_FOUND:
+            return {}
 
     def exists(self, path: str) -> bool:
         """Return whether a file exists. Raises StoreError."""

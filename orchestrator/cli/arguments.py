@@ -38,6 +38,7 @@ def argument_parser() -> argparse.ArgumentParser:
     _add_init(commands)
     _add_config(commands)
     _add_training_commands(commands)
+    _add_tokenize(commands)
     _add_plan(commands)
     _add_invite(commands)
     _add_ticket_and_join(commands)
@@ -158,6 +159,19 @@ def _add_training_commands(commands: Subcommands) -> None:
         help="with local steps: follow the routes and rounds of the run with this output folder "
         "(default: microbatches go to the replicas in turn, to the same one in every stage)",
     )
+
+
+def _add_tokenize(commands: Subcommands) -> None:
+    tokenize = _add(
+        commands,
+        "tokenize",
+        "Write a corpus as shards of token ids, of which each participant reads only what it uses.",
+        "tessera tokenize texts shards data.tokenizer=gpt2",
+        "tessera tokenize 's3://bucket/texts/*.jsonl.zst' s3://bucket/shards data.tokenizer=bpe data.vocab_size=32768",
+    )
+    tokenize.add_argument("source", metavar="SOURCE", help="texts or conversations, as data.source")
+    tokenize.add_argument("url", metavar="URL", help="new folder or fsspec URL; the same again continues")
+    _add_config_arguments(tokenize)
 
 
 def _add_plan(commands: Subcommands) -> None:

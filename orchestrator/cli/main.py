@@ -101,6 +101,10 @@ def _run(options: argparse.Namespace, command_line: str, console: Console) -> in
             from orchestrator.cli.checkpoints import show_checkpoints
 
             return show_checkpoints(options.url, verify=options.verify, as_json=options.json, console=console)
+        case "tokenize":
+            from orchestrator.cli.tokenize import tokenize_command
+
+            return tokenize_command(options, console)
         case "export":
             from orchestrator.cli.export import export_command
 

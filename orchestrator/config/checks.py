@@ -19,6 +19,7 @@ from checkpoint.storage.user_folders import checked_name
 from orchestrator.config.local_checks import check_local
 from orchestrator.config.pretrained import check_pretrained
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.data.config import NO_CORPUS, DataConfig
 from orchestrator.scenarios import churn
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
 from sharding.codecs.preparation import used_codecs
@@ -36,6 +37,7 @@ def check(config: RunConfig) -> None:
     except ValueError as error:
         raise ConfigError(str(error)) from None
     check_pretrained(config)
+    _check_mix(config.data)
     _check_addresses(config)
     if config.limits.hours:
         try:
@@ -71,6 +73,16 @@ def check(config: RunConfig) -> None:
     _check_message_size(config)
     _check_run_size(config)
     check_model_share(config)
+
+
+def _check_mix(data: DataConfig) -> None:
+    if data.mix and data.source not in (DataConfig.source, NO_CORPUS):
+        raise ConfigError(
+            f"data.mix takes the place of data.source={data.source}. Make that an entry, or leave it out."
+        )
+    for number, entry in enumerate(data.mix):
+        if entry.source in ("", NO_CORPUS):
+            raise ConfigError(f"data.mix[{number}] names no source. Write it as {{source: texts, weight: 3}}.")
 
 
 def check_model_share(config: RunConfig) -> None:

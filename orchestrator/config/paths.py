@@ -28,8 +28,7 @@ def with_absolute_paths(config: RunConfig) -> RunConfig:
         config,
         model=dataclasses.replace(config.model, pretrained=_absolute_model(config.model.pretrained)),
         data=dataclasses.replace(
-            data,
-            source=_absolute_corpus(data.source),
+            data.with_sources(lambda one: _absolute_corpus(one.source)),
             tokenizer=data.tokenizer
             if data.tokenizer in ("bytes", "bpe") or is_hub_name(data.tokenizer)
             else _absolute_url(data.tokenizer, "data.tokenizer"),

@@ -19,7 +19,7 @@ from annotated_types import Interval, Unit
 from orchestrator.config.run_config import RunConfig
 
 _RESULTS = {
-    "data": "fingerprint tokenizer_hash",
+    "data": "fingerprint tokenizer_hash num_ids",
     "checkpoint": "first_sample first_timeline held_out",
     "codec": "calibration_steps",
     "model": "pretrained_hash block_hash block_sizes block_flops block_activations",
@@ -64,6 +64,8 @@ class Setting:
         if self.value_type is dict:
             return "a mapping: {a: 1, b: {c: true}}, or the path of a JSON file"
         if self.value_type is list:
+            if self.key == "data.mix":
+                return "a list of entries: [{source: a, weight: 3}, {source: b}]"
             return "a list of texts: [a, b]" if self.entry_type is str else "a list of entries: [{who: a}, {who: b}]"
         return "true or false" if self.value_type is bool else "text"
 

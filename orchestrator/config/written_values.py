@@ -17,7 +17,7 @@ PATHS = frozenset(
     {
         *("checkpoint.url", "checkpoint.resume", "data.source", "data.tokenizer", "data.cache", "model.pretrained"),
         *("mesh.invitation_dir", "mesh.rendezvous", "telemetry.output"),
-        *("local.offload_dir", "local.overrides[].offload_dir"),
+        *("local.offload_dir", "local.overrides[].offload_dir", "data.mix[].source"),
     }
 )
 NOTHING = ("none", "null", "nil", "undefined", "false", "no", "off")

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import dataclasses
 import difflib
 import os
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Annotated, Literal
 
@@ -25,13 +27,26 @@ def is_hub_name(tokenizer: str) -> bool:
 
 
 @dataclass(frozen=True)
+class MixedSource:
+    """One source of a mix."""
+
+    source: str = ""
+    """As `data.source`."""
+    weight: Annotated[float, Interval(gt=0, le=1e15)] = 1.0
+    """Its share of the samples is its weight over the sum of all, whatever its size."""
+    field: str | None = None
+    """In place of `data.field`."""
+
+
+@dataclass(frozen=True)
 class DataConfig:
     """Corpus, tokenizer and validation split."""
 
     source: str = "stdlib"
     """`stdlib` (the source code of the Python installation; participants need the same Python release); a file, folder,
     glob or fsspec URL of text, JSON, CSV or Parquet, also compressed (.gz, .bz2, .xz, .zst); or `hf:NAME` /
-    `hf:NAME:CONFIG` for the `train` split of a Hugging Face dataset (needs the package `datasets`). A site of an
+    `hf:NAME:CONFIG` for the `train` split of a Hugging Face dataset (needs the package `datasets`). Also shards of
+    `tessera tokenize`, `.bin` files of nanoGPT or llm.c, and a folder of `save_to_disk`. A site of an
     invited run may have `none`: its participants compute, but others read the tokens. `example:facts`: the
     conversations of finetune.yaml."""
     field: str = "text"
@@ -39,7 +54,8 @@ class DataConfig:
     conversations: `messages`, `conversations`, `prompt` with `completion`, or `instruction` with `output`."""
     tokenizer: str = "bytes"
     """`bytes`, `bpe` (trained on the corpus), the path or URL of a tokenizer.json, or a model: its folder, or
-    `OWNER/MODEL` of the Hugging Face Hub. A model also gives its special tokens and its chat template."""
+    `OWNER/MODEL` of the Hugging Face Hub. A model also gives its special tokens and its chat template. Shards bring
+    their own."""
     vocab_size: Annotated[int, Interval(ge=257, le=1_000_000)] = 4096
     """Size of the trained BPE vocabulary. A small corpus gives a smaller one."""
     holdout: Annotated[float, Interval(gt=0, le=0.5)] = 0.05
@@ -60,3 +76,32 @@ class DataConfig:
     split_at_marks: bool = True
     """`<|endoftext|>` and the tokenizer's own end-of-text token end a document where a text has them. Otherwise they
     are plain text."""
+    mix: list[MixedSource] = dataclasses.field(default_factory=list, hash=False)
+    """Several sources with one tokenizer, in place of `data.source`: `[{source: a, weight: 3}, {source: b}]`."""
+    num_ids: Annotated[int, Interval(ge=0, le=10_000_000)] = 0
+    """`model.vocab_size` for a source of token ids without a tokenizer, set by the launcher."""
+
+    def sources(self) -> list[tuple[DataConfig, float]]:
+        """Return the settings of each source as if it were the only one, with its weight."""
+        if not self.mix or self.source == NO_CORPUS:
+            return [(self, 1.0)]
+        fields = (self.field if one.field is None else one.field for one in self.mix)
+        return [
+            (dataclasses.replace(self, source=one.source, field=field, mix=[]), one.weight)
+            for one, field in zip(self.mix, fields, strict=True)
+        ]
+
+    def with_sources(self, changed: Callable[[DataConfig], str]) -> DataConfig:
+        """Return the settings with another name for each source. `changed` gets the settings of `sources`."""
+        names = [changed(one) for one, _ in self.sources()]
+        if not self.mix or self.source == NO_CORPUS:
+            return dataclasses.replace(self, source=names[0])
+        mix = [dataclasses.replace(one, source=name) for one, name in zip(self.mix, names, strict=True)]
+        return dataclasses.replace(self, mix=mix)
+
+    @property
+    def named(self) -> str:
+        """The setting that names the data, with its value, for messages."""
+        if not self.mix or self.source == NO_CORPUS:
+            return f"data.source={self.source}"
+        return f"data.mix=[{', '.join(one.source for one in self.mix)}]"

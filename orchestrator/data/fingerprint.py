@@ -6,6 +6,8 @@ computed from content alone, so paths, file times, machines and the versions of 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from orchestrator.data.digest import digest
 
 _DOCUMENTS = 16
@@ -22,10 +24,17 @@ def data_fingerprint(corpus: str, seq_len: int, holdout: float) -> str:
     return corpus + digest(f"{seq_len} {float(holdout)!r}")[:8]
 
 
+def mixed_fingerprint(parts: Sequence[tuple[str, str]]) -> str:
+    """Return the fingerprint of a mix from the share and the fingerprint of each source."""
+    documents = digest(*sorted(one[:_DOCUMENTS] for _, one in parts))
+    tokens = digest(*sorted(one[:_TOKENS] for _, one in parts))
+    return corpus_fingerprint(documents, tokens) + digest(*map(" ".join, parts))[:8]
+
+
 def difference(own: str, other: str) -> str:
     """Return what two fingerprints say about the data behind them; they differ."""
     if own[:_DOCUMENTS] != other[:_DOCUMENTS]:
         return "the documents differ"
     if own[:_TOKENS] != other[:_TOKENS]:
         return "the documents are the same, but the tokenizers differ"
-    return "the tokens are the same, but train.seq_len or data.holdout differ"
+    return "the tokens are the same, but train.seq_len or data.holdout differ, or the weights of data.mix"

@@ -6,6 +6,7 @@ import dataclasses
 import math
 import sys
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -13,6 +14,7 @@ from rich.console import Console
 
 from orchestrator.config.given import from_argument
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.data.stored.shards import find_shards
 from orchestrator.planning.figures import participant_figures
 from orchestrator.planning.layouts.forecasts import PlannedLayout
 from orchestrator.planning.layouts.stage_costs import StageCosts
@@ -51,6 +53,8 @@ def make_plan(config: RunConfig, participants: str, tokens: float, arguments: Se
     """
     if not 0 <= tokens < math.inf:
         raise ConfigError(f"--tokens {tokens:g} must be a number above 0, such as 1e9.")
+    if not config.model.vocab_size and (shards := find_shards(config.data.sources()[0][0].source)) is not None:
+        config = replace(config, model=replace(config.model, vocab_size=shards.record.vocab_size))
     costs = StageCosts(config)
     speed = partial(costs.mean_flops_per_s, config.layout.stages)
     bf16 = config.local.compute_type(config.model.dtype, has_bf16=True) == "bf16"

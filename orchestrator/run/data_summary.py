@@ -8,6 +8,7 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.data.notes import Notes, Topic
 from orchestrator.data.samples.conversations import ConversationCounts
 from orchestrator.data.samples.source import Copies, DataDescription
+from orchestrator.output.shareable import shareable
 from orchestrator.telemetry.format.text import count, shorten, size
 
 MAX_PASSES = 4
@@ -29,24 +30,45 @@ def beginning(found: DataDescription) -> str:
 
 def data_lines(found: DataDescription, config: RunConfig) -> list[str]:
     """Return a line on the size of the corpus and the passes over it, and one for each thing worth knowing."""
-    train, data = config.train, config.data
-    passes = train.steps * train.num_microbatches * train.microbatch_size / found.train_windows
+    train = config.train
+    samples = train.steps * train.num_microbatches * train.microbatch_size
+    if not found.parts:
+        return _source_lines(found, config.data.sources()[0][0].source, samples, config)
+    lines = [f"Training data: {count(found.tokens)} tokens of {len(found.parts)} sources."]
+    for source, share, part in found.parts:
+        first, *more = _source_lines(part, source, samples * share, config)
+        lines.append(f"{shareable(source)}, {share * 100:.3g} % of the samples: {first.partition(': ')[2]}")
+        lines += [f"  {line}" for line in more]
+    return lines
+
+
+def reading_lines(notes: Notes, source: str, tokens: int) -> list[str]:
+    """Return what is worth knowing of reading and encoding a source."""
+    return [*_taken_and_left(notes, source.rpartition("/")[2]), *_fit(notes, tokens)]
+
+
+def _source_lines(found: DataDescription, source: str, samples: float, config: RunConfig) -> list[str]:
+    train, passes = config.train, samples / found.train_windows
     lines = [f"{_size_line(found, train.seq_len)} The run makes {_passes(passes)} over them."]
-    lines += _taken_and_left(found.notes, data.source.rpartition("/")[2])
+    lines += _taken_and_left(found.notes, source.rpartition("/")[2])
     lines += _copies(found.copies, "conversation" if found.conversations else "document")
-    lines += _fit(found)
+    lines += [*_lacks(found), *_fit(found.notes, found.tokens)]
     if passes > MAX_PASSES:
         steps = int(train.steps * MAX_PASSES / passes)
         fewer = f"train.steps={steps}" if steps else "smaller steps (train.num_microbatches, train.microbatch_size)"
         lines.append(
             f"Warning: with {_passes(passes)}, the model may learn the data by heart. For at most {MAX_PASSES}, use "
-            f"more data or {fewer}."
+            f"more data{', a lower weight' * (len(config.data.mix) > 1)} or {fewer}."
         )
     return lines
 
 
 def _size_line(found: DataDescription, seq_len: int) -> str:
     amount = f"{size(found.bytes)}, {count(found.tokens)} tokens"
+    if found.has_given_ids:
+        amount = f"{count(found.tokens)} token ids"
+        if found.conversations is None:
+            return f"Training data: {amount}."
     if found.conversations is None:
         return f"Training data: {_many(found.documents, 'document')}, {amount}."
     uses = [f"{found.train_windows:,} to train on", f"{found.validation_windows:,} held out"]
@@ -116,15 +138,23 @@ def _copies(copies: Copies, thing: str) -> Iterator[str]:
         yield f"{equal}."
 
 
-def _fit(found: DataDescription) -> Iterator[str]:
-    """Yield what says that the tokenizer does not fit the corpus."""
-    notes, advice = found.notes, "Use a tokenizer for its language, or data.tokenizer=bpe."
+def _lacks(found: DataDescription) -> Iterator[str]:
+    """Yield what the tokenizer lacks for this kind of corpus."""
+    if found.has_given_ids:
+        if found.tokenizer == "bytes":
+            yield "The ids are taken as bytes. If they are not, set data.tokenizer, or without one model.vocab_size."
+        return
     if found.conversations is not None and not found.has_own_template:
         yield "The tokenizer has no chat template, so turns begin with the lines 'User:' and 'Assistant:'."
     if not found.has_separator and found.conversations is None and found.documents > 1:
         yield "Warning: the tokenizer has no end-of-text token, so nothing separates the documents."
+
+
+def _fit(notes: Notes, tokens: int) -> Iterator[str]:
+    """Yield what says that the tokenizer does not fit the corpus."""
+    advice = "Use a tokenizer for its language, or data.tokenizer=bpe."
     unknown = notes.total(Topic.UNKNOWN)
-    if (share := unknown / max(1, found.tokens)) >= MANY_UNKNOWN:
+    if (share := unknown / max(1, tokens)) >= MANY_UNKNOWN:
         yield f"Warning: {share * 100:.0f} % of the tokens are unknown to the tokenizer; that text is lost. {advice}"
     elif unknown:
         yield f"The text has {_many(unknown, 'unknown token')}."

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable
+from functools import cache
 
 from rich.console import Console
 
@@ -16,6 +17,7 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS, STANDARD_LIBRARY
 from orchestrator.data.fingerprint import difference
 from orchestrator.data.samples.source import describe
+from orchestrator.data.tokens.tokenizer import ByteTokenizer
 from orchestrator.run.checkpoints.format_1 import has_fingerprint
 from orchestrator.run.data_summary import beginning, data_lines
 from orchestrator.run.local.ray_job import job_run_id
@@ -80,8 +82,13 @@ def resolve_data(
         if invited is None:
             raise ConfigError("data.source=none needs mesh.invitation_dir: another site must have the corpus.")
         return _with_data(config, invited)
-    source = config.data.source
-    found = describe(config.data, config.train, lambda: say(f"Tokenising {source}, once on this machine ..."))
+    data = config.data
+    if data.tokenizer == "bytes" and not config.model.is_pretrained:  # token ids may come without a tokenizer
+        data = dataclasses.replace(data, num_ids=data.num_ids or config.model.vocab_size)
+    source = "the sources of data.mix" if data.mix else data.source
+    found = describe(data, config.train, cache(lambda: say(f"Tokenising {source}, once on this machine ...")))
+    if found.has_given_ids and data.num_ids != ByteTokenizer.vocab_size:
+        config = dataclasses.replace(config, data=data)
     lines = data_lines(found, config)
     say("\n".join([f"{lines[0]} {beginning(found)}", *lines[1:]]))
     report_event(DataFound(tuple(lines)))
@@ -89,7 +96,7 @@ def resolve_data(
         if expected and expected != found.fingerprint and not _is_old_fingerprint(config, expected):
             hint = " (stdlib needs the same Python release)" if source == STANDARD_LIBRARY else ""
             raise ConfigError(
-                f"data.source={source} is not the run's data: it has the fingerprint {found.fingerprint}, "
+                f"{data.named} is not the run's data: it has the fingerprint {found.fingerprint}, "
                 f"the run {expected}; {difference(found.fingerprint, expected)}. Use the same data at every "
                 f"site{hint}, or data.source=none at one that only computes."
             )

@@ -7,6 +7,7 @@ import runpy
 import threading
 from pathlib import Path
 
+import numpy as np
 import pytest
 
 import tessera
@@ -50,6 +51,15 @@ def test_a_source_gives_the_data_of_a_file_with_the_same_documents(register) -> 
     register("source", "own", lambda: [*texts[:100], texts[100].encode(), *({"text": text} for text in texts[101:])])
     assert described().fingerprint == described().fingerprint == described("data.source=texts.jsonl").fingerprint
     assert len(list(Path("cache").rglob("own-*"))) == 1
+
+
+def test_a_source_may_yield_token_ids(register) -> None:
+    register("source", "own", lambda: [np.arange(200)] * 50)
+    assert described().tokens == 10000
+    mixed = described(
+        "data.source=stdlib", "data.mix=[{source: 'part:own'}, {source: 'example:facts'}]", "train.seq_len=128"
+    )
+    assert mixed.parts[0][2].tokens == 10000
 
 
 def test_a_source_may_yield_conversations(register) -> None:

@@ -9,7 +9,7 @@ from actors.steps.consensus.acceptor_state import AcceptorState
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.core.arrays import Float32, KeptGradient
-from actors.steps.core.shard_jobs import Job, Payload
+from actors.steps.core.shard_jobs import Job, Payload, TokensOf
 
 
 @dataclass(frozen=True)
@@ -60,6 +60,13 @@ class ExportState:
     `StateExported` or `StateNotExported`."""
 
     commit: int
+
+
+@dataclass(frozen=True)
+class ReadTokens:
+    """Read a microbatch from the corpus's store; answered by `TokensRead`, unless there is a `TokensUnreadable`."""
+
+    tokens: TokensOf
 
 
 @dataclass(frozen=True)
@@ -325,6 +332,7 @@ Effect = (
     | SuspectPeer
     | PeerAbsent
     | StoreChunk
+    | ReadTokens
     | GiveWay
     | Failed
     | Finished

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from actors.steps.core.arrays import Float32, KeptGradient
-from actors.steps.core.shard_jobs import ChunkSource, Job, Tensors
+from actors.steps.core.shard_jobs import ChunkSource, Job, Tensors, TokensOf
 
 
 @dataclass(frozen=True)
@@ -25,6 +25,27 @@ class ShardsReady:
     """Digest of their frozen weights, if those are from replicas."""
     devices: str = ""
     """What they compute on, for people."""
+    reads_tokens: bool = False
+    """Whether a microbatch needs a `ReadTokens` before it is sent."""
+
+
+@dataclass(frozen=True)
+class TokensRead:
+    """A microbatch can be sent without waiting."""
+
+    tokens: TokensOf
+
+
+@dataclass(frozen=True)
+class TokensUnreadable:
+    """The corpus's store fails. No `ReadTokens` so far needs to be answered."""
+
+    reason: str
+
+
+@dataclass(frozen=True)
+class TokensReadable:
+    """It works again."""
 
 
 @dataclass(frozen=True)
@@ -323,6 +344,9 @@ Event = (
     | Received
     | Computed
     | ChunkStored
+    | TokensRead
+    | TokensUnreadable
+    | TokensReadable
     | WeightsMissing
     | WeightsOpened
     | WeightsStored

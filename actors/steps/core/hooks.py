@@ -67,6 +67,9 @@ class Hooks:
     def parameters_missing(self) -> None:
         """The shards lack the parameters that the step needs, and no decided update leads to them."""
 
+    def corpus_changed(self) -> None:
+        """The corpus's store has failed here, or works again."""
+
     def stores_changed(self) -> None:
         """A peer has said whether it can use the checkpoint store."""
 

@@ -72,6 +72,8 @@ class HeldParameters:
     """Whether a state is on its way from the local disk or the checkpoint store into the shards."""
     data_ok: bool = False
     """Whether this participant has the run's corpus and tokenizer."""
+    reads_tokens: bool = False
+    """See `ShardsReady`."""
     initial: bool = True
     """Whether the shards were built with the values of commit 0."""
     lacks_weights: bool = False

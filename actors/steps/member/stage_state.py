@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from actors.run_events.participant import CorpusMissing, ShardsSlow, StateDropped
+from actors.run_events.participant import CorpusMissing, CorpusReadable, CorpusUnreadable, ShardsSlow, StateDropped
 from actors.steps.averaging.replica_round import ReplicaRound
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.timeline import Returns, timeline_of
@@ -53,7 +53,7 @@ class StageState(Part):
         """The shards are built, mostly with the values of commit 0."""
         context = self._context
         context.held.built, context.held.data_ok = True, event.data_ok
-        context.held.initial = event.initial
+        context.held.initial, context.held.reads_tokens = event.initial, event.reads_tokens
         self._fetcher.shards_ready(event)
         if not event.data_ok:
             context.notify(CorpusMissing(context.me.name))
@@ -62,6 +62,18 @@ class StageState(Part):
         if context.ready:
             self._self_report.send()
         context.parameters_changed()
+
+    @on_event(events.TokensUnreadable, events.TokensReadable)
+    def store_changed(self, event: events.TokensUnreadable | events.TokensReadable) -> None:
+        """While the corpus's store fails, others originate the microbatches, or the run pauses."""
+        context = self._context
+        context.held.data_ok = isinstance(event, events.TokensReadable)
+        if isinstance(event, events.TokensUnreadable):
+            context.notify(CorpusUnreadable(context.me.name, f"{event.reason} It keeps trying."))
+        else:
+            context.notify(CorpusReadable(context.me.name))
+        self._self_report.send()
+        context.everyone.corpus_changed()
 
     @on_event(events.ShardsLost)
     def lost(self, event: events.ShardsLost) -> None:

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from collections import deque
+from itertools import islice
 
 from actors.run_events.planning import MicrobatchOverdue
 from actors.steps.consensus.planned_route import PlannedRoute
+from actors.steps.core.effects import ReadTokens
+from actors.steps.core.events import TokensRead
 from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.part import Part, on_message, on_timer
+from actors.steps.core.part import Part, on_event, on_message, on_timer
 from actors.steps.core.shard_jobs import Purpose, TokensOf
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.timers import Backoff
@@ -25,6 +28,10 @@ class MicrobatchOrigin(Part):
         self._flying: dict[Key, PlannedRoute] = {}
         self._done: dict[Key, MicrobatchDone] = {}
         self._backoff = Backoff()
+        self._unsent: dict[TokensOf, Key] = {}
+        """Flying microbatches that wait for their tokens."""
+        self._asked: set[TokensOf] = set()
+        """Queued ones whose tokens are read ahead."""
 
     def decided(self, change: DecisionChange) -> None:
         """In another step, forget the microbatches of the last one."""
@@ -33,6 +40,7 @@ class MicrobatchOrigin(Part):
                 self._landed(key)
             self._queue.clear()
             self._done.clear()
+            self._asked.clear()
             self._backoff = Backoff()
 
     def follow_plan(self) -> None:
@@ -47,6 +55,24 @@ class MicrobatchOrigin(Part):
                 context.send(context.leader.peer_id, self._done[key])
             elif key not in self._flying:
                 self._queue.append(key)
+        self._fill()
+
+    @on_event(TokensRead)
+    def tokens_read(self, event: TokensRead) -> None:
+        """Send the microbatch, if it waits for this."""
+        if (key := self._unsent.pop(event.tokens, None)) is not None:
+            self._send(key)
+
+    def corpus_changed(self) -> None:
+        """Give back what cannot be read, so that it gets another origin; or go on with it."""
+        context = self._context
+        keys = [*self._unsent.values(), *self._queue]
+        for key in list(self._unsent.values()):
+            self._landed(key)
+        self._queue = deque(keys)
+        for purpose, index in () if context.held.data_ok else keys:
+            route = context.plan.routes[purpose, index]
+            context.send(context.leader.peer_id, MicrobatchLate(context.step_id, index, purpose, route, route.origin))
         self._fill()
 
     @on_message(PipelineDone)
@@ -68,23 +94,40 @@ class MicrobatchOrigin(Part):
         """A microbatch did not come back in time: the leader may choose another route."""
         context, route = self._context, self._flying[purpose, index]
         context.notify(MicrobatchOverdue(context.me.name, context.place(index, purpose)[1], text))
-        late = MicrobatchLate(context.step_id, index, purpose, route, route.replicas[0])
+        slow = route.origin if (purpose, index) in self._unsent.values() else route.replicas[0]
+        late = MicrobatchLate(context.step_id, index, purpose, route, slow)
         context.send(context.leader.peer_id, late)
         self._backoff.expired((purpose, index))
         self._await_result((purpose, index), route)
 
     def _landed(self, key: Key) -> None:
         del self._flying[key]
+        self._unsent = {tokens: other for tokens, other in self._unsent.items() if other != key}
         self._context.timeouts.cancel(("origin", *key))
 
     def _fill(self) -> None:
         context = self._context
         while context.held.data_ok and self._queue and len(self._flying) < context.setup.max_in_flight:
-            key = purpose, index = self._queue.popleft()
+            key = self._queue.popleft()
             route = self._flying[key] = context.plan.routes[key]
             self._await_result(key, route)
-            message = Forward(context.step_id, index, purpose, 0, route)
-            context.send(route.replicas[0], message, TokensOf(*context.place(index, purpose), purpose))
+            if context.held.reads_tokens:
+                self._unsent[self._tokens(key)] = key
+                context.out.append(ReadTokens(self._tokens(key)))
+            else:
+                self._send(key)
+        if context.held.data_ok and context.held.reads_tokens:
+            for tokens in map(self._tokens, islice(self._queue, context.setup.max_in_flight)):
+                if tokens not in self._asked:
+                    self._asked.add(tokens)
+                    context.out.append(ReadTokens(tokens))
+
+    def _tokens(self, key: Key) -> TokensOf:
+        return TokensOf(*self._context.place(key[1], key[0]), key[0])
+
+    def _send(self, key: Key) -> None:
+        context, route = self._context, self._flying[key]
+        context.send(route.replicas[0], Forward(context.step_id, key[1], key[0], 0, route), self._tokens(key))
 
     def _await_result(self, key: Key, route: PlannedRoute) -> None:
         context, purpose = self._context, key[0]

@@ -6,10 +6,12 @@ from collections.abc import Iterator
 from typing import Protocol
 
 from orchestrator.data.config import EXAMPLE_FACTS, STANDARD_LIBRARY, DataConfig
+from orchestrator.data.corpus.bin_files import bin_files
 from orchestrator.data.corpus.conversations import Document
-from orchestrator.data.corpus.files import TextFiles
+from orchestrator.data.corpus.files import TextFiles, selected_files
 from orchestrator.data.corpus.hub import HubDataset
 from orchestrator.data.corpus.reading import Reading
+from orchestrator.data.corpus.saved_dataset import SavedDataset, saved_files
 from orchestrator.data.corpus.standard_library import StandardLibrary
 from orchestrator.data.digest import digest_all
 from orchestrator.data.errors import DataError
@@ -41,7 +43,10 @@ def open_corpus(config: DataConfig, notes: Notes | None = None) -> Corpus:
         return TextFiles(str(FACTS), config.field, reading)
     if config.source.startswith("hf:"):
         return HubDataset.parse(config.source, config.field, notes)
-    return TextFiles(config.source, config.field, reading)
+    listing = selected_files(config.source, reading)
+    if (saved := saved_files(listing, config.source, reading)) is not None:
+        return SavedDataset(config.source, config.field, reading, saved)
+    return bin_files(listing, config.source, reading) or TextFiles(config.source, config.field, reading, listing)
 
 
 def content_hash(corpus: Corpus) -> str:

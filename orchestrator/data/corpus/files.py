@@ -2,21 +2,24 @@
 
 from __future__ import annotations
 
+import array
 import dataclasses
 import io
 import os
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import cached_property
+from itertools import accumulate
 from typing import BinaryIO, cast
 
 from checkpoint.storage.urls import open_place
 from orchestrator.data.corpus.conversations import Document
 from orchestrator.data.corpus.encodings import check_encoding
-from orchestrator.data.corpus.file_search import find_files, list_files
+from orchestrator.data.corpus.file_search import Listing, find_files, list_files
 from orchestrator.data.corpus.formats import TEXT, check_name, is_its_document, read_file
 from orchestrator.data.corpus.reading import Reading
-from orchestrator.data.corpus.selection import Selection
+from orchestrator.data.corpus.selection import SHARD_FILE, SHARDS_MANIFEST, Selection
 from orchestrator.data.digest import RunningDigest
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Topic
@@ -28,26 +31,21 @@ _SMALL_FILE = 2**16
 class TextFiles:
     """The files that a source names, sorted by path. `selection` says which, and `formats.FORMATS` how each is read."""
 
-    def __init__(self, source: str, field: str, reading: Reading | None = None) -> None:
-        """Find the files. Raises DataError when there are none, or one is of a format that cannot be read."""
+    def __init__(self, source: str, field: str, reading: Reading | None = None, listing: Listing | None = None) -> None:
+        """Find the files, unless they are given. Raises DataError when there are none, or one cannot be read."""
         self._source, self._field, self._reading = source, field, reading or Reading()
-        check_encoding(self._reading.encoding)
-        with readable(f"data.source '{source}'"):
-            listing = list_files(source, Selection(open_place(source)[0], self._reading.notes))
-        if not listing.names:
-            if left := self._reading.notes.of(Topic.LEFT):
-                files = ", ".join(f"{examples[0]} ({reason})" for reason, _, examples in left)
-                raise DataError(f"data.source '{source}' has only what is left out: {files}; name a file to read it.")
-            raise DataError(f"data.source '{source}' matches no file; check the path.")
+        listing = listing or selected_files(source, self._reading)
         for name in listing.names:
-            check_name(listing.folder + name)
+            self._check_name(listing.folder + name)
         self._names = "\0".join(listing.names)
         """In one string, as a list takes 60 bytes more for each."""
         self._listing = dataclasses.replace(listing, names=[])
+        self._position: tuple[int, BinaryIO] = (0, io.BytesIO())
+        """Number and stream of the file that is being read."""
 
     def __iter__(self) -> Iterator[Document]:
         """Yield the documents file by file. Raises DataError when a file cannot be read or parsed."""
-        for name in self._each_name():
+        for number, name in enumerate(self._each_name()):
             path = self._listing.folder + name
             try:
                 content = self._small_content(path)
@@ -56,6 +54,7 @@ class TextFiles:
                     yield content
                     continue
                 with self._open(path) if content is None else io.BytesIO(content) as stream:
+                    self._position = number, stream
                     yield from read_file(stream, self._field, path, self._reading)
             except Exception:
                 with readable(path):  # only now, as it would take a tenth of a small file's time
@@ -72,6 +71,21 @@ class TextFiles:
                 if file.size:  # the log of a run is empty at first, and then left out
                     running.add(f"{file.path} {file.size} {file.mark}")
         return running.hex()
+
+    def share_read(self) -> float:
+        """Return how far the iteration under way is, from 0 to 1, by the bytes of the files as they are stored."""
+        number, stream = self._position
+        inside = 0 if stream.closed else stream.tell()
+        return min(1.0, (self._starts[number] + inside) / max(1, self._starts[-1]))
+
+    @cached_property
+    def _starts(self) -> array.array[int]:
+        with readable(f"data.source '{self._source}'"):
+            sizes = (file.size for file in map(self._listing.describe, self._each_name()))
+            return array.array("q", accumulate(sizes, initial=0))
+
+    def _check_name(self, path: str) -> None:
+        check_name(path)
 
     def _each_name(self) -> Iterator[str]:
         return (found[0] for found in re.finditer(r"[^\0]+", self._names))
@@ -91,6 +105,25 @@ class TextFiles:
             return None if os.read(handle, 1) else content
         finally:
             os.close(handle)
+
+
+def selected_files(source: str, reading: Reading) -> Listing:
+    """Return the files of a source that `selection` takes. Raises DataError when there are none."""
+    check_encoding(reading.encoding)
+    with readable(f"data.source '{source}'"):
+        listing = list_files(source, Selection(open_place(source)[0], reading.notes))
+    if not listing.names:
+        if left := reading.notes.of(Topic.LEFT):
+            files = ", ".join(f"{examples[0]} ({reason})" for reason, _, examples in left)
+            raise DataError(f"data.source '{source}' has only what is left out: {files}; name a file to read it.")
+        raise DataError(f"data.source '{source}' matches no file; check the path.")
+    names = (name.rpartition("/")[2] for name in listing.names if name.endswith((".tokens", ".receipt")))
+    if any(map(SHARD_FILE.fullmatch, names)):
+        raise DataError(
+            f"data.source '{source}' has shards, but no {SHARDS_MANIFEST} can be read there; name their folder, after "
+            "`tessera tokenize` has finished."
+        )
+    return listing
 
 
 def read_whole(source: str) -> bytes:

@@ -17,11 +17,16 @@ OWN_BEGINNING = re.compile(rb"\s*tessera1-[\w-]{40}|Tokenising .*, once on this 
 HELD_OUT_SPLITS = ("test", "testing", "validation", "valid", "val", "dev", "eval", "evaluation")
 """As the Hugging Face Hub names them."""
 
-_LITTER, _MODEL, _CARD, _SPLIT = "system or backup file", "model file", "about the dataset", "test or validation split"
+SHARDS_MANIFEST = "tessera-shards.json"
+SHARD_FILE = re.compile(r"shard-\d{5,}\.(tokens|receipt)|(index|repeats)-\d{5,}\.table")
+"""What `tessera tokenize` writes."""
+
+_LITTER, _MODEL, _CARD, SPLIT = "system or backup file", "model file", "about the dataset", "test or validation split"
 _FILES = {
     _LITTER: r".*(zone\.identifier|com\.dropbox\.attr\w+)(:\$data)?|(eh)?thumbs\.db"
     r"|desktop\.ini|icon\r|~\$.*|.*~|#.*#|_success|nohup\.out|.*\.(lnk|webloc|swp|bak|tmp|crc|crdownload|pyc)",
-    OWN: r"[0-9a-f]{32}\.(tokens|json|lock)|(conversations|held-out)-[0-9a-f]{32}\.(jinja|json)|.*\.addresses\.json",
+    OWN: r"[0-9a-f]{32}\.(tokens|json|lock|shards)"
+    r"|(conversations|held-out)-[0-9a-f]{32}\.(jinja|json)|.*\.addresses\.json",
     _MODEL: r"(tokenizer|tokenizer_config)(\.\d+|-[0-9a-f]{32})?\.json|(special_tokens_map|added_tokens)\.json"
     r"|(tokenizer|spiece)\.model|chat_template\.jinja|.*\.(safetensors|gguf|onnx|ckpt|pth?)",
     "no text": r".*\.(png|jpe?g|gif|webp|bmp|ico|tiff?|heic|mp[34]|wav|flac|ogg|mov|woff2?|ttf|otf|so|dylib|dll|exe)",
@@ -48,8 +53,8 @@ _CARD_BEGINNING = re.compile(
     rb"(\xef\xbb\xbf)?---\s.*?^(license|configs|dataset_info|task_categories|size_categories|pretty_name):",
     re.DOTALL | re.MULTILINE,
 )
-_TRAIN = re.compile(r"(?<![a-z])train(ing)?(?![a-z])")
-_HELD_OUT = re.compile(rf"(?<![a-z])({'|'.join(HELD_OUT_SPLITS)})(?![a-z])")
+TRAIN = re.compile(r"(?<![a-z])train(ing)?(?![a-z])")
+HELD_OUT = re.compile(rf"(?<![a-z])({'|'.join(HELD_OUT_SPLITS)})(?![a-z])")
 
 
 class Selection:
@@ -89,7 +94,7 @@ class Selection:
             return OWN
         if ("metrics.jsonl" in inside and inside & _REPORT_FILES) or {"roster.json", "owner"} <= inside:
             return OWN
-        if inside & {"libraries.log", "identity.key", "owner.key"}:
+        if inside & {"libraries.log", "identity.key", "owner.key", SHARDS_MANIFEST, "shard-00000.receipt"}:
             return OWN
         if name == "runs" and any(b'"process_table"' in self._peek(root + path + one) for one in sorted(inside)[-3:]):
             return OWN
@@ -102,7 +107,7 @@ class Selection:
 
     def of_dataset(self, root: str, paths: list[str]) -> list[str]:
         """Return the paths without what a dataset has beside its training data: its card and its other splits."""
-        trained = {_shape(path, _TRAIN) for path in map(str.lower, paths) if "train" in path and _TRAIN.search(path)}
+        trained = {_shape(path, TRAIN) for path in map(str.lower, paths) if "train" in path and TRAIN.search(path)}
         trained = {shape for shape in trained if _is_data(shape)}
         others = (path for path in paths if not _is_about(path) and not _is_script(path))
         only_rows = all(_ROWS.fullmatch(path.lower()) for path in others)
@@ -115,7 +120,7 @@ class Selection:
             if _is_about(path) or (has_rows and _is_script(path)):
                 self.leave(path, _CARD)
             elif has_splits and _is_held_out(path.lower(), trained):
-                self.leave(path, _SPLIT)
+                self.leave(path, SPLIT)
             else:
                 taken.append(path)
         return taken
@@ -153,8 +158,8 @@ def _shape(path: str, split: re.Pattern[str]) -> str:
 
 def _is_held_out(path: str, trained: set[str]) -> bool:
     """Whether a file is of another split. "test of time.txt" is not, even beside "train travel.txt"."""
-    if not _HELD_OUT.search(path) or not _is_data(path):
+    if not HELD_OUT.search(path) or not _is_data(path):
         return False
-    if _shape(path, _HELD_OUT) in trained:
+    if _shape(path, HELD_OUT) in trained:
         return True
-    return bool(_ROWS.fullmatch(path)) and not _TRAIN.search(path) and any(map(_ROWS.fullmatch, trained))
+    return bool(_ROWS.fullmatch(path)) and not TRAIN.search(path) and any(map(_ROWS.fullmatch, trained))

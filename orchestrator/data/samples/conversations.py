@@ -13,7 +13,7 @@ import numpy.typing as npt
 from orchestrator.data.errors import DataError
 from orchestrator.data.samples.permutation import Permutation
 from orchestrator.data.samples.windows import check_split
-from orchestrator.data.tokens.id_store import Tokens
+from orchestrator.data.tokens.id_store import Tokens, TokenSequence
 
 Numbers = npt.NDArray[np.int64]
 
@@ -55,15 +55,15 @@ class ConversationSamples:
         """Number of held-out samples."""
         return len(self.held)
 
-    def train_sample(self, ids: Tokens, number: int) -> Tokens:
+    def train_sample(self, ids: TokenSequence, number: int) -> Tokens:
         """Return a training sample, shape [T + 1]."""
         return self._sample(ids, *self.trained[number])
 
-    def validation_sample(self, ids: Tokens, number: int) -> Tokens:
+    def validation_sample(self, ids: TokenSequence, number: int) -> Tokens:
         """Return a held-out sample, shape [T + 1]."""
         return self._sample(ids, *self.held[number])
 
-    def _sample(self, ids: Tokens, start: int, length: int) -> Tokens:
+    def _sample(self, ids: TokenSequence, start: int, length: int) -> Tokens:
         row = np.full(self.seq_len + 1, ~self.padding, np.int32)
         row[:length] = ids[start : start + min(length, len(row))]
         return row

@@ -19,7 +19,7 @@ from orchestrator.data.errors import DataError
 from orchestrator.data.samples.conversations import ConversationSamples
 from orchestrator.data.samples.leaks import Samples
 from orchestrator.data.samples.windows import Windows, windows_around
-from orchestrator.data.tokens.id_store import Tokens
+from orchestrator.data.tokens.id_store import Tokens, TokenSequence
 
 MAX_PASSAGES = 512
 """Their places are a setting, which tickets carry."""
@@ -38,7 +38,7 @@ class Passage(NamedTuple):
     hash: str
 
 
-def passages(ids: Tokens, samples: Samples) -> list[Passage]:
+def passages(ids: TokenSequence, samples: Samples) -> list[Passage]:
     """Return what is held out, up to `MAX_PASSAGES` that are spread over the corpus."""
     if isinstance(samples, ConversationSamples):
         return [Passage(length, 0, _hash(ids, start, length)) for start, length in _spread(samples.held.tolist())]
@@ -52,7 +52,7 @@ def passages(ids: Tokens, samples: Samples) -> list[Passage]:
     ]
 
 
-def locate(wanted: Sequence[Passage], ids: Tokens, samples: Samples) -> str:
+def locate(wanted: Sequence[Passage], ids: TokenSequence, samples: Samples) -> str:
     """Return `checkpoint.held_out` for the passages that a corpus has exactly once; empty if it has none."""
     if isinstance(samples, ConversationSamples):
         places = np.concatenate([samples.trained, samples.held])
@@ -88,11 +88,11 @@ def _spread(ranges: list[list[int]]) -> list[list[int]]:
     return ranges[:: -(-len(ranges) // MAX_PASSAGES) or 1]
 
 
-def _hash(ids: Tokens, start: int, length: int) -> str:
+def _hash(ids: TokenSequence, start: int, length: int) -> str:
     return digest(ids[start : start + length].tobytes())
 
 
-def _candidates(wanted: Sequence[Passage], ids: Tokens, window: int) -> Iterator[tuple[int, int]]:
+def _candidates(wanted: Sequence[Passage], ids: TokenSequence, window: int) -> Iterator[tuple[int, int]]:
     """Yield start and length of the places that begin like a passage, unless very many do."""
     beginnings = np.unique(np.array([passage.beginning for passage in wanted], np.uint64))
     places: dict[int, list[int]] = defaultdict(list)
@@ -106,7 +106,7 @@ def _candidates(wanted: Sequence[Passage], ids: Tokens, window: int) -> Iterator
             yield from ((start, passage.length) for start in starts)
 
 
-def _rolling(ids: Tokens, window: int) -> Iterator[tuple[int, Tokens]]:
+def _rolling(ids: TokenSequence, window: int) -> Iterator[tuple[int, Tokens]]:
     """Yield the polynomial hash modulo 2**64 of the window at every place (Karp and Rabin), with the first place."""
     size = min(len(ids), _TOKENS_AT_ONCE + window)
     powers, inverses = (np.cumprod(np.full(size, base, np.uint64)) for base in (_BASE, pow(_BASE, -1, 2**64)))

@@ -5,27 +5,34 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from fractions import Fraction
+from functools import cached_property
 
 import numpy as np
 
 from actors.interface.counted_tokens import plain_ids
-from actors.interface.token_source import Int32, TokenSourceOpener
+from actors.interface.token_source import TokenSourceOpener
 from actors.steps.core.setup import TrainConfig
 from orchestrator.data.config import NO_CORPUS, DataConfig
 from orchestrator.data.errors import DataError
-from orchestrator.data.fingerprint import data_fingerprint
+from orchestrator.data.fingerprint import data_fingerprint, mixed_fingerprint
 from orchestrator.data.notes import Notes
 from orchestrator.data.samples.conversations import ConversationCounts, ConversationSamples, plan_conversations
 from orchestrator.data.samples.kept import Passage, locate, passages, with_held_out
 from orchestrator.data.samples.leaks import Samples, is_enough, without_leaks
+from orchestrator.data.samples.microbatches import FirstSample as FirstSample
+from orchestrator.data.samples.microbatches import Microbatches
+from orchestrator.data.samples.mix import shares_of, turn
 from orchestrator.data.samples.permutation import Permutation
 from orchestrator.data.samples.windows import plan_windows
+from orchestrator.data.stored.opening import CorpusIds, checked_tokenizer, leaving_out_copies, open_ids
 from orchestrator.data.tokens.id_store import Tokens
-from orchestrator.data.tokens.tokenised import Tokenised, open_tokenised, without_copies
 from orchestrator.data.tokens.tokenizer import SubwordTokenizer, Tokenizer
 
 _BEGINNING_TOKENS = 200
 """Decoded to show a user what the run trains on."""
+_SEARCHED_TOKENS = 2**28
+"""Of ids outside the cache. With more, or at a URL, held-out text is not hashed or searched: that reads too much."""
 
 
 @dataclass(frozen=True)
@@ -72,93 +79,170 @@ class DataDescription:
     has_separator: bool = True
     """Whether the tokenizer has a token for the end of a document."""
     copies: Copies = Copies()
+    has_given_ids: bool = False
+    """Whether a source has ids instead of text. Its documents and bytes are not known."""
+    parts: tuple[tuple[str, float, DataDescription], ...] = ()
+    """Of a mix: each source, with its share of the samples."""
 
 
-@dataclass(frozen=True)
-class FirstSample:
-    """Where a run begins in the sequence of samples; not at 0 if it resumes from a checkpoint."""
-
-    step: int = 0
-    """First step of the run."""
-    sample: int = 0
-    """First sample of that step."""
-    held_out: str = ""
-    """`checkpoint.held_out`."""
-
-
-class CorpusTokens:
+class CorpusTokens(Microbatches):
     """Implements `actors.interface.token_source.TokenSource`.
 
     Sample n is window `permutation(n mod N)` of the N training windows. Seed and epoch n // N determine the
     permutation. So each epoch has every window once, and a sample depends only on the corpus and the run's settings,
-    not on the process or on earlier calls. Row b of microbatch i of a step is sample
-    first_sample + ((step - first_step) * num_microbatches + i) * B + b.
+    not on the process or on earlier calls.
 
     In a corpus of conversations, each one takes the place of a window, and tokens that do not count are `~id`.
+
+    What training does not need is read on first use, and may raise DataError then.
     """
 
     def __init__(
-        self, corpus: Tokenised, windows: Samples, train: TrainConfig, begin: FirstSample, description: DataDescription
+        self,
+        corpus: CorpusIds,
+        planned: Samples,
+        data: DataConfig,
+        train: TrainConfig,
+        begin: FirstSample,
+        copies: Copies,
     ) -> None:
-        self._corpus = corpus
-        self._windows = windows
-        self._train = train
-        self._begin = begin
-        self.description = description
-        self.every_token_counts = not isinstance(windows, ConversationSamples)
-
-    @property
-    def fingerprint(self) -> str:
+        super().__init__(train, begin, is_remote=corpus.is_remote)
+        self._corpus, self._planned, self._data, self._copies = corpus, planned, data, copies
+        self.every_token_counts = not isinstance(planned, ConversationSamples)
+        self.may_wait = not isinstance(corpus.ids, np.ndarray)
+        self.fingerprint = data_fingerprint(corpus.record.fingerprint, planned.seq_len, data.holdout)
         """Hash of corpus, tokenizer and split. The caller compares it with `data.fingerprint`."""
-        return self.description.fingerprint
 
     @property
+    def corpus(self) -> CorpusIds:
+        """The token ids."""
+        return self._corpus
+
+    @cached_property
     def tokenizer(self) -> Tokenizer:
         """The tokenizer of the corpus."""
-        return self._corpus.tokenizer
+        return checked_tokenizer(self._corpus, self._data)
+
+    @cached_property
+    def _clean(self) -> Samples:
+        return without_leaks(self._planned, self._corpus.repeats)
+
+    @property
+    def _windows(self) -> Samples:
+        """The planned samples, without the held-out ones that training sees through an equal document."""
+        return self._clean if self._clean.validation else self._planned
+
+    @cached_property
+    def description(self) -> DataDescription:
+        """Size and kind of the data."""
+        record, windows, planned = self._corpus.record, self._windows, self._planned
+        leak = bool(planned.validation) and not self._clean.validation
+        return DataDescription(
+            fingerprint=self.fingerprint,
+            tokenizer=self.tokenizer.fingerprint,
+            vocab_size=record.vocab_size,
+            tokens=record.tokens,
+            train_windows=windows.train,
+            validation_windows=windows.validation,
+            documents=record.documents,
+            bytes=record.bytes,
+            beginning=_beginning(self._corpus, self.tokenizer, windows),
+            conversations=windows.counts if isinstance(windows, ConversationSamples) else None,
+            has_own_template="chat_template" in self.tokenizer.settings,
+            notes=self._corpus.notes,
+            has_separator=self.tokenizer.separator is not None,
+            copies=replace(self._copies, leak=leak, unused=planned.validation - windows.validation),
+            has_given_ids=record.has_given_ids,
+        )
 
     def held_out(self) -> list[Passage]:
         """Return hashes of the held-out text."""
-        return passages(self._corpus.ids, self._windows)
+        return passages(self._corpus.ids, self._windows) if self._can_be_searched else []
 
     def locate(self, held_out: Sequence[Passage]) -> str:
         """Return `checkpoint.held_out` for what an earlier run has held out; empty if this corpus has none of it."""
-        return locate(held_out, self._corpus.ids, self._windows)
+        return locate(held_out, self._corpus.ids, self._windows) if self._can_be_searched else ""
 
-    def microbatch(self, step: int, index: int) -> Int32:
-        """Return token ids of shape [B, T + 1] for training microbatch `index` of `step`, both counted from 0."""
-        begin, train = self._begin, self._train
-        assert step >= begin.step, (step, begin)
-        assert 0 <= index < train.num_microbatches, (index, train.num_microbatches)
-        first = begin.sample + ((step - begin.step) * train.num_microbatches + index) * train.microbatch_size
-        return self._samples("train", first, self._windows.train, self._windows.train_sample)
+    @property
+    def _can_be_searched(self) -> bool:
+        return not self.may_wait or (not self.is_remote and self._corpus.record.tokens <= _SEARCHED_TOKENS)
 
-    def validation(self, index: int) -> Int32:
-        """Return token ids of shape [B, T + 1] for held-out microbatch `index`, counted from 0.
+    def train_sample(self, number: int) -> Tokens:
+        """Return a sample of the infinite sequence of epochs, shape [T + 1]."""
+        epoch, position = divmod(number, self._planned.train)
+        order = Permutation(self._planned.train, f"train {self._train.seed} {epoch}")
+        return self._planned.train_sample(self._corpus.ids, order(position))
 
-        The order is the same in every validation, and starts again after the last held-out window. Conversations
-        may be few and unequal, so repeated ones do not count. Raises DataError when `data.holdout` is 0.
+    def validation_sample(self, number: int) -> Tokens:
+        """Return a held-out sample, shape [T + 1].
+
+        The order starts again after the last one. Conversations may be few and unequal, so repeated ones do not count.
         """
-        assert index >= 0, index
-        if not self._windows.validation:
+        if not (held := self._windows.validation):
             raise DataError("data.holdout is 0, so there is nothing to validate on; set it above 0.")
-        first, held = index * self._train.microbatch_size, self._windows.validation
-        samples = self._samples("validate", first % held, held, self._windows.validation_sample)
-        if not self.every_token_counts:
-            repeated = samples[max(0, held - first) :]
-            repeated[:] = ~plain_ids(repeated)
-        return samples
+        order = Permutation(held, f"validate {self._train.seed} 0")
+        sample = self._windows.validation_sample(self._corpus.ids, order(number % held))
+        return sample if self.every_token_counts or number < held else ~plain_ids(sample)
 
-    def _samples(self, purpose: str, first: int, windows: int, read: Callable[[Tokens, int], Tokens]) -> Int32:
-        """Return samples `first` .. `first` + B - 1 of an infinite sequence of epochs over `windows`."""
-        out = np.empty((self._train.microbatch_size, self._train.seq_len + 1), dtype=np.int32)
-        for row, sample in zip(out, range(first, first + len(out)), strict=True):
-            epoch, position = divmod(sample, windows)
-            row[:] = read(self._corpus.ids, self._order(purpose, epoch, windows)(position))
-        return out
 
-    def _order(self, purpose: str, epoch: int, windows: int) -> Permutation:
-        return Permutation(windows, f"{purpose} {self._train.seed} {epoch if purpose == 'train' else 0}")
+class MixedTokens(Microbatches):
+    """Implements `TokenSource` for several sources, which take turns by `mix.turn`, in training and in validation.
+
+    Each goes through its own epochs and holds out its own share. The order in which they are named does not matter.
+    """
+
+    def __init__(
+        self, parts: Sequence[tuple[str, Fraction, CorpusTokens]], train: TrainConfig, begin: FirstSample
+    ) -> None:
+        sources = [tokens for _, _, tokens in parts]
+        super().__init__(train, begin, is_remote=any(tokens.is_remote for tokens in sources))
+        ordered = sorted(parts, key=lambda part: (part[1], part[2].fingerprint))
+        self._parts, self._shares = parts, [share for _, share, _ in ordered]
+        self._sources = [tokens for _, _, tokens in ordered]
+        self.every_token_counts = all(tokens.every_token_counts for tokens in sources)
+        self.may_wait = any(tokens.may_wait for tokens in sources)
+        self.fingerprint = mixed_fingerprint([(str(share), tokens.fingerprint) for _, share, tokens in ordered])
+
+    @property
+    def tokenizer(self) -> Tokenizer:
+        """That of all sources, with the chat template of the conversations."""
+        return min(self._sources, key=lambda tokens: tokens.every_token_counts).tokenizer
+
+    @cached_property
+    def description(self) -> DataDescription:
+        """The sums of all sources, and each of them."""
+        parts = tuple((name, float(share), tokens.description) for name, share, tokens in self._parts)
+        found = [one for _, _, one in parts]
+        return replace(
+            found[0],
+            fingerprint=self.fingerprint,
+            tokens=sum(one.tokens for one in found),
+            train_windows=sum(one.train_windows for one in found),
+            validation_windows=sum(one.validation_windows for one in found),
+            documents=sum(one.documents for one in found),
+            bytes=sum(one.bytes for one in found),
+            conversations=next((one.conversations for one in found if one.conversations), None),
+            has_given_ids=any(one.has_given_ids for one in found),
+            parts=parts,
+        )
+
+    def held_out(self) -> list[Passage]:
+        """Return nothing: what a source holds out does not depend on the weights or on the other sources."""
+        return []
+
+    def locate(self, held_out: Sequence[Passage]) -> str:
+        """Return nothing: `checkpoint.held_out` has places in one corpus."""
+        return ""
+
+    def train_sample(self, number: int) -> Tokens:
+        """Return a sample to train on, shape [T + 1]."""
+        source, own = turn(self._shares, number)
+        return self._sources[source].train_sample(own)
+
+    def validation_sample(self, number: int) -> Tokens:
+        """Return a held-out sample, shape [T + 1]."""
+        source, own = turn(self._shares, number)
+        return self._sources[source].validation_sample(own)
 
 
 @dataclass(frozen=True)
@@ -167,38 +251,62 @@ class OpenTokens:
 
     data: DataConfig
     train: TrainConfig
-    begin: FirstSample = FirstSample()
+    begin: FirstSample = field(default_factory=FirstSample)
 
-    def __call__(self) -> CorpusTokens:
+    def __call__(self) -> CorpusTokens | MixedTokens:
         """Open the corpus, after tokenising it if it is not in this machine's cache. Raises DataError."""
         return self.open(lambda: None)
 
-    def open(self, on_build: Callable[[], None]) -> CorpusTokens:
-        """The same; `on_build` is called before the corpus is tokenised, which may take long."""
+    def open(self, on_build: Callable[[], None]) -> CorpusTokens | MixedTokens:
+        """The same; `on_build` is called before a corpus is tokenised, which may take long."""
         if self.train.validate_every and not self.data.holdout:
             raise DataError(
                 f"data.holdout is 0, but train.validate_every is {self.train.validate_every}: set data.holdout above 0 "
                 "or train.validate_every to 0."
             )
-        corpus = open_tokenised(self.data, on_build)
-        planned, copies = self._planned(corpus), Copies(corpus.record.copies)
-        if not is_enough(without_leaks(planned, corpus.repeats), planned):
-            once = without_copies(corpus, self.data)
-            with suppress(DataError):  # too small
-                planned, corpus, copies = self._planned(once), once, replace(copies, left_out=True)
-        if self.begin.held_out:
-            planned = with_held_out(planned, self.begin.held_out, corpus.record.tokens)
-        windows = without_leaks(planned, corpus.repeats)
-        if planned.validation and not windows.validation:
-            windows, copies = planned, replace(copies, leak=True)
-        copies = replace(copies, unused=planned.validation - windows.validation)
-        return CorpusTokens(corpus, windows, self.train, self.begin, _description(corpus, windows, self.data, copies))
+        sources = self.data.sources()
+        if len(sources) == 1:
+            return self._one(sources[0][0], self.begin, on_build)
+        shares = shares_of([weight for _, weight in sources])
+        parts = [
+            (data.source, share, self._one(data, FirstSample(), on_build))
+            for (data, _), share in zip(sources, shares, strict=True)
+        ]
+        _check_mix([(name, tokens.corpus) for name, _, tokens in parts])
+        return MixedTokens(parts, self.train, self.begin)
 
-    def _planned(self, corpus: Tokenised) -> Samples:
-        seq_len, holdout, source = self.train.seq_len, self.data.holdout, self.data.source
+    def _one(self, data: DataConfig, begin: FirstSample, on_build: Callable[[], None]) -> CorpusTokens:
+        corpus = open_ids(data, on_build)
+        planned, copies = self._planned(corpus, data), Copies(corpus.record.copies)
+        open_once = leaving_out_copies(corpus, data)
+        if open_once is not None and not is_enough(without_leaks(planned, corpus.repeats), planned):
+            once = open_once()
+            with suppress(DataError):  # too small
+                planned, corpus, copies = self._planned(once, data), once, replace(copies, left_out=True)
+        if begin.held_out:
+            planned = with_held_out(planned, begin.held_out, corpus.record.tokens)
+        return CorpusTokens(corpus, planned, data, self.train, begin, copies)
+
+    def _planned(self, corpus: CorpusIds, data: DataConfig) -> Samples:
         if corpus.index is None:
-            return plan_windows(corpus.record.tokens, seq_len, holdout, source)
-        return plan_conversations(corpus.index, seq_len, holdout, corpus.tokenizer.separator or 0, source)
+            return plan_windows(corpus.record.tokens, self.train.seq_len, data.holdout, data.source)
+        return plan_conversations(corpus.index, self.train.seq_len, data.holdout, corpus.separator or 0, data.source)
+
+
+def _check_mix(corpora: Sequence[tuple[str, CorpusIds]]) -> None:
+    (first, model), seen = corpora[0], dict[str, str]()
+    for name, corpus in corpora:
+        if corpus.tokenizer_hash != model.tokenizer_hash:
+            raise DataError(
+                f"data.mix: '{first}' and '{name}' have different tokenizers; use one for all: data.tokenizer may name "
+                "a folder of shards, and `bpe` would learn one for each source."
+            )
+        if corpus.record.fingerprint in seen:
+            raise DataError(
+                f"data.mix: '{seen[corpus.record.fingerprint]}' and '{name}' have the same data; name it once, with "
+                "the sum of their weights."
+            )
+        seen[corpus.record.fingerprint] = name
 
 
 def tokens_opener(data: DataConfig, train: TrainConfig, begin: FirstSample) -> TokenSourceOpener:
@@ -215,29 +323,9 @@ def describe(data: DataConfig, train: TrainConfig, on_build: Callable[[], None] 
     return OpenTokens(data, train).open(on_build).description
 
 
-def _description(corpus: Tokenised, windows: Samples, data: DataConfig, copies: Copies) -> DataDescription:
-    record = corpus.record
-    return DataDescription(
-        fingerprint=data_fingerprint(record.fingerprint, windows.seq_len, data.holdout),
-        tokenizer=corpus.tokenizer.fingerprint,
-        vocab_size=record.vocab_size,
-        tokens=record.tokens,
-        train_windows=windows.train,
-        validation_windows=windows.validation,
-        documents=record.documents,
-        bytes=record.bytes,
-        beginning=_beginning(corpus, windows),
-        conversations=windows.counts if isinstance(windows, ConversationSamples) else None,
-        has_own_template="chat_template" in record.tokenizer_settings,
-        notes=corpus.notes,
-        has_separator=corpus.tokenizer.separator is not None,
-        copies=copies,
-    )
-
-
-def _beginning(corpus: Tokenised, windows: Samples) -> str:
+def _beginning(corpus: CorpusIds, tokenizer: Tokenizer, windows: Samples) -> str:
     """Return the first text as the model gets it: with unknown tokens, but without the other special ones."""
-    tokenizer, shown = corpus.tokenizer, corpus.ids[:_BEGINNING_TOKENS]
+    shown = corpus.ids[:_BEGINNING_TOKENS]
     if isinstance(windows, ConversationSamples):
         first = windows.train_sample(corpus.ids, 0)
         shown = first[first >= 0][:_BEGINNING_TOKENS]

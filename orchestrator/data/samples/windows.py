@@ -22,7 +22,7 @@ import numpy.typing as npt
 
 from orchestrator.data.errors import DataError
 from orchestrator.data.samples.permutation import Permutation
-from orchestrator.data.tokens.id_store import Tokens
+from orchestrator.data.tokens.id_store import Tokens, TokenSequence
 
 _MAX_BLOCKS = 1024
 _MAX_HOLDOUT = 0.5
@@ -57,12 +57,12 @@ class Windows:
         number, inside = divmod(window, self.block - 1)
         return (self.held[number] * self.block + inside) * self.seq_len + 1
 
-    def train_sample(self, ids: Tokens, window: int) -> Tokens:
+    def train_sample(self, ids: TokenSequence, window: int) -> Tokens:
         """Return a training window, shape [T + 1]."""
         start = self.train_start(window)
         return ids[start : start + self.seq_len + 1]
 
-    def validation_sample(self, ids: Tokens, window: int) -> Tokens:
+    def validation_sample(self, ids: TokenSequence, window: int) -> Tokens:
         """Return a held-out window, shape [T + 1]."""
         start = self.validation_start(window)
         return ids[start : start + self.seq_len + 1]
@@ -92,12 +92,12 @@ class ChosenWindows:
         """Number of held-out windows."""
         return len(self.starts)
 
-    def train_sample(self, ids: Tokens, window: int) -> Tokens:
+    def train_sample(self, ids: TokenSequence, window: int) -> Tokens:
         """Return a training window, shape [T + 1]."""
         start = (window + int(self.skipped[np.searchsorted(self.train_before, window, side="right")])) * self.seq_len
         return ids[start : start + self.seq_len + 1]
 
-    def validation_sample(self, ids: Tokens, window: int) -> Tokens:
+    def validation_sample(self, ids: TokenSequence, window: int) -> Tokens:
         """Return a held-out window, shape [T + 1]."""
         return ids[self.starts[window] : self.starts[window] + self.seq_len + 1]
 

@@ -10,7 +10,7 @@ import time
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -28,6 +28,18 @@ _OUR_FILES = re.compile(r"[0-9a-f]{32}\.tokens|\.[0-9a-f]{32}\.(tokens|json)\.\w
 """Records are deleted with their corpora: a JSON file with a hash as its name may belong to another program."""
 _CHECKED_BLOCKS = 256
 _CHECKED_BLOCK = 2**20
+
+
+class TokenSequence(Protocol):
+    """The ids of a corpus: an array, or what reads ranges of one from a store."""
+
+    @property
+    def dtype(self) -> np.dtype[Any]:
+        """Of the ids."""
+
+    def __len__(self) -> int: ...
+
+    def __getitem__(self, wanted: slice, /) -> Tokens: ...
 
 
 class CacheMissError(Exception):
@@ -68,6 +80,8 @@ class CorpusRecord:
     """Those of them that come after an equal one."""
     notes: dict[str, Any] = field(default_factory=dict)
     """`Notes.counts` of reading and encoding."""
+    has_given_ids: bool = False
+    """Whether the source has ids instead of text."""
 
 
 def dtype_for(vocab_size: int) -> np.dtype[Any]:

@@ -6,14 +6,15 @@ import array
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from itertools import chain, islice
-from typing import BinaryIO
+from typing import IO, Any
 
 import numpy as np
 
 from actors.interface.counted_tokens import plain_ids
 from orchestrator.data.corpus.conversations import Conversation, Document
-from orchestrator.data.digest import RunningDigest
+from orchestrator.data.digest import RunningDigest, digest
 from orchestrator.data.errors import DataError
+from orchestrator.data.fingerprint import corpus_fingerprint
 from orchestrator.data.notes import Notes
 from orchestrator.data.tokens import id_store
 from orchestrator.data.tokens.answers import ConversationEncoder
@@ -22,6 +23,10 @@ from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.fit import Fit
 from orchestrator.data.tokens.repeats import finding_repeats
 from orchestrator.data.tokens.tokenizer import Tokenizer
+
+CONVERSATION_IDS = np.dtype("<i4")
+Encoded = Iterable[tuple[Document, bytes]]
+"""Documents with their ids."""
 
 
 @dataclass(frozen=True)
@@ -41,27 +46,54 @@ class WrittenIds:
     """See `CorpusRecord`."""
     copies: int = 0
 
+    def fingerprint(self, vocab_size: int) -> str:
+        """Return that of the corpus."""
+        return corpus_fingerprint(self.content, digest(self.ids, str(vocab_size)))
+
 
 def write_ids(
-    corpus: Iterable[Document], tokenizer: Tokenizer, file: BinaryIO, notes: Notes | None = None
+    corpus: Iterable[Document], tokenizer: Tokenizer, file: IO[bytes], notes: Notes | None = None
 ) -> WrittenIds:
-    """Write the ids of all documents, then the index of conversations, then the documents that have an equal one.
+    """Encode the documents, and write them as `write_encoded` does. Raises DataError."""
+    dtype, encoded = encode_documents(corpus, tokenizer, notes or Notes())
+    return write_encoded(encoded, dtype, file)
+
+
+def encode_documents(
+    corpus: Iterable[Document], tokenizer: Tokenizer, notes: Notes, known: Iterable[bytes] = ()
+) -> tuple[np.dtype[Any], Encoded]:
+    """Return the type of the ids, and each document with its ids. `known` are those of the first documents.
 
     The first document decides whether they are texts or conversations. Raises DataError when the corpus has both.
     """
     documents = iter(corpus)
     first = list(islice(documents, 1))
-    are_conversations = bool(first) and isinstance(first[0], Conversation)
-    dtype = np.dtype("<i4") if are_conversations else id_store.dtype_for(tokenizer.vocab_size)
-    encode = conversation_ids if are_conversations else text_ids
+    if first and isinstance(first[0], Conversation):
+        return CONVERSATION_IDS, conversation_ids(chain(first, documents), tokenizer, notes, known)
+    return id_store.dtype_for(tokenizer.vocab_size), text_ids(chain(first, documents), tokenizer, notes, known)
+
+
+def write_encoded(encoded: Encoded, dtype: np.dtype[Any], file: IO[bytes]) -> WrittenIds:
+    """Write the ids of all documents, then the index of conversations, then the documents that have an equal one."""
+
+    def written() -> Encoded:
+        for document, ids in encoded:
+            file.write(ids)
+            yield document, ids
+
+    return record_ids(written(), dtype, file)
+
+
+def record_ids(encoded: Encoded, dtype: np.dtype[Any], file: IO[bytes]) -> WrittenIds:
+    """Count and hash the documents, and write all that `write_encoded` does but their ids."""
+    are_conversations = dtype == CONVERSATION_IDS
     content, hashed, index = RunningDigest(), RunningDigest(), array.array("i")
     tokens = count = size = 0
     with finding_repeats() as repeats:
-        for document, ids in encode(chain(first, documents), tokenizer, notes or Notes()):
+        for document, ids in encoded:
             raw, length = bytes(document), len(ids) // dtype.itemsize
             content.add(raw)
             hashed.add(ids)
-            file.write(ids)
             repeats.add(count, raw, tokens, tokens + length)
             tokens, count, size = tokens + length, count + 1, size + len(text_of(document))
             if are_conversations:  # see `Tokenised.index`
@@ -76,25 +108,36 @@ def text_of(document: Document) -> bytes:
     return document.text() if isinstance(document, Conversation) else document
 
 
-def text_ids(documents: Iterable[Document], tokenizer: Tokenizer, notes: Notes) -> Iterator[tuple[Document, bytes]]:
+def text_ids(
+    documents: Iterable[Document], tokenizer: Tokenizer, notes: Notes, known: Iterable[bytes] = ()
+) -> Iterator[tuple[Document, bytes]]:
     """Yield each text with its ids as `id_store.dtype_for` has them: a model's first token, the text, the separator."""
     dtype, fit = id_store.dtype_for(tokenizer.vocab_size), Fit(tokenizer, notes)
     beginning, separator = (
         np.array([] if token is None else [token], dtype).tobytes()
         for token in (tokenizer.beginning, tokenizer.separator)
     )
-    for document, ids in encoded_texts(map(_as_text, documents), tokenizer):
+    texts = map(_as_text, documents)
+    for stored, document in zip(known, texts, strict=False):
+        inner = stored[len(beginning) : len(stored) - len(separator)]
+        fit.add(document, np.frombuffer(inner, dtype, len(inner) // dtype.itemsize))
+        yield document, stored
+    for document, ids in encoded_texts(texts, tokenizer):
         fit.add(document, ids)
         yield document, beginning + ids.astype(dtype, copy=False).tobytes() + separator
     fit.finish()
 
 
 def conversation_ids(
-    documents: Iterable[Document], tokenizer: Tokenizer, notes: Notes
+    documents: Iterable[Document], tokenizer: Tokenizer, notes: Notes, known: Iterable[bytes] = ()
 ) -> Iterator[tuple[Document, bytes]]:
     """Yield each conversation with the ids that its template writes, as `<i4`; those that do not count are `~id`."""
     encoder, fit = ConversationEncoder(ChatTokenizer(tokenizer)), Fit(tokenizer, notes)
-    for batch in _conversation_batches(documents):
+    conversations = _as_conversations(documents)
+    for stored, conversation in zip(known, conversations, strict=False):
+        fit.add(conversation.text(), plain_ids(np.frombuffer(stored, "<i4", len(stored) // 4)), names_are_text=False)
+        yield conversation, stored
+    for batch in _conversation_batches(conversations):
         for conversation, ids in zip(batch, encoder.encode_batch(batch), strict=True):
             fit.add(conversation.text(), plain_ids(ids), names_are_text=False)
             yield conversation, ids.astype("<i4", copy=False).tobytes()
@@ -107,18 +150,27 @@ def _as_text(document: Document) -> bytes:
     return document
 
 
-def _conversation_batches(documents: Iterable[Document]) -> Iterator[list[Conversation]]:
+def _as_conversations(documents: Iterable[Document]) -> Iterator[Conversation]:
+    last = None
+    for document in documents:
+        if not isinstance(document, Conversation):
+            assert last is not None, "the first document has decided the kind"
+            raise _mixed(last, "after")
+        last = document
+        yield document
+
+
+def _conversation_batches(documents: Iterable[Conversation]) -> Iterator[list[Conversation]]:
     batch: list[Conversation] = []
     size = 0
     for document in documents:
-        if not isinstance(document, Conversation):
-            raise _mixed(batch[-1], "after")
         if size >= BATCH_CHARACTERS // 2:  # their tokens have offsets, too
             yield batch
             batch, size = [], 0
         batch.append(document)
         size += len(bytes(document))
-    yield batch
+    if batch:
+        yield batch
 
 
 def _mixed(conversation: Conversation, side: str) -> DataError:

@@ -6,7 +6,7 @@ import hashlib
 import sqlite3
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import BinaryIO
+from typing import IO
 
 import numpy as np
 
@@ -37,7 +37,7 @@ class Repeats:
         if len(self._rows) == _ROWS_AT_ONCE:
             self._insert()
 
-    def write(self, file: BinaryIO) -> tuple[int, int]:
+    def write(self, file: IO[bytes]) -> tuple[int, int]:
         """Write a `REPEAT` for each document that has an equal one. Return their number, and that of the copies."""
         self._insert()
         found, written, copies = self._database.execute(_REPEATS), 0, 0

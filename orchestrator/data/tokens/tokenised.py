@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
+from typing import BinaryIO, TypeVar
 
 import numpy as np
 
@@ -19,20 +20,20 @@ from orchestrator.data.corpus.conversations import Document
 from orchestrator.data.corpus.corpus import Corpus, identity, open_corpus
 from orchestrator.data.digest import digest
 from orchestrator.data.errors import DataError
-from orchestrator.data.fingerprint import corpus_fingerprint
 from orchestrator.data.notes import Notes, Topic
 from orchestrator.data.tokens import id_store
 from orchestrator.data.tokens.bpe import check_vocab_size, train_bpe
 from orchestrator.data.tokens.building import one_builder
-from orchestrator.data.tokens.id_writing import text_of, write_ids
+from orchestrator.data.tokens.id_writing import WrittenIds, text_of, write_ids
 from orchestrator.data.tokens.marks import split_at_marks
 from orchestrator.data.tokens.model_tokenizer import TokenizerFiles, read_tokenizer
 from orchestrator.data.tokens.repeats import REPEAT
 from orchestrator.data.tokens.tokenizer import ByteTokenizer, SubwordTokenizer, Tokenizer, restore
 
 log = logging.getLogger(__name__)
+T = TypeVar("T")
 
-_FORMAT = "5"
+_FORMAT = "6"
 """Format version of the cache. Increase it when the same corpus gives other ids or another record."""
 
 
@@ -41,8 +42,8 @@ class Tokenised:
     """A corpus as token ids."""
 
     record: id_store.CorpusRecord
-    ids: id_store.Tokens
-    """Read-only memory map, shape [tokens]."""
+    ids: id_store.TokenSequence
+    """Shape [tokens]; a read-only memory map if it is in the cache."""
     index: id_store.Tokens | None = None
     """Of conversations, shape [documents, 2]: the length of each, and the place of its first counted token, which is
     the length if it has none."""
@@ -52,11 +53,23 @@ class Tokenised:
     """What was taken, left out and changed."""
     key: str = ""
     """In the cache."""
+    is_remote: bool = False
+    """Whether reading ids takes a request."""
 
     @cached_property
     def tokenizer(self) -> Tokenizer:
         """The tokenizer that made the ids."""
         return restore(self.record.tokenizer, self.record.tokenizer_settings)
+
+    @property
+    def separator(self) -> int | None:
+        """That of the tokenizer."""
+        return self.tokenizer.separator
+
+    @property
+    def tokenizer_hash(self) -> str:
+        """That of the tokenizer."""
+        return self.tokenizer.fingerprint
 
 
 def open_tokenised(config: DataConfig, on_build: Callable[[], None] = lambda: None) -> Tokenised:
@@ -68,9 +81,13 @@ def open_tokenised(config: DataConfig, on_build: Callable[[], None] = lambda: No
     is read completely each time to identify it. Raises DataError.
     """
     notes = Notes()
-    corpus = open_corpus(config, notes)
+    return tokenise(open_corpus(config, notes), notes, config, on_build)
+
+
+def tokenise(corpus: Corpus, notes: Notes, config: DataConfig, on_build: Callable[[], None]) -> Tokenised:
+    """The same for a corpus that was opened with these notes."""
     left = notes + Notes()  # not cached: files that are left out come and go without changing the key
-    choice = _TokenizerChoice(config)
+    choice = TokenizerChoice(config)
     key = digest(_FORMAT, identity(corpus), choice.identity(), str(config.split_at_marks))
 
     def build() -> None:
@@ -78,7 +95,7 @@ def open_tokenised(config: DataConfig, on_build: Callable[[], None] = lambda: No
         notes.counts.clear()  # of earlier passes
         _build(documents_of(corpus, config, notes, tokenizer), tokenizer, notes, config, key)
 
-    return _cached(cache_folder(config), key, left, on_build, build)
+    return cached(cache_folder(config), key, left, on_build, build)
 
 
 def without_copies(whole: Tokenised, config: DataConfig, on_build: Callable[[], None] = lambda: None) -> Tokenised:
@@ -87,9 +104,9 @@ def without_copies(whole: Tokenised, config: DataConfig, on_build: Callable[[], 
 
     def build() -> None:
         documents = enumerate(documents_of(open_corpus(config), config, Notes(), whole.tokenizer))
-        _build(_not_copies(documents, whole.repeats), whole.tokenizer, Notes(), config, key)
+        _build(not_copies(documents, whole.repeats), whole.tokenizer, Notes(), config, key)
 
-    return replace(_cached(cache_folder(config), key, Notes(), on_build, build), notes=whole.notes)
+    return replace(cached(cache_folder(config), key, Notes(), on_build, build), notes=whole.notes)
 
 
 def documents_of(
@@ -102,7 +119,8 @@ def documents_of(
     return split_at_marks(corpus, notes, own)
 
 
-def _not_copies(documents: Iterable[tuple[int, Document]], repeats: id_store.Tokens) -> Iterator[Document]:
+def not_copies(documents: Iterable[tuple[int, T]], repeats: id_store.Tokens) -> Iterator[T]:
+    """Yield the numbered documents that are not equal to an earlier one."""
     copies = (int(repeat["number"]) for repeat in repeats if repeat["is_copy"])
     copy = next(copies, None)
     for number, document in documents:
@@ -112,7 +130,8 @@ def _not_copies(documents: Iterable[tuple[int, Document]], repeats: id_store.Tok
             yield document
 
 
-def _cached(folder: Path, key: str, left: Notes, on_build: Callable[[], None], build: Callable[[], None]) -> Tokenised:
+def cached(folder: Path, key: str, left: Notes, on_build: Callable[[], None], build: Callable[[], None]) -> Tokenised:
+    """Return the corpus with this key, after `build` has saved it if it was not there."""
     with suppress(id_store.CacheMissError):
         return _load(folder, key, left)
     on_build()
@@ -141,7 +160,7 @@ def cache_folder(config: DataConfig) -> Path:
 
 
 @dataclass(frozen=True)
-class _TokenizerChoice:
+class TokenizerChoice:
     """The tokenizer that the settings choose, before it is trained or read."""
 
     config: DataConfig
@@ -169,24 +188,40 @@ class _TokenizerChoice:
 
 def _build(documents: Iterable[Document], tokenizer: Tokenizer, notes: Notes, config: DataConfig, key: str) -> None:
     """Tokenise the documents into the cache."""
+    save_ids(lambda file: write_ids(documents, tokenizer, file, notes), tokenizer, notes, config, key)
+
+
+def empty_source(config: DataConfig, notes: Notes) -> DataError:
+    """Return the error for a source that has given no document."""
+    rows = "".join(f" ({number:,} of its rows are left out: {why})" for why, number, _ in notes.of(Topic.SKIPPED)[-1:])
+    return DataError(f"data.source '{config.source}' is empty{rows}; name a corpus with text in it.")
+
+
+def save_ids(
+    write: Callable[[BinaryIO], WrittenIds],
+    tokenizer: Tokenizer,
+    notes: Notes,
+    config: DataConfig,
+    key: str,
+    *,
+    given: bool = False,
+) -> None:
+    """Put what `write` writes into the cache. `given`: the source has ids instead of text."""
     folder, started = cache_folder(config), time.monotonic()
     id_store.delete_unused(folder)
     ids_path, _ = id_store.paths(folder, key)
     with atomic_write(ids_path, 0o644) as file:
-        stream = write_ids(documents, tokenizer, file, notes)
+        stream = write(file)
     if not stream.tokens and not stream.conversations:
         ids_path.unlink(missing_ok=True)
-        rows = "".join(
-            f" ({number:,} of its rows are left out: {why})" for why, number, _ in notes.of(Topic.SKIPPED)[-1:]
-        )
-        raise DataError(f"data.source '{config.source}' is empty{rows}; name a corpus with text in it.")
+        raise empty_source(config, notes)
     record = id_store.CorpusRecord(
         tokens=stream.tokens,
         documents=stream.documents,
         bytes=stream.bytes,
         vocab_size=tokenizer.vocab_size,
         dtype=stream.dtype,
-        fingerprint=corpus_fingerprint(stream.content, digest(stream.ids, str(tokenizer.vocab_size))),
+        fingerprint=stream.fingerprint(tokenizer.vocab_size),
         tokenizer=tokenizer.dump(),
         check=id_store.file_check(ids_path),
         tokenizer_settings=dict(tokenizer.settings),
@@ -194,6 +229,7 @@ def _build(documents: Iterable[Document], tokenizer: Tokenizer, notes: Notes, co
         repeats=stream.repeats,
         copies=stream.copies,
         notes=notes.counts,
+        has_given_ids=given,
     )
     id_store.save_record(folder, key, record)
     log.info(

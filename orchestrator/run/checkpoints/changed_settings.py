@@ -188,7 +188,7 @@ def _transforms(settings: Settings) -> bool:
 
 def _changed_corpus(before: dict[str, Any], now: dict[str, Any], first: int) -> SettingChanged:
     sample = f"sample {first}" if first else "first sample"
-    for key in ("source", "field", "holdout"):
+    for key in ("mix", "source", "field", "holdout"):
         if key in before and before[key] != now[key]:
             meaning = f"the training goes on with {'' if first else 'the '}{sample} of this corpus"
             return SettingChanged(f"data.{key}", str(before[key]), str(now[key]), meaning)
@@ -205,8 +205,8 @@ def _check_tokenizer(manifest: Manifest, before: Settings, config: RunConfig) ->
     if not old or not new or old == new:
         return
     raise ConfigError(
-        f"checkpoint.resume: data.tokenizer={config.data.tokenizer} with data.source={config.data.source} is another "
+        f"checkpoint.resume: data.tokenizer={config.data.tokenizer} with {config.data.named} is another "
         f"tokenizer than that of checkpoint {manifest.id.folder}, data.tokenizer={data.get('tokenizer')} with "
         f"data.source={data.get('source')}. Token ids would change their meaning: "
-        f"{advice(config.checkpoint.resume, str(data.get('tokenizer')))}."
+        f"{advice(config.checkpoint.resume, str(old))}."
     )

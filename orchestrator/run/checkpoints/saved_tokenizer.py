@@ -12,6 +12,7 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.data.config import NO_CORPUS, DataConfig
 from orchestrator.data.errors import DataError
 from orchestrator.data.samples.source import OpenTokens
+from orchestrator.data.stored.shards import find_shards
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.model_tokenizer import model_tokenizer, read_tokenizer
 from orchestrator.data.tokens.tokenizer import DEFINITION_FILE, SETTINGS_FILE, ByteTokenizer, Tokenizer
@@ -33,7 +34,7 @@ def save_tokenizer(store: Store, config: RunConfig) -> None:
     tokenizer = tokens.tokenizer
     if tokens.description.conversations is not None:
         store.put(_template_file(tokens.fingerprint), ChatTokenizer(tokenizer).template.source.encode())
-    if config.data.tokenizer == "bytes":
+    if isinstance(tokenizer, ByteTokenizer):
         return
     wanted = {FILE: tokenizer.dump().encode()}
     if tokenizer.settings:
@@ -60,7 +61,7 @@ def _template_file(fingerprint: str) -> str:
 def load_tokenizer(store: Store, data: DataConfig) -> ChatTokenizer:
     """Return the tokenizer of the checkpoints in a store, with special tokens and chat template.
 
-    `data` is the section of the checkpoint's config; `tokenizer`, `tokenizer_revision` and `tokenizer_hash` are used.
+    `data` is the section of the checkpoint's config; its tokenizer and its sources are used.
     Only if the store lacks the tokenizer, it is read from where the run got it. Raises StoreError, DataError.
     """
     for tokenizer in _candidates(store, data):
@@ -74,16 +75,17 @@ def load_tokenizer(store: Store, data: DataConfig) -> ChatTokenizer:
 
 def _candidates(store: Store, data: DataConfig) -> Iterator[Tokenizer]:
     """Yield the tokenizers that may be the run's: the store's present one, its earlier ones, that of the source."""
-    if data.tokenizer == "bytes":
+    if data.tokenizer == "bytes":  # also the setting of a run whose shards have their own
         yield ByteTokenizer()
-        return
     earlier = list(itertools.takewhile(bool, (_files(store, number) for number in itertools.count(1))))
     for files in (_files(store, 0), *reversed(earlier)):
         try:
             yield model_tokenizer(data.tokenizer, files.get).parse()
         except DataError:
             continue  # the folder may have had any file of that name
-    if data.tokenizer != "bpe":
+    if data.tokenizer in ("bytes", "bpe"):
+        yield from (shards.tokenizer for one, _ in data.sources() if (shards := find_shards(one.source)) is not None)
+    else:
         try:
             yield read_tokenizer(data.tokenizer, data.tokenizer_revision).parse()
         except DataError as error:
@@ -101,7 +103,7 @@ def _numbered(name: str, number: int) -> str:
 
 
 def advice(store_url: str, tokenizer: str) -> str:
-    """Return how to use the tokenizer of the checkpoints at a URL, whose run had this `data.tokenizer`."""
+    """Return how to use the tokenizer of the checkpoints at a URL, whose run had this `data.tokenizer_hash`."""
     if tokenizer == "bytes":
         return "set data.tokenizer=bytes"
     try:

@@ -53,7 +53,8 @@ def shared_settings(config_text: str) -> dict[str, Any]:
         for key, value in given.items()
         if may_share(key, value) and (key.startswith(("model.", "codec.name")) or value != defaults.get(key))
     }
-    if not may_share("data.source", given.get("data.source", STANDARD_LIBRARY)):  # a folder of the owner's machine
+    sources = {"data.source": STANDARD_LIBRARY, "data.mix": []}
+    if not all(may_share(key, given.get(key, default)) for key, default in sources.items()):  # on the owner's machine
         found["data.source"] = NO_CORPUS
     if not (found.get("model.pretrained") and found.get("model.revision")):  # only a model of the Hub has both
         found = {key: value for key, value in found.items() if key not in SOURCE}
@@ -66,13 +67,17 @@ def may_share(key: str, value: Any) -> bool:
         return key == BLOCK_OPTIONS and isinstance(value, dict)
     if key in SOURCE:
         return value == "" or bool((HUB_NAME if key == "model.pretrained" else COMMIT).fullmatch(str(value)))
+    if key == "data.mix":
+        return isinstance(value, list) and all(
+            isinstance(one, dict) and may_share("data.source", one.get("source")) for one in value
+        )
     if key in ("data.source", "data.tokenizer", "mesh.rendezvous"):
         return value in NAMED or _is_remote(str(value)) or (key == "data.tokenizer" and is_hub_name(str(value)))
     return is_decided(key) or (key.startswith("data.") and key not in LOCAL)
 
 
 def with_own_source(settings: Mapping[str, Any], own: Mapping[str, Any], tokenizer_hash: str) -> dict[str, Any]:
-    """Return a ticket's settings with the place where this machine gets the pretrained model, if there is any.
+    """Return a ticket's settings with the place where this machine gets the pretrained model and the data.
 
     Args:
         settings: of the ticket.
@@ -82,6 +87,8 @@ def with_own_source(settings: Mapping[str, Any], own: Mapping[str, Any], tokeniz
     Raises ConfigError.
     """
     found, named = dict(settings), str(settings.get("model.pretrained", ""))
+    if own.keys() & {"data.source", "data.mix"}:  # either one replaces both
+        found = {key: value for key, value in found.items() if key not in ("data.source", "data.mix")}
     copy = own.get("model.pretrained")
     if not (settings.get("model.pretrained_hash") and settings.get("model.max_positions")):
         if named:

@@ -1,0 +1,86 @@
+"""`tessera tokenize`: writes a corpus as shards, and says how to train on them."""
+
+from __future__ import annotations
+
+import argparse
+import shlex
+import sys
+
+from rich import progress
+from rich.console import Console
+
+from checkpoint.storage.urls import local_path
+from checkpoint.storage.user_folders import absolute_path
+from checkpoint.storage.written_paths import meant_path
+from orchestrator.config.loading import as_settings, as_yaml, load
+from orchestrator.config.run_config import ConfigError
+from orchestrator.data.config import NO_CORPUS
+from orchestrator.data.stored.shard_writer import Progress, Written, write_shards
+from orchestrator.export.text_stream import without_control_codes
+from orchestrator.run.data_summary import reading_lines
+from orchestrator.telemetry.format.text import count, size
+from tessera.own_parts import prepared
+
+LINE_BYTES = 10**8
+"""Of text, between two lines of progress in a log."""
+
+
+def tokenize_command(options: argparse.Namespace, console: Console) -> int:
+    """Write the shards and return the exit code. Raises ValueError."""
+
+    def say(line: str) -> None:
+        console.print(without_control_codes(line), markup=False, highlight=False, emoji=False, soft_wrap=True)
+
+    for argument in (options.source, options.url):
+        if argument.startswith("data.") and "=" in argument:
+            raise ConfigError(f"{argument} is a setting; write SOURCE and URL first: tessera tokenize texts shards ...")
+    if any("=" not in argument for argument in options.set):
+        raise ConfigError("tokenize takes one SOURCE and one URL; put a pattern in quotes: 'texts/*.txt'.")
+    config = load(options.config, options.set, layers=[{"data": {"source": options.source, "mix": []}}])
+    if any(setting.startswith(("data.source=", "data.mix=")) for setting in options.set):
+        raise ConfigError("tokenize reads SOURCE; leave data.source and data.mix out.")
+    url = meant_path(options.url, "URL")
+    if config.data.source == NO_CORPUS or not url.strip():
+        raise ConfigError("tokenize needs a SOURCE to read and a URL to write to.")
+    if options.dry_run:
+        sys.stdout.write(as_yaml(config, values_of=as_settings))
+        return 0
+    path = local_path(url)
+    columns = progress.BarColumn(), progress.TaskProgressColumn(), progress.TimeRemainingColumn()
+    text, logged = progress.TextColumn("{task.description}"), Progress("")
+    try:
+        with progress.Progress(text, *columns, console=console, transient=True, disable=not console.is_terminal) as bar:
+            task = bar.add_task("Opening", total=None)
+
+            def show(now: Progress) -> None:
+                nonlocal logged
+                line = f"{now.doing}: {now.documents:,} documents, {size(now.bytes)}"
+                bar.update(task, description=line, completed=now.share, total=None if now.share is None else 1)
+                if not console.is_terminal and (now.doing != logged.doing or now.bytes >= logged.bytes + LINE_BYTES):
+                    say(f"{now.doing} ..." if now.doing != logged.doing else line)
+                    logged = now
+
+            data = prepared(config).data
+            written = write_shards(data, url if path is None else str(absolute_path(path, "URL")), show)
+    except KeyboardInterrupt:
+        say("Interrupted. The same command goes on after the last finished shard.")
+        raise
+    record = written.shards.record
+    for line in () if written.was_complete else reading_lines(written.notes, data.source, record.tokens):
+        say(line)
+    say(_result(written, url))
+    say(f"Train on them with: tessera simulate {shlex.quote(f'data.source={url}')}")
+    return 0
+
+
+def _result(written: Written, url: str) -> str:
+    record, shards = written.shards.record, len(written.shards.manifest.shards)
+    kind = "conversation" if record.conversations else "document"
+    what = (
+        f"{record.documents:,} {kind}{'s' * (record.documents != 1)}, {size(record.bytes)}, as {count(record.tokens)} "
+        f"tokens in {shards:,} shard{'s' * (shards != 1)}"
+    )
+    if written.was_complete:
+        return f"Nothing to do: {url} has {what}."
+    earlier = f" ({written.kept:,} from an earlier attempt)" if written.kept else ""
+    return f"Wrote {what}{earlier} to {url}, with a vocabulary of {record.vocab_size:,}."

@@ -1,0 +1,120 @@
+"""Makes microbatches from a sequence of samples, and reads ahead where those come from a store."""
+
+from __future__ import annotations
+
+import threading
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from concurrent.futures import Future
+from dataclasses import dataclass
+
+import numpy as np
+
+from actors.interface.token_source import Int32
+from actors.steps.core.setup import TrainConfig
+from orchestrator.data.stored.place import in_background, side_by_side
+from orchestrator.data.tokens.id_store import Tokens
+
+MAX_WASTE = 0.02
+"""Microbatches that were read ahead in vain, as a share of those that were used. Above it, none is read ahead."""
+_VALIDATION = -1
+"""In place of a step."""
+
+
+@dataclass(frozen=True)
+class FirstSample:
+    """Where a run begins in the sequence of samples; not at 0 if it resumes from a checkpoint."""
+
+    step: int = 0
+    """First step of the run."""
+    sample: int = 0
+    """First sample of that step."""
+    held_out: str = ""
+    """`checkpoint.held_out`."""
+
+
+class Microbatches(ABC):
+    """Row b of microbatch i of a step is sample first_sample + ((step - first_step) * num_microbatches + i) * B + b.
+
+    Args:
+        train: of the run.
+        begin: of the run.
+        is_remote: whether a sample takes a request.
+    """
+
+    def __init__(self, train: TrainConfig, begin: FirstSample, *, is_remote: bool) -> None:
+        self._train, self._begin, self.is_remote = train, begin, is_remote
+        self._ahead = _ReadAhead(self._read, train.steps) if is_remote else None
+
+    @abstractmethod
+    def train_sample(self, number: int) -> Tokens:
+        """Return a sample of the infinite sequence to train on, shape [T + 1]."""
+
+    @abstractmethod
+    def validation_sample(self, number: int) -> Tokens:
+        """The same of the held-out ones."""
+
+    def microbatch(self, step: int, index: int) -> Int32:
+        """Return token ids of shape [B, T + 1] for training microbatch `index` of `step`, both counted from 0."""
+        assert step >= self._begin.step, (step, self._begin)
+        assert 0 <= index < self._train.num_microbatches, (index, self._train.num_microbatches)
+        return self._ahead.get(step, index) if self._ahead else self._read(step, index)
+
+    def validation(self, index: int) -> Int32:
+        """Return token ids of shape [B, T + 1] for held-out microbatch `index`, the same in every validation.
+
+        Raises DataError when `data.holdout` is 0.
+        """
+        assert index >= 0, index
+        return self._ahead.get(_VALIDATION, index) if self._ahead else self._read(_VALIDATION, index)
+
+    def _read(self, step: int, index: int) -> Int32:
+        begin, train = self._begin, self._train
+        sample, first = self.validation_sample, index * train.microbatch_size
+        if step != _VALIDATION:
+            sample = self.train_sample
+            first += begin.sample + (step - begin.step) * train.num_microbatches * train.microbatch_size
+        numbers = range(first, first + train.microbatch_size)
+        return np.array(list(side_by_side(sample, numbers) if self.is_remote else map(sample, numbers)), np.int32)
+
+
+class _ReadAhead:
+    """Keeps the microbatches of two steps and of validation. Any thread may use it.
+
+    An origin mostly gets the same indices in every step, so with each microbatch that of the next step is read. Where
+    that guess fails, `MAX_WASTE` ends it.
+    """
+
+    def __init__(self, read: Callable[[int, int], Int32], steps: int) -> None:
+        self._read, self._steps, self._lock = read, steps, threading.Lock()
+        self._kept: dict[tuple[int, int], Future[Int32]] = {}
+        self._guessed: set[tuple[int, int]] = set()
+        """Read ahead, and not asked for yet."""
+        self._step = self._used = self._wasted = 0
+
+    def get(self, step: int, index: int) -> Int32:
+        """Return a microbatch. Raises DataError; the next call tries again."""
+        key, ahead = (step, index), (step + 1, index)
+        with self._lock:
+            if step not in (_VALIDATION, self._step):
+                self._turn_to(step)
+            known = self._kept.get(key)
+            self._used += known is None or key in self._guessed
+            self._guessed.discard(key)
+            if known is None or (known.done() and known.exception() is not None):
+                known = self._start(key)
+            is_worth_it = self._wasted <= MAX_WASTE * self._used
+            if 0 <= step < self._steps - 1 and ahead not in self._kept and is_worth_it:
+                self._guessed.add(ahead)
+                self._start(ahead)
+        return known.result().copy()
+
+    def _start(self, key: tuple[int, int]) -> Future[Int32]:
+        future = self._kept[key] = in_background(lambda: self._read(*key))
+        return future
+
+    def _turn_to(self, step: int) -> None:
+        missed = {key for key in self._guessed if not step <= key[0] <= step + 2}
+        self._step, self._wasted, self._guessed = step, self._wasted + len(missed), self._guessed - missed
+        near = (_VALIDATION, *range(step - 1, step + 3))
+        self._kept = {key: future for key, future in self._kept.items() if key[0] in near}

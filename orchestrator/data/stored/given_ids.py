@@ -1,0 +1,36 @@
+"""The vocabulary of ids that another program has made. Nothing in its files says which tokenizer it used."""
+
+from __future__ import annotations
+
+import tokenizers
+
+from orchestrator.data.config import DataConfig
+from orchestrator.data.errors import DataError
+from orchestrator.data.tokens.id_store import Tokens
+from orchestrator.data.tokens.tokenised import TokenizerChoice
+from orchestrator.data.tokens.tokenizer import ByteTokenizer, SubwordTokenizer, Tokenizer
+
+
+def tokenizer_of_ids(config: DataConfig) -> Tokenizer:
+    """Return `data.tokenizer`; without one, `data.num_ids` numbers that stand for themselves. Raises DataError."""
+    if config.tokenizer == "bpe":
+        raise DataError(
+            f"data.source '{config.source}' has token ids, so data.tokenizer=bpe has no text to learn from; name the "
+            "tokenizer that made them, such as data.tokenizer=gpt2."
+        )
+    if config.tokenizer != "bytes" or config.num_ids in (0, ByteTokenizer.vocab_size):
+        return TokenizerChoice(config).make(())
+    library = tokenizers.Tokenizer(tokenizers.models.WordLevel({str(id): id for id in range(config.num_ids)}))
+    library.pre_tokenizer = tokenizers.pre_tokenizers.WhitespaceSplit()
+    return SubwordTokenizer(library.to_str(), "numbers")
+
+
+def check_ids(ids: Tokens, vocab_size: int, place: str) -> Tokens:
+    """Return the ids. Raises DataError if one is not in the vocabulary."""
+    if len(ids) and not 0 <= ids.min() <= ids.max() < vocab_size:
+        raise DataError(
+            f"{place} has the token id {ids.min() if ids.min() < 0 else ids.max()}, but the vocabulary has only "
+            f"{vocab_size} ids; name the tokenizer that made it, such as data.tokenizer=gpt2, or without one set "
+            "model.vocab_size."
+        )
+    return ids

@@ -1,0 +1,54 @@
+"""Opens one source of any kind as token ids."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from orchestrator.data.config import DataConfig
+from orchestrator.data.corpus.bin_files import BinFiles
+from orchestrator.data.corpus.corpus import open_corpus
+from orchestrator.data.corpus.saved_dataset import SavedDataset
+from orchestrator.data.errors import DataError
+from orchestrator.data.notes import Notes
+from orchestrator.data.stored.bin_ids import open_bin_ids
+from orchestrator.data.stored.saved_ids import open_saved_ids
+from orchestrator.data.stored.shards import Shards, find_shards
+from orchestrator.data.tokens.tokenised import Tokenised, TokenizerChoice, tokenise, without_copies
+from orchestrator.data.tokens.tokenizer import Tokenizer
+
+CorpusIds = Tokenised | Shards
+
+
+def open_ids(config: DataConfig, on_build: Callable[[], None] = lambda: None) -> CorpusIds:
+    """Return the ids of `config.source`. `on_build` is called before work that may take long. Raises DataError."""
+    if (shards := find_shards(config.source)) is not None:
+        return shards
+    notes = Notes()
+    corpus = open_corpus(config, notes)
+    if isinstance(corpus, BinFiles):
+        return open_bin_ids(corpus, config, notes)
+    if isinstance(corpus, SavedDataset) and corpus.has_ids:
+        return open_saved_ids(corpus, config, notes, on_build)
+    return tokenise(corpus, notes, config, on_build)
+
+
+def leaving_out_copies(corpus: CorpusIds, config: DataConfig) -> Callable[[], CorpusIds] | None:
+    """Return what opens the corpus with only the first one of equal documents; None if that is not possible."""
+    if isinstance(corpus, Shards):
+        return corpus.without_copies if corpus.manifest.without_copies else None
+    return None if corpus.record.has_given_ids else lambda: without_copies(corpus, config)
+
+
+def checked_tokenizer(corpus: CorpusIds, config: DataConfig) -> Tokenizer:
+    """Return the tokenizer of a run. Raises DataError if the settings name another one than that of its shards."""
+    if not isinstance(corpus, Shards) or config.tokenizer == "bytes":
+        return corpus.tokenizer
+    if config.tokenizer == "bpe":
+        if corpus.manifest.tokenizer_choice.startswith("bpe "):
+            return corpus.tokenizer
+    elif (named := TokenizerChoice(config).make(())).fingerprint == corpus.tokenizer_hash:
+        return named if named.settings and not corpus.record.conversations else corpus.tokenizer
+    raise DataError(
+        f"data.source '{config.source}' has shards of another tokenizer than data.tokenizer={config.tokenizer}; use "
+        "theirs by leaving that setting out, or write new shards with it."
+    )

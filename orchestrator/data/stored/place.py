@@ -1,0 +1,104 @@
+"""Reads files at a URL with retries and a deadline, several at a time."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future
+from functools import partial
+from typing import TypeVar
+
+from checkpoint.format.errors import StoreError
+from checkpoint.storage.store import Store
+from orchestrator.data.errors import DataError
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+READ_S = 60.0
+"""For a read with its retries. Longer: a store that hangs is noticed later. Shorter: a busy one is given up."""
+SLOWEST_BYTES_PER_S = 1 << 16
+"""Large reads get more time, by this rate."""
+AT_ONCE = 16
+"""Reads of one microbatch. More hide more of the store's latency, and take more threads."""
+_MAX_UNDER_WAY = 128
+"""Reads of one place, including those that were given up and still hang."""
+
+
+class NoAnswerError(DataError):
+    """A store has not answered by the deadline."""
+
+
+def in_background(work: Callable[[], R]) -> Future[R]:
+    """Run `work` in a thread that, unlike those of an executor, does not keep the process from ending."""
+    future: Future[R] = Future()
+
+    def run() -> None:
+        try:
+            future.set_result(work())
+        except BaseException as error:
+            future.set_exception(error)
+
+    threading.Thread(target=run, name="tokens", daemon=True).start()
+    return future
+
+
+def side_by_side(read: Callable[[T], R], items: Sequence[T]) -> Iterator[R]:
+    """Yield the result for each item, in order, with up to `AT_ONCE` under way."""
+    for first in range(0, len(items), AT_ONCE):
+        for future in [in_background(partial(read, item)) for item in items[first : first + AT_ONCE]]:
+            yield future.result()
+
+
+class Place:
+    """The folder of a source.
+
+    Args:
+        store: the folder.
+        source: its name, for messages.
+    """
+
+    def __init__(self, store: Store, source: str) -> None:
+        self.store, self.source = store, source
+        self._under_way = threading.BoundedSemaphore(_MAX_UNDER_WAY)
+
+    def whole(self, name: str, size: int) -> bytes:
+        """Return a file of about this size. Raises DataError, and FileNotFoundError."""
+        return self._fetch(name, None, None, size)
+
+    def part(self, name: str, start: int, stop: int) -> bytes:
+        """Return exactly these bytes of a file. Raises DataError."""
+        try:
+            found = self._fetch(name, start, stop, stop - start)
+        except FileNotFoundError:
+            raise self.damaged(name, "is missing") from None
+        if len(found) > stop - start:
+            raise DataError(
+                f"data.source '{self.source}' is on a server that sends whole files when asked for a range; use one "
+                "that supports range requests, or download the folder."
+            )
+        if len(found) < stop - start:
+            raise self.damaged(name, "is cut short")
+        return found
+
+    def damaged(self, name: str, how: str = "is damaged or was changed") -> DataError:
+        """Return the error for a file that is not what it was."""
+        return DataError(f"{name} of data.source '{self.source}' {how}; put the original back, or write it anew.")
+
+    def _fetch(self, name: str, start: int | None, stop: int | None, size: int) -> bytes:
+        seconds = READ_S + size / SLOWEST_BYTES_PER_S
+        try:
+            if self.store.is_local:
+                return self.store.fetch(name, start, stop)
+            if not self._under_way.acquire(timeout=seconds):
+                raise TimeoutError
+            future = in_background(lambda: self.store.fetch(name, start, stop))
+            future.add_done_callback(lambda _: self._under_way.release())
+            return future.result(seconds)
+        except TimeoutError:
+            raise NoAnswerError(self._unreadable(f"reading {name} got no answer in {seconds:.0f} s")) from None
+        except StoreError as error:
+            raise DataError(self._unreadable(str(error).rstrip("."))) from error
+
+    def _unreadable(self, why: str) -> str:
+        return f"data.source '{self.source}' cannot be read ({why}); check the connection and the access rights."

@@ -1,0 +1,75 @@
+"""Copies the `input_ids` of a saved dataset into the cache, without their padding.
+
+Rows follow each other as they are. If `labels` leave tokens out, as for fine-tuning, each row is a sample like a
+conversation, and those tokens do not count.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import islice
+from typing import Any, BinaryIO
+
+import numpy as np
+
+from orchestrator.data.config import DataConfig
+from orchestrator.data.corpus.saved_dataset import IDS, SavedDataset
+from orchestrator.data.digest import digest, digest_all
+from orchestrator.data.errors import DataError
+from orchestrator.data.notes import Notes, Topic
+from orchestrator.data.stored.given_ids import check_ids, tokenizer_of_ids
+from orchestrator.data.tokens.id_store import Tokens, dtype_for
+from orchestrator.data.tokens.id_writing import CONVERSATION_IDS, WrittenIds, write_encoded
+from orchestrator.data.tokens.tokenised import Tokenised, cache_folder, cached, save_ids
+
+_MASK, _LABELS = "attention_mask", "labels"
+_EXAMINED_ROWS = 1000
+
+
+def open_saved_ids(dataset: SavedDataset, config: DataConfig, notes: Notes, on_build: Callable[[], None]) -> Tokenised:
+    """Return the ids from the cache, after copying them if necessary. Raises DataError."""
+    left, tokenizer = notes + Notes(), tokenizer_of_ids(config)
+
+    def rows() -> Iterator[Tokens]:
+        return _rows(dataset, tokenizer.vocab_size, notes)
+
+    def write(file: BinaryIO) -> WrittenIds:
+        has_labels = any((row[1:] < 0).any() for row in islice(rows(), _EXAMINED_ROWS))
+        notes.counts.clear()  # of earlier passes
+        dtype = CONVERSATION_IDS if has_labels else dtype_for(tokenizer.vocab_size)
+        encoded = ((row if has_labels else _all_counted(row, config.source)).astype(dtype).tobytes() for row in rows())
+        return write_encoded(((ids, ids) for ids in encoded), dtype, file)
+
+    content = dataset.stamp() or digest_all(row.tobytes() for row in rows())
+    key = digest(IDS, content, tokenizer.fingerprint, repr(sorted(tokenizer.settings.items())))
+    return cached(
+        cache_folder(config), key, left, on_build, lambda: save_ids(write, tokenizer, notes, config, key, given=True)
+    )
+
+
+def _rows(dataset: SavedDataset, vocab_size: int, notes: Notes) -> Iterator[Tokens]:
+    """Yield the ids of each row; `~id` where its label is negative."""
+    for place, row in dataset.rows([name for name in (IDS, _MASK, _LABELS) if name in dataset.columns]):
+        ids = np.asarray(row[IDS] or [])
+        if len(ids) and (ids.ndim != 1 or ids.dtype.kind not in "iu"):
+            raise DataError(f"{place} has no list of whole numbers in '{IDS}'; repair or remove it.")
+        kept = _per_token(row.get(_MASK), ids, 1) != 0
+        ids, labels = check_ids(ids[kept], vocab_size, place), _per_token(row.get(_LABELS), ids, 0)[kept]
+        if len(ids):
+            yield np.where(labels < 0, ~ids, ids)
+        else:
+            notes.add(Topic.SKIPPED, "without token ids", place.rpartition("/")[2])
+
+
+def _per_token(cell: Any, ids: Tokens, default: int) -> Tokens:
+    """Return a column that has a number for each token. Labels of a classification have not."""
+    return np.asarray(cell) if isinstance(cell, list) and len(cell) == len(ids) else np.full(len(ids), default)
+
+
+def _all_counted(row: Tokens, source: str) -> Tokens:
+    if (row[1:] < 0).any():
+        raise DataError(
+            f"data.source '{source}' has labels that leave tokens out, but not in its first {_EXAMINED_ROWS} rows; "
+            "shuffle it, or remove that column."
+        )
+    return np.where(row < 0, ~row, row)

@@ -1,0 +1,149 @@
+"""The format of the shards that `tessera tokenize` writes, version 1.
+
+    tessera-shards.json     the `Manifest`, written last
+    tokenizer.json          and tokenizer_config.json, as a model has them; none for bytes
+    shard-00000.tokens      the ids of `Manifest.shard_tokens` tokens, in blocks
+    index-00000.table       `Tokenised.index` of conversations
+    repeats-00000.table     `Tokenised.repeats`
+
+A block is 64 ids, the first id of the next block, and a CRC-32. A sample has one token more than its stride, so with a
+stride that 64 divides, a reader gets whole blocks and nothing else. The CRC begins with the shard's hash plus the
+block's number: a block from another place or corpus does not pass. It finds accidents, not forgeries.
+"""
+
+from __future__ import annotations
+
+import json
+import zlib
+from dataclasses import asdict, dataclass
+from typing import Annotated, Any, Literal
+
+import numpy as np
+from annotated_types import Ge
+from pydantic import Field, TypeAdapter
+
+from orchestrator.data.digest import digest
+from orchestrator.data.errors import DataError
+from orchestrator.data.tokens.id_store import Tokens
+
+VERSION = 1
+BLOCK = 64
+"""Tokens. More make the checksums a smaller share; fewer waste less at the ends of a range."""
+TABLE_BYTES = 2**25
+"""Of each file of a table but the last."""
+_CRC_BYTES = 4
+
+Hash = Annotated[str, Field(pattern="^[0-9a-f]{32}$")]
+
+
+@dataclass(frozen=True)
+class Counts:
+    """See `CorpusRecord`."""
+
+    tokens: Annotated[int, Ge(0)]
+    documents: int
+    bytes: int
+    fingerprint: str
+
+
+@dataclass(frozen=True)
+class Manifest:
+    """Describes a folder of shards. It has no path or time, so the same corpus gives the same bytes."""
+
+    whole: Counts
+    without_copies: Counts | None
+    """Of the first ones of equal documents; None if so many others are there that no run will need it."""
+    copies: int
+    conversations: bool
+    dtype: Literal["|u1", "<u2", "<u4", "<i4"]
+    vocab_size: int
+    separator: int | None
+    tokenizer_hash: str
+    tokenizer_choice: str
+    """Result of `TokenizerChoice.identity`."""
+    content: str
+    """Hash of the documents."""
+    shard_tokens: Annotated[int, Ge(BLOCK)]
+    shards: list[Hash]
+    """Hash of the ids of each."""
+    files: dict[str, tuple[int, Hash]]
+    """Name -> size and hash of the other files."""
+    notes: dict[str, dict[str, tuple[int, list[str]]]]
+
+    def dump(self) -> bytes:
+        """Return the content of the file."""
+        content = asdict(self)
+        return json.dumps({"version": VERSION, "check": _check(content), "corpus": content}, sort_keys=True).encode()
+
+    def tokens_of(self, shard: int) -> int:
+        """Return the number of tokens of a shard, without the one that it repeats."""
+        return min(self.shard_tokens, self.whole.tokens - shard * self.shard_tokens)
+
+
+def parse_manifest(content: bytes, source: str) -> Manifest:
+    """Return the manifest of a source. Raises DataError."""
+    try:
+        stored = json.loads(content)
+        version = stored["version"]
+        if version == VERSION and stored["check"] == _check(stored["corpus"]):
+            manifest = TypeAdapter(Manifest).validate_python(stored["corpus"])
+            if len(manifest.shards) == -(-manifest.whole.tokens // manifest.shard_tokens):
+                return manifest
+    except (ValueError, TypeError, KeyError, RecursionError):
+        version = None
+    if isinstance(version, int) and version > VERSION:
+        raise DataError(f"'{source}' has shards of format {version}, and this Tessera reads {VERSION}; update it.")
+    raise DataError(f"the manifest of the shards at '{source}' is damaged; put the original back, or write them anew.")
+
+
+def _check(content: Any) -> str:
+    return digest(json.dumps(content, sort_keys=True))
+
+
+def shard_name(number: int) -> str:
+    """Return the name of a shard's file."""
+    return f"shard-{number:05d}.tokens"
+
+
+def table_name(kind: str, number: int) -> str:
+    """Return the name of a file of `index` or `repeats`."""
+    return f"{kind}-{number:05d}.table"
+
+
+def block_bytes(dtype: np.dtype[Any]) -> int:
+    """Return the size of a block."""
+    return (BLOCK + 1) * dtype.itemsize + _CRC_BYTES
+
+
+def shard_bytes(tokens: int, dtype: np.dtype[Any]) -> int:
+    """Return the size of the file of a shard with this many tokens of its own."""
+    return -(-tokens // BLOCK) * block_bytes(dtype)
+
+
+def packed(ids: Tokens, tokens: int, shard_hash: str) -> bytes:
+    """Return the file of a shard. `ids` are its `tokens`, and the next one if there is any; zeros fill the rest."""
+    blocks = -(-tokens // BLOCK)
+    padded = np.zeros(blocks * BLOCK + 1, ids.dtype)
+    padded[: len(ids)] = ids
+    rows = np.zeros(blocks, _block_type(ids.dtype))
+    rows["ids"] = np.lib.stride_tricks.sliding_window_view(padded, BLOCK + 1)[::BLOCK]
+    rows["crc"] = _checksums(rows, shard_hash, 0)
+    return rows.tobytes()
+
+
+def unpacked(content: bytes, dtype: np.dtype[Any], shard_hash: str, first_block: int) -> Tokens | None:
+    """Return the ids of whole blocks, with the first one of the next; None if a block is damaged."""
+    rows = np.frombuffer(content, _block_type(dtype))
+    if not np.array_equal(rows["crc"], _checksums(rows, shard_hash, first_block)):
+        return None
+    return np.append(rows["ids"][:, :BLOCK], rows["ids"][-1, BLOCK:])
+
+
+def _block_type(dtype: np.dtype[Any]) -> np.dtype[Any]:
+    return np.dtype([("ids", dtype, BLOCK + 1), ("crc", "<u4")])
+
+
+def _checksums(rows: Tokens, shard_hash: str, first_block: int) -> Tokens:
+    raw, size, seed = rows.view(np.uint8).data, rows.itemsize, int(shard_hash[:8], 16) + first_block
+    sums = (zlib.crc32(raw[n * size : (n + 1) * size - _CRC_BYTES], (seed + n) % 2**32) for n in range(len(rows)))
+    return np.fromiter(sums, np.uint32, len(rows))

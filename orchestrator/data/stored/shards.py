@@ -1,0 +1,156 @@
+"""Reads shards by ranges. Opening them reads the manifest alone; tokenizer and tables are read on first use."""
+
+from __future__ import annotations
+
+import json
+import tempfile
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+
+from checkpoint.format.errors import StoreError
+from checkpoint.storage.retry import RetryPolicy
+from checkpoint.storage.store import Store
+from checkpoint.storage.urls import local_path
+from orchestrator.data.config import NAMED_SOURCES
+from orchestrator.data.corpus.selection import SHARDS_MANIFEST
+from orchestrator.data.digest import digest
+from orchestrator.data.errors import DataError
+from orchestrator.data.notes import Notes, Topic
+from orchestrator.data.stored.joined_ids import JoinedIds, without_ranges
+from orchestrator.data.stored.place import NoAnswerError, Place
+from orchestrator.data.stored.shard_format import (
+    BLOCK,
+    TABLE_BYTES,
+    Manifest,
+    block_bytes,
+    parse_manifest,
+    shard_name,
+    table_name,
+    unpacked,
+)
+from orchestrator.data.tokens.id_store import CorpusRecord, Tokens, TokenSequence
+from orchestrator.data.tokens.repeats import REPEAT
+from orchestrator.data.tokens.tokenizer import DEFINITION_FILE, SETTINGS_FILE, Tokenizer, restore
+
+_MANIFEST_BYTES = 2**20
+"""Of a corpus with a trillion tokens, roughly."""
+
+
+class Shards:
+    """Has the attributes of `Tokenised`. Each of them raises DataError when the store fails.
+
+    Args:
+        place: their folder.
+        manifest: found there.
+        once: leave out documents that are equal to an earlier one. The manifest must have `without_copies`.
+    """
+
+    def __init__(self, place: Place, manifest: Manifest, *, once: bool = False) -> None:
+        self._place, self.manifest, self._once = place, manifest, once
+        self._dtype = np.dtype(manifest.dtype)
+        self.is_remote = not place.store.is_local
+        self.separator, self.tokenizer_hash = manifest.separator, manifest.tokenizer_hash
+        self.notes = Notes({topic: kinds for topic, kinds in manifest.notes.items() if topic != Topic.TAKEN})
+        counts = (once and manifest.without_copies) or manifest.whole
+        self.record = CorpusRecord(
+            counts.tokens,
+            counts.documents,
+            counts.bytes,
+            manifest.vocab_size,
+            manifest.dtype,
+            counts.fingerprint,
+            tokenizer="",
+            check="",
+            conversations=manifest.conversations,
+            copies=0 if once else manifest.copies,
+        )
+
+    def without_copies(self) -> Shards:
+        """Return the same shards with only the first one of equal documents."""
+        return Shards(self._place, self.manifest, once=True)
+
+    @cached_property
+    def ids(self) -> TokenSequence:
+        """Shape [tokens]."""
+        lengths = [self.manifest.tokens_of(shard) for shard in range(len(self.manifest.shards))]
+        ids = JoinedIds(lengths, self._read, self._dtype, overlap=1)
+        return without_ranges(ids, self._copies["start"], self._copies["end"]) if self._once else ids
+
+    @cached_property
+    def index(self) -> Tokens | None:
+        """See `Tokenised`."""
+        if not self.manifest.conversations:
+            return None
+        index = self._table("index", np.dtype("<i4")).reshape(-1, 2)
+        return np.delete(index, self._copies["number"], axis=0) if self._once else index
+
+    @cached_property
+    def repeats(self) -> Tokens:
+        """See `Tokenised`."""
+        return np.empty(0, REPEAT) if self._once else self._table("repeats", REPEAT)
+
+    @cached_property
+    def tokenizer(self) -> Tokenizer:
+        """The tokenizer that made the ids."""
+        definition, settings = (
+            self._file(name) if name in self.manifest.files else b"" for name in (DEFINITION_FILE, SETTINGS_FILE)
+        )
+        return restore(definition.decode(), json.loads(settings or b"{}"))
+
+    @cached_property
+    def _copies(self) -> Tokens:
+        repeats = self._table("repeats", REPEAT)
+        return repeats[repeats["is_copy"]]
+
+    def _read(self, shard: int, start: int, stop: int) -> Tokens:
+        name, size, first = shard_name(shard), block_bytes(self._dtype), start // BLOCK
+        end = max(first + 1, -(-(stop - 1) // BLOCK))
+        content = self._place.part(name, first * size, end * size)
+        ids = unpacked(content, self._dtype, self.manifest.shards[shard], first)
+        if ids is None:
+            raise self._place.damaged(name)
+        return ids[start - first * BLOCK : stop - first * BLOCK]
+
+    def _file(self, name: str) -> bytes:
+        size, expected = self.manifest.files[name]
+        try:
+            content = self._place.whole(name, size)
+        except FileNotFoundError:
+            raise self._place.damaged(name, "is missing") from None
+        if digest(content) != expected:
+            raise self._place.damaged(name)
+        return content
+
+    def _table(self, kind: str, dtype: np.dtype[Any]) -> Tokens:
+        """Return a table as the map of a temporary file: it may be larger than the memory."""
+        with tempfile.TemporaryFile() as file:
+            while (name := table_name(kind, file.tell() // TABLE_BYTES)) in self.manifest.files:
+                if file.write(self._file(name)) < TABLE_BYTES:
+                    break
+            file.flush()
+            return np.memmap(file, dtype, "r").view(np.ndarray) if file.tell() else np.empty(0, dtype)
+
+
+def find_shards(source: str) -> Shards | None:
+    """Return the shards that a source names, by their folder or manifest; None if it is something else.
+
+    Raises DataError.
+    """
+    folder = source.removesuffix(f"/{SHARDS_MANIFEST}").rstrip("/")
+    is_named = source in ("", *NAMED_SOURCES) or (source.startswith("hf:") and "://" not in source)
+    is_remote = local_path(folder) is None
+    if is_named or (is_remote and any(mark in folder for mark in "*?")):
+        return None
+    try:
+        place = Place(Store.open(folder), source)
+        first = Place(Store.open(folder, RetryPolicy(max_attempts=2 if is_remote else 1)), source)
+        content = first.whole(SHARDS_MANIFEST, _MANIFEST_BYTES)
+    except NoAnswerError:
+        raise
+    except (FileNotFoundError, StoreError, DataError):  # the search for files says what is wrong with a source
+        return None
+    if is_remote and b'"shard_tokens"' not in content:  # some servers have a page for every path
+        return None
+    return Shards(place, parse_manifest(content, source))

@@ -1,0 +1,1 @@
+"""Corpora that are stored as token ids."""
