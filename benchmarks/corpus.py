@@ -26,6 +26,8 @@ PLAIN_BATCH_BYTES = 8 * 2**20
 """With it, text in one line has two documents in a batch, and the library needs 2 GB."""
 PLAIN_BYTES = 20 * 10**6
 """Of the first documents, on which the library's speed is measured."""
+SHARD_BYTES = 2 * 10**6
+"""Of the text in the shards. What a participant reads depends on its samples, not on the size of the corpus."""
 
 
 def options(parser: argparse.ArgumentParser) -> None:
@@ -33,10 +35,17 @@ def options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--mbytes", type=float, default=20, help="size of the smaller corpus")
     parser.add_argument("--only", nargs="+", choices=SHAPES, default=SHAPES, help="shapes of corpus")
     parser.add_argument("--tokenizer", default="openai-community/gpt2", help="as data.tokenizer")
+    parser.add_argument("--shards", action="store_true", help="only bytes_read_ratio, of shards behind an S3 server")
 
 
 def run(options: argparse.Namespace) -> dict[str, float]:
     """Return the figures."""
+    from benchmarks.shard_reads import bytes_read_ratio  # not in the processes whose memory is measured
+
+    with tempfile.TemporaryDirectory(prefix="tessera-bench-") as folder:
+        read = {"bytes_read_ratio": bytes_read_ratio(write_corpus(Path(folder), "jsonl", SHARD_BYTES), options.tokenizer)}
+    if options.shards:
+        return read
     figures: dict[str, dict[str, float]] = {}
     for shape in options.only:
         size = int(options.mbytes * 1e6)
@@ -53,7 +62,7 @@ def run(options: argparse.Namespace) -> dict[str, float]:
         name: (min if name in ("speed_vs_tokenizers", "mb_per_s") else max)(one[name] for one in figures.values())
         for name in figures[options.only[0]]
     }
-    return worst | {f"{shape}_{name}": value for shape, one in figures.items() for name, value in one.items()}
+    return worst | read | {f"{shape}_{name}": value for shape, one in figures.items() for name, value in one.items()}
 
 
 def _measure(shape: str, size: int, tokenizer: str, kinds: list[str]) -> dict[str, float]:
