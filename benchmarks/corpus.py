@@ -43,7 +43,9 @@ def run(options: argparse.Namespace) -> dict[str, float]:
     from benchmarks.shard_reads import bytes_read_ratio  # not in the processes whose memory is measured
 
     with tempfile.TemporaryDirectory(prefix="tessera-bench-") as folder:
-        read = {"bytes_read_ratio": bytes_read_ratio(write_corpus(Path(folder), "jsonl", SHARD_BYTES), options.tokenizer)}
+        read = {
+            "bytes_read_ratio": bytes_read_ratio(write_corpus(Path(folder), "jsonl", SHARD_BYTES), options.tokenizer)
+        }
     if options.shards:
         return read
     figures: dict[str, dict[str, float]] = {}

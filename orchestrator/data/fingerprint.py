@@ -37,4 +37,4 @@ def difference(own: str, other: str) -> str:
         return "the documents differ"
     if own[:_TOKENS] != other[:_TOKENS]:
         return "the documents are the same, but the tokenizers differ"
-    return "the tokens are the same, but train.seq_len or data.holdout differ, or the weights of data.mix"
+    return "the tokens are the same, but train.seq_len or data.holdout differ"

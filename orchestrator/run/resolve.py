@@ -95,6 +95,7 @@ def resolve_data(
     for expected in (config.data.fingerprint, invited.fingerprint if invited else ""):
         if expected and expected != found.fingerprint and not _is_old_fingerprint(config, expected):
             hint = " (stdlib needs the same Python release)" if source == STANDARD_LIBRARY else ""
+            hint = ", with the same weights" if data.mix else hint
             raise ConfigError(
                 f"{data.named} is not the run's data: it has the fingerprint {found.fingerprint}, "
                 f"the run {expected}; {difference(found.fingerprint, expected)}. Use the same data at every "

@@ -83,7 +83,11 @@ class SelfReport(Part):
         context = self._context
         if context.paxos.is_voter:
             context.timeouts.cancel(("join",))
-            if self.unreachable():
+            record, held = context.decision.record, context.held
+            is_outdated = (
+                held.reads_tokens and record is not None and held.data_ok != (context.me.name in record.sources)
+            )
+            if self.unreachable() or is_outdated:
                 self.send()
         elif not context.timeouts.is_running(("join",)):
             self.request_admission()
@@ -98,6 +102,10 @@ class SelfReport(Part):
         """A joiner gets a vote only with it."""
         if self._context.ready and not self._context.paxos.is_voter:
             self.send()
+
+    def corpus_changed(self) -> None:
+        """The leader chooses the origins by it."""
+        self.send()
 
     def parameters_missing(self) -> None:
         """Tell the leader not to count on this participant."""

@@ -72,7 +72,6 @@ class StageState(Part):
             context.notify(CorpusUnreadable(context.me.name, f"{event.reason} It keeps trying."))
         else:
             context.notify(CorpusReadable(context.me.name))
-        self._self_report.send()
         context.everyone.corpus_changed()
 
     @on_event(events.ShardsLost)

@@ -64,15 +64,10 @@ class MicrobatchOrigin(Part):
             self._send(key)
 
     def corpus_changed(self) -> None:
-        """Give back what cannot be read, so that it gets another origin; or go on with it."""
-        context = self._context
-        keys = [*self._unsent.values(), *self._queue]
+        """Queue again what could not be read. Unless the store works again first, it gets another origin."""
         for key in list(self._unsent.values()):
             self._landed(key)
-        self._queue = deque(keys)
-        for purpose, index in () if context.held.data_ok else keys:
-            route = context.plan.routes[purpose, index]
-            context.send(context.leader.peer_id, MicrobatchLate(context.step_id, index, purpose, route, route.origin))
+            self._queue.appendleft(key)
         self._fill()
 
     @on_message(PipelineDone)

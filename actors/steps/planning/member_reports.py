@@ -75,7 +75,8 @@ class MemberReports:
         """Return what plans depend on: a report that does not change this does not change the plan."""
         workers, report = self.workers(), self.reports.get(peer)
         cut_off = set(workers).intersection(report.unreachable) if report is not None else set()
-        return workers, self.counted.counted.get(peer), peer in self.resetting, cut_off
+        has_corpus = peer in workers and self.reports[peer].data_ok
+        return workers, self.counted.counted.get(peer), peer in self.resetting, cut_off, has_corpus
 
     def forget_unreachable(self) -> list[str]:
         """Forget members that cannot be reached; returns them."""

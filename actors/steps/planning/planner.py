@@ -280,6 +280,7 @@ class Planner:
             key not in self._overdue
             and self._finished.get(key) != route.plan
             and able.issuperset(members)
+            and self._member_reports.reports[route.origin].data_ok
             and self._context.plan.interrupted.isdisjoint(members)
             and all(connected(one, other, choice.unreachable) for one, other in pairwise(members))
             and not any(

@@ -36,7 +36,7 @@ def argument(setting: Setting, value: str) -> str:
         return f"{setting.key}={value}"
     who = "boundary-1" if setting.key.startswith("codec.") else "stage-1"
     section, name = setting.key.split("[].")
-    return f"{section}=[{{who: {who}, {name}: '{value}'}}]"
+    return f"{section}=[{{{'source' if section == 'data.mix' else 'who'}: {who}, {name}: '{value}'}}]"
 
 
 def is_inside(setting: Setting, value: float) -> bool:
@@ -74,7 +74,7 @@ def test_a_number_is_inside_its_range_or_refused_with_key_value_and_range(settin
             assert value[:50] in message
         else:
             section = getattr(config, setting.key.split(".")[0])
-            found = section.overrides[0] if "[]." in setting.key else config
+            found = getattr(section, setting.key.split("[")[0].split(".")[1])[0] if "[]." in setting.key else config
             for part in name.split("."):
                 found = getattr(found, part)
             assert (found is None and value in ("", "-1")) or is_inside(setting, found)  # type: ignore[arg-type]

@@ -175,7 +175,7 @@ def test_a_file_that_its_name_rules_out_is_refused_before_any_other_is_read(tmp_
         open_corpus(DataConfig(source=str(tmp_path / "*")))
 
 
-@pytest.mark.parametrize("name", ["data", "data.txt", "data.bin", "data.txt.gz"])
+@pytest.mark.parametrize("name", ["data", "data.txt", "data.dat", "data.txt.gz"])
 def test_binary_files_are_not_text(tmp_path: Path, name: str) -> None:
     pack = gzip.compress if name.endswith(".gz") else bytes
     noise = random.Random(1).randbytes(5000)
