@@ -10,9 +10,8 @@ from actors.interface.overrides import settings_of
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, PlannedLayout, RunLayout
 from orchestrator.planning.layouts.placement import PlacementSearch
-from orchestrator.planning.layouts.round_lengths import extra_rounds
 from orchestrator.planning.layouts.search import find_layouts
-from orchestrator.planning.layouts.stage_costs import StageCosts
+from orchestrator.planning.layouts.stage_costs import StageCosts, extra_rounds
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.traffic_settings import RATIO_EXCESS, changed_traffic_settings, with_traffic_settings

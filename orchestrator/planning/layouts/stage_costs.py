@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Iterator
+from dataclasses import replace
+from itertools import islice
 from statistics import fmean
 
 from actors.shards.memory_fit import stage_memory
 from actors.steps.averaging.formats import rounded_bytes
+from orchestrator.config.rounds import undisturbed_rounds
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.layouts.placement import StageCost
-from orchestrator.planning.layouts.round_lengths import mean_round_steps
 from sharding.codecs.coefficients.table_size import learning_flops
 from sharding.codecs.formats import (
     AllChannelsFormat,
@@ -28,6 +30,9 @@ from sharding.plan.presets import PRESETS
 from sharding.sections import Sections
 from sharding.train_config import TrainConfig
 
+SAMPLED, ENDLESS = 100, 10**9
+"""So many rounds are looked at, of a run with so many steps."""
+MAX_SHORT_ROUNDS = 100_000
 BYTE_IDS = 256
 """Token ids of the byte tokenizer."""
 SUBWORD_IDS = 32_000
@@ -53,6 +58,26 @@ LEARNING_FLOPS_PER_S = 70e9
 """It learns on the CPU, so at most at this speed, whatever GPU there is: that of four cores."""
 BLOCK_S = 0.0015
 """Time to start the operations of one block for a microbatch, forward and backward, measured on a CPU core."""
+
+
+def mean_round_steps(config: RunConfig) -> float:
+    """Return the steps of a round after the start. Checkpoints and validations can make it less than the interval."""
+    if not config.averaging.has_local_steps:
+        return 1.0
+    grown = replace(config, averaging=replace(config.averaging, growth=0), train=replace(config.train, steps=ENDLESS))
+    calibrates = config.codec_steps.calibrates
+    rounds = (one for one in undisturbed_rounds(grown) if not calibrates(one.start))
+    return fmean(map(len, islice(rounds, SAMPLED)))
+
+
+def extra_rounds(config: RunConfig, steps: float) -> float:
+    """Return how many more rounds a run of so many steps has because its first ones are short."""
+    averaging = config.averaging
+    if not (averaging.has_local_steps and averaging.growth):
+        return 0.0
+    start = replace(config, train=replace(config.train, steps=round(min(steps, averaging.interval / averaging.growth))))
+    short = list(islice(undisturbed_rounds(start), MAX_SHORT_ROUNDS))
+    return max(0.0, len(short) - sum(map(len, short)) / mean_round_steps(config))
 
 
 def sized_model(config: RunConfig) -> ModelConfig:

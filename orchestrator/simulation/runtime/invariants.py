@@ -6,7 +6,10 @@ Work: each stage counts each microbatch of a step exactly once. A process that w
 the steps that it missed. Only a restarted one may not know them, and tell nobody.
 Parameters: only decided steps are applied, and all replicas of a stage hold the same bits. Losses, gradient norms and
 parameters are those of a training of the same model in one process. With local steps, parameters and validation losses
-are those of `RoundOracle`.
+are those of `RoundOracle`: they depend on the routes, so no training in one process gives them.
+
+The oracle sees how far each replica has moved when it exports. For each decided round it takes the outer step, in
+float64, over just the replicas that the record names, each weighted by the microbatches that the record gives it.
 """
 
 from __future__ import annotations
@@ -29,9 +32,10 @@ from actors.steps.core import effects
 from actors.steps.protocol import StepProtocol
 from orchestrator.simulation.runtime.home import Home
 from orchestrator.simulation.runtime.numpy_engine import NumpyEngine
-from orchestrator.simulation.runtime.numpy_model import CountingTokens, Reference, held_out
-from orchestrator.simulation.runtime.round_oracle import RoundOracle
+from orchestrator.simulation.runtime.numpy_model import CountingTokens, Reference, Values, held_out, initial_values
 from orchestrator.simulation.world import Condition
+from sharding.plan.partition import whole_stage
+from sharding.plan.rounds import outer_rule
 
 TOLERANCE = 1e-5
 """Largest relative difference to the reference, for losses and for parameters."""
@@ -43,6 +47,59 @@ MAX_UNKNOWN_S = 150.0
 """The same for a process that died while the others restarted, so that their mesh has never heard of it."""
 MAX_WITHOUT_VOTE_S = 60.0
 """A process that runs without disturbance for longer has a vote."""
+
+
+class RoundOracle:
+    """Follows the decided rounds of one run.
+
+    Args:
+        spec: any participant of the run.
+        broken: called with a sentence for each broken invariant.
+    """
+
+    def __init__(self, spec: ParticipantSpec, broken: Callable[[str], None]) -> None:
+        self._spec, self._broken = spec, broken
+        self._moved: dict[tuple[str, int, frozenset[int]], Values] = {}
+        """(Participant, first step of the round, its microbatches) -> its weights at the start, less its own."""
+        values = _exact(initial_values(spec.model, whole_stage(spec.model), spec.train.seed))
+        self._commits = {(0, 0): (values, {name: np.zeros_like(value) for name, value in values.items()})}
+        """(Timeline, commit) -> parameters and outer momentum of the whole model."""
+
+    def parameters(self, rollbacks: Returns, commit: int) -> Values | None:
+        """Return those of a commit; None if no round ends there."""
+        return self._commits.get((timeline_of(rollbacks, commit), commit), (None,))[0]
+
+    def resumed(self, engine: NumpyEngine) -> None:
+        """The run begins with what these shards have loaded."""
+        values, momenta = self._commits.setdefault((0, engine.commit), ({}, {}))
+        values |= _exact(engine.values())
+        momenta |= _exact(engine.outer_momenta)
+
+    def exported(self, engine: NumpyEngine) -> None:
+        """Shards have exported what they did in a round."""
+        size = self._spec.train.num_microbatches
+        counted = frozenset((step - engine.commit) * size + index for step, index in engine.counted)
+        self._moved[engine.spec.name, engine.commit, counted] = _exact(engine.moved())
+
+    def decided(self, record: CommitRecord, rollbacks: Returns) -> None:
+        """Take the record of a whole round."""
+        length = record.commit - record.step
+        values, momenta = self._commits[timeline_of(rollbacks, record.step), record.step]
+        average = {name: np.zeros_like(value) for name, value in values.items()}
+        for name, indices in record.work.items():
+            moved = self._moved.get((name, record.step, frozenset(indices)))
+            if moved is None:
+                self._broken(f"step {record.step}: {name} has not exported the microbatches of the record")
+            for key, value in (moved or {}).items():
+                average[key] += value * len(indices) / (length * self._spec.train.num_microbatches)
+        rate, momentum = outer_rule(self._spec.averaging, length)
+        momenta = {name: momentum * momenta[name] + average[name] for name in values}
+        values = {name: values[name] - rate * (average[name] + momentum * momenta[name]) for name in values}
+        self._commits[timeline_of(rollbacks, record.commit), record.commit] = values, momenta
+
+
+def _exact(values: Values) -> Values:
+    return {name: value.astype(np.float64) for name, value in values.items()}
 
 
 class RunInvariants:
