@@ -17,7 +17,7 @@ from rich.console import Console
 
 from actors.faults.log import FaultLog
 from actors.interface.errors import CannotStartError, StoreUnusableError, innermost_cause, is_explained, reason
-from actors.limits.allowance import LEAVE
+from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT
 from actors.participant.storage.state_dir import delete_owner
 from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import StoreNotShared
@@ -159,7 +159,7 @@ class Driver:
                 if not self._mode.is_guest and (slow := expected_slow_averaging(start, local=cluster is not None)):
                     telemetry.report(slow)
                 outcome = self._train(start)
-                failure = "stopped by a user" if outcome == "stopped" else ""
+                failure = self._why_stopped() if outcome == "stopped" else ""
         except StopRequestedError:
             outcome, failure = "stopped", "stopped by the program that has started it"
         except KeyboardInterrupt:
@@ -194,6 +194,14 @@ class Driver:
                 telemetry.record(folder, resume=self._mode.is_guest)
                 telemetry.finish(outcome, failure)
         return self._show_end(outcome, failure)
+
+    def _why_stopped(self) -> str:
+        """A guest that leaves does not stop the run."""
+        if self._mode.is_guest:
+            if INTERRUPTED.is_set() or any((self._mode.folder / name).exists() for name in (LEAVE, LEFT_FOR_LIMIT)):
+                return "only on this machine"
+            return "the run has ended for this machine"
+        return "stopped by a user"
 
     def _show_end(self, outcome: str, failure: str) -> int:
         """Print how the run ended, and where its report and its checkpoint are; return the exit code."""

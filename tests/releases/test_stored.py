@@ -233,3 +233,9 @@ def test_decisions_of_format_3_are_verified_with_their_rounds(capsys) -> None:
     assert (answer["decisions"], answer["steps"], answer["problems"]) == (13, 63, [])
     assert sum(one["microbatches"] for one in answer["contributions"]) == 63 * 4 * 2
     assert all(one["confirmed"] == one["work"] for one in answer["contributions"])
+
+
+def test_decisions_of_format_4_are_verified_from_the_first_that_the_guest_saw(capsys) -> None:
+    assert main(["verify", str(FOLDER / "guest"), "--json"]) == 0
+    answer = json.loads(capsys.readouterr().out)
+    assert (answer["decisions"], answer["steps"], answer["trusted_decisions"]) == (12, 20, [20])

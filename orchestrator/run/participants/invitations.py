@@ -147,8 +147,9 @@ def first_participants(config: RunConfig) -> list[str]:
     """Return the names of the participants that the run begins with, on all sites; none if that is not known here."""
     if config.mesh.mode.is_whole:
         return [name for name, _, _ in initial_participants(config)]
-    with contextlib.suppress(ConfigError):
-        return [member.name for member in read_invitation(config)[1]]
+    if not config.mesh.mode.is_guest:  # a ticket names only some participants, which may have left since
+        with contextlib.suppress(ConfigError):
+            return [member.name for member in read_invitation(config)[1]]
     return []
 
 

@@ -123,7 +123,7 @@ def launch(
         actors = [participant.actor for participant in started]
         names = [spec.name for spec in specs]
         calls = [actor.open.remote(new_run=members is None) for actor in actors]
-        opened = answers(names, calls, f"starting {len(specs)} participants", show_phase)
+        opened = answers(names, calls, f"starting {len(specs)} participant{'s' * (len(specs) != 1)}", show_phase)
         calls = [actor.free_memory.remote() for actor in actors]
         free = answers(names, calls, "comparing the free memory with what the model needs", show_phase)
         check_memory(specs, nodes, dict(zip(nodes, free, strict=True)))

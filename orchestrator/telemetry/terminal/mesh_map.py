@@ -124,7 +124,8 @@ def _headline(status: MeshStatus) -> Text:
 
 def _latest(latest: CommitRecord) -> Text:
     speed = latest.tokens / latest.seconds if latest.seconds > 0 else None
-    line = f"loss {loss(latest.loss)}, validation {loss(latest.validation_loss)}, {count(speed)} tokens/s, "
+    validation = "" if latest.validation_loss is None else f"validation {loss(latest.validation_loss)}, "
+    line = f"loss {loss(latest.loss)}, {validation}{count(speed)} tokens/s, "
     line += f"{duration(latest.seconds)} per step"
     sent = "  ".join(f"{b}→{b + 1} {size(n)}" for b, n in sorted(latest.boundary_bytes.items()))
     return Text(line + (f"\nboundaries {sent}" if sent else ""))

@@ -73,7 +73,7 @@ class LineProgress:
             traffic.append(f"averaging {size(record.averaging_bytes)}")
             if record.round is not None:
                 steps = record.round[1] - record.round[0]
-                ends = record.commit == record.round[1]
+                ends = record.commit == record.round[1] and record.averaging_bytes  # single replicas average nothing
                 traffic = [f"round of {steps} averaged, {size(steps * record.averaging_bytes)}"] if ends else []
             parts += self._step(record.step, record.loss, traffic)
         if record.validation_loss is not None:
