@@ -13,7 +13,7 @@ PROTOCOL = 8
 """Raised when messages change. Neighbouring versions understand each other; see "Upgrades" in docs/paths.md."""
 FIRST_UPGRADABLE = 5
 """Earlier versions work only with themselves."""
-SOFTWARE = "0.2.0"
+SOFTWARE = "0.3.0"
 """Version of the package. It appears in refusals and is not compared."""
 
 LINK_MESSAGES = MessageRegistry()
