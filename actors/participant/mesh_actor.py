@@ -147,6 +147,10 @@ class MeshActor:
         """Return the run's config as YAML, for tickets."""
         return self._spec.config_text
 
+    def audit(self) -> dict[str, Any]:
+        """Deprecated: see `ParticipantProcess.audit`."""
+        return dict(self._wait(self._process.audit()))
+
     def end(self) -> None:
         """Release everything; the caller kills the actor afterwards."""
         self._wait(self._process.end())

@@ -12,7 +12,7 @@ import socket
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 import ray
 
@@ -399,6 +399,10 @@ class ParticipantProcess:
         """Remove permanently lost voters from the quorum; signed by the run's owner."""
         if self._runtime is not None:
             self._runtime.remove_voters(RemoveVoters(view_number, voters, signature))
+
+    async def audit(self) -> dict[str, Any]:
+        """Deprecated: return the id of this process, and what its shards hold."""
+        return {"pid": os.getpid(), "shards": await _opened(self._runtime).shards.inventory()}
 
     async def end(self) -> None:
         """Release everything; the caller kills the actor afterwards."""

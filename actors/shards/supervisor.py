@@ -8,7 +8,7 @@ import dataclasses
 import logging
 from collections.abc import Callable, Coroutine
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from actors.interface.counted_tokens import StepSamples
 from actors.interface.errors import innermost_cause, reason
@@ -379,6 +379,10 @@ class ShardSupervisor:
         """Fault injection: for `seconds`, jobs take `factor` times as long."""
         if self._group is not None:
             self._group.slow_down(factor, seconds)
+
+    async def inventory(self) -> list[Any]:
+        """Deprecated: return what each shard holds."""
+        return list(await cast(Any, self._group).inventory())
 
     # Errors
 

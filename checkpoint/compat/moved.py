@@ -15,6 +15,7 @@ from typing import Any
 
 MODULES = {
     "actors.membership.state.unproven": "actors.membership.statement_handler",
+    "actors.transport.overlay.envelopes": "actors.transport.aside_router",
     "checkpoint.catalogue": "checkpoint.catalog",
     "checkpoint.errors": "checkpoint.format.errors",
     "checkpoint.format.dcp_metadata": "checkpoint.commit",
@@ -50,7 +51,6 @@ MERGED = {
     "actors.steps.planning.signed_averages": "disputed_averages",
     "actors.steps.state_transfer.chunk_fetch": "transfers",
     "actors.steps.view_change.rollback": "disputed_parameters",
-    "actors.transport.aside_router": "envelopes",
     "actors.transport.connections.acceptor": "handshake_limits",
     "actors.transport.gossip.access_link": "dial_back outside_host speed_test",
     "actors.transport.link_table": "open_connections",
