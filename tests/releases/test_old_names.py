@@ -25,8 +25,12 @@ from orchestrator.config.checks import check_not_emulated
 from orchestrator.config.loading import as_dict, load
 from orchestrator.config.old_settings import renamed_arguments
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.data.config import DataConfig
+from orchestrator.data.samples.source import CorpusTokens, FirstSample, OpenTokens
+from orchestrator.data.samples.windows import plan_windows
 from orchestrator.planning.machines.participants_file import GpuModel
 from orchestrator.run.participants.run_settings import flat
+from sharding.train_config import TrainConfig
 from tests.releases.conftest import only
 
 
@@ -145,3 +149,15 @@ def test_an_average_is_split_as_in_a_release() -> None:
     with pytest.warns(FutureWarning, match="split is deprecated"):
         parts = split(ApplyUpdate(0, np.arange(5, dtype=np.float32), 1.0), [3, 2])
     assert [part.average.tolist() for part in parts] == [[0, 1, 2], [3, 4]]
+
+
+def test_corpus_tokens_take_their_released_arguments(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    (tmp_path / "text.txt").write_text(" ".join(map(str, range(5000))))
+    data, train = DataConfig(source=str(tmp_path / "text.txt")), TrainConfig(seq_len=16)
+    opened = OpenTokens(data, train, FirstSample())()
+    windows = plan_windows(opened.corpus.record.tokens, train.seq_len, data.holdout, data.source)
+    made = CorpusTokens(opened.corpus, windows, train, FirstSample(), opened.description)
+    assert (made.fingerprint, made.tokenizer) == (opened.fingerprint, opened.tokenizer)
+    assert (made.microbatch(1, 0) == opened.microbatch(1, 0)).all()
+    assert (made.validation(0) == opened.validation(0)).all()

@@ -100,18 +100,23 @@ class CorpusTokens(Microbatches):
     def __init__(
         self,
         corpus: CorpusIds,
-        planned: Samples,
-        data: DataConfig,
+        windows: Samples,
         train: TrainConfig,
         begin: FirstSample,
-        copies: Copies,
+        description: DataDescription | None = None,
+        data: DataConfig | None = None,
+        copies: Copies | None = None,
     ) -> None:
         super().__init__(train, begin, is_remote=corpus.is_remote)
-        self._corpus, self._planned, self._data, self._copies = corpus, planned, data, copies
-        self.every_token_counts = not isinstance(planned, ConversationSamples)
+        self._corpus, self._planned = corpus, windows
+        self._data, self._copies = data or DataConfig(), copies or Copies()
+        self.every_token_counts = not isinstance(windows, ConversationSamples)
         self.may_wait = not isinstance(corpus.ids, np.ndarray)
-        self.fingerprint = data_fingerprint(corpus.record.fingerprint, planned.seq_len, data.holdout)
+        self.fingerprint = data_fingerprint(corpus.record.fingerprint, windows.seq_len, self._data.holdout)
         """Hash of corpus, tokenizer and split. The caller compares it with `data.fingerprint`."""
+        if description is not None:  # then nothing is left to find out
+            self.description, self.fingerprint = description, description.fingerprint
+            self._clean = windows
 
     @property
     def corpus(self) -> CorpusIds:
@@ -285,7 +290,7 @@ class OpenTokens:
                 planned, corpus, copies = self._planned(once, data), once, replace(copies, left_out=True)
         if begin.held_out:
             planned = with_held_out(planned, begin.held_out, corpus.record.tokens)
-        return CorpusTokens(corpus, planned, data, self.train, begin, copies)
+        return CorpusTokens(corpus, planned, self.train, begin, data=data, copies=copies)
 
     def _planned(self, corpus: CorpusIds, data: DataConfig) -> Samples:
         if corpus.index is None:
