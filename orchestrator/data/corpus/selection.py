@@ -94,7 +94,7 @@ class Selection:
             return OWN
         if ("metrics.jsonl" in inside and inside & _REPORT_FILES) or {"roster.json", "owner"} <= inside:
             return OWN
-        if inside & {"libraries.log", "identity.key", "owner.key", SHARDS_MANIFEST, "shard-00000.receipt"}:
+        if inside & {"libraries.log", "identity.key", "owner.key", SHARDS_MANIFEST, "shard-00000.tokens"}:
             return OWN
         if name == "runs" and any(b'"process_table"' in self._peek(root + path + one) for one in sorted(inside)[-3:]):
             return OWN
