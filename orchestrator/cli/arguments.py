@@ -348,9 +348,7 @@ def _add_remove_voters(commands: Subcommands) -> None:
     )
     complete_with(remove.add_argument("run", help="run id"), complete_run)
     remove.add_argument("names", nargs="*", metavar="NAME", help="lost voter (default: only list the lost voters)")
-    remove.add_argument(
-        "--owner", default="", metavar="FOLDER", help="folder with the owner's key (default: where the run created it)"
-    )
+    remove.add_argument("--owner", default="", metavar="FOLDER", help=OWNER_HELP)
     remove.add_argument("--yes", action="store_true", help="do not ask for confirmation")
     remove.add_argument("--address", default="", help=ADDRESS_HELP)
 
