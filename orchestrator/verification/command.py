@@ -53,7 +53,7 @@ def verify_run(target: str, owner: str, *, as_json: bool, console: Console) -> i
         raise LedgerError(f"{folder / 'report.json'} is not the report of a run: {error!r}") from None
     if as_json:
         proven_owner = fingerprint(genesis.authority) if genesis.is_known else None
-        values = {"run_id": genesis.run_id, "owner": proven_owner, "decisions": run.decisions}
+        values: dict[str, Any] = {"run_id": genesis.run_id, "owner": proven_owner, "decisions": run.decisions}
         values |= {"from_beginning": genesis.is_known, "trusted_decisions": run.trusted}
         values |= {"steps": run.steps, "finished": run.finished, "problems": wrong}
         sys.stdout.write(json.dumps(values | {"contributions": [_as_json(one) for one in shares]}, indent=1) + "\n")
