@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
 DTYPE_BYTES = {
@@ -24,6 +24,8 @@ DTYPE_BYTES = {
     "bool": 1,
 }
 """Size of an element in bytes, for each supported type, by torch's name."""
+FIRST_MOMENT, SECOND_MOMENT = "optimizer.exp_avg.", "optimizer.exp_avg_sq."
+"""The names of AdamW's moments begin with these."""
 
 
 class SliceLike(Protocol):
@@ -112,22 +114,38 @@ def part_of(inventory: Iterable[SliceLike], part: int, parts: int) -> tuple[Tens
 
     The result depends only on the arguments, so all replicas of a stage agree without communication. The inventory is
     divided at multiples of 1/parts of its bytes, rounded up to a row: parts are contiguous and nearly equal in size.
+
+    Both moments of a row are in one part. With local steps each writer has its own, and one's first moment over
+    another's second can be huge: that is 0 for the embedding of a token that the other has never seen.
     """
     slices = [TensorSlice.of(one) for one in inventory]
     total = sum(one.nbytes for one in slices)
     low, high = part * total // parts, (part + 1) * total // parts
-    mine, at = [], 0
-    for one in slices:
-        row = one.nbytes // max(1, one.rows)
-        first, stop = (_row(bound - at, row, one.rows) for bound in (low, high))
+    mine: list[TensorSlice] = []
+    at = 0
+    for group in _divided_together(slices):
+        rows, nbytes = group[0].rows, sum(one.nbytes for one in group)
+        first, stop = (_row(bound - at, nbytes // max(1, rows), rows) for bound in (low, high))
         if part == parts - 1:
-            stop = one.rows
-        if not one.nbytes:  # slices without elements belong to the first part
-            first, stop = (0, one.rows) if part == 0 else (0, 0)
-        if first < stop or (part == 0 and not one.nbytes):
-            mine.append(one.take_rows(first, stop))
-        at += one.nbytes
+            stop = rows
+        if not nbytes:  # slices without elements belong to the first part
+            first, stop = (0, rows) if part == 0 else (0, 0)
+        if first < stop or (part == 0 and not nbytes):
+            mine += (one.take_rows(first, stop) for one in group)
+        at += nbytes
     return tuple(mine)
+
+
+def _divided_together(slices: Iterable[TensorSlice]) -> list[list[TensorSlice]]:
+    """Return each slice alone, but a second moment with the first one before it."""
+    groups: list[list[TensorSlice]] = []
+    for one in slices:
+        first_moment = replace(one, name=FIRST_MOMENT + one.name.removeprefix(SECOND_MOMENT))
+        if one.name.startswith(SECOND_MOMENT) and groups[-1:] == [[first_moment]]:
+            groups[-1].append(one)
+        else:
+            groups.append([one])
+    return groups
 
 
 def _row(offset: int, row: int, rows: int) -> int:

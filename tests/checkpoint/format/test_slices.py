@@ -162,6 +162,19 @@ def test_parts_follow_each_other_in_the_inventory(parts: int, shapes: list[tuple
     assert rows == [(one.name, row) for one in inventory for row in range(one.rows)]
 
 
+@pytest.mark.parametrize("parts", range(1, 8))
+def test_both_moments_of_a_row_have_one_writer(parts: int) -> None:
+    kinds = ("model", "optimizer.outer_momentum", "optimizer.exp_avg", "optimizer.exp_avg_sq")
+    inventory = [whole(f"{kind}.{name}", (rows, 4)) for name, rows in (("embedding", 30), ("w", 9)) for kind in kinds]
+    cut = [part_of(inventory, part, parts) for part in range(parts)]
+    for part in cut:
+        first, second = ([(one.offsets, one.sizes) for one in part if f"{kind}." in one.name] for kind in kinds[2:])
+        assert first == second
+        assert abs(sum(one.rows for one in part) - 4 * 39 / parts) <= 2
+    for one in inventory:
+        assert coverage_error([piece for part in cut for piece in part if piece.name == one.name], one) is None
+
+
 def test_narrow_returns_a_view() -> None:
     tensor = np.arange(12).reshape(3, 4)  # is rows 1 .. 3 and columns 2 .. 5 of the whole
     held = item((1, 2), (3, 4))
