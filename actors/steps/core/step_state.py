@@ -278,9 +278,9 @@ class StepContext:
         )
 
     def may_exist(self, place: tuple[int, int]) -> bool:
-        """Whether a checkpoint is of the present timeline, and not of a later commit."""
-        timeline, commit = place
-        return 0 <= commit <= max(0, self.step) + 1 and timeline == self.timeline_of(commit)
+        """Whether a checkpoint is of the present timeline, and at most of the next decision's commit."""
+        (timeline, commit), step = place, max(0, self.step)
+        return 0 <= commit <= step + self.setup.rounds.length(step) and timeline == self.timeline_of(commit)
 
     def parameters_changed(self) -> None:
         """Tell all parts whether the shards hold what the step under way needs."""

@@ -17,6 +17,7 @@ from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.timers import AdaptiveTimeouts
 from actors.steps.state_transfer.messages import ChunkUnavailable, TransferKind
+from sharding.config import AveragingConfig
 from tests.actors.steps.support.parts import SETUP, STEP, context, voters, wanted, way
 
 MESSAGE = ChunkUnavailable(TransferKind.STATE, 1)
@@ -72,6 +73,12 @@ def test_a_checkpoint_can_exist_on_the_present_timeline_up_to_the_next_commit(
 ) -> None:
     one = context(decided={"rollbacks": rollbacks}, first_timeline=timeline)
     assert one.may_exist(place) is may
+
+
+def test_with_local_steps_the_next_commit_is_a_round_ahead() -> None:
+    one = context(averaging=AveragingConfig(interval=4, growth=0.0), steps=100)
+    assert one.may_exist((0, STEP + 4))
+    assert not one.may_exist((0, STEP + 5))
 
 
 def test_routes_arrive_as_they_were_sent() -> None:
