@@ -13,6 +13,7 @@ import torch.nn.functional as functional
 from torch import Tensor, nn
 
 from sharding.config import ModelConfig
+from sharding.model.kernels import rms_norm
 from sharding.model.kv_cache import LayerCache, capacity_for
 from sharding.model.rotary import Scaling, rotary_tables, rotate
 from sharding.parallel.group import ALONE, TensorParallelGroup
@@ -36,9 +37,7 @@ class RMSNorm(nn.Module):
 
     def forward(self, x_BTD: Tensor) -> Tensor:
         """Return the normalised x_BTD in the type of x."""
-        fp32_BTD = x_BTD.float()
-        scale_BT1 = torch.rsqrt(fp32_BTD.square().mean(dim=-1, keepdim=True) + self.eps)
-        return (fp32_BTD * scale_BT1 * self.weight.float()).to(x_BTD.dtype)
+        return rms_norm(x_BTD, self.weight, self.eps)
 
 
 class HeadNorm(SlicedWeight, RMSNorm):

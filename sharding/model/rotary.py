@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from sharding.config import ModelConfig
+from sharding.model.kernels import rotated
 
 YARN_TURNS = (32, 1)
 """YaRN keeps the pairs that turn more often than the first within the original positions, and stretches those that turn
@@ -85,7 +86,4 @@ def rotary_tables(
 
 def rotate(x_BNTH: Tensor, cos_TH: Tensor, sin_TH: Tensor) -> Tensor:
     """Rotate each pair (i, i + H/2) of the last dimension by its position's angle, in fp32; return the type of x."""
-    fp32_BNTH = x_BNTH.float()
-    first, second = fp32_BNTH.chunk(2, dim=-1)
-    rotated = torch.cat((-second, first), dim=-1)
-    return (fp32_BNTH * cos_TH + rotated * sin_TH).to(x_BNTH.dtype)
+    return rotated(x_BNTH, cos_TH, sin_TH)

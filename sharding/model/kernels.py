@@ -1,0 +1,79 @@
+"""RMSNorm and rotation with backward passes of their own: fewer passes over memory, and less to keep, than autograd's.
+
+torch.compile gets the plain formulas, which it fuses by itself.
+
+Legend: D the last dimension, H head size.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.autograd.function import once_differentiable
+
+
+def rms_norm(x: Tensor, weight_D: Tensor, eps: float) -> Tensor:
+    """Return x / rms(x) * weight, computed in fp32, in the type of x."""
+    if torch.compiler.is_compiling():
+        fp32 = x.float()
+        return (fp32 * torch.rsqrt(fp32.square().mean(dim=-1, keepdim=True) + eps) * weight_D.float()).to(x.dtype)
+    y: Tensor = _RMSNorm.apply(x, weight_D, eps)  # type: ignore[no-untyped-call]
+    return y
+
+
+class _RMSNorm(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, weight_D: Tensor, eps: float) -> Tensor:
+        fp32 = x.float()
+        y = fp32.square()
+        scale = y.mean(dim=-1, keepdim=True).add_(eps).rsqrt_()
+        ctx.save_for_backward(x, weight_D, scale)
+        return torch.mul(fp32, scale, out=y).mul_(weight_D).to(x.dtype)
+
+    @staticmethod
+    @once_differentiable
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, Tensor | None, None]:
+        """LayerNorm's fused kernel with a mean of 0 gives the same, but for the mean that it takes from the result."""
+        x, weight_D, scale = ctx.saved_tensors
+        g, fp32_D, wanted = gradients[0].float().contiguous(), weight_D.float(), [*ctx.needs_input_grad[:2], False]
+        scale = scale.contiguous()
+        g_x, g_D, _ = torch.ops.aten.native_layer_norm_backward(
+            g, x.float(), fp32_D.shape, torch.zeros_like(scale), scale, fp32_D, None, wanted
+        )
+        if wanted[0]:
+            g_x = g_x.addcmul_((g @ fp32_D).unsqueeze(-1), scale, value=1 / len(fp32_D)).to(x.dtype)
+        return g_x if wanted[0] else None, g_D.to(weight_D.dtype) if wanted[1] else None, None
+
+
+def rotated(x: Tensor, cos_H: Tensor, sin_H: Tensor) -> Tensor:
+    """Rotate each pair (i, i + H/2) by its angle, which both halves of the tables have; in fp32, in the type of x."""
+    if torch.compiler.is_compiling():
+        first, second = x.float().chunk(2, dim=-1)
+        return (x.float() * cos_H + torch.cat((-second, first), dim=-1) * sin_H).to(x.dtype)
+    y: Tensor = _Rotation.apply(x, cos_H, sin_H)  # type: ignore[no-untyped-call]
+    return y
+
+
+def _turn(x: Tensor, cos_H: Tensor, sin_H: Tensor, direction: int) -> Tensor:
+    """The result has the layout of x, so that neither attention nor a projection has to copy it."""
+    fp32, sines = x.float(), sin_H[..., : x.shape[-1] // 2]
+    y = fp32 * cos_H
+    (first, second), (y_first, y_second) = fp32.chunk(2, dim=-1), y.chunk(2, dim=-1)
+    y_first.addcmul_(second, sines, value=-direction)
+    y_second.addcmul_(first, sines, value=direction)
+    return y.to(x.dtype)
+
+
+class _Rotation(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, cos_H: Tensor, sin_H: Tensor) -> Tensor:
+        ctx.tables = cos_H, sin_H  # all microbatches share them, so they are no activations
+        return _turn(x, cos_H, sin_H, 1)
+
+    @staticmethod
+    @once_differentiable
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None, None]:
+        cos_H, sin_H = ctx.tables
+        return _turn(gradients[0], cos_H, sin_H, -1), None, None
