@@ -46,6 +46,12 @@ class Accumulator:
         self._held.add(self._sum, name, gradient.detach().reshape(-1), to_zero=name in self._cleared)
         self._cleared.discard(name)
 
+    def add_product(self, name: str, left: Tensor, right: Tensor) -> None:
+        """Add the product of two fp32 matrices as a gradient, without storing it. For one data parallel rank."""
+        assert not self._held.is_divided
+        self._held.whole(self._sum, name).addmm_(left, right, beta=int(name not in self._cleared))
+        self._cleared.discard(name)
+
     def export(self) -> Tensor:
         """Return this rank's part of the vector of whole parameters. A collective call.
 

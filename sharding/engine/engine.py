@@ -172,8 +172,10 @@ class StageEngine:
         self._ranks = ranks
         self._calibration: Accumulator | None = None
         """Takes the place of the accumulator in a step that calibrates."""
+        in_place = self._accumulator.add_product if compute_type == "fp32" and local.data_parallel == 1 else None
+        at_once = local.activation_checkpointing
         self._weights = WeightGradients(
-            stage, self._accumulator.add, at_once=local.activation_checkpointing, compiled=local.compile
+            stage, self._accumulator.add, at_once=at_once, compiled=local.compile, add_product=in_place
         )
         self._others = {name: one for name, one in self._parameters.items() if name not in self._weights}
         """Parameters whose gradients torch computes in the backward pass."""
@@ -236,7 +238,7 @@ class StageEngine:
         """Run forward and `backward` of `weight` times the mean loss over this rank's tokens, on the last stage."""
         x_in, received, known = self._receive(x, labels_BT, self.spec.codec_steps.coding(key[0]))
         with self.stopwatch.during(Activity.FORWARD):
-            loss = self._engine.module.mean_loss(self._engine.module(x_in), self._tokens(labels_BT))
+            loss = self._engine.module(x_in, None, self._tokens(labels_BT))
         gradient = self._differentiate(key, Microbatch(x_in, loss, known, received), torch.full_like(loss, weight))
         return LossResult(float(loss.detach()), gradient)
 
@@ -245,7 +247,7 @@ class StageEngine:
         coding = self.spec.codec_steps.coding(0, validation=index)
         x_in, _, _ = self._receive(x, labels_BT, coding)
         with torch.no_grad():
-            return float(self._engine.module.mean_loss(self._engine.module(x_in), self._tokens(labels_BT)))
+            return float(self._engine.module(x_in, None, self._tokens(labels_BT)))
 
     def _receive(self, x: Array | Arrays, labels_BT: Array | None, coding: Coding) -> tuple[Tensor, Arrays, Known]:
         """Return the stage's input, the message that brought it, and what is known about it."""

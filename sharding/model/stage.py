@@ -15,6 +15,7 @@ from torch.utils.checkpoint import checkpoint
 from sharding.config import ModelConfig
 from sharding.dtypes import DTYPES
 from sharding.model.blocks import Block, RMSNorm
+from sharding.model.head import Head
 from sharding.model.initial_values import InitialValues
 from sharding.model.initial_values import initial_value as initial_value
 from sharding.model.kv_cache import KVCache
@@ -22,7 +23,7 @@ from sharding.model.loss import mean_cross_entropy
 from sharding.model.own_block import new_block, own_forward, seeded_block
 from sharding.parallel.cross_entropy import parallel_cross_entropy
 from sharding.parallel.group import ALONE, TensorParallelGroup
-from sharding.parallel.layers import ColumnParallelLinear, VocabParallelEmbedding
+from sharding.parallel.layers import VocabParallelEmbedding
 from sharding.parallel.sequence import all_tokens, enter_layer, own_tokens
 from sharding.parallel.slices import parameter_slices
 from sharding.plan.partition import StageSpec, whole_stage
@@ -52,15 +53,16 @@ class Stage(nn.Module):
         blocks = {str(layer): new_block(model) if model.block else Block(model, group) for layer in spec.layers}
         self.layers = nn.ModuleDict(blocks)
         self.norm = RMSNorm(model.hidden_size, model.norm_eps) if spec.head else None
-        self.head = ColumnParallelLinear(model.hidden_size, model.vocab_size, self._tokens) if spec.head else None
+        self.head = Head(model, group) if spec.head else None
         for name, parameter in self.named_parameters():
             parameter.requires_grad_(is_adapter(name) or not model.lora_rank)
 
-    def forward(self, x: Tensor, cache: KVCache | None = None) -> Tensor:
+    def forward(self, x: Tensor, cache: KVCache | None = None, labels_BT: Tensor | None = None) -> Tensor:
         """Map token ids [B, T] (integers, first stage) or x_BTD to x_BTD, or to logits_BTV on the last stage.
 
         With tensor parallelism, the logits are those of this rank's token ids, and other outputs the same on all ranks.
         With a `cache`, the tokens follow those of the earlier calls; that is for generation, without gradients.
+        With labels, the last stage returns the `mean_loss` of its logits, which it never has all at once.
         """
         tokens, x_BTD = x.shape[1], x if self.embedding is None else self.embedding(x)
         x_BTD = own_tokens(x_BTD, self._group)
@@ -74,8 +76,8 @@ class Stage(nn.Module):
                 x_BTD = block(x_BTD)
         if self.norm is None or self.head is None:
             return all_tokens(x_BTD, self._group, tokens)
-        logits_BTV: Tensor = self.head(enter_layer(self.norm(x_BTD), self._group)[:, :tokens])
-        return logits_BTV
+        y: Tensor = self.head(enter_layer(self.norm(x_BTD), self._group)[:, :tokens], labels_BT)
+        return y
 
     def compile_blocks(self) -> None:
         """Let torch compile each block when it first computes."""

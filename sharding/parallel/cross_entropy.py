@@ -1,6 +1,6 @@
 """Cross-entropy of logits that are split over the ranks of tensor parallelism.
 
-Legend: B batch, T tokens, V vocabulary.
+Legend: B batch, T tokens, n some tokens, V vocabulary.
 """
 
 from __future__ import annotations
@@ -34,3 +34,21 @@ def parallel_cross_entropy(logits_BTV: Tensor, labels_BT: Tensor, tokens: range,
         torch.stack((logits_BTV.exp().sum(dim=-1), label_logits_BT)), group
     ).unbind()
     return (exp_sum_BT.log() - label_logits_BT).where(labels_BT >= 0, 0.0).mean()
+
+
+def parallel_softmax(
+    logits_nV: Tensor, index_n1: Tensor, is_held_n1: Tensor, group: TensorParallelGroup
+) -> tuple[Tensor, Tensor]:
+    """Return the logarithm of each label's probability, and this rank's probabilities, which overwrite its logits.
+
+    Args:
+        logits_nV: this rank's logits, fp32 and without a gradient.
+        index_n1: the place of each label among them; any place where `is_held_n1` is false.
+        is_held_n1: whether this rank has the label's logit.
+        group: the ranks.
+    """
+    largest_n1 = logits_nV.amax(dim=1, keepdim=True)
+    dist.all_reduce(largest_n1, dist.ReduceOp.MAX, group=group.processes)
+    chosen_n1 = logits_nV.sub_(largest_n1).gather(1, index_n1).where(is_held_n1, 0.0)
+    sum_n1, chosen_n1 = sum_over_ranks(torch.stack((logits_nV.exp_().sum(dim=1, keepdim=True), chosen_n1)), group)
+    return chosen_n1 - sum_n1.log(), logits_nV.div_(sum_n1)

@@ -20,6 +20,8 @@ Key = tuple[int, int]
 """(step, index) of a microbatch."""
 HEAD = "head.weight"
 """Its gradient is computed at once: it needs those of all logits, which take more memory than all other layers."""
+MIN_IN_PLACE = 1 << 17
+"""A gradient with fewer elements stays in the cache, so adding it in place would save nothing."""
 Record = Callable[[Tensor, Tensor], None]
 """Takes input and output gradient of a layer."""
 
@@ -45,6 +47,8 @@ class RecordingLinear(nn.Linear):
     """A linear layer that works as torch's until `WeightGradients` sets `record`."""
 
     record: Record | None = None
+    take: Callable[[Tensor], None] | None = None
+    """Is set with `record`, for a layer that has computed its weight's gradient by itself."""
     may_record = True
     """False in an own block, which may use the weight in other ways, or not at all."""
 
@@ -65,21 +69,28 @@ class WeightGradients:
         at_once: compute each gradient within the backward pass. Deferred ones need inputs and output gradients of all
             layers in memory, which activation checkpointing would save.
         compiled: leave all weight gradients to the backward pass, because torch cannot compile one that records.
+        add_product: takes a gradient as two factors instead, if it can add their product without storing it.
     """
 
     def __init__(
-        self, module: nn.Module, add: Callable[[str, Tensor], None], *, at_once: bool, compiled: bool = False
+        self,
+        module: nn.Module,
+        add: Callable[[str, Tensor], None],
+        *,
+        at_once: bool,
+        compiled: bool = False,
+        add_product: Callable[[str, Tensor, Tensor], None] | None = None,
     ) -> None:
         parts = [] if compiled else module.named_modules()
         self._layers = {
             f"{name}.weight": one for name, one in parts if isinstance(one, RecordingLinear) and one.may_record
         }
-        self._add, self._at_once = add, at_once
+        self._add, self._add_product, self._at_once = add, add_product, at_once
         self._key: Key | None = None
         """Of the microbatch whose backward pass runs."""
         self._records: dict[Key, list[tuple[str, Tensor, Tensor]]] = {}
         for name, layer in self._layers.items():
-            layer.record = partial(self._record, name)
+            layer.record, layer.take = partial(self._record, name), partial(self._take, name)
 
     def __contains__(self, name: str) -> bool:
         return name in self._layers
@@ -97,17 +108,26 @@ class WeightGradients:
         if self._key is None:
             return
         if self._at_once or name == HEAD:
-            self._add(name, weight_gradient(x, gradient))
+            self._compute(name, x, gradient)
         else:
             self._records.setdefault(self._key, []).append((name, x, gradient))
+
+    def _take(self, name: str, gradient: Tensor) -> None:
+        if self._key is not None:
+            self._add(name, gradient)
+
+    def _compute(self, name: str, x: Tensor, gradient: Tensor) -> None:
+        if self._add_product is None or x.shape[-1] * gradient.shape[-1] < MIN_IN_PLACE:
+            self._add(name, weight_gradient(x, gradient))
+        else:
+            self._add_product(name, gradient.flatten(0, -2).T, x.flatten(0, -2))
 
     def finish(self, key: Key | None = None) -> None:
         """Compute the gradients of one microbatch, or of all, in the order of the backward passes."""
         for one in list(self._records) if key is None else [key]:
             records = self._records.pop(one, [])
             while records:
-                name, x, gradient = records.pop(0)
-                self._add(name, weight_gradient(x, gradient))
+                self._compute(*records.pop(0))
 
     def clear(self) -> None:
         """Drop what was recorded."""

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from sharding.config import AveragingConfig, ModelConfig, OptimizerConfig
 from sharding.local_config import LocalConfig
+from sharding.plan.loss_chunks import chunk_tokens
 from sharding.plan.partition import StageSpec, stage_parameters, trained_parameters
 
 FP32 = 4
@@ -45,8 +46,8 @@ BACKWARD_SHARE = 0.5
 """What a backward pass keeps for the weight gradients, as a share of its microbatch's activations."""
 CHECKPOINT_SHARE = 0.25
 """Of a block's activations, which a CPU's heap keeps in spite of activation checkpointing."""
-LOGIT_COPIES = 4
-"""fp32 copies of a microbatch's logits in the loss and its gradient."""
+LOGIT_COPIES = 3
+"""fp32 copies of a chunk's logits in the loss and its gradient, at most."""
 
 
 @dataclass(frozen=True)
@@ -218,7 +219,7 @@ def _activations(
         recorded = FP32 * (8 * model.hidden_size + 5 * columns) if work.weights_apart and not model.lora_rank else 0
         kept = layers * (flying * block + (work.in_flight - flying) * recorded)
     logits = LOGIT_COPIES * FP32 * round(model.vocab_size * share) if stage.head else 0
-    return tokens * (kept + logits)
+    return tokens * kept + chunk_tokens(tokens, model.vocab_size, model.hidden_size) * logits
 
 
 def _sum(*parts: MemoryParts) -> MemoryParts:

@@ -14,6 +14,7 @@ from sharding.local_config import LocalConfig
 from sharding.model.loss import mean_cross_entropy
 from sharding.model.stage import Stage, whole_model
 from sharding.parallel import weight_gradients
+from sharding.plan import loss_chunks
 from sharding.plan.partition import partition
 from tests.sharding.support.engines import build_engine
 
@@ -48,6 +49,24 @@ def test_gradients_equal_those_of_torch(zero: int, checkpointing: bool) -> None:
         assert np.abs(found[name] - parameter.grad.numpy()).max() <= 1e-6 * parameter.grad.abs().max().item(), name
 
 
+@pytest.mark.parametrize("zero", [1, 3])
+def test_large_gradients_are_added_in_place_and_many_logits_come_in_chunks(zero, monkeypatch) -> None:
+    engine = build_engine(SGD, model=MODEL, local=LocalConfig(zero_stage=zero, device="cpu"))
+
+    def step() -> tuple[list[float], np.ndarray]:
+        engine.discard()  # the sums keep their values, which must not count
+        losses = [engine.loss((0, index), X, LABELS, 0.3 + index).loss for index in (0, 1, 1)]
+        return [*losses, engine.evaluate(X, LABELS)], engine.export_gradient()
+
+    losses, gradient = step()
+    monkeypatch.setattr(loss_chunks, "FEW_LOGITS", 1)
+    monkeypatch.setattr(weight_gradients, "MIN_IN_PLACE", 0)
+    monkeypatch.setattr(weight_gradients, "weight_gradient", None)
+    found_losses, found = step()
+    assert found_losses == pytest.approx(losses, rel=1e-6)
+    assert np.abs(found - gradient).max() <= 1e-6 * np.abs(gradient).max()
+
+
 def test_the_gradient_of_the_input_does_not_wait_for_weight_gradients() -> None:
     last = build_engine(SGD, model=MODEL, stage=partition(MODEL, 2)[1])
     x = np.random.default_rng(1).normal(size=(2, 8, 32)).astype(np.float32)
@@ -57,7 +76,7 @@ def test_the_gradient_of_the_input_does_not_wait_for_weight_gradients() -> None:
     early = {name for name, values in so_far.items() if values.any()}
     assert early == {*("norm.weight", "layers.1.attention_norm.weight", "layers.1.ffn_norm.weight", "head.weight")}
     last.finish_weight_gradients((0, 0))
-    once = by_name(last, last._accumulator.export().numpy())
+    once = by_name(last, last._accumulator.export().numpy().copy())
     twice = by_name(last, last.export_gradient())
     assert all(values.any() for values in once.values())
     assert all(np.array_equal(twice[name], 2 * once[name]) for name in once if name not in early)

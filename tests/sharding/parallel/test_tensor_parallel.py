@@ -14,6 +14,7 @@ from sharding.model.stage import Stage, build_stage, whole_model
 from sharding.parallel import cross_entropy, group, sequence
 from sharding.parallel.group import TensorParallelGroup
 from sharding.parallel.slices import parameter_slices
+from sharding.plan import loss_chunks
 from sharding.plan.partition import whole_stage
 from tests.sharding.support.threads import ThreadRanks
 
@@ -34,9 +35,9 @@ class Result:
 
 
 def microbatch() -> tuple[Tensor, Tensor]:
-    """Return token ids and labels, [B, T]."""
+    """Return token ids and labels, [B, T]. Some labels do not count."""
     tokens = torch.randint(0, MODEL.vocab_size, (2, 10), generator=torch.Generator().manual_seed(5))
-    return tokens[:, :-1], tokens[:, 1:]
+    return tokens[:, :-1], tokens[:, 1:].where(torch.arange(9) != 4, ~tokens[:, 1:])
 
 
 def in_one_process(model: ModelConfig) -> Result:
@@ -60,6 +61,7 @@ def on_ranks(
     change: called with each rank's stage before it computes.
     """
     ranks = ThreadRanks(len(weights))
+    monkeypatch.setattr(loss_chunks, "FEW_LOGITS", 1)  # three chunks
     for module in (group, cross_entropy, sequence):
         monkeypatch.setattr(module, "dist", ranks)
 
@@ -69,7 +71,8 @@ def on_ranks(
         stage.activation_checkpointing = model is ALL_KV_HEADS
         if change is not None:
             change(stage, number)
-        loss = stage.mean_loss(stage(x), labels)
+        loss = stage(x, labels_BT=labels)
+        assert loss.item() == pytest.approx(stage.mean_loss(stage(x), labels).item(), rel=1e-6)
         found = torch.autograd.grad(loss, list(stage.parameters()))
         whole = {}
         for (name, part), gradient in zip(
