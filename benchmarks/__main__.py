@@ -1,6 +1,6 @@
 """Benchmarks. They print figures and check no thresholds.
 
-scripts/bench pipeline [--json PATH] [--repeats N] [section.key=value ...]
+scripts/bench pipeline [--json PATH] [--repeats N] [section.key=value ...] [--only CONTENDER ...]
 scripts/bench membership [--nodes N] [--kill K] [--simulate] [--json PATH] [--repeats N]
 scripts/bench elastic [--steps N] [--json PATH], or with --grid, --partitions, --kills MINUTES, --memory FAILURES
 scripts/bench checkpoint [--json PATH]
@@ -24,13 +24,9 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import subprocess
 import sys
-import tempfile
 from collections.abc import Sequence
 from pathlib import Path
-from statistics import median
-from typing import Any
 
 from rich.console import Console
 from rich.table import Table
@@ -44,31 +40,15 @@ from benchmarks.finetune import command as finetune
 from benchmarks.homes import links as homes
 from benchmarks.hostile import measure as hostile
 from benchmarks.membership import processes
+from benchmarks.pipeline import command as pipeline
 from benchmarks.plan import command as plan
 from benchmarks.soak import command as soak
 from benchmarks.wan import command as wan
 from orchestrator.config.old_settings import renamed_arguments
 from orchestrator.run.local.local_cluster import worker_python_path
 
-PIPELINE = [
-    "model.preset=tiny-1.5m",
-    "model.hidden_size=256",
-    "model.num_heads=8",
-    "model.num_kv_heads=4",
-    "model.intermediate_size=704",
-    "layout.stages=2",
-    "layout.replicas=1",
-    "local.threads=1",
-    "layout.max_model_share=0.7",
-    "train.steps=5",
-    "train.num_microbatches=16",
-    "train.microbatch_size=4",
-    "train.seq_len=256",
-    "train.validate_every=0",
-    "telemetry.wandb=disabled",
-    "telemetry.progress=lines",
-]
 BENCHMARKS = {
+    "pipeline": pipeline,
     "membership": processes,
     "elastic": elastic,
     "checkpoint": checkpoint,
@@ -86,74 +66,17 @@ BENCHMARKS = {
     "tickets": tickets,
     "soak": soak,
 }
-"""The other benchmarks: modules with the functions `options` and `run`."""
-WARM_UP = 2
-"""Steps at the beginning of each run that are not measured."""
-
-
-def tokens_per_s(report: dict[str, Any]) -> float:
-    """Return the median speed of the steps after the warm-up."""
-    steps = report["steps"][WARM_UP:]
-    return float(median(step["tokens"] / step["seconds"] for step in steps))
-
-
-def run_once(command: str, settings: Sequence[str], folder: Path, run_id: str) -> dict[str, Any]:
-    """Run a `tessera` command to its end and return its report."""
-    arguments = [sys.executable, "-m", "orchestrator", command, *settings]
-    done = subprocess.run(
-        [*arguments, f"telemetry.output={folder}", f"run_id={run_id}"],
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    if done.returncode:
-        raise SystemExit(f"{command} failed:\n{done.stdout}{done.stderr}")
-    name = f"{run_id}-reference" if command == "reference" else run_id
-    report: dict[str, Any] = json.loads((folder / name / "report.json").read_text())
-    return report
-
-
-def pipeline(settings: Sequence[str], repeats: int) -> dict[str, float]:
-    """Compare two stages with one torch thread each to one process with all cores, in alternating runs."""
-    ratios: list[float] = []
-    mesh: list[float] = []
-    plain: list[float] = []
-    with tempfile.TemporaryDirectory(prefix="tessera-bench-") as name:
-        for repeat in range(repeats):
-            for command, speeds in (("reference", plain), ("simulate", mesh)):
-                report = run_once(command, [*PIPELINE, *settings], Path(name), f"bench{repeat}")
-                speeds.append(tokens_per_s(report))
-            ratios.append(mesh[-1] / plain[-1])
-    link, hop = measure_actors()
-    return {
-        "pipeline_vs_reference": median(ratios),
-        "pipeline_tokens_per_s": median(mesh),
-        "reference_tokens_per_s": median(plain),
-        "actor_overhead_ms_per_hop": hop,
-        "link_mb_per_s": link,
-    }
-
-
-def measure_actors() -> tuple[float, float]:
-    """Return (MB/s of 16 MiB tensors between two actors, ms that a shard call adds to its computation)."""
-    done = subprocess.run(
-        [sys.executable, "-m", "benchmarks.actor_overhead"], capture_output=True, text=True, check=False
-    )
-    if done.returncode:
-        raise SystemExit(f"the measurement of the actors failed:\n{done.stdout}{done.stderr}")
-    figures = json.loads(done.stdout.strip().splitlines()[-1])
-    return float(figures["link_mb_per_s"]), float(figures["actor_overhead_ms_per_hop"])
+"""Modules with the functions `options` and `run`."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run a benchmark, print a table and write the figures."""
     parser = argparse.ArgumentParser(prog="scripts/bench", description="Run a benchmark and print its figures.")
     names = parser.add_subparsers(dest="name", required=True)
-    commands = {name: names.add_parser(name) for name in ("pipeline", *BENCHMARKS)}
+    commands = {name: names.add_parser(name) for name in BENCHMARKS}
     for command in commands.values():
         command.add_argument("--json", metavar="FILE", help="write the figures to this file")
         command.add_argument("--repeats", type=int, default=3, metavar="N", help="number of repetitions")
-    commands["pipeline"].add_argument("set", nargs="*", metavar="section.key=value")
     for name, benchmark in BENCHMARKS.items():
         benchmark.options(commands[name])
     options = parser.parse_args(arguments)
@@ -161,10 +84,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if getattr(options, "set", None):  # they override the benchmark's own settings, which have today's names
         options.set, warning = renamed_arguments(options.set)
         sys.stderr.write(warning)
-    if options.name == "pipeline":
-        figures = pipeline(options.set, options.repeats)
-    else:
-        figures = BENCHMARKS[options.name].run(options)
+    figures = BENCHMARKS[options.name].run(options)
     table = Table("figure", "value", title=f"bench {options.name} ({os.cpu_count()} cores)")
     for figure, value in figures.items():
         small = 0 < abs(value) < 0.001
