@@ -247,6 +247,8 @@ class Shard:
             match operation:
                 case effects.Discard():
                     self._kept.detach()
+                    if self._spec.averaging.has_local_steps:  # the moments are forgotten
+                        self._saver.detach()
                     engine.discard()
                 case effects.InnerStep(step):
                     self._saver.detach()  # a checkpoint has the moments; other states have nothing that changes

@@ -11,8 +11,8 @@ from actors.transport.wire.schema import Lane, MessageRegistry
 
 PROTOCOL = 8
 """Raised when messages change. Neighbouring versions understand each other; see "Upgrades" in docs/paths.md."""
-FIRST_UPGRADABLE = 5
-"""Earlier versions work only with themselves."""
+FIRST_UPGRADABLE = 8
+"""Earlier versions work only with themselves: they hash parameters in another way."""
 SOFTWARE = "0.3.0"
 """Version of the package. It appears in refusals and is not compared."""
 
