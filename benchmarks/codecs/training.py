@@ -150,7 +150,9 @@ class Training:
 
 def open_corpus(size: StudySize, seed: int) -> CorpusTokens:
     """Open the source code of Python's standard library as bytes."""
-    return OpenTokens(DataConfig(), size.train(seed))()
+    tokens = OpenTokens(DataConfig(), size.train(seed))()
+    assert isinstance(tokens, CorpusTokens)
+    return tokens
 
 
 class UnfinishedError(Exception):

@@ -42,8 +42,8 @@ def run(given: argparse.Namespace) -> dict[str, float]:
     """Run the benchmark."""
     device: DeviceKind = "cpu" if given.device == "cpu" else "cuda"
     pretended = given.device == "pretended"
-    fitting: list[PresetName]
-    cards, fitting = _cards() if given.device == "cuda" else (2, ["tiny-1.5m"])
+    smallest: list[PresetName] = ["tiny-1.5m"]
+    cards, fitting = _cards() if given.device == "cuda" else (2, smallest)
     figures = dict(gpu_proof.figures(device, cards, pretended=pretended))
     for preset in fitting if given.preset is None else given.preset:
         figures |= {f"{name}_{preset}": value for name, value in _figures(preset, device, pretended=pretended)}

@@ -55,7 +55,8 @@ class _Replica:
 
     @torch.no_grad()
     def load(self, weights: Tensor) -> None:
-        for one, values in zip(self._parameters, weights.split([p.numel() for p in self._parameters]), strict=True):
+        pieces = torch.split(weights, [one.numel() for one in self._parameters])
+        for one, values in zip(self._parameters, pieces, strict=True):
             one.copy_(values.view_as(one))
         self._masters.publish()
 
@@ -189,6 +190,6 @@ class ReplicatedModel:
             name: values.view(shape)
             for stage in self._stages
             for (name, shape), values in zip(
-                stage.shapes.items(), stage.start.split([*map(math.prod, stage.shapes.values())]), strict=True
+                stage.shapes.items(), torch.split(stage.start, [*map(math.prod, stage.shapes.values())]), strict=True
             )
         }

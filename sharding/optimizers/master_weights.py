@@ -22,7 +22,7 @@ class MasterWeights:
             if parameter.dtype != torch.float32:
                 self.by_name[name] = master = nn.Parameter(parameter.detach().float())
                 self._copies.append((parameter, master))
-                parameter.register_post_accumulate_grad_hook(partial(_move_gradient, master))
+                parameter.register_post_accumulate_grad_hook(partial(_move_gradient, master))  # type: ignore[no-untyped-call]
 
     @torch.no_grad()
     def publish(self) -> None:

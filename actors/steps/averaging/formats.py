@@ -169,7 +169,7 @@ class RoundedFormat:
         tensors = np.searchsorted(first_blocks, numbers, side="right") - 1
         widths = np.array(self._tensors)[tensors, 1]
         left = widths - (numbers - first_blocks[tensors]) % -(-widths // BLOCK) * BLOCK
-        return np.arange(BLOCK) < left[:, None]
+        return np.asarray(np.arange(BLOCK) < left[:, None], dtype=np.bool_)
 
 
 def average_format(layout: GradientLayout, bits: int, replicas: int) -> AverageFormat:

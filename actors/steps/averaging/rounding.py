@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import cache
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -134,7 +135,8 @@ def _from_bfloat16(data: Bytes) -> Float32:
 
 
 def _levels(bits: int) -> Float32:
-    return np.rint(LEVEL_UNIT * np.array(normal_levels(bits).levels)).astype(np.float32)
+    levels: Float32 = np.rint(LEVEL_UNIT * np.array(normal_levels(bits).levels)).astype(np.float32)
+    return levels
 
 
 @cache
@@ -146,7 +148,7 @@ def _grid(bits: int) -> tuple[Bytes, Float32]:
 
 
 @cache
-def _levels_of_bytes(bits: int) -> Float32:
+def _levels_of_bytes(bits: int) -> np.ndarray[Any, Any]:
     """Return the levels of the one or two codes in each byte, as one item."""
     levels, each = _levels(bits), np.arange(256)
     return levels if bits == 8 else np.stack((levels[each & 15], levels[each >> 4]), -1).view(np.uint64).reshape(-1)

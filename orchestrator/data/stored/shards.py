@@ -102,7 +102,8 @@ class Shards:
     @cached_property
     def _copies(self) -> Tokens:
         repeats = self._table("repeats", REPEAT)
-        return repeats[repeats["is_copy"]]
+        copies: Tokens = repeats[repeats["is_copy"]]
+        return copies
 
     def _read(self, shard: int, start: int, stop: int) -> Tokens:
         name, size, first = shard_name(shard), block_bytes(self._dtype), start // BLOCK
