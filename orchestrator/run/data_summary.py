@@ -24,7 +24,8 @@ def data_summary(found: DataDescription, seq_len: int) -> str:
 
 def beginning(found: DataDescription) -> str:
     """Quote the corpus. This is not for reports, which people pass on."""
-    introduction = "It begins with" if found.conversations is None else "Only answers count, such as"
+    first = found.parts[0][2] if found.parts else found
+    introduction = "It begins with" if first.conversations is None else "Only answers count, such as"
     return f"{introduction}: {shorten(found.beginning, 60)}"
 
 

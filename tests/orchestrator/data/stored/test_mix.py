@@ -11,7 +11,7 @@ from orchestrator.config.loading import as_yaml, from_yaml
 from orchestrator.data.samples.mix import shares_of, turn
 from orchestrator.data.samples.source import FirstSample
 from orchestrator.data.stored.shard_writer import write_shards
-from orchestrator.run.data_summary import data_lines
+from orchestrator.run.data_summary import beginning, data_lines
 from orchestrator.run.participants.run_settings import may_share, shared_settings, with_own_source
 from tests.orchestrator.data.stored.corpora import CHATS, TEXTS, configured, opened, samples, write_rows
 
@@ -48,6 +48,7 @@ def test_a_mix_has_the_samples_of_its_sources_also_after_a_resume() -> None:
     lines = data_lines(mixed.description, configured(MIX))
     assert lines[1].startswith(".../a.jsonl, 75 % of the samples: 200 documents") and "0.26 passes" in lines[1]
     assert "with 5.7 passes" in lines[-1]
+    assert beginning(mixed.description).startswith("It begins with: Document 0")
 
 
 @pytest.mark.parametrize(
