@@ -55,7 +55,7 @@ from sharding.plan.lr_schedule import learning_rate
 from sharding.plan.partition import StageSpec, trained_parameters
 from sharding.plan.rounds import outer_rule, stage_clip_factor
 from sharding.sections import Alias, Sections, accepts_aliases
-from sharding.train_config import TrainConfig
+from sharding.train_config import ScheduleName, TrainConfig
 from sharding.zero.deepspeed_config import deepspeed_config
 from sharding.zero.disk_memory import keep_on_disk
 from sharding.zero.heap import trim_heap
@@ -173,7 +173,8 @@ class StageEngine:
         self._calibration: Accumulator | None = None
         """Takes the place of the accumulator in a step that calibrates."""
         in_place = self._accumulator.add_product if compute_type == "fp32" and local.data_parallel == 1 else None
-        at_once = local.activation_checkpointing
+        # Factors that wait leave the cache and take memory, so they wait only if the schedule has a use for that.
+        at_once = local.activation_checkpointing or spec.train.schedule != ScheduleName.ZERO_BUBBLE
         self._weights = WeightGradients(
             stage, self._accumulator.add, at_once=at_once, compiled=local.compile, add_product=in_place
         )
@@ -310,7 +311,7 @@ class StageEngine:
     def finish_weight_gradients(self, key: Key) -> None:
         """Compute and add the weight gradients of a microbatch. A collective call.
 
-        It can wait until the input's gradient is on its way. `export_gradient` does it for all microbatches.
+        With zero-bubble, that waits until the input's gradient is on its way. `export_gradient` does it for all.
         """
         self._weights.finish(key)
 

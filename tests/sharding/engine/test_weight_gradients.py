@@ -9,13 +9,14 @@ import pytest
 import torch
 
 from sharding.config import ModelConfig, OptimizerConfig
-from sharding.engine.engine import StageEngine
+from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.local_config import LocalConfig
 from sharding.model.loss import mean_cross_entropy
 from sharding.model.stage import Stage, whole_model
 from sharding.parallel import weight_gradients
 from sharding.plan import loss_chunks
 from sharding.plan.partition import partition
+from sharding.train_config import ScheduleName, TrainConfig
 from tests.sharding.support.engines import build_engine
 
 pytestmark = pytest.mark.usefixtures("one_rank")
@@ -67,8 +68,10 @@ def test_large_gradients_are_added_in_place_and_many_logits_come_in_chunks(zero,
     assert np.abs(found - gradient).max() <= 1e-6 * np.abs(gradient).max()
 
 
-def test_the_gradient_of_the_input_does_not_wait_for_weight_gradients() -> None:
-    last = build_engine(SGD, model=MODEL, stage=partition(MODEL, 2)[1])
+def test_with_zero_bubble_the_gradient_of_the_input_does_not_wait_for_weight_gradients() -> None:
+    train = TrainConfig(num_microbatches=2, schedule=ScheduleName.ZERO_BUBBLE)
+    stage, local = partition(MODEL, 2)[1], LocalConfig(device="cpu")
+    last = StageEngine(EngineSpec(model=MODEL, stage=stage, optimizer=SGD, local=local, train=train))
     x = np.random.default_rng(1).normal(size=(2, 8, 32)).astype(np.float32)
     first, second = (last.loss((0, index), (x,), LABELS, 1.0).gradient for index in (0, 1))
     assert first is not None and second is not None and np.array_equal(first[0], second[0]) and first[0].any()
