@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable, Sequence
 
 from benchmarks.wan.real_runs import RealRuns
-from benchmarks.wan.replicas import ReplicaRuns, slow_uplink_gain
+from benchmarks.wan.replicas import REAL_STEPS, ReplicaRuns, slow_uplink_gain
 from benchmarks.wan.unlike_machines import heterogeneous_efficiency
 from benchmarks.wan.virtual_runs import VirtualRuns
 from benchmarks.wan.wan_run import COMMON, RUNS, WanRun
@@ -24,7 +24,7 @@ class ComparedRuns:
     def __init__(self, runs: RealRuns | VirtualRuns, settings: Sequence[str]) -> None:
         self._runs, self._settings = runs, settings
         self._done: dict[str, WanRun] = {}
-        self.replicas = ReplicaRuns(runs.rounds, settings)
+        self.replicas = ReplicaRuns(runs.rounds, settings, REAL_STEPS if isinstance(runs, RealRuns) else 0)
         self.virtual_replicas = ReplicaRuns(VirtualRuns().rounds, settings)
         """For sixteen participants, which would wait for the processors of a small machine."""
 

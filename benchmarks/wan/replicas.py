@@ -1,8 +1,11 @@
 """Replicas over home links: what averaging costs, in time and in bytes.
 
-A run with the settings for homes has a round of one step, which collects the codec's sums, and then a full round, which
+A run with the settings for homes has a round of one step, which collects the codec's sums, and then a long round, which
 does not. Its figures are those of a long run: full rounds, of which as many as the schedule says also have the time and
 the bytes of the sums. The short rounds of a run's start are not in them.
+
+In real time, the long round has only some of its steps. The pipeline is empty after each, and the size of an average
+does not depend on their number, so a full round follows from their mean.
 """
 
 from __future__ import annotations
@@ -18,6 +21,8 @@ from orchestrator.config.loading import load
 from sharding.codecs.learning_steps import rounds_between_sums
 
 EXACT = ["averaging.interval=1", "averaging.bits=32"]
+REAL_STEPS = 8
+"""Of the long round in real time."""
 FULL_AT_ONCE = "averaging.growth=1000"
 
 
@@ -27,10 +32,13 @@ class ReplicaRuns:
     Args:
         make: returns the rounds of a run with some settings.
         settings: of all runs, in addition to `COMMON` and those for homes.
+        most_steps: of the long round; 0 for all.
     """
 
-    def __init__(self, make: Callable[[Sequence[str]], list[Round]], settings: Sequence[str]) -> None:
-        self._make, self._settings = make, [*COMMON, *home_averaging(), *settings]
+    def __init__(
+        self, make: Callable[[Sequence[str]], list[Round]], settings: Sequence[str], most_steps: int = 0
+    ) -> None:
+        self._make, self._settings, self._most_steps = make, [*COMMON, *home_averaging(), *settings], most_steps
         self._rounds = cache(self._run)
 
     def _run(self, name: str, *settings: str) -> list[Round]:
@@ -52,19 +60,22 @@ class ReplicaRuns:
 
     def bytes_ratio(self) -> float:
         """Return the bytes that two replicas average in fp32 in every step, over those with the settings for homes."""
-        (exact,) = self._rounds("unlimited, exact, with the codec", *EXACT, "layout.replicas=2", "train.steps=1")
+        # The first step's record lacks what was still queued when a replica reported.
+        _, exact = self._rounds("unlimited, exact, with the codec", *EXACT, "layout.replicas=2", "train.steps=2")
         return exact.averaging_bytes / self._step(2, shaped=True)[1]
 
     def _step(self, replicas: int, *, shaped: bool) -> tuple[float, float]:
         """Return the seconds and the averaged bytes of a step in a long run."""
         averaging = load(None, self._settings).averaging
         name = f"{'home links' if shaped else 'unlimited'}, {replicas} replicas"
-        sizes = (f"layout.replicas={replicas}", f"train.steps={1 + averaging.interval}", FULL_AT_ONCE)
+        steps = min(averaging.interval, self._most_steps or averaging.interval)
+        sizes = (f"layout.replicas={replicas}", f"train.steps={1 + steps}", FULL_AT_ONCE)
         with_sums, full = self._rounds(name, *(SHAPED if shaped else DENSE), *sizes)
         share = 1 / rounds_between_sums(averaging) if shaped else 0.0
-        seconds = full.seconds + share * max(0.0, with_sums.averaging_s - full.averaging_s)
+        averaging_s = full.averaging_s + share * max(0.0, with_sums.averaging_s - full.averaging_s)
         nbytes = full.averaging_bytes + share * max(0, with_sums.averaging_bytes - full.averaging_bytes)
-        return seconds / full.steps, nbytes / full.steps
+        work_s = (full.seconds - full.averaging_s) / full.steps
+        return work_s + averaging_s / averaging.interval, nbytes / averaging.interval
 
 
 def slow_uplink_gain(settings: Sequence[str]) -> float:

@@ -10,7 +10,7 @@ from functools import lru_cache
 
 MAX_WEIGHT = 16
 """Of the replica that owns most. A replica's share is its weight over the sum of the weights."""
-WORTHWHILE = 0.95
+WORTHWHILE = 0.9
 """Unequal shares are used if a round then takes at most this part of the time: measured rates are noisy."""
 
 

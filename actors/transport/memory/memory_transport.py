@@ -295,6 +295,7 @@ class MemoryTransport:
         self.peer_id, self._hub, self._registry = peer_id, hub, registry
         self.gossip = MemoryGossip(peer_id, hub, gossip if gossip is not None else _NoGossip(), self.loop)
         self._sent = SentCounter()
+        self._uploaded_at = 0.0
         self.transfers = TransferTime()
         self._members: dict[str, Peer] = {}
         self._up: dict[str, MemoryTransport] = {}
@@ -405,7 +406,9 @@ class MemoryTransport:
         for delay in conditions.link_arrivals(self.peer_id, peer_id, frame.nbytes, bulk):
             other.loop.call_later(delay, other.take, self, copies, seconds)
             if seconds:
-                self.loop.call_later(delay, self._count_upload, peer_id, frame.nbytes, seconds)
+                now = self.loop.time()  # it may wait for the receiver's downlink after it has left
+                self._uploaded_at = min(now + delay, max(now, self._uploaded_at) + seconds)
+                self.loop.call_at(self._uploaded_at, self._count_upload, peer_id, frame.nbytes, seconds)
         if tensors and not seconds:
             self._count_upload(peer_id, frame.nbytes, 0.0)
         return frame.nbytes
