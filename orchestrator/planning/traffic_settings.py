@@ -16,7 +16,7 @@ MIN_ROUNDS = 20
 """Of a run, for an interval above the first: no training with fewer was measured."""
 RATIOS = (16.0, 64.0)
 """Of `transform` for a new model; those that `scripts/bench codecs` measures."""
-LOCAL_STEPS_EXCESS = {(2, 16): 0.01, (4, 16): 0.025}
+LOCAL_STEPS_EXCESS = {(2, 32): 0.007, (4, 32): 0.024}
 """(replicas, interval) -> loss above that with exact averaging, with 4 bits (`scripts/bench averaging`)."""
 RATIO_EXCESS = {16.0: 0.033, 64.0: 0.036}
 """Loss above that without compression (`scripts/bench codecs`)."""
