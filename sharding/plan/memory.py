@@ -178,8 +178,8 @@ def estimate_memory(
 def _outside_the_engine(weights: int, moments: int, local: LocalConfig, duties: Duties) -> MemoryParts:
     """Return a shard's share of it. `weights` and `moments`: bytes of the whole stage in fp32."""
     local_steps, bits = duties.averaging.has_local_steps, duties.averaging.bits
-    # The average takes the gradient's place. The one before it is kept for a replica that is behind, as it was sent.
-    vectors = float(local_steps) if duties.replicas == 1 else 2.0 if bits == 32 else 1 + 2 * bits / 32
+    # The average takes the gradient's place. Rounded ones are also kept as they were sent.
+    vectors = float(local_steps) if duties.replicas == 1 else 1 + (bits < 32) * bits / 32
     common = 2 * weights if local_steps else 0
     snapshot = duties.snapshots * (common or weights + moments)
     checkpoint = duties.checkpoints * ((common or weights) + moments) // duties.replicas

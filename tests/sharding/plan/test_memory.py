@@ -57,8 +57,8 @@ def test_on_a_gpu_offload_moves_the_state_to_the_machine_or_to_disk() -> None:
     ("duties", "bytes_a_parameter"),
     [
         (Duties(), 0),
-        (Duties(replicas=2), 8),
-        (Duties(replicas=2, averaging=AveragingConfig(interval=8, bits=4)), 13),
+        (Duties(replicas=2), 4),
+        (Duties(replicas=2, averaging=AveragingConfig(interval=8, bits=4)), 12.5),
         (Duties(checkpoints=True), 12),
         (Duties(snapshots=True), 6.3),
     ],
