@@ -23,7 +23,7 @@ ADAPTERS = ("lora_A", "lora_B")
 
 def is_adapter(name: str) -> bool:
     """Whether a parameter is one of the two matrices that LoRA adds to a layer."""
-    return name.split(".")[-2] in ADAPTERS
+    return name.rpartition(".")[0].rpartition(".")[2] in ADAPTERS
 
 
 def hub_name(name: str) -> str:
