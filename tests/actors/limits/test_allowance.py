@@ -56,7 +56,7 @@ def test_a_paused_machine_does_not_work(tmp_path: Path) -> None:
     one = Allowance(LimitsConfig(), tmp_path)
     assert not one.reason(at(3))
     (tmp_path / PAUSE).touch()
-    assert "`tessera resume` ends that" in one.reason(at(3))
+    assert "until `tessera resume`" in one.reason(at(3))
 
 
 def test_own_and_relayed_traffic_together_keep_the_limit() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from dataclasses import dataclass, field, replace
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -66,6 +67,8 @@ class Context:
 
     view: CommittedView
     proofs = proofs_of("p0")
+    plan = SimpleNamespace(losses=())
+    step = 7
 
     def lost_votes(self) -> dict[str, str]:
         """By identity."""

@@ -100,7 +100,7 @@ def test_hooks_reach_parts_in_any_order_that_keeps_the_declared_one() -> None:
 
 def test_all_hooks_are_passed_on() -> None:
     names = {name for name in vars(Hooks) if not name.startswith("_")}
-    assert names <= vars(dispatcher.AllParts).keys()
+    assert names <= vars(dispatcher.AllParts([])).keys()
 
 
 @pytest.mark.parametrize(
