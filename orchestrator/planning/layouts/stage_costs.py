@@ -172,7 +172,9 @@ class StageCosts:
         sent = sum(boundary_bytes_per_token(codec, self.model, way) for codec, way in codecs)
         both = sum(boundary_bytes_per_token(codec, self.model, way) for codec, _ in codecs for way in Direction)
         allowed = (stage.embedding and stage.head) or share(self.model, stage) <= self._largest_share
-        least = dataclasses.replace(self._train, microbatch_size=1, num_microbatches=1)
+        # Even the smallest microbatches are in flight together, or a placement would fill cards that no layout fits.
+        sequences = self._train.num_microbatches * self._train.microbatch_size
+        least = dataclasses.replace(self._train, microbatch_size=1, num_microbatches=sequences)
         return StageCost(
             flops=self._flops(stage),
             memory=self.memory(stage, least, 1, on_gpu=False) if allowed else float("inf"),
