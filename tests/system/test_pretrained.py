@@ -26,7 +26,7 @@ DEVICES = {
     "qwen3": "{who: stage-0/1, tensor_parallel: 2}, {who: stage-1/1, data_parallel: 2, zero_stage: 3}",
 }
 KINDS = list(itertools.product(("full", "lora"), ("text", "conversations")))
-USUAL = [("qwen2.5", "full", "text"), ("qwen3", "lora", "conversations")]
+USUAL = [("qwen3", "lora", "conversations")]
 """tests/sharding/pretrained/test_families.py trains every family in every run, in one process."""
 ALL = [(family, *kind) for family in FAMILIES for kind in KINDS]
 

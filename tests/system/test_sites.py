@@ -28,6 +28,7 @@ from tests.system.test_ends import assert_all_gone, start_training
 pytestmark = [pytest.mark.system, pytest.mark.one_cluster]
 
 
+@pytest.mark.long  # tests/integration/test_two_machines.py trains with invitations, too
 def test_two_ray_clusters_train_one_model(cluster: Cluster, tmp_path: Path) -> None:
     """The participants know each other only from the invitation. The second site uses its devices in another way."""
     settings = [*SMALL, "layout.stages=2", "layout.replicas=1", "train.steps=5", "run_id=two-sites"]
