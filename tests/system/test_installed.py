@@ -93,7 +93,8 @@ PRINTS = {
     "README": r"(step \d+: loss \S+\n)+(stopped|finished) \S+ \S+/report.html\n",
     "own_block": r"(?s).*kill.*through a kill: (0.0e.00|\S+e-(0[6-9]|[1-9].))\nThe model writes: .+",
     "own_source": r"The loss fell from [56]\.\d+ to [012]\.\d+\. Report: \S+\n",
-    "own_callback": r"(step \d+: loss \S+\n)+The run has stopped after \d\d? steps. Its model is in /\S+\n",
+    "own_callback": r"(step \d+: loss \S+\n|.* is short of processors.*\n)+"  # it prints warnings, too
+    r"The run has stopped after \d\d? steps. Its model is in /\S+\n",
 }
 """Example -> all that it prints."""
 
