@@ -12,6 +12,7 @@ from actors.interface.report_sink import ReportSinkOpener
 from actors.interface.shard_needs import ShardNeeds
 from actors.interface.token_source import TokenSourceOpener
 from actors.limits.config import LimitsConfig
+from actors.serving.config import ServeConfig
 from actors.steps.core.setup import StepSections, StepSetup
 from actors.steps.pipeline.schedules import schedule_of
 from actors.transport.emulation.config import EmulateConfig
@@ -41,6 +42,7 @@ class ParticipantSections(StepSections):
 
     mesh: MeshConfig = field(default_factory=MeshConfig)
     limits: LimitsConfig = field(default_factory=LimitsConfig)
+    serve: ServeConfig = field(default_factory=ServeConfig)
     emulate: EmulateConfig = field(default_factory=EmulateConfig)
     """With the overrides for this participant applied."""
 

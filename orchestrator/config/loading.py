@@ -10,6 +10,7 @@ from typing import Any
 
 import yaml
 
+from actors.serving.config import SHARED_SERVE_SETTINGS
 from orchestrator.config.added_settings import without_added_defaults
 from orchestrator.config.checks import check
 from orchestrator.config.given import Given, from_argument, from_file, from_mapping, verbatim
@@ -133,6 +134,7 @@ def shared_values(config: RunConfig) -> dict[str, Any]:
     """Return the settings that all participants of a run must share, by section."""
     shared = {section: dataclasses.asdict(getattr(config, section)) for section in SHARED_SECTIONS}
     shared["checkpoint"] = {key: getattr(config.checkpoint, key) for key in SHARED_CHECKPOINT_SETTINGS}
+    shared["serve"] = {key: getattr(config.serve, key) for key in SHARED_SERVE_SETTINGS}
     shared["consensus"] = dataclasses.asdict(config.consensus)
     del shared["model"]["block_flops"], shared["model"]["block_activations"]  # they depend on the version of torch
     if config.model.pretrained_hash:  # sites may have the same files anywhere

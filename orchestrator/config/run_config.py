@@ -9,6 +9,7 @@ from annotated_types import Interval, Unit
 
 from actors.interface.config import MeshConfig
 from actors.limits.config import LimitsConfig
+from actors.serving.config import ServeConfig
 from actors.steps.core.setup import ConsensusConfig, TrainConfig
 from actors.transport.emulation.config import EmulateConfig
 from checkpoint.config import CheckpointConfig
@@ -67,6 +68,7 @@ class RunConfig:
     ray: RayConfig = field(default_factory=RayConfig)
     telemetry: TelemetryConfig = field(default_factory=TelemetryConfig)
     checkpoint: CheckpointConfig = field(default_factory=CheckpointConfig)
+    serve: ServeConfig = field(default_factory=ServeConfig, kw_only=True)
     faults: list[str] = field(default_factory=list)
     """`simulate` only: faults to inject, one sentence each, such as `kill leader at step 5 averaging`."""
     churn: list[str] = field(default_factory=list)

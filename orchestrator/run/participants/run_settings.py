@@ -9,6 +9,7 @@ from typing import Any
 
 import yaml
 
+from actors.serving.config import SHARED_SERVE_SETTINGS
 from orchestrator.config.added_settings import without_added_defaults
 from orchestrator.config.loading import SHARED_CHECKPOINT_SETTINGS, SHARED_SECTIONS, as_dict
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -20,7 +21,11 @@ DECIDED_SECTIONS = (*(section for section in SHARED_SECTIONS if section != "data
 LOCAL = ("data.cache", "data.fingerprint", "data.tokenizer_hash")
 NAMED = (*NAMED_SOURCES, "bytes", "bpe", "")
 """Values that are no place on a machine."""
-DECIDED = ("mesh.profile", *(f"checkpoint.{name}" for name in SHARED_CHECKPOINT_SETTINGS))
+DECIDED = (
+    "mesh.profile",
+    *(f"checkpoint.{name}" for name in SHARED_CHECKPOINT_SETTINGS),
+    *(f"serve.{name}" for name in SHARED_SERVE_SETTINGS),
+)
 SOURCE = ("model.pretrained", "model.revision")
 """Where a machine gets the pretrained model. Each may choose: `model.pretrained_hash` decides."""
 BLOCK_OPTIONS = "model.block_options"

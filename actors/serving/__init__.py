@@ -1,0 +1,1 @@
+"""Generation through the stages: a pure protocol beside the step protocol. See docs/serving.md."""

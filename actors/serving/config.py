@@ -1,0 +1,34 @@
+"""Settings of a run that answers requests."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Annotated
+
+from annotated_types import Interval, Unit
+
+SHARED_SERVE_SETTINGS = ("only", "while_training", "max_context")
+"""Those that the run decides. Each machine chooses the others."""
+
+
+@dataclass(frozen=True)
+class ServeConfig:
+    """Generation through the stages."""
+
+    only: bool = False
+    """The run answers requests and does not train. `tessera serve` sets it."""
+    while_training: bool = False
+    """A run that trains also answers requests, from its last commit and at the lowest priority. Each participant then
+    keeps up to two more copies of its stage's weights."""
+    max_context: Annotated[int, Interval(ge=0, le=1 << 20), Unit("tokens")] = 0
+    """Longest prompt and answer together. 0: what the model was made for."""
+    cache_mb: Annotated[int, Interval(ge=1, le=10_000_000), Unit("MiB")] = 1024
+    """Memory that a participant here has for keys and values. A request reserves room for its prompt and its
+    `max_tokens`; one that finds no room is refused."""
+    max_requests: Annotated[int, Interval(ge=1, le=1024)] = 64
+    """Answers that a participant here works on at the same time. Further requests are refused."""
+
+    @property
+    def answers(self) -> bool:
+        """Whether the run answers requests."""
+        return self.only or self.while_training

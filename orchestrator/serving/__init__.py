@@ -1,0 +1,1 @@
+"""What a program uses to ask a run for tokens."""
