@@ -374,7 +374,7 @@ class ParticipantRuntime:
     def joining(self) -> bool:
         """Whether this process waits to become a voter of a run that others have begun."""
         protocol = self.protocol
-        return protocol is not None and not protocol.is_voter and not protocol.finished
+        return protocol is not None and not protocol.is_admitted and not protocol.finished
 
     @property
     def keeps_report(self) -> bool:

@@ -158,6 +158,11 @@ class StepProtocol:
         return self._context.paxos.is_voter
 
     @property
+    def is_admitted(self) -> bool:
+        """Whether this process is a member, with or without a vote."""
+        return self._context.paxos.is_admitted
+
+    @property
     def is_leader(self) -> bool:
         """Whether this process leads the step, as far as it knows."""
         return self.is_voter and self._context.leader.peer_id == self._context.me.peer_id

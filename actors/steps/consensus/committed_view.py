@@ -1,12 +1,14 @@
-"""The committed view: the voters that decide the next slot. Only a decision of the view before it changes it."""
+"""The committed view: the members of the next slot, and those that vote. Only a decision of the view before it
+changes it."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 
 from actors.steps.schema.digest import digest
+from actors.steps.schema.message import ADDED
 
 MANY_MEMBERS, LONG_TURN = 32, 16
 """Among more members, a leader stays for this many slots, because it has to connect to all of them first. With more
@@ -23,6 +25,8 @@ class Voter:
     """Higher than those of earlier generations; 0 in view 0, in which generations are not known yet."""
     name: str
     stage: int
+    since: int = field(default=0, metadata=ADDED)
+    """Number of the view that has admitted it; 0 for founders, and if all members of that view voted."""
 
 
 NO_VOTER = Voter("", -1, "nobody", -1)
@@ -43,6 +47,10 @@ class CommittedView:
     """Members whose votes the run's owner has removed, as they are permanently lost."""
     liars: int = 0
     """Voters that may lie."""
+    committee: tuple[str, ...] = ()
+    """Peer ids of the members that vote, in their order; empty if all do."""
+    leader: str = ""
+    """The voter that owns ballot 0; empty if the voters take turns."""
 
     @staticmethod
     def first(voters: Iterable[Voter]) -> CommittedView:
@@ -57,8 +65,19 @@ class CommittedView:
 
     @cached_property
     def digest(self) -> bytes:
-        """Stands for number and members in signatures."""
-        return digest((self.number, self.members))
+        """Stands for number, members and committee in signatures."""
+        return digest((self.number, self.members, self.committee) if self.committee else (self.number, self.members))
+
+    @cached_property
+    def voting(self) -> tuple[Voter, ...]:
+        """The members that vote, ordered by peer id; with those that the owner has removed."""
+        if not self.committee:
+            return self.members
+        return tuple(self._by_id[peer] for peer in self.committee if peer in self._by_id)
+
+    def has_vote(self, peer_id: str) -> bool:
+        """Whether a member is among the voters, in whichever generation."""
+        return peer_id in (self.committee or self._by_id) and peer_id not in self.removed
 
     @cached_property
     def _by_id(self) -> dict[str, Voter]:
@@ -67,7 +86,7 @@ class CommittedView:
     @cached_property
     def quorum(self) -> int:
         """Number of voters that must agree on a decision."""
-        return len(self.members) if self.number == 0 else (self.voters + self.tolerated) // 2 + 1
+        return len(self.voting) if self.number == 0 else (self.voters + self.tolerated) // 2 + 1
 
     @cached_property
     def tolerated(self) -> int:
@@ -77,7 +96,7 @@ class CommittedView:
     @property
     def voters(self) -> int:
         """Number of voters."""
-        return len(self.members) - len(self.removed)
+        return sum(member.peer_id not in self.removed for member in self.voting)
 
     def member(self, peer_id: str) -> Voter | None:
         """Return a member by its peer id, None if it is not in the view."""
@@ -85,6 +104,10 @@ class CommittedView:
 
     def is_voter(self, peer_id: str, generation: int) -> bool:
         """Whether this generation of a participant may vote."""
+        return self.has_vote(peer_id) and self.is_admitted(peer_id, generation)
+
+    def is_admitted(self, peer_id: str, generation: int) -> bool:
+        """Whether this generation of a participant is a member, with or without a vote."""
         member = self._by_id.get(peer_id)
         if member is None or peer_id in self.removed:
             return False

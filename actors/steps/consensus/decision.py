@@ -47,7 +47,7 @@ class Decision:
     slot: int
     view_number: int
     members: tuple[Voter, ...]
-    """The voters of the next slot."""
+    """The members of the next slot."""
     step: int
     """The step that is to be computed next; also the commit of the parameters that it needs."""
     record: CommitRecord | None = None
@@ -80,6 +80,10 @@ class Decision:
     codec_learns: bool = field(default=True, metadata=ADDED)
     """Whether codecs learn from the sums in the averages. In a round of local steps, a repeated microbatch meets other
     weights, so the two sides of a boundary may have counted different messages."""
+    committee: tuple[str, ...] = field(default=(), metadata=ADDED)
+    """Peer ids of the members that vote in the next slot, in their order; empty if all do."""
+    leader: str = field(default="", metadata=ADDED)
+    """The voter that leads the next slot first; empty if the voters take turns."""
 
     def is_plausible(self, stages: int) -> bool:
         """Whether this can be a decision of a run with this many stages."""
@@ -90,7 +94,9 @@ class Decision:
     @cached_property
     def view(self) -> CommittedView:
         """The view that decides the next slot."""
-        return CommittedView(self.view_number, self.members, liars=self.liars)
+        return CommittedView(
+            self.view_number, self.members, liars=self.liars, committee=self.committee, leader=self.leader
+        )
 
     @property
     def work(self) -> dict[str, tuple[int, ...]]:

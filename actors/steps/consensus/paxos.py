@@ -113,6 +113,11 @@ class PaxosInstance:
         return self.view.is_voter(self._me, self._generation)
 
     @property
+    def is_admitted(self) -> bool:
+        """Whether this generation is a member, with or without a vote."""
+        return self.view.is_admitted(self._me, self._generation)
+
+    @property
     def leader(self) -> Voter:
         """The owner of the highest promised ballot."""
         return self.view.ballot_owner(self.slot, self.promised)

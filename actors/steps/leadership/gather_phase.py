@@ -29,7 +29,7 @@ class GatherPhase(Phase):
 
     def promise(self, sender: str, message: Promise) -> LeaderPhase:
         """Continue when all reachable members have answered."""
-        if self._context.view.is_voter(sender, message.report.generation):
+        if self._context.view.is_admitted(sender, message.report.generation):
             self.report(sender, message.report)
         return self._gathered(late=False)
 

@@ -175,7 +175,7 @@ class Leader(Part):
     @on_message(ReportUpdate)
     def report_update(self, sender: str, message: ReportUpdate) -> None:
         """A member reports what it holds."""
-        if self._context.view.is_voter(sender, message.report.generation):
+        if self._context.view.is_admitted(sender, message.report.generation):
             if message.averaging:
                 self._phase.averaging_advances(sender, message)
             self._continue(self._phase.report(sender, message.report))

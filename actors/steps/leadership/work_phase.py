@@ -136,7 +136,7 @@ class WorkPhase(Phase):
 
     def promise(self, sender: str, message: Promise) -> LeaderPhase:
         """A late promise is a report."""
-        if not self._context.view.is_voter(sender, message.report.generation):
+        if not self._context.view.is_admitted(sender, message.report.generation):
             return self.name
         return self.report(sender, message.report)
 

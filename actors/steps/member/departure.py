@@ -85,7 +85,7 @@ class Departure(Part):
         context = self._context
         if self._gone:
             return True
-        if not context.process.leaving or context.paxos.is_voter or self._self_report.needed:
+        if not context.process.leaving or context.paxos.is_admitted or self._self_report.needed:
             self._leaving_since = math.inf
             return False
         if self._leaving_since == math.inf:

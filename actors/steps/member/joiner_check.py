@@ -55,7 +55,7 @@ class JoinerCheck(Part):
     def parameters_ready(self) -> None:
         """Compare parameters of the same commit: tell the leader if they are equal, else the joiner."""
         context, paxos = self._context, self._context.paxos
-        if not context.ready or context.held.hashing or not paxos.is_voter:
+        if not context.ready or context.held.hashing or not paxos.is_admitted:
             return
         for peer, report in list(self._joiners.items()):
             if report.commit > context.held.commit:

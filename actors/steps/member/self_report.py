@@ -69,19 +69,19 @@ class SelfReport(Part):
         if asking and len(context.peers.reachable) > FEW_PEERS and (request := self._request()) is not None:
             for to in sorted({peer, context.leader.peer_id} & context.peers.reachable - {context.me.peer_id}):
                 context.send(to, request)
-        elif not context.paxos.is_voter or context.view.member(peer) is not None:
+        elif not context.paxos.is_admitted or context.view.member(peer) is not None:
             self.send()
 
     def peer_lost(self, peer: str) -> None:
         """Tell the leader whom this member cannot reach."""
         context = self._context
-        if context.paxos.is_voter and peer != context.leader.peer_id and context.view.member(peer) is not None:
+        if context.paxos.is_admitted and peer != context.leader.peer_id and context.view.member(peer) is not None:
             self.send()
 
     def slot_begun(self) -> None:
         """Tell a leader what it cannot know, or ask for a vote."""
         context = self._context
-        if context.paxos.is_voter:
+        if context.paxos.is_admitted:
             context.timeouts.cancel(("join",))
             record, held = context.decision.record, context.held
             is_outdated = (
@@ -95,12 +95,12 @@ class SelfReport(Part):
     def parameters_ready(self) -> None:
         """Tell a leader that does not count on this participant that it can work."""
         context = self._context
-        if context.me.peer_id not in context.plan.workers or not context.paxos.is_voter:
+        if context.me.peer_id not in context.plan.workers or not context.paxos.is_admitted:
             self.send()
 
     def parameters_hashed(self) -> None:
         """A joiner gets a vote only with it."""
-        if self._context.ready and not self._context.paxos.is_voter:
+        if self._context.ready and not self._context.paxos.is_admitted:
             self.send()
 
     def corpus_changed(self) -> None:
@@ -114,7 +114,7 @@ class SelfReport(Part):
     def send(self) -> None:
         """Report to the leader; without a vote, ask all members for one."""
         context, paxos = self._context, self._context.paxos
-        if not paxos.is_voter:
+        if not paxos.is_admitted:
             self.request_admission()
         elif context.step >= 0:
             message = ReportUpdate(paxos.slot, paxos.promised, self.report())
@@ -136,7 +136,7 @@ class SelfReport(Part):
         """Return what this participant has to ask for next; None if it wants no vote."""
         context, me, process = self._context, self._context.me, self._context.process
         slot = context.decision.slot
-        if context.paxos.is_voter or context.finished or (process.leaving and not self.needed):
+        if context.paxos.is_admitted or context.finished or (process.leaving and not self.needed):
             return None
         if context.step >= 0 and me.peer_id not in context.decision.assignments:
             config = context.setup.config_hash
@@ -157,7 +157,7 @@ class SelfReport(Part):
             self._denied_by.add(self._context.peers.holder(peer))
         if message.final and self._context.me.stage < 0:
             self._context.fail(message.reason, alone=True, tell=False)
-        elif not self._context.paxos.is_voter and len(self._denied_by) > max(1, self._context.view.tolerated):
+        elif not self._context.paxos.is_admitted and len(self._denied_by) > max(1, self._context.view.tolerated):
             self._context.timeouts.clear()
             self._context.out.append(Departed(f"{self._context.me.name} has to leave: {message.reason}"))
         elif message.reason != self._denied:

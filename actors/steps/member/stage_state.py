@@ -198,11 +198,11 @@ class StageState(Part):
         all replicas of a stage drop their parameters. A joiner asks the same of the replicas of its stage.
         """
         context = self._context
-        if context.paxos.is_voter and peer == context.leader.peer_id:
+        if context.paxos.is_admitted and peer == context.leader.peer_id:
             self._doubted_by.add(peer)
             if len(self._doubted_by) <= context.view.tolerated:
                 return
-        elif context.view.tolerated and not context.paxos.is_voter:
+        elif context.view.tolerated and not context.paxos.is_admitted:
             replicas = {member.peer_id for member in context.view.replicas(context.me.stage)} - {context.me.peer_id}
             self._doubted_by |= {peer} & replicas
             if peer not in replicas or len(self._doubted_by & replicas) < min(

@@ -343,7 +343,7 @@ class StateFetcher(Part):
         """A replica holds other parameters than this one. Return whether this one has dropped its parameters."""
         context = self._context
         mine = message.commit == context.held.commit and message.parameter_hash == context.held.parameter_hash
-        to_be_believed = not context.paxos.is_voter or peer == context.leader.peer_id
+        to_be_believed = not context.paxos.is_admitted or peer == context.leader.peer_id
         if not mine or not to_be_believed or self._busy is not None:
             context.ignore("an unfounded mismatch")
             return False

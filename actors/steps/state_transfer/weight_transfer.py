@@ -170,7 +170,7 @@ class WeightFetcher(Part):
         if missing is None:
             return
         nobody_has_them = all(self._answers.get(peer) == WeightsUnavailable(lacks=True) for peer in self._replicas())
-        if nobody_has_them and context.paxos.is_voter and context.step == context.setup.first_commit:
+        if nobody_has_them and context.paxos.is_admitted and context.step == context.setup.first_commit:
             context.fail(f"no replica of stage {missing.stage} can get its weights. {missing.reason.rstrip('.')}")
             return
         self._choose()

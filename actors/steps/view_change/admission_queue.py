@@ -97,7 +97,7 @@ class AdmissionQueue:
         assigned, view = self._context.decision.assignments, self._context.view
         self.stage_requests = {peer: one for peer, one in self.stage_requests.items() if peer not in assigned}
         self.leaving = {
-            peer: generation for peer, generation in self.leaving.items() if view.is_voter(peer, generation)
+            peer: generation for peer, generation in self.leaving.items() if view.is_admitted(peer, generation)
         }
         waiting = {(peer, join.report.generation) for peer, join in self.joiners.items()}
         self._since = {key: since for key, since in self._since.items() if key in waiting}

@@ -141,7 +141,7 @@ class _Draft:
     def succeed(self) -> None:
         """Send a replica of another stage to take the place of the last one of a stage, which wants to leave."""
         view, waiting = self._context.view, self._admission_queue
-        leaving = {peer for peer, generation in waiting.leaving.items() if view.is_voter(peer, generation)}
+        leaving = {peer for peer, generation in waiting.leaving.items() if view.is_admitted(peer, generation)}
         found = successor(self._context, self._member_reports.workers(), leaving)
         if found is not None:
             peer, leaver = found

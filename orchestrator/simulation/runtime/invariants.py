@@ -356,7 +356,7 @@ class LivenessChecks:
 
     def check(self, home: Home, participant: StepProtocol) -> None:
         """Check what one participant knows."""
-        if participant.started and not participant.finished and participant.is_voter and not participant.paused:
+        if participant.started and not participant.finished and participant.is_admitted and not participant.paused:
             self._check_the_dead(home, participant)
         self._check_vote(home, participant)
 
@@ -377,7 +377,7 @@ class LivenessChecks:
 
     def _check_vote(self, home: Home, participant: StepProtocol) -> None:
         now = self._now()
-        if participant.is_voter:
+        if participant.is_admitted:
             self._voted_at[home.peer] = now
             return
         if home.peer not in self._voted_at or participant.context.process.leaving:

@@ -144,7 +144,7 @@ class LongWorld(StepWorld):
         view = self._witness.core.context.view
         for node, since in list(self._coming.items()):
             context = node.core.context
-            if context.ready and node.core.is_voter and view.is_voter(node.peer, context.me.generation):
+            if context.ready and node.core.is_admitted and view.is_admitted(node.peer, context.me.generation):
                 del self._coming[node]
                 self._longest_out_s = max(self._longest_out_s, self.now - since)
             elif self.now - since > MAX_OUT_S:
