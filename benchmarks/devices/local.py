@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import sys
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
@@ -195,5 +196,9 @@ def options(parser: argparse.ArgumentParser) -> None:
 
 
 def run(given: argparse.Namespace) -> dict[str, float]:
-    """Run the benchmark."""
-    return {name: FIGURES[name]() for name in given.only or FIGURES}
+    """Run the benchmark. It takes ten minutes, so each figure is shown at once."""
+    figures = {}
+    for name in given.only or FIGURES:
+        figures[name] = FIGURES[name]()
+        sys.stderr.write(f"{name}: {figures[name]:.3g}\n")
+    return figures

@@ -41,7 +41,8 @@ async def watch(file: Path) -> None:
 
 
 def _write(file: Path, **figures: float) -> None:
-    file.write_text(json.dumps(figures))
+    file.with_suffix(".new").write_text(json.dumps(figures))
+    file.with_suffix(".new").replace(file)  # the process may end in the middle of a write
 
 
 class WatchedMeshActor(cast(Any, mesh_actor.MeshActor).__ray_metadata__.modified_class):  # type: ignore[misc]
