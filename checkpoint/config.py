@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated
 
 from annotated_types import Interval, Unit
 
 from checkpoint.format.names import MAX_TIMELINE, CheckpointId
+
+MAX_TRUSTEES = 32
 
 
 @dataclass(frozen=True)
@@ -42,6 +44,30 @@ class CheckpointConfig:
     continues a training that was stopped; any other run gets a new folder."""
     held_out: str = ""
     """Ranges of tokens that stay held out after resuming with a corpus that has changed. The launcher sets it."""
+    trustees: list[str] = field(default_factory=list)
+    """Seal the checkpoints for these trustees: public keys from `tessera trustee new`, or names of keys that this
+    machine makes and keeps; `owner` is yours. Empty: whoever can read `url` can read the model, unless the run resumes
+    a sealed checkpoint, whose trustees it keeps."""
+    threshold: Annotated[int, Interval(ge=0, le=MAX_TRUSTEES)] = 0
+    """Number of trustees that are needed to open a checkpoint; 0: more than half of them."""
+    trustee_timeout_s: Annotated[float, Interval(ge=1, le=3000), Unit("seconds")] = 600.0
+    """How long a participant waits for the trustees. Then a resume fails; a rollback warns, and asks again."""
+    owner: str = ""
+    """Public key by which trustees know the owner of a sealed run. The launcher sets it."""
+    training: str = ""
+    """Id of the first sealed run of this training, under which trustees count shares. The launcher sets it."""
+    resume_manifest: str = ""
+    """Hash of the manifest that a sealed run resumes from. The launcher sets it."""
+
+    @property
+    def is_sealed(self) -> bool:
+        """Whether the run has trustees."""
+        return bool(self.trustees)
+
+    @property
+    def trustees_needed(self) -> int:
+        """`threshold`, or the number that 0 stands for."""
+        return self.threshold or len(self.trustees) // 2 + 1
 
     @property
     def resumed(self) -> CheckpointId | None:

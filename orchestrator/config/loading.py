@@ -127,6 +127,11 @@ SHARED_CHECKPOINT_SETTINGS = (
     "resume_commit",
     "first_sample",
     "held_out",
+    "trustees",
+    "threshold",
+    "owner",
+    "training",
+    "resume_manifest",
 )
 
 

@@ -18,6 +18,10 @@ NO_CHECKPOINT = (-1, -1)
 """Before every (timeline, commit) of a checkpoint."""
 REFERENCE = re.compile(r"([0-9]{1,18}:[0-9a-f]{64})?")
 """The form of `Decision.reference`, or nothing."""
+NamedManifest = tuple[int, int, bytes]
+"""Timeline and commit of a sealed checkpoint, and the hash of its manifest."""
+MAX_MANIFESTS = 4
+"""That a decision names. A rollback goes back further if the newest checkpoint is damaged."""
 
 
 @dataclass(frozen=True)
@@ -84,6 +88,8 @@ class Decision:
     """Peer ids of the members that vote in the next slot, in their order; empty if all do."""
     leader: str = field(default="", metadata=ADDED)
     """The voter that leads the next slot first; empty if the voters take turns."""
+    manifests: tuple[NamedManifest, ...] = field(default=(), metadata=ADDED)
+    """Of the newest checkpoints of a sealed run, the newest last."""
 
     def is_plausible(self, stages: int) -> bool:
         """Whether this can be a decision of a run with this many stages."""

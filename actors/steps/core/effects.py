@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from actors.run_events.base import RunEvent
 from actors.steps.consensus.acceptor_state import AcceptorState
@@ -189,12 +189,15 @@ class ListCheckpoints:
 
 @dataclass(frozen=True)
 class FetchCheckpoint:
-    """Load this stage's state from a checkpoint; answered by `StateRestored` or `CheckpointUnusable`."""
+    """Load this stage from a checkpoint; answered by `StateRestored`, `CheckpointUnusable` or `KeysNotGiven`."""
 
     timeline: int
     commit: int
     first: bool
     """Whether the run begins with this checkpoint, which may be in another store."""
+    manifest: str = ""
+    """In a sealed run, the hash that the manifest must have. The participant adds it, and `keys`, for its shards."""
+    keys: tuple[bytes, ...] = field(default=(), repr=False)
 
 
 @dataclass(frozen=True)

@@ -209,11 +209,18 @@ class CheckpointUnusable:
 
 
 @dataclass(frozen=True)
+class KeysNotGiven:
+    """Trustees have not given the keys of a checkpoint in time, or they are not needed any more."""
+
+
+@dataclass(frozen=True)
 class CheckpointsListed:
     """The checkpoints in the run's store."""
 
     found: tuple[tuple[int, int], ...]
     """(Timeline, commit) of the complete ones."""
+    manifests: tuple[tuple[int, int, bytes], ...] = ()
+    """Those of them that are sealed, each with the hash of its manifest."""
 
 
 @dataclass(frozen=True)
@@ -241,6 +248,8 @@ class CheckpointCommitted:
 
     timeline: int
     commit: int
+    manifest: bytes = b""
+    """Its hash, if the checkpoint is sealed."""
 
 
 @dataclass(frozen=True)
@@ -353,6 +362,7 @@ Event = (
     | Resumed
     | SnapshotsListed
     | CheckpointsListed
+    | KeysNotGiven
     | CheckpointCommitted
     | PeerUp
     | PeerLost

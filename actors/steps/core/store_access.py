@@ -1,7 +1,7 @@
 """Which participants can use the run's checkpoint store. Pure functions.
 
-A guest, which has come with a ticket, usually cannot, and neither can a site without `checkpoint.url`. Each participant
-says which it is when a link forms.
+A guest, which has come with a ticket, usually cannot unless the store is sealed, and neither can a site without
+`checkpoint.url`. Each participant says which it is when a link forms.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ def is_guest(context: StepContext, peer: str) -> bool:
 
 
 def has_store(context: StepContext, peer: str) -> bool:
-    """Whether a participant can use the store. Until it has said so, a guest cannot, and others are like this one."""
+    """Whether a participant can use the store. Until it has said so, it is like this one; a guest only if sealed."""
     own = context.setup.checkpoint_interval > 0
     if peer == context.me.peer_id:
         return own
     said = context.peers.stores.get(peer)
-    return own and not is_guest(context, peer) if said is None else said
+    return own and (context.setup.checkpoint.is_sealed or not is_guest(context, peer)) if said is None else said
 
 
 def others_have_store(context: StepContext) -> bool:

@@ -29,6 +29,7 @@ from actors.run_events.checkpoints import (
 from actors.steps.consensus.decision import NO_CHECKPOINT, Decision
 from actors.steps.core import effects, events
 from actors.steps.core.hooks import DecisionChange
+from actors.steps.core.named_manifests import HASH_BYTES, known_manifests, note_manifest
 from actors.steps.core.part import Part, on_event, on_message, on_timer
 from actors.steps.core.round_bounds import is_due
 from actors.steps.core.step_state import StepContext
@@ -100,6 +101,8 @@ class CheckpointSaver(Part):
         """Messages about a checkpoint that has not begun here."""
         self._announced: dict[str, tuple[int, int]] = {}
         """Peer -> the newest checkpoint that was looked for in the store because of it."""
+        self._claimed: dict[str, tuple[int, int, bytes]] = {}
+        """Peer -> that checkpoint with the hash that it has named, if the run is sealed."""
         self._failed_at: dict[str, int] = {}
         """Peer -> the newest commit that its store has not taken."""
         self._assigned = NO_CHECKPOINT
@@ -126,6 +129,7 @@ class CheckpointSaver(Part):
     def peer_forgotten(self, peer: str) -> None:
         """It writes no checkpoints any more."""
         self._announced.pop(peer, None)
+        self._claimed.pop(peer, None)
         self._failed_at.pop(peer, None)
 
     def stores_changed(self) -> None:
@@ -341,7 +345,7 @@ class CheckpointSaver(Part):
     @on_event(events.CheckpointCommitted)
     def committed(self, event: events.CheckpointCommitted) -> None:
         """The manifest is in the store."""
-        self._context.send_members(CheckpointAnnounced(event.timeline, event.commit))
+        self._context.send_members(CheckpointAnnounced(event.timeline, event.commit, manifest=event.manifest))
 
     @on_event(events.SaveFailed)
     def failed(self, event: events.SaveFailed) -> None:
@@ -403,17 +407,21 @@ class CheckpointSaver(Part):
         if not context.may_exist(place) or place <= context.saved.newest_checkpoint:
             context.ignore("an impossible or known checkpoint")
             return
+        if context.setup.checkpoint.is_sealed and not message.failure and len(message.manifest) != HASH_BYTES:
+            context.ignore("a sealed checkpoint without the hash of its manifest")
+            return
         if not message.failure and not context.setup.checkpoint_interval:
             context.notify(CheckpointElsewhere(message.commit))
         if message.failure:
             context.saved.failed_checkpoint = max(context.saved.failed_checkpoint, place)
         elif context.view.tolerated and peer != context.me.peer_id:
             if place > self._announced.get(peer, NO_CHECKPOINT):
-                self._announced[peer] = place
+                self._announced[peer], self._claimed[peer] = place, (*place, message.manifest)
                 if context.setup.checkpoint_interval:
                     context.out.append(effects.ListCheckpoints())
         else:
             context.saved.newest_checkpoint = place
+            note_manifest(context, place, message.manifest)
             if self._now is not None and place >= self._now.place:
                 self.forget()
         context.everyone.checkpoints_changed()
@@ -429,10 +437,17 @@ class CheckpointSaver(Part):
 
     @on_event(events.CheckpointsListed)
     def listed(self, event: events.CheckpointsListed) -> None:
-        """Take the checkpoints in the store, without those of abandoned timelines and earlier runs."""
-        context = self._context
+        """Take the checkpoints in the store, without those of abandoned timelines and earlier runs.
+
+        A sealed one counts only with the manifest that a decision or a member has named.
+        """
+        context, found = self._context, event.found
+        if context.setup.checkpoint.is_sealed:
+            for timeline, commit, manifest in sorted(set(event.manifests) & set(self._claimed.values())):
+                note_manifest(context, (timeline, commit), manifest)
+            found = tuple(place for place, one in known_manifests(context).items() if (*place, one) in event.manifests)
         context.saved.listed_at = context.now
-        context.saved.listed_checkpoints = tuple(place for place in event.found if context.may_exist(place))
+        context.saved.listed_checkpoints = tuple(place for place in found if context.may_exist(place))
         context.saved.newest_checkpoint = max([context.saved.newest_checkpoint, *context.saved.listed_checkpoints])
         if self._now is not None and self._now.place <= context.saved.newest_checkpoint:
             self.forget()
@@ -456,8 +471,9 @@ class CheckpointSaver(Part):
 
     def peer_up(self, peer: str) -> None:
         """It may have missed the newest checkpoint, and progress of the one under way."""
-        if self._context.saved.newest_checkpoint[1] >= 0:
-            self._context.greet(peer, CheckpointAnnounced(*self._context.saved.newest_checkpoint))
+        context, newest = self._context, self._context.saved.newest_checkpoint
+        if newest[1] >= 0:
+            context.greet(peer, CheckpointAnnounced(*newest, manifest=known_manifests(context).get(newest, b"")))
         self.peers_changed()
 
     def peer_lost(self, peer: str) -> None:

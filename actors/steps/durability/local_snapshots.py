@@ -5,7 +5,7 @@ from __future__ import annotations
 from actors.run_events.parameters import CheckpointNotLoaded, SnapshotRestored
 from actors.steps.consensus.decision import UnusableCheckpoint
 from actors.steps.core.effects import DeleteSnapshot, FetchCheckpoint, LoadSnapshot, SaveSnapshot
-from actors.steps.core.events import CheckpointUnusable, SnapshotsListed, StateRestored
+from actors.steps.core.events import CheckpointUnusable, KeysNotGiven, SnapshotsListed, StateRestored
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event
 from actors.steps.core.round_bounds import is_due
@@ -110,6 +110,14 @@ class LocalSnapshots(Part):
         context.held.restoring = False
         context.timeouts.cancel(("fetch",))
         context.notify(CheckpointNotLoaded(context.me.name, context.me.stage, event.commit, event.reason))
+        context.parameters_changed()
+
+    @on_event(KeysNotGiven)
+    def keys_not_given(self, event: KeysNotGiven) -> None:
+        """Ask again, or ask replicas if the run has gone on: trustees may come back, and the checkpoint is whole."""
+        context = self._context
+        context.held.restoring = False
+        context.timeouts.cancel(("fetch",))
         context.parameters_changed()
 
     @on_event(StateRestored)

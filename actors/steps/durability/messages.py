@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
-from actors.steps.schema.message import Message
+from actors.steps.schema.message import ADDED, Message
 
 
 @dataclass(frozen=True)
@@ -46,6 +46,8 @@ class CheckpointAnnounced(Message):
     """Why it has failed; empty if it exists."""
     alone: bool = False
     """It has failed at the sender only. Others write it in its place."""
+    manifest: bytes = field(default=b"", metadata=ADDED)
+    """Its hash, if the checkpoint is sealed."""
 
 
 @dataclass(frozen=True)

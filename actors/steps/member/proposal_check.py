@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
+from actors.steps.core.named_manifests import manifests_error
 from actors.steps.core.stage_assignment import may_hold
 from actors.steps.core.step_state import StepContext
 from actors.steps.planning.commit_proposal import step_clip_factor
@@ -38,7 +39,7 @@ class ProposalCheck:
 
     def error(self, leader: str, decision: Decision, averages: Mapping[str, SignedSum] | None = None) -> str:
         """Return what is wrong with a proposal; empty if nothing is. `averages`: as in `Accept`."""
-        wrong = self._form_error(decision)
+        wrong = self._form_error(decision) or manifests_error(self._context.decision, decision)
         if wrong or not self._context.view.tolerated:
             return wrong
         if decision.rollbacks != self._context.decision.rollbacks:

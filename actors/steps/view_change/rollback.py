@@ -16,6 +16,7 @@ from actors.steps.consensus.decision import NO_CHECKPOINT, Decision
 from actors.steps.consensus.leader_messages import ReadyToCommit
 from actors.steps.consensus.membership_messages import AdmissionRequest
 from actors.steps.consensus.timeline import MAX_ROLLBACKS
+from actors.steps.core.named_manifests import known_manifests, manifests_to_name
 from actors.steps.core.setup import LostStagePolicy
 from actors.steps.core.stage_assignment import may_hold
 from actors.steps.core.step_state import StepContext
@@ -105,6 +106,8 @@ def checkpoint_rollback(
     if not listed:
         known += [context.saved.newest_checkpoint, *(report.newest_checkpoint for report in reports.values())]
     usable = {place for place in known if context.may_exist(place) and place[1] <= context.step}
+    if context.setup.checkpoint.is_sealed:
+        usable &= known_manifests(context).keys()
     if context.setup.resumed_timeline >= 0:
         usable.add((context.setup.resumed_timeline, context.setup.first_commit))
     for report in reports.values():
@@ -187,6 +190,7 @@ def rollback_to(
         rollbacks=(*decision.rollbacks, (context.step, commit)),
         receipts={},
         codec_learns=True,
+        manifests=manifests_to_name(context, commit),
     )
 
 

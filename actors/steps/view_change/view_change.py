@@ -13,6 +13,7 @@ from actors.run_events.planning import ReplicaMoved, ReplicaSucceeds, StageAssig
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.membership_messages import AdmissionRequest
+from actors.steps.core.named_manifests import manifests_to_name
 from actors.steps.core.stage_assignment import first_assignments, may_hold, stage_for, strengths
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import has_store, without_store
@@ -209,6 +210,7 @@ def next_view(
         tickets=draft.tickets,
         liars_removed=draft.liars,
         codec_learns=decision.codec_learns,
+        manifests=manifests_to_name(context),
     )
     return ViewChange(proposal, tuple(draft.events), denied)
 
