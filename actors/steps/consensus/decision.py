@@ -13,6 +13,7 @@ from actors.steps.consensus.timeline import plausible_rollbacks
 from actors.steps.schema.digest import digest
 from actors.steps.schema.message import ADDED
 from actors.steps.schema.size import size_of
+from checkpoint.format.holdings import Holding, Holdings
 
 NO_CHECKPOINT = (-1, -1)
 """Before every (timeline, commit) of a checkpoint."""
@@ -90,6 +91,13 @@ class Decision:
     """The voter that leads the next slot first; empty if the voters take turns."""
     manifests: tuple[NamedManifest, ...] = field(default=(), metadata=ADDED)
     """Of the newest checkpoints of a sealed run, the newest last."""
+    groups: tuple[tuple[str, str], ...] = field(default=(), metadata=ADDED)
+    """Peer id and group of the assigned participants whose certificates name a site or a delegate, in order."""
+    held_before: tuple[Holding, ...] = field(default=(), metadata=ADDED)
+    """What was held in the runs that this one resumes. The first decision sets it."""
+    above_share: tuple[tuple[str, tuple[int, ...]], ...] = field(default=(), metadata=ADDED)
+    """Keys and groups that begin with more than their share, and the stages that the owner has given them. They get no
+    others. The first decision sets it."""
 
     def is_plausible(self, stages: int) -> bool:
         """Whether this can be a decision of a run with this many stages."""
@@ -103,6 +111,28 @@ class Decision:
         return CommittedView(
             self.view_number, self.members, liars=self.liars, committee=self.committee, leader=self.leader
         )
+
+    @cached_property
+    def group_by_peer(self) -> dict[str, str]:
+        """Peer id -> group, of those that are in one. A ticket of a group is written `group/voucher`."""
+        return {peer: ticket.partition("/")[0] for ticket, peer in self.tickets.items()} | dict(self.groups)
+
+    @cached_property
+    def stages_by_group(self) -> dict[str, set[int]]:
+        """Group -> all stages that its peers have been assigned."""
+        found: dict[str, set[int]] = {}
+        for peer, group in self.group_by_peer.items():
+            found.setdefault(group, set()).update(self.assignments.get(peer, ()))
+        return found
+
+    @cached_property
+    def holdings_before(self) -> Holdings:
+        """`held_before`, with what keys have brought along into their present groups."""
+        found = Holdings(self.held_before)
+        for peer, group in self.group_by_peer.items() if self.held_before else ():
+            if layers := found.of(peer):
+                found.add(peer, group, layers)
+        return found
 
     @property
     def work(self) -> dict[str, tuple[int, ...]]:
@@ -171,3 +201,5 @@ class MemberReport:
     """The newest plan of the step that it has followed."""
     routes: RouteTable = field(default_factory=RouteTable)
     """By that plan. A new leader continues with the newest one that a member knows."""
+    held_before: tuple[Holding, ...] = field(default=(), metadata=ADDED)
+    """In view 0: what it knows to have been held in the runs that this one resumes."""

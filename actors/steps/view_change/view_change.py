@@ -210,6 +210,9 @@ def next_view(
         tickets=draft.tickets,
         liars_removed=draft.liars,
         codec_learns=decision.codec_learns,
+        groups=decision.groups,
+        held_before=decision.held_before,
+        above_share=decision.above_share,
         manifests=manifests_to_name(context),
     )
     return ViewChange(proposal, tuple(draft.events), denied)

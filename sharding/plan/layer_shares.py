@@ -1,0 +1,50 @@
+"""The model's layers, in which shares of it are counted: unlike stages, they are the same in every layout.
+
+The embedding is layer 0, block i is layer i + 1, and the final norm with the head is the last layer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+from sharding.config import LayoutConfig, ModelConfig
+from sharding.plan.partition import StageSpec, partition
+from sharding.plan.presets import block_parameters, embedding_parameters, head_parameters, parameter_count
+
+
+def stage_layers(stage: StageSpec) -> range:
+    """Return the layers of a stage."""
+    return range(stage.first_layer + 1 - stage.embedding, stage.last_layer + 1 + stage.head)
+
+
+@dataclass(frozen=True)
+class LayerShares:
+    """How much of the model each layer is, and how much one key or group may have."""
+
+    shares: tuple[float, ...]
+    """Of the model's parameters, by layer."""
+    stages: tuple[range, ...]
+    """The layers of each stage."""
+    limit: float
+    """`layout.max_model_share`."""
+
+    @staticmethod
+    def of(model: ModelConfig, layout: LayoutConfig) -> LayerShares:
+        """Return those of a run. Raises ValueError like `partition`."""
+        sizes = (embedding_parameters(model), *[block_parameters(model)] * model.num_layers, head_parameters(model))
+        stages, total = partition(model, layout.stages, layout.layers_per_stage), parameter_count(model)
+        shares = tuple(size / total for size in sizes)
+        return LayerShares(shares, tuple(map(stage_layers, stages)), layout.max_model_share)
+
+    def layers(self, stages: Iterable[int]) -> frozenset[int]:
+        """Return the layers of these stages. Numbers of no stage have none."""
+        return frozenset(layer for stage in stages if 0 <= stage < len(self.stages) for layer in self.stages[stage])
+
+    def share(self, layers: Iterable[int]) -> float:
+        """Return the share of the model in these layers, each counted once."""
+        return min(1.0, sum(self.shares[layer] for layer in sorted(set(layers)) if 0 <= layer < len(self.shares)))
+
+    def allows(self, layers: Iterable[int]) -> bool:
+        """Whether one key or group may have all these layers."""
+        return self.share(layers) <= self.limit + 1e-9
