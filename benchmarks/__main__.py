@@ -3,6 +3,7 @@
 scripts/bench pipeline [--json PATH] [--repeats N] [section.key=value ...] [--only CONTENDER ...]
 scripts/bench membership [--nodes N] [--kill K] [--simulate] [--json PATH] [--repeats N]
 scripts/bench elastic [--steps N] [--json PATH], or with --grid, --partitions, --kills MINUTES, --memory FAILURES
+scripts/bench scale [--participants N ...] [--steps N] [--json PATH]
 scripts/bench checkpoint [--json PATH]
 scripts/bench data [--mbytes N] [--only SHAPE ...] [--tokenizer NAME] [--json PATH]
 scripts/bench plan [--json PATH] [--only TEXT] [--no-runs]
@@ -42,6 +43,7 @@ from benchmarks.hostile import measure as hostile
 from benchmarks.membership import processes
 from benchmarks.pipeline import command as pipeline
 from benchmarks.plan import command as plan
+from benchmarks.scale import command as scale
 from benchmarks.soak import command as soak
 from benchmarks.wan import command as wan
 from orchestrator.config.old_settings import renamed_arguments
@@ -51,6 +53,7 @@ BENCHMARKS = {
     "pipeline": pipeline,
     "membership": processes,
     "elastic": elastic,
+    "scale": scale,
     "checkpoint": checkpoint,
     "data": corpus,
     "plan": plan,

@@ -3,11 +3,12 @@ changes it."""
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 
-from actors.steps.schema.digest import digest
+from actors.steps.schema.digest import canonical, canonical_tuple, digest_of
 from actors.steps.schema.message import ADDED
 
 MANY_MEMBERS, LONG_TURN = 32, 16
@@ -27,6 +28,11 @@ class Voter:
     stage: int
     since: int = field(default=0, metadata=ADDED)
     """Number of the view that has admitted it; 0 for founders, and if all members of that view voted."""
+
+    @cached_property
+    def canonical(self) -> bytes:
+        """Its part of a view's digest. It is kept, as most members stay when the view changes."""
+        return canonical(self)
 
 
 NO_VOTER = Voter("", -1, "nobody", -1)
@@ -57,8 +63,8 @@ class CommittedView:
         """View 0. Raises ValueError when two members share an identity or a name."""
         members = tuple(sorted(voters))
         for attribute in ("peer_id", "name"):
-            values = [getattr(member, attribute) for member in members]
-            twice = sorted({value for value in values if values.count(value) > 1})
+            values = Counter(getattr(member, attribute) for member in members)
+            twice = sorted(value for value, times in values.items() if times > 1)
             if twice:
                 raise ValueError(f"two participants have the same {attribute} {twice[0]!r}: give each its own")
         return CommittedView(0, members)
@@ -66,7 +72,8 @@ class CommittedView:
     @cached_property
     def digest(self) -> bytes:
         """Stands for number, members and committee in signatures."""
-        return digest((self.number, self.members, self.committee) if self.committee else (self.number, self.members))
+        parts = [canonical(self.number), canonical_tuple([member.canonical for member in self.members])]
+        return digest_of(canonical_tuple([*parts, canonical(self.committee)] if self.committee else parts))
 
     @cached_property
     def voting(self) -> tuple[Voter, ...]:

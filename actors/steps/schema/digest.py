@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Sequence
 from dataclasses import fields, is_dataclass
 from typing import Any
 
@@ -18,7 +19,24 @@ _FIELDS: dict[type[Any], tuple[tuple[str, ...], dict[str, Any]]] = {}
 
 def digest(value: object) -> bytes:
     """Return 32 bytes that stand for a value. Equal values have the same digest, also after they were sent."""
-    return hashlib.blake2b(msgpack.packb(_plain(value)), digest_size=32).digest()
+    return digest_of(canonical(value))
+
+
+def canonical(value: object) -> bytes:
+    """Return the bytes that `digest` hashes."""
+    data: bytes = msgpack.packb(_plain(value))
+    return data
+
+
+def canonical_tuple(items: Sequence[bytes]) -> bytes:
+    """Return `canonical` of a tuple from that of its items, which callers can keep."""
+    header: bytes = msgpack.Packer().pack_array_header(len(items))
+    return header + b"".join(items)
+
+
+def digest_of(data: bytes) -> bytes:
+    """Return the digest of what `canonical` has returned."""
+    return hashlib.blake2b(data, digest_size=32).digest()
 
 
 def _plain(value: Any) -> Any:

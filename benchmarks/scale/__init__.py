@@ -1,0 +1,1 @@
+"""`scripts/bench scale`: what the step protocol costs with up to a thousand participants."""
