@@ -8,6 +8,7 @@ from functools import cached_property
 
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.committed_view import CommittedView, Voter
+from actors.steps.consensus.evidence import Evidence
 from actors.steps.consensus.planned_route import PlanNumber, RouteTable
 from actors.steps.consensus.timeline import plausible_rollbacks
 from actors.steps.schema.digest import digest
@@ -98,6 +99,14 @@ class Decision:
     above_share: tuple[tuple[str, tuple[int, ...]], ...] = field(default=(), metadata=ADDED)
     """Keys and groups that begin with more than their share, and the stages that the owner has given them. They get no
     others. The first decision sets it."""
+    convicted: tuple[str, ...] = field(default=(), metadata=ADDED)
+    """Peer ids of those whose work was proven wrong, the newest last. They never get a vote or a stage again."""
+    evidence: tuple[Evidence, ...] = field(default=(), metadata=ADDED)
+    """Against those that this decision adds to `convicted`. All work of the step under way is discarded then."""
+
+    def is_barred(self, peer: str) -> bool:
+        """Whether a participant is removed for good."""
+        return peer in self.liars_removed or peer in self.convicted
 
     def is_plausible(self, stages: int) -> bool:
         """Whether this can be a decision of a run with this many stages."""

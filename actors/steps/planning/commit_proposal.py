@@ -59,6 +59,7 @@ def step_decision(
         {} if closing else _receipts(context, order, prepared),
         decision.liars_removed,
         codec_learns=len(passes) == 1 or record.local_steps is None,
+        convicted=decision.convicted,
         groups=decision.groups,
         held_before=decision.held_before,
         above_share=decision.above_share,

@@ -189,6 +189,7 @@ def rollback_to(
         newest_checkpoint=newest if newest[1] <= commit else checkpoint or NO_CHECKPOINT,
         rollbacks=(*decision.rollbacks, (context.step, commit)),
         receipts={},
+        evidence=(),
         codec_learns=True,
         manifests=manifests_to_name(context, commit),
     )

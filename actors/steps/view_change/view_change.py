@@ -210,6 +210,7 @@ def next_view(
         tickets=draft.tickets,
         liars_removed=draft.liars,
         codec_learns=decision.codec_learns,
+        convicted=decision.convicted,
         groups=decision.groups,
         held_before=decision.held_before,
         above_share=decision.above_share,
