@@ -16,16 +16,36 @@ def without_control_codes(text: str) -> str:
     return _CONTROL.sub("", text)
 
 
+class TextDecoder:
+    """Takes the tokens that follow those `before`, one at a time. Each costs the same, however long the text is."""
+
+    def __init__(self, decode: Callable[[Sequence[int]], str], before: Sequence[int] = ()) -> None:
+        self._decode, self._shown, self._waiting = decode, list(before[-CONTEXT:]), list[int]()
+
+    def add(self, token: int) -> str:
+        """Return the new text; none while it ends in a part of a character."""
+        self._waiting.append(token)
+        text = self._new_text()
+        if not text or text.endswith(INCOMPLETE):
+            return ""
+        self._shown, self._waiting = self._waiting, []
+        return text
+
+    def rest(self) -> str:
+        """Return the whole characters that still wait after the last token."""
+        return self._new_text().removesuffix(INCOMPLETE)
+
+    def _new_text(self) -> str:
+        return self._decode(self._shown + self._waiting)[len(self._decode(self._shown)) :]
+
+
 def text_pieces(
     tokens: Iterable[int], decode: Callable[[Sequence[int]], str], before: Sequence[int] = ()
 ) -> Iterator[str]:
     """Yield the text of tokens that follow those `before`, in whole characters and without control codes."""
-    shown, waiting = list(before[-CONTEXT:]), list[int]()
+    decoder = TextDecoder(decode, before)
     for token in tokens:
-        waiting.append(token)
-        text = decode(shown + waiting)[len(decode(shown)) :]
-        if text and not text.endswith(INCOMPLETE):
-            shown, waiting = waiting, []
+        if text := decoder.add(token):
             yield without_control_codes(text)
-    if rest := decode(shown + waiting)[len(decode(shown)) :].removesuffix(INCOMPLETE):
+    if rest := decoder.rest():
         yield without_control_codes(rest)

@@ -83,8 +83,8 @@ class Ledger:
     Raises LedgerError, also while it is iterated.
     """
 
-    def __init__(self, folder: Path) -> None:
-        self._path = folder / NAME
+    def __init__(self, folder: Path, name: str = NAME) -> None:
+        self._path = folder / name
         self._stretches: list[tuple[int, int, int]] = []
         """First slot, and offsets of the beginning and the end."""
         first = self._find_stretches()

@@ -23,7 +23,7 @@ class Contribution:
     """Part of `work` that another participant has signed for."""
 
 
-def contributions(run: ProvenRun, parameters: Sequence[int]) -> list[Contribution]:
+def contributions(run: ProvenRun, parameters: Sequence[int], before: int | None = None) -> list[Contribution]:
     """Return what each key has contributed, the largest first.
 
     A microbatch is confirmed by a participant that has worked on it in a stage beside, as it has received the results.
@@ -32,11 +32,12 @@ def contributions(run: ProvenRun, parameters: Sequence[int]) -> list[Contributio
     Args:
         run: its decisions.
         parameters: of each stage.
+        before: count only the steps that lead to this commit.
     """
     found: dict[str, Contribution] = {}
     for decision in run.commits.values():
         record, work = decision.record, decision.work
-        if record is None or not record.tokens:
+        if record is None or not record.tokens or (before is not None and record.commit > before):
             continue
         names = {member.peer_id: member.name for member in decision.members}
         stages = {peer: record.stages[names[peer]] for peer in work}

@@ -152,6 +152,11 @@ class SubwordTokenizer:
             words = [self._library.encode(f"a{space}a", add_special_tokens=False).word_ids for space in " \n"]
         return "".join(space for space, numbers in zip(" \n", words, strict=True) if len(set(numbers)) > 1)
 
+    @cached_property
+    def longest_token(self) -> int:
+        """Characters that one token stands for at most, unless a normalizer drops some."""
+        return max(map(len, self._library.get_vocab(with_added_tokens=True)), default=1)
+
     def _first_known(self, *names: str | None) -> int | None:
         known = (self._library.token_to_id(name) for name in names if name)
         return next((token for token in known if token is not None), None)
