@@ -166,7 +166,7 @@ class MeshStatus:
     committed_view: int = -1
     """Number of the committed view; -1 before there is one."""
     votes: tuple[VoteStatus, ...] = ()
-    """Of that view."""
+    """The voters of that view: all its members, or its committee."""
     latest: CommitRecord | None = None
     """The newest committed step; None before the first."""
     profiles: dict[str, StepProfile] = field(default_factory=dict)
@@ -179,3 +179,5 @@ class MeshStatus:
     """Name of a participant of this site whose machine is short of processors -> share of the time that it waits."""
     round_losses: dict[int, float] = field(default_factory=dict)
     """Step -> loss, of the steps that are complete in the round of local steps under way. They are not committed."""
+    non_voters: tuple[VoteStatus, ...] = ()
+    """The members of the committed view that are not in its committee."""

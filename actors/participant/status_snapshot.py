@@ -78,7 +78,8 @@ def describe_run(runtime: DescribedRuntime, protocol: StepProtocol | None) -> Me
         split=_names(core, core.diverged),
         paused=protocol.why_paused if protocol else "",
         committed_view=protocol.context.view.number if protocol else -1,
-        votes=_votes(protocol) if protocol else (),
+        votes=_votes(protocol, voting=True) if protocol else (),
+        non_voters=_votes(protocol, voting=False) if protocol else (),
         latest=runtime.log.records[-1] if runtime.log.records else None,
         profiles=_profiles(list(runtime.log.records)[-MAX_STEPS_PROFILED:]),
         codec=spec.codec,
@@ -93,11 +94,11 @@ def _profiles(records: Sequence[CommitRecord]) -> dict[str, StepProfile]:
     return {name: add_profiles(one.profiles[name] for one in records if name in one.profiles) for name in names}
 
 
-def _votes(protocol: StepProtocol) -> tuple[VoteStatus, ...]:
-    context = protocol.context
-    lost = context.lost_votes()
-    voters = [member for member in context.view.members if member.peer_id not in context.view.removed]
-    return tuple(VoteStatus(m.name, m.peer_id, m.generation, lost.get(m.peer_id, "")) for m in voters)
+def _votes(protocol: StepProtocol, *, voting: bool) -> tuple[VoteStatus, ...]:
+    context, view = protocol.context, protocol.context.view
+    members = [one for one in view.members if one.peer_id not in view.removed and view.has_vote(one.peer_id) == voting]
+    lost = context.lost_votes() if voting else context.lost_members() if members else {}
+    return tuple(VoteStatus(m.name, m.peer_id, m.generation, lost.get(m.peer_id, "")) for m in members)
 
 
 def _names(core: Membership, peers: set[str]) -> tuple[str, ...]:

@@ -12,6 +12,7 @@ from actors.steps.averaging.replica_round import ReplicaRound
 from actors.steps.consensus.acceptor_state import AcceptorState
 from actors.steps.consensus.commit_record import StepProfile, Traffic
 from actors.steps.consensus.committed_view import CommittedView, Voter
+from actors.steps.consensus.committee import with_founding_committee
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.membership_messages import RemoveVoters
 from actors.steps.consensus.paxos import PaxosInstance
@@ -85,7 +86,7 @@ class StepProtocol:
         proofs = DecisionProofs(setup.run_id, signatures, owner_signed, setup.config_hash)
         self._context = context = _begin(setup, me, members, vote, process, proofs, now)
         self._kept_vote: object = None
-        self._kept_view = -1
+        self._kept_view: object = None
 
         self._worker = worker = StageWorker(context)
         self._quorum = quorum = Quorum(context)
@@ -205,12 +206,16 @@ class StepProtocol:
         """If this event led to a promise or a vote, save it before its message is sent.
 
         A new view is saved at once, too. If all voters forgot it, they would wait for a quorum of the view before it.
+        A member without a vote needs only its own entry and the committee.
         """
         paxos = self._context.paxos
-        given, new_view = paxos.unsaved_state, self._kept_view != paxos.view.number
+        view = (
+            paxos.view.number if paxos.is_voter else (paxos.view.committee, paxos.view.member(self._context.me.peer_id))
+        )
+        given, new_view = paxos.unsaved_state, self._kept_view != view
         if given is None or not (paxos.unsaved or (given != self._kept_vote and (new_view or paxos.has_promised))):
             return []
-        self._kept_vote, self._kept_view, paxos.unsaved = given, paxos.view.number, False
+        self._kept_vote, self._kept_view, paxos.unsaved = given, view, False
         state, proofs = paxos.acceptor_state(self._context.process.restart_count), self._context.proofs
         proven = replace(state, removals=proofs.removals, proof=proofs.newest, view_changes=proofs.view_changes)
         return [SaveAcceptorState(proven)]
@@ -226,13 +231,15 @@ def _begin(
     now: float,
 ) -> StepContext:
     """Return the state that a process begins with: from disk, or view 0, or empty."""
+    founders = with_founding_committee(CommittedView.first(members), setup.liars)
     first = Decision(
         0,
         0,
-        CommittedView.first(members).members,
+        founders.members,
         setup.first_commit,
         assignments=first_assignments(members),
         liars=setup.liars,
+        committee=founders.committee,
     )
     decision = first if members else NO_DECISION
     decision = vote.decision if vote is not None else decision

@@ -65,19 +65,24 @@ def _print_lost_voters(status: MeshStatus, console: Console) -> None:
     console.print(f"View {status.committed_view}: {len(lost)} of {len(status.votes)} voters are lost", highlight=False)
     for vote in lost:
         console.print(f"  {vote.name}: {vote.lost}", markup=False, highlight=False)
+    if others := sum(bool(member.lost) for member in status.non_voters):
+        console.print(f"{others} members without a vote are lost, too; a removal includes them", highlight=False)
     if status.paused:
         console.print(f"The run is paused: {status.paused}", markup=False, highlight=False)
 
 
 def lost_voters(status: MeshStatus, names: Sequence[str]) -> dict[str, int]:
-    """Return peer id -> generation of the named voters. Raises ConfigError for one that is unknown or reachable."""
-    votes = {vote.name: vote for vote in status.votes}
+    """Return peer id -> generation of the named voters, and of all lost members without a vote: else those might be
+    the substitutes. Raises ConfigError for a name that is unknown or reachable."""
+    votes = {vote.name: vote for vote in (*status.votes, *status.non_voters)}
     for name in names:
         if name not in votes:
-            raise ConfigError(f"{name} is not a voter of view {status.committed_view}. Voters: {', '.join(votes)}.")
+            voters = ", ".join(vote.name for vote in status.votes)
+            raise ConfigError(f"{name} is not a voter of view {status.committed_view}. Voters: {voters}.")
         if not votes[name].lost:
             raise ConfigError(f"{name} is reachable and keeps its vote. Only lost voters can be removed.")
-    return {votes[name].peer_id: votes[name].generation for name in names}
+    lost = [*(votes[name] for name in names), *(member for member in status.non_voters if member.lost)]
+    return {member.peer_id: member.generation for member in lost}
 
 
 def _confirmed(console: Console) -> bool:

@@ -11,6 +11,7 @@ from functools import cached_property
 from itertools import islice
 
 from actors.steps.consensus.committed_view import CommittedView
+from actors.steps.consensus.committee import with_founding_committee
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.membership_messages import RemoveVoters, removal_text
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision
@@ -41,7 +42,10 @@ class DecisionChain:
             return (
                 f"decision {decision.slot} is of view {number}, and the one before has led to view {self.view.number}"
             )
-        if not self._proofs.proves(self.view, proven):
+        is_of_few = number == 0 and len(proven.proof.votes) < len(self.view.members)  # in earlier releases all sign
+        if not self._proofs.proves(
+            with_founding_committee(self.view, decision.liars) if is_of_few else self.view, proven
+        ):
             return f"decision {decision.slot} is not signed by a quorum of its voters"
         self.slot, self.view = decision.slot, decision.view
         return ""

@@ -4,7 +4,7 @@ changes it."""
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 
@@ -14,6 +14,13 @@ from actors.steps.schema.message import ADDED
 MANY_MEMBERS, LONG_TURN = 32, 16
 """Among more members, a leader stays for this many slots, because it has to connect to all of them first. With more
 slots, a slow leader costs more steps in a row."""
+FEWEST_VOTERS = 3
+"""Of a committee, so that one can be lost."""
+
+
+def quorum_of(voters: int, liars: int) -> int:
+    """Return how many of the voters must agree, so that two quorums share an honest one."""
+    return (voters + liars) // 2 + 1
 
 
 @dataclass(frozen=True, order=True)
@@ -42,8 +49,8 @@ NO_VOTER = Voter("", -1, "nobody", -1)
 class CommittedView:
     """A numbered membership.
 
-    The only decision of view 0 needs all members, as their generations are not known yet. For all others, two quorums
-    have more voters in common than may lie: without liars that is a majority.
+    The only decision of view 0 needs all its voters, as their generations are not known yet. For all others, two
+    quorums have more voters in common than may lie: without liars that is a majority.
     """
 
     number: int
@@ -57,6 +64,8 @@ class CommittedView:
     """Peer ids of the members that vote, in their order; empty if all do."""
     leader: str = ""
     """The voter that owns ballot 0; empty if the voters take turns."""
+    groups: Mapping[str, str] = field(default_factory=dict, compare=False, repr=False)
+    """With a committee: peer id -> its group, unless it is alone."""
 
     @staticmethod
     def first(voters: Iterable[Voter]) -> CommittedView:
@@ -77,14 +86,44 @@ class CommittedView:
 
     @cached_property
     def voting(self) -> tuple[Voter, ...]:
-        """The members that vote, ordered by peer id; with those that the owner has removed."""
+        """The members that vote, ordered by peer id; with those that the owner has removed, and their substitutes."""
         if not self.committee:
             return self.members
-        return tuple(self._by_id[peer] for peer in self.committee if peer in self._by_id)
+        seated = [self._by_id[peer] for peer in self.committee if peer in self._by_id]
+        left, needed = sum(voter.peer_id not in self.removed for voter in seated), 3 * self.liars + 1
+        if not self.removed or left >= needed:
+            return tuple(seated)
+        return tuple(sorted(seated + self._substitutes()[: max(needed, FEWEST_VOTERS) - left]))
+
+    def _substitutes(self) -> list[Voter]:
+        """Return who votes if the owner has left too few of the committee: of each group in turn the longest-staying.
+
+        A further removal moves nobody back, so a substitute that has voted stays one.
+        """
+        out, before = self.removed.union(self.committee), Counter[str]()
+        ranked = []
+        for member in sorted((one for one in self.members if one.peer_id not in out), key=lambda one: one.since):
+            group = self.groups.get(member.peer_id, member.peer_id)
+            ranked.append((before[group], member.since, member))
+            before[group] += 1
+        return [member for _, _, member in sorted(ranked)]
+
+    @cached_property
+    def peers(self) -> frozenset[str]:
+        """Peer ids of all members."""
+        return frozenset(self._by_id)
+
+    @cached_property
+    def _with_vote(self) -> frozenset[str]:
+        return frozenset(voter.peer_id for voter in self.voting) - self.removed
 
     def has_vote(self, peer_id: str) -> bool:
         """Whether a member is among the voters, in whichever generation."""
-        return peer_id in (self.committee or self._by_id) and peer_id not in self.removed
+        return peer_id in self._with_vote
+
+    def is_outside_committee(self, peer_id: str) -> bool:
+        """Whether the view has a committee, in which a peer has no vote."""
+        return bool(self.committee) and peer_id not in self._with_vote
 
     @cached_property
     def _by_id(self) -> dict[str, Voter]:
@@ -93,7 +132,7 @@ class CommittedView:
     @cached_property
     def quorum(self) -> int:
         """Number of voters that must agree on a decision."""
-        return len(self.voting) if self.number == 0 else (self.voters + self.tolerated) // 2 + 1
+        return len(self.voting) if self.number == 0 else quorum_of(self.voters, self.tolerated)
 
     @cached_property
     def tolerated(self) -> int:
@@ -103,7 +142,7 @@ class CommittedView:
     @property
     def voters(self) -> int:
         """Number of voters."""
-        return sum(member.peer_id not in self.removed for member in self.voting)
+        return len(self._with_vote)
 
     def member(self, peer_id: str) -> Voter | None:
         """Return a member by its peer id, None if it is not in the view."""
@@ -122,7 +161,14 @@ class CommittedView:
 
     def replicas(self, stage: int) -> tuple[Voter, ...]:
         """Members that serve `stage`, ordered by peer id."""
-        return tuple(member for member in self.members if member.stage == stage)
+        return self._by_stage.get(stage, ())
+
+    @cached_property
+    def _by_stage(self) -> dict[int, tuple[Voter, ...]]:
+        found: dict[int, list[Voter]] = {}
+        for member in self.members:
+            found.setdefault(member.stage, []).append(member)
+        return {stage: tuple(replicas) for stage, replicas in found.items()}
 
     def route_indices(self, route: Sequence[str]) -> tuple[int, ...]:
         """Return a route as indices of members, which are shorter to send; -1 for a peer that is not a member."""
@@ -138,9 +184,19 @@ class CommittedView:
         return {member.peer_id: number for number, member in enumerate(self.members)}
 
     def ballot_owner(self, slot: int, ballot: int) -> Voter:
-        """Return the member that may lead with this ballot. Members take turns of one slot, or of `LONG_TURN`."""
+        """Return the member that may lead with this ballot, if it votes.
+
+        Ballot 0 is the leader's. Without one, voters take turns of one slot, or of `LONG_TURN`. Higher ballots go round
+        all members, so that none changes its owner when substitutes begin to vote.
+        """
         turn = slot // LONG_TURN if len(self.members) > MANY_MEMBERS else slot
+        if self.committee:
+            turn = self._number.get(self.leader or self.committee[turn % len(self.committee)], 0)
         return self.members[(turn + ballot) % len(self.members)] if self.members else NO_VOTER
+
+    def turns(self, ballot: int) -> int:
+        """Return about how many voters have had a ballot before this one."""
+        return ballot * len(self.committee) // len(self.members) if self.committee else ballot
 
 
 Route = tuple[str, ...]

@@ -112,13 +112,15 @@ class Decision:
         """Whether this can be a decision of a run with this many stages."""
         ordered = list(self.members) == sorted({member.peer_id: member for member in self.members}.values())
         placed = all(0 <= member.stage < stages for member in self.members)
-        return bool(self.members) and ordered and placed and plausible_rollbacks(self.rollbacks)
+        seated = list(self.committee) == sorted(self.view.peers.intersection(self.committee))
+        return bool(self.members) and ordered and placed and seated and plausible_rollbacks(self.rollbacks)
 
     @cached_property
     def view(self) -> CommittedView:
         """The view that decides the next slot."""
+        groups = self.group_by_peer if self.committee else {}
         return CommittedView(
-            self.view_number, self.members, liars=self.liars, committee=self.committee, leader=self.leader
+            self.view_number, self.members, frozenset(), self.liars, self.committee, self.leader, groups
         )
 
     @cached_property

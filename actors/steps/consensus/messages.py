@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from actors.steps.consensus.acceptor_state import Proposal
 from actors.steps.consensus.decision import Decision, MemberReport, SignedProposal
 from actors.steps.consensus.proof import Proof, ProvenDecision
-from actors.steps.schema.message import Message, SlotMessage
+from actors.steps.schema.message import ADDED, Message, SlotMessage
 from actors.steps.schema.signed_sum import SignedSum
 
 
@@ -22,11 +22,13 @@ class Prepare(SlotMessage):
     view_number: int
     removed: tuple[str, ...] = ()
     """Removed voters, as the sender knows them. Members that know others do not answer, as they have another quorum."""
+    mandate: Proof | None = field(default=None, metadata=ADDED)
+    """To members without a vote: the promises of a quorum. They follow no other leader than ballot 0's without it."""
 
 
 @dataclass(frozen=True)
 class Promise(SlotMessage):
-    """Phase 1b: the sender will follow no lower ballot."""
+    """Phase 1b: the sender will follow no lower ballot. From a member without a vote, only the report counts."""
 
     is_answer = True
 
@@ -37,11 +39,13 @@ class Promise(SlotMessage):
     report: MemberReport
     seen: SignedProposal | None = field(default=None, compare=False)
     """If voters may lie: the newest proposal that this member has seen in the slot."""
+    signature: bytes = field(default=b"", compare=False, metadata=ADDED)
+    """From a voter of a committee, for `Prepare.mandate`."""
 
 
 @dataclass(frozen=True)
 class Accept(SlotMessage):
-    """Phase 2a: the leader asks all members to accept its proposal."""
+    """Phase 2a: the leader asks all voters to accept its proposal."""
 
     slot: int
     ballot: int

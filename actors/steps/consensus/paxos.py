@@ -9,6 +9,9 @@ If voters may lie (`CommittedView.tolerated`), a proposal is endorsed by a quoru
 - An acceptor endorses one proposal per ballot, so a leader cannot have two accepted with the same ballot.
 - One that has accepted a proposal endorses another one only if a quorum had endorsed that with a later ballot.
 - It follows a higher ballot only after its own timeouts, so that a single voter cannot replace a leader that works.
+
+A member outside of the committee promises and accepts nothing that counts. It follows ballot 0, and a higher one only
+when it is shown the promises of a quorum.
 """
 
 from __future__ import annotations
@@ -90,9 +93,9 @@ class PaxosInstance:
 
     @property
     def unsaved_state(self) -> tuple[object, ...] | None:
-        """Changes with every promise and every accepted proposal; None if this generation cannot vote."""
+        """Changes with every promise and every accepted proposal; None if this generation is no member."""
         view = self.view
-        if view.number == 0 or not view.is_voter(self._me, self._generation):
+        if view.number == 0 or not view.is_admitted(self._me, self._generation):
             return None
         accepted = self._accepted
         return self.decision.slot, self.promised, accepted.ballot if accepted is not None else None, view.removed
@@ -175,7 +178,7 @@ class PaxosInstance:
 
     def on_accept(self, sender: str, message: Accept) -> Accepted | Endorsed | BallotRejected | None:
         """Accept or endorse a proposal, or reject it; None if the sender does not own the ballot, or lies."""
-        if not self._may_ask(sender, message) or message.decision.slot != self.slot:
+        if not self.is_voter or not self._may_ask(sender, message) or message.decision.slot != self.slot:
             return None
         if message.ballot < self.promised:
             return BallotRejected(self.slot, self.promised)
@@ -206,13 +209,26 @@ class PaxosInstance:
 
     def _may_ask(self, sender: str, message: Prepare | Accept) -> bool:
         """Whether the sender owns the ballot, and computes the quorum without the same voters."""
-        return self._owns(sender, message.ballot) and message.removed == self.removed
+        return self._owns(sender, message.ballot) and (not self.is_voter or message.removed == self.removed)
 
     def _owns(self, sender: str, ballot: int) -> bool:
-        possible = self.is_voter and 0 <= ballot < MAX_BALLOTS
-        if possible and self.view.tolerated and sender != self._me:
-            possible = ballot <= max(self.promised, self.ready_for)
+        if not (self.is_admitted and 0 <= ballot < MAX_BALLOTS):
+            return False
+        if not self.is_voter:
+            possible = ballot <= self.promised
+        elif self.view.is_outside_committee(sender):
+            possible = False
+        else:
+            possible = not self.view.tolerated or sender == self._me or ballot <= max(self.promised, self.ready_for)
         return possible and self.view.ballot_owner(self.slot, ballot).peer_id == sender
+
+    def needs_mandate(self, ballot: int) -> bool:
+        """Whether members without a vote need promises for a ballot. In view 0 these show that all mean one view."""
+        return bool(self.view.committee) and (ballot > 0 or self.view.number == 0)
+
+    def follow(self, ballot: int) -> None:
+        """A quorum has promised to follow a ballot."""
+        self._promise(ballot)
 
     def _promise(self, ballot: int) -> None:
         self.promised = max(self.promised, ballot)
@@ -229,6 +245,9 @@ class PaxosInstance:
     def on_rejected(self, sender: str, message: BallotRejected) -> None:
         """A voter has promised a higher ballot than this member's. That counts if not all who say so may lie."""
         if self.proposer is None or not 0 <= message.ballot < MAX_BALLOTS or self.view.member(sender) is None:
+            return
+        # Removed voters may have elected a leader of which only members without a vote know.
+        if self.view.is_outside_committee(sender) and not self.view.removed:
             return
         self._rejected_by[sender] = message.ballot
         ballots = sorted(self._rejected_by.values(), reverse=True)
@@ -296,9 +315,9 @@ class PaxosInstance:
         return proposer.proposal if len(proposer.accepted_by) >= self.view.quorum else None
 
     def next_ballot(self, above: int, reachable: set[str]) -> int:
-        """Return the lowest ballot above another one whose owner can be reached."""
+        """Return the lowest ballot above another one whose owner votes and can be reached."""
         for ballot in range(above + 1, above + 1 + len(self.view.members)):
-            owner = self.view.ballot_owner(self.slot, ballot)
-            if owner.peer_id in reachable - self.view.removed:
+            owner = self.view.ballot_owner(self.slot, ballot).peer_id
+            if owner in reachable and self.view.has_vote(owner):
                 return ballot
         return above + 1

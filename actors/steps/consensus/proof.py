@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from enum import Enum
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Protocol
 
 from actors.steps.consensus.committed_view import CommittedView
@@ -129,6 +129,23 @@ class DecisionProofs:
         head = f"tessera/{vote.value}/2\n{self._run}\n{decision.slot}\n{ballot}\n".encode()
         return head + view.digest + decision.digest
 
+    # Promises
+
+    def sign_promise(self, view: CommittedView, slot: int, ballot: int) -> bytes:
+        """Return this voter's promise to follow a ballot."""
+        return self._signatures.sign(self._promise(view, slot, ballot))
+
+    def is_promise(self, view: CommittedView, slot: int, ballot: int, peer: str, signature: bytes) -> bool:
+        """Whether a peer has promised to follow a ballot."""
+        return self._signatures.verify(peer, self._promise(view, slot, ballot), signature)
+
+    def is_mandate(self, view: CommittedView, slot: int, ballot: int, proof: Proof) -> bool:
+        """Whether a quorum of this view has promised to follow a ballot."""
+        return self._is_of_quorum(view, proof, partial(self.is_promise, view, slot, ballot))
+
+    def _promise(self, view: CommittedView, slot: int, ballot: int) -> bytes:
+        return f"tessera/promise/1\n{self._run}\n{slot}\n{ballot}\n".encode() + view.digest
+
     # Proposals
 
     def propose(self, slot: int, ballot: int, decision: Decision) -> SignedProposal:
@@ -183,21 +200,24 @@ class DecisionProofs:
 
     def prove(self, view: CommittedView, ballot: int, votes: Mapping[str, bytes]) -> Proof:
         """Return the proof that a quorum's votes are."""
-        numbers = {member.peer_id: number for number, member in enumerate(view.members)}
-        signed = {numbers[peer]: signature for peer, signature in votes.items()}
+        signed = dict(zip(view.route_indices(list(votes)), votes.values(), strict=True))
         return Proof(view.number, ballot, signed, self.removals if view.removed else ())
 
     def proves(self, view: CommittedView, proven: ProvenDecision, vote: Vote = Vote.ACCEPT) -> bool:
         """Whether a quorum of this view has voted for the decision."""
-        decision, proof = proven.decision, proven.proof
+        is_signed = partial(self.is_vote, view, proven.proof.ballot, proven.decision, vote=vote)
+        return self._is_of_quorum(view, proven.proof, is_signed)
+
+    def _is_of_quorum(self, view: CommittedView, proof: Proof, is_signed: Callable[[str, bytes], bool]) -> bool:
         removed = {peer for message in proof.removals if self.owner_signed(message) for peer in named(view, message)}
-        view = replace(view, removed=frozenset(removed)) if removed else view
+        if removed != view.removed and (removed or view.committee):  # who votes in a committee depends on them
+            view = replace(view, removed=frozenset(removed))
         if proof.view_number != view.number or len(proof.votes) < view.quorum:
             return False
         signed = 0
         for number, signature in proof.votes.items():
             peer = view.members[number].peer_id if 0 <= number < len(view.members) else ""
-            if peer not in removed and self.is_vote(view, proof.ballot, decision, peer, signature, vote):
+            if peer not in removed and not view.is_outside_committee(peer) and is_signed(peer, signature):
                 signed += 1
             if signed >= view.quorum:
                 return True
@@ -266,4 +286,5 @@ def named(view: CommittedView, message: RemoveVoters) -> frozenset[str]:
     """
     if not view.number - len(message.voters) <= message.view_number <= view.number:
         return frozenset()
-    return frozenset(m.peer_id for m in view.members if message.voters.get(m.peer_id) == m.generation)
+    members = (one for one in view.members if one.since <= message.view_number)  # others were admitted again since
+    return frozenset(one.peer_id for one in members if message.voters.get(one.peer_id) == one.generation)

@@ -8,6 +8,7 @@ from typing import Annotated
 
 from annotated_types import Interval
 
+from actors.steps.consensus.committee import COMMITTEE_SIZE
 from actors.steps.core.arrays import SMALLEST
 from checkpoint.config import CheckpointConfig
 from sharding.codecs.gradient_layout import GradientLayout
@@ -87,6 +88,8 @@ class StepSetup(StepSections):
     """Elements that each stage averages in a step that calibrates."""
     gradient_layouts: tuple[GradientLayout, ...] = ()
     """Of the vector that each stage averages in other steps; empty: single tensors."""
+    committee_size: int = COMMITTEE_SIZE
+    """Voters of a run with more members; see `committee.py`."""
 
     stages = Alias[int]("layout.stages")
     max_share = Alias[float]("layout.max_model_share")

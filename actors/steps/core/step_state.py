@@ -309,22 +309,27 @@ class StepContext:
         return self.paxos.leader
 
     def restarted_voters(self) -> set[str]:
-        """Members that have restarted without their acceptor state: their vote is lost."""
-        if self.view.number == 0:
-            return set()
-        return {
-            m.peer_id for m in self.view.members if self.peers.generations.get(m.peer_id, m.generation) > m.generation
-        }
+        """Voters that have restarted without their acceptor state: their vote is lost."""
+        return {voter.peer_id for voter in self.view.voting if self._has_restarted(voter)}
+
+    def _has_restarted(self, member: Voter) -> bool:
+        return self.view.number != 0 and self.peers.generations.get(member.peer_id, -1) > member.generation
 
     def lost_votes(self) -> dict[str, str]:
-        """Members whose vote is missing -> why."""
+        """Voters whose vote is missing -> why."""
+        return self._lost(self.view.voting)
+
+    def lost_members(self) -> dict[str, str]:
+        """Members that could not vote now, whether they have a vote or not -> why."""
+        return self._lost(self.view.members)
+
+    def _lost(self, members: Iterable[Voter]) -> dict[str, str]:
         lost = {}
-        reborn = self.restarted_voters()
-        for member in self.view.members:
+        for member in members:
             peer = member.peer_id
             if peer in self.view.removed:
                 continue
-            if peer in reborn:
+            if self._has_restarted(member):
                 lost[peer] = "restarted, and has lost the memory of its vote"
             elif peer not in self.peers.reachable:
                 lost[peer] = "cannot be reached"
@@ -463,6 +468,15 @@ class StepContext:
         for member in self.view.members:
             if member.peer_id in self.peers.reachable:
                 self.send(member.peer_id, message)
+
+    def send_voters(self, message: object) -> None:
+        """Send to all voters that can be reached, this one included."""
+        if not self.view.committee:
+            self.send_members(message)
+            return
+        for voter in self.view.voting:
+            if voter.peer_id in self.peers.reachable:
+                self.send(voter.peer_id, message)
 
     def fail(
         self,

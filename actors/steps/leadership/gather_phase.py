@@ -6,7 +6,7 @@ from actors.run_events.leadership import ProposalAdopted
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.messages import Promise
 from actors.steps.leadership.leader_phase import LeaderPhase, Phase
-from actors.steps.leadership.led_slot import PauseReason
+from actors.steps.leadership.led_slot import LedSlot, PauseReason
 
 WAIT_HEARTBEATS = 2
 """After this many heartbeats a quorum is enough; before, every reachable member is awaited."""
@@ -17,29 +17,49 @@ class GatherPhase(Phase):
 
     name = LeaderPhase.GATHER
 
+    def __init__(self, slot: LedSlot) -> None:
+        super().__init__(slot)
+        self._awaited = self._without_report()
+
+    def _without_report(self) -> set[str]:
+        context = self._context
+        return (context.peers.reachable & context.view.peers) - self._slot.member_reports.reports.keys()
+
     def enter(self) -> LeaderPhase:
         """Wait for the answers. The leader has sent Prepare, which every heartbeat repeats."""
-        context = self._context
-        self._wait(f"step {context.step}: not enough members answered {context.me.name}, who wants to lead")
+        self._wait()
         return self.name
 
-    def _wait(self, text: str) -> None:
-        context = self._context
-        context.timeouts.after(context.now, ("gather",), WAIT_HEARTBEATS * context.setup.heartbeat_s, text)
+    def _wait(self) -> None:
+        """Removed voters may have made a decision that only members without a vote know, so these get longer then."""
+        context, view = self._context, self._context.view
+        seconds = WAIT_HEARTBEATS * context.setup.heartbeat_s
+        if view.committee and view.removed:
+            seconds = max(seconds, context.setup.min_timeout_s)
+        text = f"step {context.step}: not enough members answered {context.me.name}, who wants to lead"
+        context.timeouts.after(context.now, ("gather",), seconds, text)
 
     def promise(self, sender: str, message: Promise) -> LeaderPhase:
         """Continue when all reachable members have answered."""
-        if self._context.view.is_admitted(sender, message.report.generation):
+        context, broadcast = self._context, self._slot.broadcast
+        if context.view.is_admitted(sender, message.report.generation):
+            broadcast.answered.add(sender)
             self.report(sender, message.report)
+        is_elected = self._promises >= context.view.quorum
+        if is_elected and broadcast.elected is None and context.paxos.needs_mandate(context.paxos.promised):
+            broadcast.announce_election()
+            self._wait()
         return self._gathered(late=False)
 
     def report(self, sender: str, report: MemberReport) -> LeaderPhase:
         """Keep it until the work begins."""
         self._slot.member_reports.reports[sender] = report
+        self._awaited.discard(sender)
         return self.name
 
     def peers_changed(self, lost: list[str]) -> LeaderPhase:
         """A member that cannot be reached is not awaited."""
+        self._awaited = self._without_report()
         return self._gathered(late=False)
 
     def timeout(self, timer: str, text: str) -> LeaderPhase:
@@ -49,9 +69,9 @@ class GatherPhase(Phase):
         following = self._gathered(late=True)
         if following is self.name:
             view = self._context.view
-            detail = f"only {self._promises} of {len(view.members)} members answer"
+            detail = f"only {self._promises} of {len(view.voting)} {'voters' if view.committee else 'members'} answer"
             self._slot.pause(PauseReason.TOO_FEW_PROMISES, detail, silent=view.number == 0)
-            self._wait(text)
+            self._wait()
         return following
 
     @property
@@ -62,8 +82,10 @@ class GatherPhase(Phase):
     def _gathered(self, *, late: bool) -> LeaderPhase:
         """Work, or vote again on what may have been decided; `late`: members that have not answered are not awaited."""
         context, reports = self._context, self._slot.member_reports
-        reachable = {member.peer_id for member in context.view.members if member.peer_id in context.peers.reachable}
-        if self._promises < context.view.quorum or not (late or reachable <= reports.reports.keys()):
+        view = context.view
+        if self._promises < view.quorum or (self._awaited and not late):
+            return self.name
+        if view.number == 0 and len(self._slot.broadcast.answered) < len(view.members):  # it names all generations
             return self.name
         context.timeouts.cancel(("gather",))
         accepted = context.paxos.highest_accepted()

@@ -147,8 +147,18 @@ class Leader(Part):
             return
         if message.seen is not None:
             see(self._context, message.seen)
+        if not self._is_signed(sender, message):
+            self._context.ignore("a promise that its voter has not signed")
+            return
         self._context.paxos.on_promise(sender, message)
         self._continue(self._phase.promise(sender, message))
+
+    def _is_signed(self, sender: str, promise: Promise) -> bool:
+        """Whether a promise can be part of a mandate, if one is needed."""
+        context = self._context
+        if not (context.paxos.needs_mandate(promise.ballot) and context.view.has_vote(sender)):
+            return True
+        return context.proofs.is_promise(context.view, promise.slot, promise.ballot, sender, promise.signature)
 
     def _is_endorsed(self, accepted: Proposal | None) -> bool:
         """Whether a voter can have accepted this proposal."""
@@ -245,8 +255,11 @@ class Leader(Part):
 
     @on_message(ResendOrder)
     def resend_order(self, sender: str, message: ResendOrder) -> None:
-        """A member missed the last order."""
-        self._slot.broadcast.resend(sender)
+        """A member missed the last order, or the election."""
+        broadcast = self._slot.broadcast
+        if message.ballot < self._context.paxos.promised and broadcast.elected is not None:
+            self._context.send(sender, broadcast.elected)
+        broadcast.resend(sender)
 
     def announce(self, decided: Decided) -> None:
         """A quorum has accepted: tell all members, and those that the decision adds."""

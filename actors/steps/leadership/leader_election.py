@@ -1,10 +1,11 @@
-"""Replacing a leader that has failed: members watch it, and take over in the order of their ballots."""
+"""Replacing a leader that has failed: voters watch it, and take over in the order of their ballots."""
 
 from __future__ import annotations
 
 import zlib
 
 from actors.steps.consensus.membership_messages import RemoveVoters
+from actors.steps.consensus.messages import DecisionRequest
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_message, on_timer
 from actors.steps.core.step_state import StepContext
@@ -21,6 +22,8 @@ SUCCESSOR_HEARTBEATS = 2
 """The member that should take over has this many heartbeat intervals before the next one does."""
 TURNS = 3
 """If voters may lie, a leader gets more time for each step of a round, up to this often: lost work is done again."""
+CONTACTS = 3
+"""Members that one without a vote asks for decisions while its leader is silent."""
 
 
 class LeaderElection(Part):
@@ -119,6 +122,8 @@ class LeaderElection(Part):
         context, paxos = self._context, self._context.paxos
         if paxos.proposer is None and self._leader.phase is not LeaderPhase.IDLE:
             self._leader.stop()
+        if paxos.is_admitted and not paxos.is_voter and not context.finished:
+            context.timeouts.after(context.now, ("leader",), LEADER_HEARTBEATS * context.setup.heartbeat_s, "")
         if not paxos.is_voter or context.finished or paxos.promised <= self._given_up:
             return
         if paxos.promised > self._timed:  # the followers of a leader give it up at the same time, as in PBFT
@@ -140,7 +145,19 @@ class LeaderElection(Part):
     @on_timer("leader")
     def overdue(self, timer: str, text: str) -> None:
         """The member that should lead is silent."""
-        self.replace_leader()
+        if self._context.paxos.is_admitted and not self._context.paxos.is_voter:
+            self._ask_others()
+        else:
+            self.replace_leader()
+
+    def _ask_others(self) -> None:
+        """Without a vote, keep up with the run through others. Each member asks other ones, so no voter is flooded."""
+        context = self._context
+        peers = sorted(context.view.peers & context.peers.reachable)
+        own = peers.index(context.me.peer_id)
+        for distance in sorted({round(len(peers) ** (power / CONTACTS)) for power in range(CONTACTS)} - {len(peers)}):
+            context.send(peers[(own + distance) % len(peers)], DecisionRequest(context.decision.slot))
+        context.timeouts.after(context.now, ("leader",), SUCCESSOR_HEARTBEATS * context.setup.heartbeat_s, "")
 
     def replace_leader(self) -> None:
         """Let the next member in turn lead."""

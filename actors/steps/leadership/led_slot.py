@@ -38,6 +38,10 @@ class LeaderBroadcast:
         self.order: Plan | StartAveraging | Accept | Prepare | None = None
         self.averages: dict[str, SignedSum] = {}
         """If voters may lie: what the holders of the proposed commit have signed."""
+        self.elected: Prepare | None = None
+        """With the promises of a committee's quorum, once they are here."""
+        self.answered: set[str] = set()
+        """Members that have answered `Prepare`."""
 
     def next(self) -> int:
         """Return the number of the next order."""
@@ -45,12 +49,29 @@ class LeaderBroadcast:
         return self.number
 
     def send_order(self, order: Plan | StartAveraging | Accept | Prepare) -> None:
-        """Send an order to all members."""
+        """Send an order to all members that it concerns."""
         self.order = order
-        self._context.send_members(order)
+        if self._is_for_voters(order):
+            self._context.send_voters(order)
+        else:
+            self._context.send_members(order)
+
+    def _is_for_voters(self, order: object) -> bool:
+        paxos = self._context.paxos
+        if isinstance(order, Prepare):
+            return order.mandate is None and paxos.needs_mandate(order.ballot)
+        return isinstance(order, Accept) and bool(paxos.view.committee)
+
+    def announce_election(self) -> None:
+        """A quorum has promised: show that to the members without a vote, if needed, and ask for their reports."""
+        context, proposer = self._context, self._context.paxos.proposer
+        if proposer is not None and isinstance(self.order, Prepare) and self._is_for_voters(self.order):
+            signatures = {peer: promise.signature for peer, promise in proposer.promises.items()}
+            self.elected = replace(self.order, mandate=context.proofs.prove(context.view, proposer.ballot, signatures))
+            self.send_order(self.elected)
 
     def ask_for_votes(self, decision: Decision) -> None:
-        """Propose a decision to all members, or what may have been decided before. If voters may lie, it is signed."""
+        """Propose a decision to the voters, or what may have been decided before. If voters may lie, it is signed."""
         context = self._context
         order = context.paxos.propose(decision)
         if context.view.tolerated:
@@ -65,14 +86,25 @@ class LeaderBroadcast:
 
     def welcome(self, peer: str) -> None:
         """Send the last order to a member that can be reached again."""
-        if self.order is not None and self._context.view.member(peer) is not None:
+        view = self._context.view
+        if self.order is None or view.member(peer) is None:
+            return
+        if view.has_vote(peer) or not self._is_for_voters(self.order):
             self._context.send(peer, self.order)
 
     def repeat(self) -> bool:
         """Repeat `Prepare` or `Accept`, which need answers; returns whether the last order was one of them."""
         if not isinstance(self.order, Prepare | Accept):
             return False
-        self._context.send_members(self.order)
+        context = self._context
+        context.send_voters(self.order)
+        is_candidate = isinstance(self.order, Prepare) and self._is_for_voters(self.order)
+        if context.view.committee and not is_candidate:
+            context.send_members(Heartbeat(self.order.slot, self.order.ballot, 0, wants_reports=False))
+            waiting = context.view.peers & context.peers.reachable - self.answered
+            for peer in sorted(waiting) if isinstance(self.order, Prepare) else ():
+                if not context.view.has_vote(peer):
+                    context.send(peer, self.order)
         return True
 
     def heartbeat(self, *, wants_reports: bool, steps_down: bool) -> None:
@@ -219,7 +251,8 @@ class LedSlot:
     @property
     def is_refused(self) -> bool:
         """Whether no quorum has endorsed the proposal in time. Each later ballot has longer, as links may be slow."""
-        return self._unendorsed_heartbeats >= STEP_DOWN_HEARTBEATS + self.context.paxos.promised
+        context = self.context
+        return self._unendorsed_heartbeats >= STEP_DOWN_HEARTBEATS + context.view.turns(context.paxos.promised)
 
     def should_step_down(self) -> bool:
         """Whether another member should try to lead; asked with every heartbeat.

@@ -25,10 +25,12 @@ class Quorum(Part):
     def review(self) -> None:
         """Report when the quorum is lost, for another reason than before, or reached again."""
         context = self._context
-        without = context.why_no_quorum() if context.paxos.is_voter and not context.has_quorum else ""
+        without = context.why_no_quorum() if context.paxos.is_admitted and not context.has_quorum else ""
         if without != self.why_missing and context.view.number > 0:
             self.why_missing = without
             if without:
+                if not context.paxos.is_voter:  # it may be the last one that knows the newest decision
+                    context.paxos.unsaved = True
                 context.notify(QuorumLost(context.me.name, without))
             else:
                 context.notify(QuorumRegained(context.me.name))
@@ -47,13 +49,14 @@ class Quorum(Part):
             context.notify(RemovalRefused("a quorum can be reached"))
             return False
         lost = context.lost_votes()
-        if here := [context.name(peer) for peer in sorted(removed - lost.keys() - view.removed)]:
+        if here := [context.name(peer) for peer in sorted(removed - lost.keys()) if view.has_vote(peer)]:
             context.notify(RemovalRefused(f"{', '.join(here)} can be reached"))
             return False
         context.paxos.remove_voters(view.removed | removed)
         context.proofs.removals += (message,)
-        context.notify(VotersRemoved(tuple(context.name(peer) for peer in sorted(removed)), context.view.voters))
-        context.send_members(message)
+        names = tuple(context.name(peer) for peer in sorted(removed) if not view.is_outside_committee(peer))
+        context.notify(VotersRemoved(names, context.view.voters))
+        context.send_voters(message)  # other members learn of it from the next leader's mandate
         return True
 
     def decided(self, change: DecisionChange) -> None:

@@ -18,9 +18,9 @@ class AbsentVoters(Part):
     """Asks the mesh about each voter that has been unreachable for long, and is not declared dead."""
 
     def slot_begun(self) -> None:
-        """The view may have new voters."""
-        for member in self._context.view.members:
-            self._watch(member.peer_id)
+        """The view may have new members."""
+        for peer in sorted(self._context.view.peers - self._context.peers.reachable):
+            self._watch(peer)
 
     def peer_lost(self, peer: str) -> None:
         """The time of a voter begins."""

@@ -49,7 +49,18 @@ class PaxosAcceptor(Part):
     @on_message(Prepare)
     def prepare(self, peer: str, message: Prepare) -> None:
         """A member wants to lead the slot."""
-        answer = self._context.paxos.on_prepare(peer, message, self._self_report.report())
+        context, paxos = self._context, self._context.paxos
+        needs_mandate = paxos.needs_mandate(message.ballot)
+        if needs_mandate and not paxos.is_voter:
+            if message.mandate is None or not context.proofs.is_mandate(
+                context.view, message.slot, message.ballot, message.mandate
+            ):
+                context.ignore("a leader that no quorum has elected")
+                return
+            paxos.follow(message.ballot)
+        answer = paxos.on_prepare(peer, message, self._self_report.report())
+        if isinstance(answer, Promise) and needs_mandate and paxos.is_voter:
+            answer = replace(answer, signature=context.proofs.sign_promise(context.view, message.slot, message.ballot))
         if isinstance(answer, Promise) and answer.accepted is not None:
             # The proposal is repeated, so no routes are needed, and both together may not fit into a message.
             answer = replace(answer, report=replace(answer.report, last_plan=(0, 0, 0), routes=RouteTable()))
@@ -61,6 +72,9 @@ class PaxosAcceptor(Part):
     def accept(self, peer: str, message: Accept) -> None:
         """The leader proposes a decision."""
         context, signed = self._context, message.signed
+        if context.view.is_outside_committee(peer) or context.view.is_outside_committee(context.me.peer_id):
+            context.ignore("a proposal from or to a member without a vote")
+            return
         if context.view.tolerated and peer != context.me.peer_id:
             wanted = (message.ballot, message.decision.digest)
             if signed is None or (signed.ballot, signed.digest) != wanted or not see(context, signed):

@@ -46,7 +46,8 @@ class Departure(Part):
     def aborted(self, peer: str, message: Abort) -> None:
         """The run has ended for another participant. It ends here, too, if more voters say so than may lie.
 
-        If the user of a ticket stops, or its machine fails, the run has only lost that participant.
+        If the user of a ticket stops, or its machine fails, the run has only lost that participant. A member
+        without a vote counts only if a user stops it, since the owner's site may have no seat in the committee.
         """
         context, view = self._context, self._context.view
         member = view.member(peer)
@@ -55,9 +56,10 @@ class Departure(Part):
             return
         replaceable = message.alone and view.number > 0 and len(view.replicas(member.stage)) > 1
         only_itself = (message.alone or message.stopped) and peer in context.decision.tickets.values()
-        if not (replaceable or only_itself):
+        has_no_say = view.is_outside_committee(peer) and view.number > 0 and not message.stopped
+        if not (replaceable or only_itself or has_no_say):
             self._ended.add(peer)
-        if len(self._ended & {voter.peer_id for voter in view.members}) > view.tolerated:
+        if len(self._ended & view.peers) > view.tolerated:
             damaged = message.damaged_checkpoint
             context.fail(message.reason, stopped=message.stopped, damaged_checkpoint=damaged, tell=False)
         else:

@@ -86,7 +86,10 @@ class PlanFollower(Part):
             self.follow(peer, order)
             return
         context.ignore("an order from a participant that does not lead")
-        if context.view.tolerated and order.ballot < paxos.promised:  # it does not believe its successor alone
+        if context.view.is_outside_committee(context.me.peer_id):
+            if order.ballot > paxos.promised and paxos.is_admitted:  # the leader answers with its mandate
+                context.send(peer, ResendOrder(paxos.slot, paxos.promised))
+        elif context.view.tolerated and order.ballot < paxos.promised:  # it does not believe its successor alone
             context.send(peer, BallotRejected(paxos.slot, paxos.promised))
 
     def follow(self, peer: str, order: Order) -> None:

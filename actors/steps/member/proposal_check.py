@@ -4,6 +4,7 @@ this voter knows."""
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.committed_view import Voter
@@ -11,6 +12,7 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.core.named_manifests import manifests_error
 from actors.steps.core.stage_assignment import may_hold
 from actors.steps.core.step_state import StepContext
+from actors.steps.core.voter_choice import new_member, voters_error
 from actors.steps.planning.commit_proposal import step_clip_factor
 from actors.steps.planning.record_bounds import is_record, is_round
 from actors.steps.planning.signed_averages import averages_error
@@ -53,10 +55,13 @@ class ProposalCheck:
     def _form_error(self, decision: Decision) -> str:
         """What every voter can see, whatever it has missed."""
         context, known, view = self._context, self._context.decision, self._context.view
-        if decision.liars != known.liars or decision.view_number != view.number + (decision.members != view.members):
+        is_other_view = decision.committee != view.committee or decision.members != view.members
+        if decision.liars != known.liars or decision.view_number != view.number + is_other_view:
             return "it does not follow on the committed view"
         if not decision.is_plausible(context.setup.stages):
             return "it cannot be a decision of this run"
+        if wrong := voters_error(context, decision):
+            return wrong
         if any(decision.assignments.get(one.peer_id, ())[-1:] != (one.stage,) for one in decision.members):
             return "a member would serve a stage that it is not assigned to"  # and get all its averages
         if decision.finished and min(known.step, decision.step) < context.setup.steps:
@@ -122,6 +127,12 @@ class ProposalCheck:
         context = self._context
         after = {member.peer_id: member for member in decision.members}
         if context.view.number == 0:
+            founders = {replace(member, generation=0) for member in decision.members}
+            if context.view.committee and not founders.issubset(context.view.members):
+                return "it has other members than the run has begun with"
+            for member in context.view.members if context.view.committee else ():  # most of them are not asked
+                if member not in founders and member.peer_id in context.peers.reachable:
+                    return f"{member.name} would be left out, and can be reached"
             return "" if after.get(context.me.peer_id) == context.me else "it has another entry for this participant"
         for member in context.view.members:
             if (
@@ -165,7 +176,7 @@ class ProposalCheck:
     def _has_asked(self, voter: Voter) -> bool:
         """Whether a participant wants this vote, for the stage that it is assigned to."""
         join = self._admission_queue.joiners.get(voter.peer_id)
-        asked = join is not None and voter == Voter(voter.peer_id, join.report.generation, join.name, join.stage)
+        asked = join is not None and voter == new_member(self._context, voter.peer_id, join)
         return asked and may_hold(self._context, voter.peer_id, voter.stage)
 
     def _may_go(self, member: Voter, decision: Decision) -> bool:

@@ -15,6 +15,7 @@ from actors.steps.consensus.room import MAX_PROFILES as MAX_PROFILES
 from actors.steps.core.arrays import same_squares
 from actors.steps.core.round_bounds import has_local_steps
 from actors.steps.core.step_state import StepContext
+from actors.steps.core.voter_choice import with_voters
 from actors.steps.schema.bitmap import to_bitmap
 
 
@@ -39,7 +40,7 @@ def step_decision(
     """Return the decision that commits the current step or, if `closing`, ends the run."""
     decision = context.decision
     passes = {sum(prepared[peer].passes for peer in group) for group in order.groups.values()}
-    return Decision(
+    commit = Decision(
         decision.slot + 1,
         context.view.number,
         context.view.members,
@@ -64,6 +65,7 @@ def step_decision(
         held_before=decision.held_before,
         above_share=decision.above_share,
     )
+    return with_voters(context, commit)
 
 
 def _receipts(context: StepContext, order: StartAveraging, prepared: Mapping[str, ReadyToCommit]) -> dict[int, bytes]:

@@ -21,6 +21,7 @@ from actors.steps.core.setup import LostStagePolicy
 from actors.steps.core.stage_assignment import may_hold
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import without_store
+from actors.steps.core.voter_choice import new_member, with_voters
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.view_change.admission_queue import AdmissionQueue
 
@@ -153,11 +154,11 @@ def _rollback(
     view = context.view
     members = {member.peer_id: member for member in view.members}
     names = {member.name for member in view.members}
-    for stage, peers in entering.items():
+    for peers in entering.values():
         for peer in sorted(peers - members.keys()):
             join = admission_queue.joiners[peer]
             if join.name not in names:
-                members[peer] = Voter(peer, join.report.generation, join.name, stage)
+                members[peer] = new_member(context, peer, join)
                 names.add(join.name)
     decision = rollback_to(context, tuple(sorted(members.values())), commit, checkpoint)
     if not is_allowed(context, decision):
@@ -175,11 +176,10 @@ def rollback_to(
     context: StepContext, after: tuple[Voter, ...], commit: int, checkpoint: tuple[int, int] | None
 ) -> Decision:
     """Return the decision by which the members `after` continue from a checkpoint, or from snapshots if it is None."""
-    decision, view, newest = context.decision, context.view, context.saved.newest_checkpoint
-    return replace(
+    decision, newest = context.decision, context.saved.newest_checkpoint
+    rollback = replace(
         decision,
         slot=decision.slot + 1,
-        view_number=view.number + (after != view.members),
         members=after,
         step=commit,
         record=None,
@@ -193,6 +193,7 @@ def rollback_to(
         codec_learns=True,
         manifests=manifests_to_name(context, commit),
     )
+    return with_voters(context, rollback)
 
 
 def _may_enter(context: StepContext, peer: str, join: AdmissionRequest) -> bool:

@@ -17,6 +17,7 @@ from actors.steps.core.named_manifests import manifests_to_name
 from actors.steps.core.stage_assignment import first_assignments, may_hold, stage_for, strengths
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import has_store, without_store
+from actors.steps.core.voter_choice import has_reachable_quorum, lacks_committee, new_member, with_voters
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.view_change.admission_queue import AdmissionQueue, StageDenial
 from actors.steps.view_change.rebalance import due_move, successor
@@ -67,6 +68,9 @@ class _Draft:
 
     def remove_dead(self) -> None:
         """Remove members that are declared dead, have come back as a new generation, or have provably lied."""
+        view = self._context.view
+        for peer in view.removed - self._context.peers.reachable if view.committee else ():  # else they would get seats
+            del self.members[peer]
         for peer, proof in self._context.proven_liars.items():
             if peer in self.members and peer != self._context.me.peer_id:
                 del self.members[peer]
@@ -86,7 +90,7 @@ class _Draft:
             taken = any(member.name == join.name for other, member in self.members.items() if other != peer)
             may = attested and not taken and may_hold(context, peer, join.stage)
             if may and _admissible(context, peer, join, peer in long_waiting):
-                voter = Voter(peer, join.report.generation, join.name, join.stage)
+                voter = new_member(context, peer, join)
                 if peer not in self.members and not self._has_room(members=(*self.view, voter)):
                     self.denied[peer] = StageDenial.NO_ROOM
                     continue
@@ -187,14 +191,14 @@ def next_view(
             (draft.succeed if waiting.leaving else draft.move)()
     after, denied = draft.view, draft.denied
     spares = tuple(sorted(draft.spares))
-    if (after, draft.assignments, spares) == (view.members, decision.assignments, decision.spares):
+    is_same = (after, draft.assignments, spares) == (view.members, decision.assignments, decision.spares)
+    if is_same and not lacks_committee(context):
         return ViewChange(None, denied=denied)
-    number = view.number + (after != view.members)
     averages, holders, factor = decision.averages, decision.holders, decision.clip_factor
     slot, step = decision.slot + 1, context.step
     proposal = Decision(
         slot,
-        number,
+        view.number,
         after,
         step,
         None,
@@ -216,6 +220,9 @@ def next_view(
         above_share=decision.above_share,
         manifests=manifests_to_name(context),
     )
+    proposal = with_voters(context, proposal)
+    if proposal.committee != view.committee and not has_reachable_quorum(context, proposal):
+        return ViewChange(None, denied=denied)
     return ViewChange(proposal, tuple(draft.events), denied)
 
 

@@ -404,7 +404,7 @@ class LivenessChecks:
         if not decisions:
             return False
         view = decisions[max(decisions)].view
-        left = [member for member in view.members if self._has_vote(self._homes[member.peer_id], member.generation)]
+        left = [member for member in view.voting if self._has_vote(self._homes[member.peer_id], member.generation)]
         return view.number > 0 and len(left) < view.quorum
 
     @staticmethod

@@ -17,6 +17,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 
 from actors.steps.consensus.commit_record import CommitRecord
+from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.messages import Accepted, Endorsed, Promise
 from actors.steps.consensus.timeline import Returns, timeline_of
 from actors.steps.core.setup import LostStagePolicy, StepSetup
@@ -107,6 +108,13 @@ class Invariants:
         if record.tokens:
             self._check_record(record)
 
+    def forget_after(self, known: Decision) -> None:
+        """The owner removes all that knew later decisions, so these may be made anew."""
+        self._records = {slot: record for slot, record in self._records.items() if slot <= known.slot}
+        for step in [step for step, record in self.decided.items() if record.slot > known.slot]:
+            del self.decided[step]
+        self._newest_slot, self._assignments = known.slot, known.assignments
+
     def _check_record(self, record: CommitRecord) -> None:
         first = record.step if record.round is None else record.round[0]
         if record.validation_loss == math.inf and not self._liar:
@@ -195,7 +203,7 @@ def why_unrecoverable(
     running = [node for node in nodes if node.condition not in DOWN]
     newest = max((node.core.context.decision for node in nodes), key=lambda decision: decision.slot)
     alive = {(node.peer, node.core.context.me.generation) for node in running}
-    voters = [m for m in newest.members if (m.peer_id, m.generation) in alive or newest.view_number == 0]
+    voters = [m for m in newest.view.voting if (m.peer_id, m.generation) in alive or newest.view_number == 0]
     if len(voters) < newest.view.quorum:
         return "majority lost"
     held = {node.core.stage for node in running if _holds(node.core, newest.step)}

@@ -167,8 +167,12 @@ def device_lines(status: MeshStatus) -> list[Text]:
 
 
 def vote_lines(status: MeshStatus) -> list[Text]:
-    """Return why the run is paused and which voters are lost; nothing for a healthy run."""
+    """Return why the run is paused, who votes unless all do, and which voters are lost."""
     lines = [Text(f"PAUSED: {shorten(status.paused, 500)}", "bold yellow")] if status.paused else []
+    if status.non_voters:
+        members = len(status.votes) + len(status.non_voters)
+        names = _first([vote.name for vote in status.votes], 16)
+        lines.append(Text(f"{len(status.votes)} of {members} members vote: ", "dim").append(names, "default"))
     lost = [vote for vote in status.votes if vote.lost]
     if lost and status.committed_view > 0:
         names = _first([f"{vote.name} ({vote.lost})" for vote in lost], 9)
