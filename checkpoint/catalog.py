@@ -161,7 +161,8 @@ def missing_files(store: Store, manifest: Manifest) -> list[str]:
     problems: list[str | None] = []
     for stage in manifest.stages:
         folder = manifest.id.stage(stage.stage)
-        small = {DCP_METADATA: stage.dcp.size} | {part.index_file: part.index.size for part in stage.parts}
+        small = {DCP_METADATA: stage.dcp.size} if stage.dcp is not None else {}
+        small |= {part.index_file: part.index.size for part in stage.parts}
         problems += [_check_small_file(f"{folder}/{name}", size, found) for name, size in small.items()]
         problems += [_check_data_files(folder, part, found) for part in stage.parts]
     return [problem for problem in problems if problem is not None]

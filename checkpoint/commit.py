@@ -19,18 +19,24 @@ from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import DCP_METADATA, CheckpointId
 from checkpoint.format.part_index import PartIndex
 from checkpoint.format.receipts import FileRecord, PartReceipt, StageReceipt
+from checkpoint.format.seal import SealTerms
 from checkpoint.format.slices import SliceLike, TensorSlice, coverage_error
 from checkpoint.load import load_file, load_index, load_manifest
 from checkpoint.storage.store import Store
 
 
 def finalize_stage(
-    store: Store, id: CheckpointId, stage: int, parts: Sequence[PartReceipt], inventory: Iterable[SliceLike]
+    store: Store,
+    id: CheckpointId,
+    stage: int,
+    parts: Sequence[PartReceipt],
+    inventory: Iterable[SliceLike],
+    seal: SealTerms | None = None,
 ) -> StageReceipt:
     """Check that the parts cover the inventory exactly once, write torch's metadata, and return the stage's receipt.
 
     Reads the indexes of the parts, not their data. If several writers wrote the same part, any of their receipts will
-    do.
+    do. With `seal`, all parts have to be sealed by these terms, and there is no metadata.
 
     Raises:
         IncompleteError: parts are missing, or they do not cover the inventory.
@@ -44,12 +50,15 @@ def finalize_stage(
     indexes = [load_index(store, id, stage, receipt) for receipt in ordered]
     slices = [TensorSlice.of(one) for one in inventory]
     _check_coverage(f"stage {stage} of checkpoint {id.folder}", slices, indexes)
+    if other := [index.writer for index in indexes if not index.is_sealed_by(seal)]:
+        raise IncompleteError(f"{other[0]} has written its part of checkpoint {id.folder} for other trustees.")
+    names, size = {one.name for one in slices}, sum(one.nbytes for one in slices)
+    if seal is not None:
+        return StageReceipt(stage, len(names), size, None, ordered)
     data = dcp_metadata(indexes)
     path = f"{id.stage(stage)}/{DCP_METADATA}"
     if not store.exists(id.manifest):  # the manifest of a complete checkpoint has the hash of this file
         store.put(path, data)
-    names = {one.name for one in slices}
-    size = sum(one.nbytes for one in slices)
     return StageReceipt(stage, len(names), size, FileRecord(len(data), digest(data)), ordered)
 
 
@@ -85,9 +94,10 @@ def commit(store: Store, manifest: Manifest) -> Manifest:
         if missing := missing_files(store, manifest):
             raise IncompleteError(f"checkpoint {manifest.id.folder} cannot be committed: {missing[0]}")
         for stage in manifest.stages:  # after two calls of finalize_stage the file may belong to the other receipt
-            load_file(store, f"{manifest.id.stage(stage.stage)}/{DCP_METADATA}", stage.dcp)
-        data = manifest.to_bytes()
-        store.put(manifest.id.manifest, data)
+            if stage.dcp is not None:
+                load_file(store, f"{manifest.id.stage(stage.stage)}/{DCP_METADATA}", stage.dcp)
+        write = store.put if manifest.seal is None else store.create  # a decision may have named the first one
+        write(manifest.id.manifest, manifest.to_bytes())
         existing = _existing(store, manifest.id)
         if existing is None:
             raise StoreError(f"the store confirmed {manifest.id.manifest}, but does not have it.")

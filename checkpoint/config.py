@@ -8,8 +8,7 @@ from typing import Annotated
 from annotated_types import Interval, Unit
 
 from checkpoint.format.names import MAX_TIMELINE, CheckpointId
-
-MAX_TRUSTEES = 32
+from checkpoint.format.seal import MAX_TRUSTEES
 
 
 @dataclass(frozen=True)

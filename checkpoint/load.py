@@ -40,6 +40,14 @@ def load_manifest(store: Store, id: CheckpointId) -> Manifest:
     return replace(manifest, id=id)
 
 
+def load_named_manifest(store: Store, id: CheckpointId, named: str) -> Manifest:
+    """Return a checkpoint's manifest, which must have the hash `named`. Raises like `load_manifest`."""
+    manifest = load_manifest(store, id)
+    if manifest.digest != named:
+        raise DamagedError(id.manifest, "is not the manifest that the run has named: somebody has replaced it")
+    return manifest
+
+
 def load_file(store: Store, path: str, record: FileRecord) -> bytes:
     """Return a small file after comparing its size and hash. Raises DamagedError, StoreError."""
     try:

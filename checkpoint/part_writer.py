@@ -79,13 +79,14 @@ class PartWriter:
         if not all_finite(values):
             raise DivergedError(held.name)
         for first, stop in split_rows(held, self._sizes.entry_bytes):
-            rows = held.take_rows(first, stop)
-            offset = self._filled
-            length, payload = write_entry(self._buffer, offset, values[first:stop] if held.sizes else values)
-            self._entries.append(Entry(rows, self._files, offset, length, payload))
-            self._filled += length
+            self._append(held.take_rows(first, stop), values[first:stop] if held.sizes else values)
             if self._filled >= self._sizes.file_bytes:
                 self._send()
+
+    def _append(self, rows: TensorSlice, values: Tensor) -> None:
+        length, payload = write_entry(self._buffer, self._filled, values)
+        self._entries.append(Entry(rows, self._files, self._filled, length, payload))
+        self._filled += length
 
     @property
     def behind(self) -> bool:
@@ -102,19 +103,15 @@ class PartWriter:
                 self._wait()
         finally:
             self.abort()
-        index = PartIndex(
-            place.stage,
-            place.part,
-            place.parts,
-            place.writer,
-            self._sizes.block_bytes,
-            tuple(self._done),
-            tuple(self._entries),
-        ).to_bytes()
-        self._store.put(f"{place.folder}/{index_file(place.part, place.writer)}", index)
+        index = self._index().to_bytes()
+        self._write(f"{place.folder}/{index_file(place.part, place.writer)}", index)
         record = FileRecord(len(index), digest(index))
         size = sum(file.size for file in self._done)
         return PartReceipt(place.part, place.parts, place.writer, record, len(self._done), size)
+
+    def _index(self) -> PartIndex:
+        place, files, entries = self._place, tuple(self._done), tuple(self._entries)
+        return PartIndex(place.stage, place.part, place.parts, place.writer, self._sizes.block_bytes, files, entries)
 
     def abort(self) -> None:
         """Stop writing and release memory. Files that were written stay, but no receipt names them."""
@@ -131,7 +128,7 @@ class PartWriter:
             self._wait()
         place = self._place
         path = f"{place.folder}/{data_file(place.part, place.writer, self._files)}"
-        work = self._threads.submit(_put, self._store, path, self._buffer, self._filled, self._sizes.block_bytes)
+        work = self._threads.submit(self._put, path, self._buffer, self._filled)
         self._waiting.append((work, self._buffer))
         self._buffer, self._filled = self._free.pop() if self._free else io.BytesIO(), 0
         self._files += 1
@@ -142,8 +139,10 @@ class PartWriter:
         self._done.append(work.result())
         self._free.append(buffer)
 
+    def _put(self, path: str, buffer: io.BytesIO, size: int) -> DataFile:
+        with buffer.getbuffer() as whole, whole[:size] as view:
+            self._write(path, view)
+            return DataFile(size, block_digests(view, self._sizes.block_bytes))
 
-def _put(store: Store, path: str, buffer: io.BytesIO, size: int, block_bytes: int) -> DataFile:
-    with buffer.getbuffer() as whole, whole[:size] as view:
-        store.put(path, view)
-        return DataFile(size, block_digests(view, block_bytes))
+    def _write(self, path: str, data: bytes | memoryview) -> None:
+        self._store.put(path, data)

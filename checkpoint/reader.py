@@ -13,12 +13,14 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from checkpoint.compat.moved import warn
-from checkpoint.format.errors import IncompatibleError
+from checkpoint.format.errors import DamagedError, IncompatibleError, SealedError
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.part_index import Entry, PartIndex
 from checkpoint.format.slices import DTYPE_BYTES, SliceLike, TensorSlice, coverage_error, narrow
 from checkpoint.format.tensor_entry import empty, fill
 from checkpoint.load import load_index
+from checkpoint.sealing.blocks import decrypt_blocks
+from checkpoint.sealing.shares import commitment
 from checkpoint.storage.store import Store
 from checkpoint.verify import read_blocks
 
@@ -29,6 +31,8 @@ MAX_READ_BYTES = 8 << 20
 """Maximum size of one read request."""
 READ_AHEAD = 2
 """Number of block ranges that threads read and verify ahead. The previous range is kept as well."""
+Fetched = bytes | list[bytes]
+"""The content of a block range: whole, or block by block as it was decrypted."""
 
 
 @dataclass(frozen=True)
@@ -40,7 +44,9 @@ class StoredPart:
     """Of the data files in the store, in the order of the index."""
 
 
-def open_checkpoint(store: Store, manifest: Manifest, stages: Iterable[int] | None = None) -> Reader:
+def open_checkpoint(
+    store: Store, manifest: Manifest, stages: Iterable[int] | None = None, keys: Iterable[bytes] = ()
+) -> Reader:
     """Return a reader of a checkpoint.
 
     Args:
@@ -48,10 +54,11 @@ def open_checkpoint(store: Store, manifest: Manifest, stages: Iterable[int] | No
         manifest: the checkpoint's manifest.
         stages: the stages whose indexes are loaded; None for all. On the layout that wrote the checkpoint, a
             participant needs only its own stage.
+        keys: of the layers that will be read, if the checkpoint is sealed.
 
     Raises DamagedError when an index was changed, and StoreError.
     """
-    return Reader(store, f"checkpoint {manifest.id.folder}", _parts(store, manifest, stages))
+    return Reader(store, f"checkpoint {manifest.id.folder}", _parts(store, manifest, stages), keys=keys)
 
 
 def _parts(store: Store, manifest: Manifest, stages: Iterable[int] | None) -> list[StoredPart]:
@@ -60,6 +67,8 @@ def _parts(store: Store, manifest: Manifest, stages: Iterable[int] | None) -> li
         folder = manifest.id.stage(stage.stage)
         for receipt in stage.parts if wanted is None or stage.stage in wanted else ():
             index = load_index(store, manifest.id, stage.stage, receipt)
+            if not index.is_sealed_by(manifest.seal):
+                raise DamagedError(f"{folder}/{receipt.index_file}", "is not sealed as its manifest says")
             paths = tuple(f"{folder}/{index.file_name(number)}" for number in range(len(index.files)))
             parts.append(StoredPart(index, paths))
     return parts
@@ -72,6 +81,7 @@ class Reader:
         store: the store that has the data files.
         name: of the state, for messages.
         parts: where its tensors are.
+        keys: of sealed layers.
 
     `Reader(store, manifest, stages)` is the old form of `open_checkpoint`.
     """
@@ -82,12 +92,14 @@ class Reader:
         name: str | Manifest,
         parts: Iterable[Any] | None = None,
         stages: Iterable[int] | None = None,
+        keys: Iterable[bytes] = (),
     ) -> None:
         if isinstance(name, Manifest):
             warn("Reader(store, manifest)", "open_checkpoint(store, manifest)")
             parts = _parts(store, name, stages if parts is None else parts)
             name = f"checkpoint {name.id.folder}"
         self._store, self._name = store, name
+        self._keys = {commitment(key): key for key in keys}
         self._read: list[int] = []
         self._paths: dict[int, tuple[str, ...]] = {}
         """By the id of the index."""
@@ -108,6 +120,7 @@ class Reader:
 
         Raises:
             IncompatibleError: before reading, when a tensor is missing or has another type or shape.
+            SealedError: before reading, when the key of a tensor's layer is missing.
             DamagedError: a block was changed; the message names the file, the bytes and a tensor.
             StoreError: the store fails.
         """
@@ -155,11 +168,20 @@ class Reader:
         """Number of bytes of data files that were read so far."""
         return sum(self._read)
 
-    def _fetch(self, blocks: BlockRange) -> bytes:
+    def _fetch(self, blocks: BlockRange) -> Fetched:
         path = self._paths[id(blocks.index)][blocks.file]
         data = read_blocks(self._store, path, blocks.index, blocks.file, blocks.first, blocks.stop)
         self._read.append(len(data))
-        return data
+        if (key := self._key(blocks.index, blocks.file)) is None:
+            return data
+        opened = decrypt_blocks(data, key, blocks.file, blocks.first, blocks.index.block_bytes)
+        if opened is None:
+            raise DamagedError(path, "was not encrypted with the key that its index names")
+        return opened
+
+    def _key(self, index: PartIndex, file: int) -> bytes | None:
+        layer = index.files[file].layer
+        return next((self._keys.get(key.commitment) for key in index.keys if key.layer == layer), None)
 
     def _sources(self, wanted: TensorSlice) -> list[ReadSource]:
         entries = self._entries.get(wanted.name, [])
@@ -174,6 +196,8 @@ class Reader:
         overlapping = [(index, entry) for index, entry in entries if entry.slice.overlap(wanted)]
         if problem := coverage_error([entry.slice for _, entry in overlapping], wanted):
             raise IncompatibleError(f"{self._name} {problem}.")
+        if any(index.terms and self._key(index, entry.file) is None for index, entry in overlapping):
+            raise SealedError(f"{self._name} is sealed, and its trustees have given no key for {wanted.name!r}.")
         return [_source(index, entry, wanted) for index, entry in overlapping]
 
 
@@ -227,7 +251,7 @@ class ReadAhead:
     """
 
     def __init__(
-        self, fetch: Callable[[BlockRange], bytes], sources: Sequence[ReadSource], request_bytes: int = 0
+        self, fetch: Callable[[BlockRange], Fetched], sources: Sequence[ReadSource], request_bytes: int = 0
     ) -> None:
         self._fetch = fetch
         self._order = _plan(sources, request_bytes or MAX_READ_BYTES)
@@ -237,15 +261,18 @@ class ReadAhead:
             for block in range(one.first, one.stop)
         }
         self._threads = ThreadPoolExecutor(READ_AHEAD, thread_name_prefix="restore")
-        self._futures: dict[int, Future[bytes]] = {}
+        self._futures: dict[int, Future[Fetched]] = {}
 
     def pieces(self, source: ReadSource) -> Iterator[memoryview]:
         """Yield the bytes of a source's rows."""
-        size, file, at = source.index.block_bytes, source.entry.file, source.start
+        size, file, at = source.index.content_block_bytes, source.entry.file, source.start
         while at < source.stop:
             number = self._at[id(source.index), file, at // size]
             start = at - self._order[number].first * size
-            piece = memoryview(self._get(number))[start : start + source.stop - at]
+            data = self._get(number)
+            if isinstance(data, list):
+                data, start = data[start // size], start % size
+            piece = memoryview(data)[start : start + source.stop - at]
             yield piece
             at += len(piece)
 
@@ -253,7 +280,7 @@ class ReadAhead:
         """Stop reading ahead."""
         self._threads.shutdown(wait=True, cancel_futures=True)
 
-    def _get(self, number: int) -> bytes:
+    def _get(self, number: int) -> Fetched:
         for one in range(number, min(len(self._order), number + 1 + READ_AHEAD)):
             if one not in self._futures:
                 self._futures[one] = self._threads.submit(self._fetch, self._order[one])
@@ -266,7 +293,7 @@ def _plan(sources: Sequence[ReadSource], request_bytes: int) -> list[BlockRange]
     """Return the needed blocks, joined into ranges, with the files in the order in which they are first needed."""
     needed: dict[tuple[int, int], tuple[PartIndex, set[int]]] = {}
     for source in sources:
-        size, key = source.index.block_bytes, (id(source.index), source.entry.file)
+        size, key = source.index.content_block_bytes, (id(source.index), source.entry.file)
         blocks = needed.setdefault(key, (source.index, set()))[1]
         blocks.update(range(source.start // size, -(-source.stop // size)))
     ranges: list[BlockRange] = []

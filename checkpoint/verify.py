@@ -1,4 +1,7 @@
-"""Verifies every byte of a checkpoint against the hashes in its manifest and indexes, and that values are finite."""
+"""Verifies every byte of a checkpoint against the hashes in its manifest and indexes, and that values are finite.
+
+A sealed checkpoint needs no key for that, as its hashes are of the ciphertext. Only its writers have seen its values.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,8 @@ def verify(store: Store, manifest: Manifest) -> Iterator[DamagedError | Diverged
     """
     for stage in manifest.stages:
         try:
-            load_file(store, f"{manifest.id.stage(stage.stage)}/{DCP_METADATA}", stage.dcp)
+            if stage.dcp is not None:
+                load_file(store, f"{manifest.id.stage(stage.stage)}/{DCP_METADATA}", stage.dcp)
         except DamagedError as error:
             yield error
         for receipt in stage.parts:
@@ -48,6 +52,8 @@ def _verify_data(store: Store, id: CheckpointId, index: PartIndex) -> Iterator[D
             except DamagedError as error:
                 yield error
                 break
+            if index.terms:
+                continue
             window = end_of_last + data  # a value may begin in the data before
             tensor = _not_finite(index, number, first * index.block_bytes - len(end_of_last), window)
             if tensor is not None:
@@ -81,12 +87,13 @@ def read_blocks(store: Store, path: str, index: PartIndex, number: int, first: i
     if len(data) != end - start:
         raise DamagedError(path, f"is shorter than the {file.size} bytes that were written")
     if wrong := wrong_blocks(data, first, size, file.blocks):
-        tensors = _tensors_in(index, number, wrong[0] * size, (wrong[0] + 1) * size)
+        tensors = _tensors_in(index, number, wrong[0])
         raise DamagedError(path, f"is damaged at bytes {wrong[0] * size} to {(wrong[0] + 1) * size - 1} ({tensors})")
     return data
 
 
-def _tensors_in(index: PartIndex, number: int, start: int, stop: int) -> str:
+def _tensors_in(index: PartIndex, number: int, block: int) -> str:
+    start, stop = block * index.content_block_bytes, (block + 1) * index.content_block_bytes
     names = [
         e.slice.name for e in index.entries if e.file == number and e.offset < stop and e.offset + e.length > start
     ]

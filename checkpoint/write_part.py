@@ -7,8 +7,10 @@ from typing import TYPE_CHECKING
 
 from checkpoint.format.names import PartPlace
 from checkpoint.format.receipts import PartReceipt
+from checkpoint.format.seal import SealTerms
 from checkpoint.format.slices import SliceLike, TensorSlice, narrow, part_of
 from checkpoint.part_writer import PartWriter, WriteSizes
+from checkpoint.sealed_writer import SealedPartWriter
 from checkpoint.storage.store import Store
 
 if TYPE_CHECKING:
@@ -21,9 +23,10 @@ def write_part(
     inventory: Iterable[SliceLike],
     tensors: Iterable[tuple[SliceLike, Tensor]],
     sizes: WriteSizes | None = None,
+    seal: SealTerms | None = None,
 ) -> PartReceipt:
     """Write a whole part and wait for the store. See `write_in_steps` for arguments and errors."""
-    steps = write_in_steps(store, place, inventory, tensors, sizes)
+    steps = write_in_steps(store, place, inventory, tensors, sizes, seal)
     while True:
         try:
             next(steps)
@@ -38,6 +41,7 @@ def write_in_steps(
     inventory: Iterable[SliceLike],
     tensors: Iterable[tuple[SliceLike, Tensor]],
     sizes: WriteSizes | None = None,
+    seal: SealTerms | None = None,
 ) -> Generator[bool, None, PartReceipt]:
     """Write a part, one tensor for each `next`, so that the caller can do other work in between.
 
@@ -50,6 +54,7 @@ def write_in_steps(
         inventory: all slices of the stage, the same for all its writers.
         tensors: slices with their values; those that do not belong to this part (see `part_of`) are skipped.
         sizes: sizes of files, entries and blocks.
+        seal: for whom the part is encrypted; None for a plain one.
 
     Raises:
         StoreError: the store fails.
@@ -58,7 +63,7 @@ def write_in_steps(
     missing: dict[str, list[TensorSlice]] = {}
     for piece in part_of(inventory, place.part, place.parts):
         missing.setdefault(piece.name, []).append(piece)
-    writer = PartWriter(store, place, sizes)
+    writer = PartWriter(store, place, sizes) if seal is None else SealedPartWriter(store, place, seal, sizes)
     try:
         for described, values in tensors:
             held = TensorSlice.of(described)

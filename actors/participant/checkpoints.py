@@ -7,23 +7,27 @@ import contextlib
 import json
 import socket
 import time
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Any
 
 from actors.interface.errors import StoreUnusableError
+from actors.interface.seal_terms import seal_terms
 from actors.interface.spec import ParticipantSpec
+from actors.participant.sealed_store import SealedStore
 from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import CheckpointCompleted, CheckpointsNotListed
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.core import effects, events
+from actors.steps.core.named_manifests import known_manifests
 from actors.steps.protocol import StepProtocol
 from checkpoint.catalog import CheckpointState
 from checkpoint.commit import commit
-from checkpoint.format.errors import StoreError
-from checkpoint.format.manifest import Manifest
+from checkpoint.format.errors import CheckpointError, StoreError
+from checkpoint.format.manifest import VERSION, Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.receipts import StageReceipt
+from checkpoint.format.seal import SEALED_VERSION
 from checkpoint.retention import RetentionPolicy, clean_up, recent_catalog
 from checkpoint.storage.claim_lease import RENEWAL_S, is_owner, renew
 from checkpoint.storage.retry import PATIENT
@@ -45,15 +49,17 @@ class RunCheckpoints:
     """Called with events for the user."""
     records: Sequence[CommitRecord]
     """Of the decided steps; the newest last."""
+    sealed: SealedStore | None = None
+    """Of a run with trustees."""
 
     async def list_whole(self) -> None:
         """List the checkpoints that have all their files; `CheckpointsListed` answers, unless the store fails."""
         try:
-            found = await asyncio.to_thread(whole_checkpoints, self.spec.checkpoint.url, _policy(self.spec))
+            found = await asyncio.to_thread(_listed, self.spec.checkpoint.url, _policy(self.spec))
         except Exception as error:
             self.report(CheckpointsNotListed(str(error) or type(error).__name__))
             return
-        self.tell(events.CheckpointsListed(found))
+        self.tell(found)
 
     async def commit(self, effect: effects.CommitCheckpoint) -> None:
         """Write the manifest, and delete old checkpoints; `CheckpointCommitted` or `SaveFailed` answers."""
@@ -62,13 +68,17 @@ class RunCheckpoints:
         state: dict[str, Any] = {"slot": context.decision.slot, "view": context.view.number}
         if (loss := loss_at(self.records, effect.commit)) is not None:
             state["loss"] = loss
+        sign = self.sealed.manifest_signer() if self.sealed is not None else None
+        named = [CheckpointId(*one) for one in known_manifests(context)] if sign else []
         try:
-            completed = await asyncio.to_thread(commit_checkpoint, self.spec, *place, effect.receipts, state)
+            completed = await asyncio.to_thread(
+                commit_checkpoint, self.spec, *place, effect.receipts, state, sign=sign, named=named
+            )
         except Exception as error:  # an error of any store library costs this checkpoint, and nothing else
             self.tell(events.SaveFailed(*place, str(error) or type(error).__name__))
             return
         self.report(completed)
-        self.tell(events.CheckpointCommitted(*place))
+        self.tell(events.CheckpointCommitted(*place, bytes.fromhex(completed.manifest)))
 
 
 def check_store(spec: ParticipantSpec) -> None:
@@ -93,7 +103,14 @@ def check_store(spec: ParticipantSpec) -> None:
 
 
 def commit_checkpoint(
-    spec: ParticipantSpec, timeline: int, commit_number: int, receipts: Sequence[bytes], protocol: Mapping[str, Any]
+    spec: ParticipantSpec,
+    timeline: int,
+    commit_number: int,
+    receipts: Sequence[bytes],
+    protocol: Mapping[str, Any],
+    *,
+    sign: Callable[[Store, Manifest], None] | None = None,
+    named: Sequence[CheckpointId] = (),
 ) -> CheckpointCompleted:
     """Write the manifest of a checkpoint whose stages are complete, and delete the checkpoints that are not kept.
 
@@ -103,6 +120,8 @@ def commit_checkpoint(
         commit_number: of the checkpoint.
         receipts: of all stages, in order.
         protocol: state of the step protocol, saved with the checkpoint.
+        sign: stores the writer's signature of a sealed manifest.
+        named: earlier sealed checkpoints that are known to be the run's, the newest last.
 
     Raises CheckpointError (a ValueError), or ValueError for a malformed receipt.
     """
@@ -128,12 +147,29 @@ def commit_checkpoint(
             "local_data_parallel": spec.local.data_parallel,
             "local_tensor_parallel": spec.local.tensor_parallel,
         },
+        version=SEALED_VERSION if rules.is_sealed else VERSION,
+        seal=seal_terms(spec),
     )
-    size, parts = commit(store, manifest).tensor_bytes, sum(len(stage.parts) for stage in stages)
-    try:
-        return CheckpointCompleted(id.folder, size, parts, _clean_up(spec, store, id))
+    stored = commit(store, manifest) if sign is None else _commit_signed(store, manifest, sign)
+    parts = sum(len(stage.parts) for stage in stages)
+    done = CheckpointCompleted(id.folder, stored.tensor_bytes, parts, 0, manifest=stored.digest if stored.seal else "")
+    try:  # forged checkpoints must not displace the run's own
+        return replace(done, deleted=_clean_up(spec, store, [id, *sorted({*named, id})[-rules.keep_last :]]))
     except Exception as error:  # the checkpoint is complete nevertheless
-        return CheckpointCompleted(id.folder, size, parts, 0, str(error))
+        return replace(done, clean_up_error=str(error))
+
+
+def _commit_signed(store: Store, manifest: Manifest, sign: Callable[[Store, Manifest], None]) -> Manifest:
+    """Sign first: after a crash, no manifest lacks its proof. One that is there already must have the same parts."""
+    sign(store, manifest)
+    stored = commit(store, manifest)
+    if (stored.stages, stored.seal, stored.data_position) != (manifest.stages, manifest.seal, manifest.data_position):
+        raise CheckpointError(
+            f"{manifest.id.manifest} is there already, with other parts than the replicas have named."
+        )
+    if stored.digest != manifest.digest:
+        sign(store, stored)
+    return stored
 
 
 def _check_owner(spec: ParticipantSpec, store: Store) -> None:
@@ -147,12 +183,13 @@ def _check_owner(spec: ParticipantSpec, store: Store) -> None:
 
 async def keep_claim(spec: ParticipantSpec, is_responsible: Callable[[], bool]) -> None:
     """Renew the run's claim of its store while this participant is responsible for it."""
+    guest = spec.name if spec.mesh.joins else ""
     while spec.checkpoint.url:
         await asyncio.sleep(RENEWAL_S)
         if is_responsible():
             with contextlib.suppress(StoreError):  # the next attempt may reach the store
                 store = Store.open(spec.checkpoint.url)
-                await asyncio.to_thread(renew, store, spec.run_id, spec.checkpoint.first_timeline)
+                await asyncio.to_thread(renew, store, spec.run_id, spec.checkpoint.first_timeline, guest)
 
 
 def _policy(spec: ParticipantSpec) -> RetentionPolicy:
@@ -160,12 +197,12 @@ def _policy(spec: ParticipantSpec) -> RetentionPolicy:
     return RetentionPolicy(rules.keep_last, rules.keep_every_n, rules.keep_hours * 3600.0)
 
 
-def _clean_up(spec: ParticipantSpec, store: Store, newest: CheckpointId) -> int:
+def _clean_up(spec: ParticipantSpec, store: Store, kept: Collection[CheckpointId]) -> int:
     """Delete this run's checkpoints that are not kept; return their number. Those of other runs stay."""
     policy = _policy(spec)
     found = recent_catalog(store, policy)
     others = {one.id for one in found if one.manifest is not None and one.manifest.run != spec.run_id}
-    return len(clean_up(store, policy, time.time(), busy={newest, *others}).removed)
+    return len(clean_up(store, policy, time.time(), busy={*kept, *others}).removed)
 
 
 def loss_at(records: Sequence[CommitRecord], commit_number: int) -> float | None:
@@ -181,5 +218,11 @@ def whole_checkpoints(url: str, policy: RetentionPolicy | None = None) -> tuple[
 
     With the run's `policy`, old ones that stay for ever are left out. Raises StoreError.
     """
-    found = recent_catalog(Store.open(url), policy or RetentionPolicy()) if url else []
-    return tuple((one.id.timeline, one.id.commit) for one in found if one.state is CheckpointState.GOOD)
+    return _listed(url, policy or RetentionPolicy()).found
+
+
+def _listed(url: str, policy: RetentionPolicy) -> events.CheckpointsListed:
+    found = recent_catalog(Store.open(url), policy) if url else []
+    good = {(one.id.timeline, one.id.commit): one.manifest for one in found if one.state is CheckpointState.GOOD}
+    sealed = tuple((*place, bytes.fromhex(one.digest)) for place, one in good.items() if one and one.seal)
+    return events.CheckpointsListed(tuple(good), sealed)

@@ -65,6 +65,8 @@ class EffectExecutor:
                 self.spawn(self.checkpoints.list_whole())
             case effects.CommitCheckpoint():
                 self.spawn(self.checkpoints.commit(effect))
+            case effects.FetchCheckpoint() if self.checkpoints.sealed is not None:
+                self.checkpoints.sealed.fetch(effect, self.shards.execute)
             case effects.SuspectPeer(peer, reason):
                 self.gossip.hint(peer, reason)
             case effects.PeerAbsent(peer, seconds):
@@ -77,6 +79,8 @@ class EffectExecutor:
                     self.gossip.report_throughput(tokens_per_s)
             case effects.DecisionTaken(proven):
                 self.event_log.decisions.append(proven)
+                if self.checkpoints.sealed is not None:
+                    self.checkpoints.sealed.decided(proven)
             case effects.ServeStage(stage):
                 self.serve(stage)
             case effects.Departed(reason):

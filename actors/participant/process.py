@@ -246,9 +246,8 @@ class ParticipantProcess:
         self._tasks.append(asyncio.create_task(self._watch(runtime)))
         self._tasks.append(asyncio.create_task(self._watch_processors(runtime)))
         self._tasks.append(asyncio.create_task(self._wait_for(room, runtime)))
-        self._tasks.append(
-            asyncio.create_task(keep_claim(self._spec, lambda: self._driver_is_gone and runtime.keeps_report))
-        )
+        renews = keep_claim(self._spec, lambda: (self._driver_is_gone or spec.mesh.joins) and runtime.keeps_report)
+        self._tasks.append(asyncio.create_task(renews))
         if self._waits_for_ticket:
             self._tasks.append(asyncio.create_task(self._follow_into_lan(runtime)))
         if self._spec.preemption_notice != "none":

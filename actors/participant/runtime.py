@@ -31,6 +31,7 @@ from actors.messaging.tensor_admission import TensorAdmission
 from actors.participant.checkpoints import RunCheckpoints
 from actors.participant.effect_executor import EffectExecutor
 from actors.participant.event_log import EventLog
+from actors.participant.sealed_store import SealedStore
 from actors.participant.status_snapshot import describe_run
 from actors.participant.step_driver import StepDriver
 from actors.participant.storage.stable_storage import StableStorage
@@ -214,6 +215,9 @@ class ParticipantRuntime:
             profile=self._profiler.take,
         )
         checkpoints = RunCheckpoints(spec, protocol, self.handle, self.log.add, self.log.records)
+        if spec.checkpoint.is_sealed:
+            sign = self._crypto.sign
+            checkpoints.sealed = SealedStore(spec, protocol.context, sign, self.handle, self.log.add, self._spawn)
         executor = EffectExecutor(
             self.gossip,
             self._peers,

@@ -17,6 +17,8 @@ class CheckpointCompleted(RunEvent):
     """Older checkpoints that the retention rules have removed."""
     clean_up_error: str = ""
     """Why older checkpoints could not be removed; empty otherwise."""
+    manifest: str = ""
+    """Its hash, if the checkpoint is sealed."""
 
     @property
     def sentence(self) -> str:
@@ -114,6 +116,29 @@ class StageWithoutStore(RunEvent):
     cause: str
     """With the remedy."""
     template = "no checkpoint can be written from now on: {cause}"
+
+
+@event("trustees", Severity.WARNING)
+class TrusteesAwaited(RunEvent):
+    """A participant cannot load a sealed checkpoint until more trustees answer."""
+
+    participant: str
+    commit: int
+    answers: str
+    """Who has said what, and who is awaited."""
+    template = (
+        "{participant} waits for the keys of the checkpoint of commit {commit}: {answers}. Trustees answer with "
+        "`tessera trustee run`"
+    )
+
+
+@event("trustees", Severity.WARNING)
+class ProofNotStored(RunEvent):
+    """A decision that trustees will need is not in the store."""
+
+    participant: str
+    error: str
+    template = "{participant} cannot store a decision for the trustees, and tries again: {error}"
 
 
 @event("checkpoint", Severity.ERROR)

@@ -13,6 +13,7 @@ import numpy as np
 import numpy.typing as npt
 
 from actors.interface.counted_tokens import positions, split_labels
+from actors.interface.seal_terms import seal_terms
 from actors.interface.spec import ParticipantSpec
 from actors.shards.operations import Answer, Operation, SnapshotFailed, StateWritten
 from actors.shards.storage.part_saver import PartSaver, describe, finalize_parts, load_checkpoint
@@ -198,7 +199,8 @@ class Shard:
         self._weights_apart = schedule_of(spec.train).weights_apart
         self._lock = threading.Lock()
         """Held by the thread that uses the engine."""
-        self._saver = PartSaver(engine, self._lock)
+        self._seal = seal_terms(spec)
+        self._saver = PartSaver(engine, self._lock, self._seal)
         self._states = StateSaver(spec, engine, self._lock, rank)
         self._kept = KeptGradients(engine)
         self._hashes_at_once = trained_parameters(spec.model, spec.stage) < HASH_AT_ONCE
@@ -331,7 +333,7 @@ class Shard:
             case effects.FinalizeStage(timeline, commit, receipts):
                 place = (self._spec.checkpoint.url, timeline, commit)
                 try:
-                    receipt = finalize_parts(self._engine, place, self._spec.stage.index, receipts)
+                    receipt = finalize_parts(self._engine, place, self._spec.stage.index, receipts, self._seal)
                 except Exception as error:  # an error of any store library costs this checkpoint, and nothing else
                     return events.SaveFailed(timeline, commit, describe(error))
                 return events.StageFinalized(timeline, commit, receipt)
@@ -363,8 +365,9 @@ class Shard:
         url = spec.checkpoint.resume if operation.first else spec.checkpoint.url
         self._detach()
         try:
-            reads = self._rank == 0
-            load_checkpoint(self._engine, (url, timeline, commit), spec.stage.index, spec.layout.stages, reads=reads)
+            place, stage, stages = (url, timeline, commit), spec.stage.index, spec.layout.stages
+            named, keys = operation.manifest, operation.keys
+            load_checkpoint(self._engine, place, stage, stages, reads=self._rank == 0, named=named, keys=keys)
         except StoreError as error:
             return events.CheckpointUnusable(timeline, commit, f"the store fails: {error}", damaged=False)
         except Exception as error:  # for any other reason, this participant cannot use the checkpoint

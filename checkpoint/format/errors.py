@@ -7,6 +7,7 @@ CheckpointError (a ValueError)
  ├── UnsupportedVersionError    the checkpoint has another format version
  ├── IncompatibleError          the checkpoint does not contain a requested tensor
  ├── IncompleteError            finalize_stage or commit was called before everything was written
+ ├── SealedError                the checkpoint is sealed, and too few trustees have given their shares
  └── NoCheckpointError          there is no usable checkpoint
 """
 
@@ -57,6 +58,10 @@ class IncompatibleError(CheckpointError):
 
 class IncompleteError(CheckpointError):
     """`finalize_stage` or `commit` was called before everything was written."""
+
+
+class SealedError(CheckpointError):
+    """The checkpoint is sealed, and too few trustees have given their shares."""
 
 
 class NoCheckpointError(CheckpointError):

@@ -2,6 +2,7 @@
 
 The manifest has the hashes of all part indexes, and an index has the hashes of all blocks of its data files. The
 manifest's own hash detects damage, not manipulation: anyone with write access to the store can write another manifest.
+So the decisions of a sealed run name the hash of the whole file.
 """
 
 from __future__ import annotations
@@ -11,10 +12,11 @@ from dataclasses import dataclass, field
 from checkpoint.format.hashing import DIGEST_BYTES, digest
 from checkpoint.format.names import MAX_COMMIT, MAX_STAGES, MAX_TIMELINE, CheckpointId
 from checkpoint.format.receipts import StageReceipt
+from checkpoint.format.seal import SEALED_VERSION, SealTerms
 from checkpoint.format.strict_json import Fields, JsonObject, MalformedError, VersionMismatchError, decode, encode
 
 FORMAT, VERSION = "tessera-checkpoint", 2
-TIMELINE_FIELDS = {1: "history", 2: "timeline"}
+TIMELINE_FIELDS = {1: "history", 2: "timeline", SEALED_VERSION: "timeline"}
 """Format versions that can be read -> their name of the timeline."""
 MAX_MANIFEST_BYTES = 32 << 20
 MAX_CONFIG_CHARACTERS = 1 << 20
@@ -43,6 +45,13 @@ class Manifest:
     """The layout that wrote the checkpoint, for information: every layout can read it."""
     version: int = VERSION
     """Of its format. In version 1, `config` has old names, and `data_position` another kind of fingerprint."""
+    seal: SealTerms | None = None
+    """Only in version 3, whose tensors are encrypted."""
+
+    @property
+    def digest(self) -> str:
+        """Hash of the file."""
+        return digest(self.to_bytes())
 
     @property
     def tensor_bytes(self) -> int:
@@ -71,6 +80,8 @@ class Manifest:
             "protocol": self.protocol,
             "layout": self.layout,
         }
+        if self.seal is not None:
+            body["seal"] = self.seal.to_json()
         data = encode(body | {"digest": digest(encode(body))})
         parse_manifest(data)
         return data
@@ -86,7 +97,7 @@ def parse_manifest(data: bytes) -> Manifest:
     if fields.digest("digest", 2 * DIGEST_BYTES) != digest(encode({k: v for k, v in body.items() if k != "digest"})):
         raise MalformedError("its content does not match its hash")
     if version not in TIMELINE_FIELDS:
-        raise VersionMismatchError(version, VERSION)
+        raise VersionMismatchError(version, SEALED_VERSION)
     timeline = fields.integer(TIMELINE_FIELDS[version], 0, MAX_TIMELINE)
     manifest = Manifest(
         id=CheckpointId(timeline, fields.integer("commit", 0, MAX_COMMIT), "h" if version == 1 else ""),
@@ -99,8 +110,13 @@ def parse_manifest(data: bytes) -> Manifest:
         protocol=fields.object("protocol"),
         layout=fields.object("layout"),
         version=version,
+        seal=SealTerms.from_json(fields.take("seal")) if version == SEALED_VERSION else None,
     )
     fields.done()
     if not manifest.stages or [one.stage for one in manifest.stages] != list(range(len(manifest.stages))):
         raise MalformedError("its stages are not 0, 1, 2, ... in order")
+    if any((stage.dcp is None) != (manifest.seal is not None) for stage in manifest.stages):
+        raise MalformedError("only some of it is sealed")
+    if manifest.seal is not None and manifest.seal.run != manifest.run:
+        raise MalformedError("it is sealed for another run")
     return manifest

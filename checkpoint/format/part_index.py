@@ -2,6 +2,7 @@
 
 An entry is one slice as written by `torch.save`, the format of torch.distributed.checkpoint. `payload` is the position
 of the slice's values in it (C order, little-endian), so a reader needs neither torch.load nor the whole entry.
+In a sealed part an entry is only the values, and positions count the decrypted bytes of the file.
 """
 
 from __future__ import annotations
@@ -12,7 +13,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from checkpoint.format.hashing import DIGEST_BYTES
+from checkpoint.format.holdings import MAX_LAYERS
 from checkpoint.format.names import MAX_FILES, MAX_PARTS, MAX_STAGES, WRITER_NAME, data_file
+from checkpoint.format.seal import SEALED_VERSION, TAG_BYTES, SealedKey, SealTerms
 from checkpoint.format.slices import DTYPE_BYTES, TensorSlice
 from checkpoint.format.strict_json import Fields, JsonObject, MalformedError, VersionMismatchError, decode, encode
 
@@ -46,6 +49,13 @@ class DataFile:
     """In bytes."""
     blocks: tuple[str, ...]
     """The hash of each block of `block_bytes`. The last block may be shorter."""
+    layer: int | None = None
+    """Whose key has encrypted it; None in a plain part."""
+
+    @property
+    def content_bytes(self) -> int:
+        """Its size when it is decrypted."""
+        return self.size - (0 if self.layer is None else TAG_BYTES * len(self.blocks))
 
 
 @dataclass(frozen=True)
@@ -60,6 +70,22 @@ class PartIndex:
     block_bytes: int
     files: tuple[DataFile, ...]
     entries: tuple[Entry, ...]
+    terms: str = ""
+    """`SealTerms.digest`; empty in a plain part."""
+    keys: tuple[SealedKey, ...] = ()
+    """One for each layer in a sealed part."""
+
+    @property
+    def content_block_bytes(self) -> int:
+        """Size of a block when it is decrypted."""
+        return self.block_bytes - (TAG_BYTES if self.terms else 0)
+
+    def is_sealed_by(self, terms: SealTerms | None) -> bool:
+        """Whether it is sealed by these terms; for None, whether it is plain."""
+        if terms is None:
+            return not self.terms
+        counts = {len(one) for key in self.keys for one in (key.shares, key.share_hashes)}
+        return self.terms == terms.digest and counts <= {len(terms.trustees)}
 
     def file_name(self, number: int) -> str:
         """Return the name of a data file in the stage's folder."""
@@ -69,16 +95,18 @@ class PartIndex:
         """Return the file's content."""
         names = list(dict.fromkeys((e.slice.name, e.slice.dtype, e.slice.shape) for e in self.entries))
         numbers = {key: i for i, key in enumerate(names)}
+        sealed = {"terms": self.terms, "keys": [key.to_json() for key in self.keys]} if self.terms else {}
         return encode(
             {
+                **sealed,
                 "format": FORMAT,
-                "version": VERSION,
+                "version": SEALED_VERSION if sealed else VERSION,
                 "stage": self.stage,
                 "part": self.part,
                 "parts": self.parts,
                 "writer": self.writer,
                 "block_bytes": self.block_bytes,
-                "files": [{"size": file.size, "blocks": "".join(file.blocks)} for file in self.files],
+                "files": [_file_json(file) for file in self.files],
                 "tensors": [{"name": n, "dtype": d, "shape": list(s)} for n, d, s in names],
                 "entries": [_entry_json(e, numbers[e.slice.name, e.slice.dtype, e.slice.shape]) for e in self.entries],
             }
@@ -91,16 +119,24 @@ def parse_index(data: bytes) -> PartIndex:
     if fields.text("format", 64) != FORMAT:
         raise MalformedError("it is not the index of a part")
     version = fields.integer("version", 0, 1 << 31)
-    if not 1 <= version <= VERSION:  # they differ only in the manifest
-        raise VersionMismatchError(version, VERSION)
+    if not 1 <= version <= SEALED_VERSION:  # the first two differ only in the manifest
+        raise VersionMismatchError(version, SEALED_VERSION)
+    terms = fields.digest("terms", 2 * DIGEST_BYTES) if version == SEALED_VERSION else ""
+    keys = fields.items("keys", MAX_LAYERS, SealedKey.from_json) if terms else ()
     stage, part = fields.integer("stage", 0, MAX_STAGES), fields.integer("part", 0, MAX_PARTS)
     parts, writer = fields.integer("parts", 1, MAX_PARTS), fields.name("writer", WRITER_NAME)
-    block = fields.integer("block_bytes", 1, 1 << 30)
-    files = fields.items("files", MAX_FILES, lambda value, where: _file(value, where, block))
+    block = fields.integer("block_bytes", 1 + TAG_BYTES * bool(terms), 1 << 30)
+    files = fields.items("files", MAX_FILES, lambda value, where: _file(value, where, block, bool(terms)))
+    if terms and sorted(key.layer for key in keys) != sorted({file.layer or 0 for file in files}):
+        raise MalformedError("it does not have one key for each layer")
     tensors = fields.items("tensors", 1 << 20, _tensor)
     entries = fields.items("entries", 1 << 22, lambda value, where: _entry(value, where, tensors, files))
     fields.done()
-    return PartIndex(stage, part, parts, writer, block, files, entries)
+    return PartIndex(stage, part, parts, writer, block, files, entries, terms, keys)
+
+
+def _file_json(file: DataFile) -> JsonObject:
+    return {"size": file.size, "blocks": "".join(file.blocks)} | ({} if file.layer is None else {"layer": file.layer})
 
 
 def _entry_json(entry: Entry, number: int) -> JsonObject:
@@ -112,8 +148,9 @@ def _entry_json(entry: Entry, number: int) -> JsonObject:
     }
 
 
-def _file(value: Any, where: str, block: int) -> DataFile:
+def _file(value: Any, where: str, block: int, is_sealed: bool) -> DataFile:
     fields = Fields(value, where)
+    layer = fields.integer("layer", 0, MAX_LAYERS) if is_sealed else None
     size = fields.integer("size", 1, MAX_FILE_BYTES)
     digits = 2 * DIGEST_BYTES
     count = -(-size // block)
@@ -121,7 +158,7 @@ def _file(value: Any, where: str, block: int) -> DataFile:
         raise MalformedError(f"{where}: {count} blocks are too many for an index")
     blocks = fields.digest("blocks", count * digits)
     fields.done()
-    return DataFile(size, tuple(blocks[at : at + digits] for at in range(0, len(blocks), digits)))
+    return DataFile(size, tuple(blocks[at : at + digits] for at in range(0, len(blocks), digits)), layer)
 
 
 def _tensor(value: Any, where: str) -> tuple[str, str, tuple[int, ...]]:
@@ -152,6 +189,6 @@ def _entry(
     if len(at) != 4 or at[0] >= len(files):
         raise MalformedError(f"{where}: there is no such data file")
     file, offset, length, payload = at
-    if offset + length > files[file].size or not offset <= payload or payload + held.nbytes > offset + length:
+    if not offset <= payload <= payload + held.nbytes <= offset + length <= files[file].content_bytes:
         raise MalformedError(f"{where}: it extends beyond its file")
     return Entry(held, file, offset, length, payload)

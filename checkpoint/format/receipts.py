@@ -75,8 +75,8 @@ class StageReceipt:
     """Number of tensors."""
     tensor_bytes: int
     """Size of all tensors."""
-    dcp: FileRecord
-    """The metadata file for torch.distributed.checkpoint."""
+    dcp: FileRecord | None
+    """The metadata file for torch.distributed.checkpoint. A sealed stage has none."""
     parts: tuple[PartReceipt, ...]
     """Receipts of part 0, 1, 2 and so on."""
 
@@ -92,7 +92,7 @@ class StageReceipt:
             stage=fields.integer("stage", 0, MAX_STAGES),
             tensors=fields.integer("tensors", 0, 1 << 32),
             tensor_bytes=fields.integer("tensor_bytes", 0, 1 << 56),
-            dcp=_record(fields.take("dcp"), f"{where}, dcp", MAX_DCP_BYTES),
+            dcp=None if (dcp := fields.take("dcp")) is None else _record(dcp, f"{where}, dcp", MAX_DCP_BYTES),
             parts=fields.items("parts", MAX_PARTS, PartReceipt.from_json),
         )
         fields.done()

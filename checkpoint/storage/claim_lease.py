@@ -39,12 +39,16 @@ def is_owner(claims: Mapping[str, RunClaim], run: str, first_timeline: int) -> b
     return all(claim.first_timeline <= own.first_timeline for claim in claims.values())
 
 
-def renew(store: Store, run: str, first_timeline: int) -> bool:
-    """Renew the claim of a run; return False if its store was taken by another one. Raises StoreError."""
+def renew(store: Store, run: str, first_timeline: int, guest: str = "") -> bool:
+    """Renew the claim of a run; return False if its store was taken by another one. Raises StoreError.
+
+    guest: name of the guest that does it. The claim then names no process, as the run has outlived its driver.
+    """
     claims = read_claims(store)
     if not is_owner(claims, run, first_timeline):
         return False
-    write_claim(store, dataclasses.replace(claims[run], renewals=claims[run].renewals + 1))
+    claim = dataclasses.replace(claims[run], machine=guest, process_table="") if guest else claims[run]
+    write_claim(store, dataclasses.replace(claim, renewals=claim.renewals + 1))
     return True
 
 

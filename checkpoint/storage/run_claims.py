@@ -103,6 +103,8 @@ def read_claims(store: Store) -> dict[str, RunClaim]:
     """Return the claims in a store by run. Raises StoreError."""
     found = {}
     for path in store.files(FOLDER):
+        if not path.endswith(".json"):  # probes stay if their writers may not delete
+            continue
         try:
             claim = _parse(store.read(path, 0, MAX_BYTES + 1))
         except (FileNotFoundError, MalformedError, UnusableFolderError):  # deleted meanwhile, or not a claim

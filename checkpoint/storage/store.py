@@ -87,6 +87,20 @@ class Store:
 
         self._repeat(f"writing {path}", write)
 
+    def create(self, path: str, data: bytes | bytearray | memoryview) -> None:
+        """Write a file atomically, unless it exists. That needs no right to overwrite or delete. Raises StoreError."""
+
+        def write() -> None:
+            try:
+                if self._local:
+                    self._put_local(path, data, replaces=False)
+                else:
+                    self._create_object(path, data)
+            except NOT_FOUND as error:
+                raise OSError(_first_line(error)) from error
+
+        self._repeat(f"writing {path}", write)
+
     def read(self, path: str, start: int, stop: int) -> bytes:
         """Return bytes start .. stop - 1, or fewer at the end of the file. Raises StoreError, FileNotFoundError."""
         full = self._full(path)
@@ -202,7 +216,17 @@ class Store:
     def _put_object(self, path: str, data: bytes | bytearray | memoryview) -> None:
         self._fs.pipe_file(self._full(path), bytes(data))
 
-    def _put_local(self, path: str, data: bytes | bytearray | memoryview) -> None:
+    def _create_object(self, path: str, data: bytes | bytearray | memoryview) -> None:
+        try:
+            self._fs.pipe_file(self._full(path), bytes(data), mode="create")
+        except (OSError, NotImplementedError) as error:
+            if self.exists(path):
+                return
+            if isinstance(error, OSError) and error.errno != errno.ENOSYS:
+                raise
+            self._put_object(path, data)  # the store has no conditional writes
+
+    def _put_local(self, path: str, data: bytes | bytearray | memoryview, *, replaces: bool = True) -> None:
         full = self._full(path)
         folder, name = posixpath.split(full)
         temporary = f"{folder}/{TEMPORARY_PREFIX}{uuid.uuid4().hex[:8]}-{name}"
@@ -214,6 +238,10 @@ class Store:
                 file.write(data)
                 file.flush()
                 fsync_handle(file.fileno(), folder)
+            if not replaces and self.exists(path):
+                with contextlib.suppress(OSError):
+                    self._fs.rm_file(temporary)
+                return
             self._fs.mv(temporary, full)
         except Exception:
             with contextlib.suppress(Exception):

@@ -101,9 +101,9 @@ def test_without_a_good_checkpoint_the_error_names_a_problem_of_the_newest(store
 
 def test_a_checkpoint_of_a_later_format_is_refused_with_advice_and_never_deleted(store: Store, tmp_path: Path) -> None:
     for id in IDS[:-1]:
-        set_version(tmp_path / id.manifest, 3)
+        set_version(tmp_path / id.manifest, 4)
     says = (
-        f"checkpoint {THIRD.folder} has format version 3, but this version of Tessera reads version 2: resume it "
+        f"checkpoint {THIRD.folder} has format version 4, but this version of Tessera reads version 3: resume it "
         "with the version of Tessera that wrote it, or start a new run."
     )
     found = inspect(store, THIRD)

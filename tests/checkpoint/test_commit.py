@@ -204,9 +204,9 @@ def test_a_valid_manifest_stays_and_a_damaged_one_is_replaced(store: Recording) 
 
 def test_a_manifest_of_another_format_version_is_not_replaced(store: Recording) -> None:
     new = manifest(finalized(store, [written(store, 0, 1)]))
-    old = with_valid_hash(json.loads(new.to_bytes()) | {"version": 3})
+    old = with_valid_hash(json.loads(new.to_bytes()) | {"version": 4})
     store.put(ID.manifest, old)
-    with pytest.raises(UnsupportedVersionError, match="has format version 3"):
+    with pytest.raises(UnsupportedVersionError, match="has format version 4"):
         commit(store, new)
     assert store.read(ID.manifest, 0, len(old) + 1) == old
 

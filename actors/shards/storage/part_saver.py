@@ -19,9 +19,10 @@ from checkpoint.commit import finalize_stage
 from checkpoint.format.errors import CheckpointError
 from checkpoint.format.names import CheckpointId, PartPlace
 from checkpoint.format.receipts import PartReceipt, StageReceipt
+from checkpoint.format.seal import SealTerms
 from checkpoint.format.slices import SliceLike, TensorSlice, part_of
 from checkpoint.format.tensor_entry import empty
-from checkpoint.load import load_manifest
+from checkpoint.load import load_manifest, load_named_manifest
 from checkpoint.reader import Reader, open_checkpoint
 from checkpoint.storage.retry import PATIENT
 from checkpoint.storage.store import Store
@@ -58,10 +59,11 @@ class PartSaver:
     Args:
         engine: of the shard.
         lock: held by the thread that uses the engine.
+        seal: for whom parts are encrypted; None for plain ones.
     """
 
-    def __init__(self, engine: Any, lock: threading.Lock) -> None:
-        self._engine, self._lock = checkpoint_state(engine), lock
+    def __init__(self, engine: Any, lock: threading.Lock, seal: SealTerms | None = None) -> None:
+        self._engine, self._lock, self._seal = checkpoint_state(engine), lock, seal
         self._tensors: dict[Key, LiveTensors] = {}
         """Parts that are being written."""
         self._results: dict[Key, bytes | CheckpointError] = {}
@@ -87,7 +89,7 @@ class PartSaver:
             result: bytes | CheckpointError
             try:
                 where = PartPlace(CheckpointId(timeline, commit), stage, part, parts, writer)
-                steps = write_in_steps(Store.open(url, PATIENT), where, inventory, tensors)
+                steps = write_in_steps(Store.open(url, PATIENT), where, inventory, tensors, seal=self._seal)
                 result = encode(self._drive(key, tensors, steps))
             except Exception as error:  # an error of any store library costs this part, and nothing else
                 result = CheckpointError(describe(error))
@@ -135,15 +137,20 @@ class PartSaver:
         return result
 
 
-def finalize_parts(engine: Any, place: Place, stage: int, receipts: Sequence[bytes]) -> bytes:
+def finalize_parts(
+    engine: Any, place: Place, stage: int, receipts: Sequence[bytes], seal: SealTerms | None = None
+) -> bytes:
     """Complete a stage whose parts are all written; return its receipt. Raises CheckpointError."""
     url, timeline, commit = place
     parts = [PartReceipt.from_json(json.loads(one)) for one in receipts]
     inventory = checkpoint_state(engine).state_inventory()
-    return encode(finalize_stage(Store.open(url, PATIENT), CheckpointId(timeline, commit), stage, parts, inventory))
+    store, id = Store.open(url, PATIENT), CheckpointId(timeline, commit)
+    return encode(finalize_stage(store, id, stage, parts, inventory, seal))
 
 
-def load_checkpoint(engine: Any, place: Place, stage: int, stages: int, *, reads: bool) -> None:
+def load_checkpoint(
+    engine: Any, place: Place, stage: int, stages: int, *, reads: bool, named: str = "", keys: Sequence[bytes] = ()
+) -> None:
     """Load a stage's state from a checkpoint into the engine; all ranks together. Raises CheckpointError.
 
     Args:
@@ -152,6 +159,8 @@ def load_checkpoint(engine: Any, place: Place, stage: int, stages: int, *, reads
         stage: of the participant.
         stages: of the run. If the checkpoint has as many, with the same layers, only the files of `stage` are read.
         reads: whether this rank reads the files; the other ranks get the tensors from it.
+        named: hash that the manifest must have; empty for any.
+        keys: of the stage's layers, if the checkpoint is sealed.
     """
     url, timeline, commit = place
     engine = checkpoint_state(engine)
@@ -161,12 +170,12 @@ def load_checkpoint(engine: Any, place: Place, stage: int, stages: int, *, reads
         store, id = Store.open(url), CheckpointId(timeline, commit)
         if problems := inspect(store, id).problems:
             raise CheckpointError(problems[0])
-        manifest = load_manifest(store, id)
+        manifest = load_named_manifest(store, id, named) if named else load_manifest(store, id)
         inventory = [TensorSlice.of(one) for one in engine.state_inventory()]
         same = manifest.layout.get("stages") == stages == len(manifest.stages)
-        reader = open_checkpoint(store, manifest, [stage] if same else None)
+        reader = open_checkpoint(store, manifest, [stage] if same else None, keys)
         if not {one.name for one in inventory if not one.name.startswith(OPTIMIZER_STATE)} <= reader.names():
-            reader = open_checkpoint(store, manifest)
+            reader = open_checkpoint(store, manifest, None, keys)
         yield from _with_empty_averages(reader, inventory)
 
     engine.load_named_state(tensors() if reads else None)

@@ -13,6 +13,7 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
 from actors.steps.consensus.room import MAX_PROFILES as MAX_PROFILES
 from actors.steps.core.arrays import same_squares
+from actors.steps.core.named_manifests import manifests_to_name
 from actors.steps.core.round_bounds import has_local_steps
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.voter_choice import with_voters
@@ -60,6 +61,7 @@ def step_decision(
         {} if closing else _receipts(context, order, prepared),
         decision.liars_removed,
         codec_learns=len(passes) == 1 or record.local_steps is None,
+        manifests=manifests_to_name(context),
         convicted=decision.convicted,
         groups=decision.groups,
         held_before=decision.held_before,

@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 
 import numpy.typing as npt
 
+from actors.interface.seal_terms import seal_terms
 from actors.interface.spec import ParticipantSpec
 from actors.shards.group import BuiltStage, JobResult, ShardLostError, ShardTimes
 from actors.shards.operations import WRITES, Answer, Operation
@@ -199,7 +200,8 @@ class NumpyShardGroup:
         )
         inventory, tensors = await drawn
         try:
-            steps = write_in_steps(Store.open(self._spec.checkpoint.url), place, inventory, tensors)
+            store = Store.open(self._spec.checkpoint.url)
+            steps = write_in_steps(store, place, inventory, tensors, seal=seal_terms(self._spec))
             while True:
                 try:
                     next(steps)

@@ -60,7 +60,7 @@ class FaultyFileSystem(AbstractFileSystem):
     # Operations that change files
 
     def pipe_file(self, path: str, value: bytes, mode: str = "overwrite", **kwargs: Any) -> None:
-        self._change(f"put {path}", lambda: self._inner.pipe_file(path, value))
+        self._change(f"put {path}", lambda: self._inner.pipe_file(path, value, mode=mode))
 
     def rm_file(self, path: str) -> None:
         self._change(f"delete {path}", lambda: self._inner.rm_file(path))

@@ -79,7 +79,7 @@ def resealed(**changes: Any) -> bytes:
     ("changes", "says"),
     [
         ({"format": "tessera-checkpoint-part"}, "it is not the manifest of a checkpoint"),
-        ({"version": 0}, "it has format version 0, but this version of Tessera reads version 2"),
+        ({"version": 0}, "it has format version 0, but this version of Tessera reads version 3"),
         ({"timeline": 10_000}, "'timeline' is not an integer from 0 to 9999"),
         ({"timeline": -1}, "'timeline' is not an integer"),
         ({"commit": 10**10}, "'commit' is not an integer from 0 to 9999999999"),

@@ -49,7 +49,7 @@ def test_a_tensor_is_described_once_and_entries_name_it_by_number() -> None:
 ENTRY, FILE, TENSOR = ("entries", 1), ("files", 0), ("tensors", 0)
 WRONG = [
     (set_field("format", to="tessera-checkpoint"), "it is not the index of a part"),
-    (set_field("version", to=3), "it has format version 3, but this version of Tessera reads version 2"),
+    (set_field("version", to=4), "it has format version 4, but this version of Tessera reads version 3"),
     (set_field("version", to=-1), "'version' is not an integer"),
     (set_field("stage", to=10_001), "'stage' is not an integer from 0 to 10000"),
     (set_field("stage", to=-1), "'stage' is not an integer"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -13,6 +14,7 @@ from checkpoint.commit import commit, finalize_stage
 from checkpoint.format.manifest import MAX_MANIFEST_BYTES, Manifest
 from checkpoint.format.names import CheckpointId, PartPlace
 from checkpoint.format.receipts import PartReceipt
+from checkpoint.format.seal import SEALED_VERSION, SealTerms
 from checkpoint.format.slices import TensorSlice
 from checkpoint.format.strict_json import decode
 from checkpoint.part_writer import WriteSizes
@@ -54,10 +56,12 @@ def stream(stage: int, commit_: int) -> Iterator[tuple[TensorSlice, torch.Tensor
         yield item, values(item, commit_)
 
 
-def write(store: Store, id: CheckpointId, stage: int, part: int, writer: str) -> PartReceipt:
+def write(
+    store: Store, id: CheckpointId, stage: int, part: int, writer: str, seal: SealTerms | None = None
+) -> PartReceipt:
     """Write one part."""
     place = PartPlace(id, stage, part, PARTS, writer)
-    return write_part(store, place, inventory(stage), stream(stage, id.commit), SIZES)
+    return write_part(store, place, inventory(stage), stream(stage, id.commit), SIZES, seal)
 
 
 def save(
@@ -66,15 +70,16 @@ def save(
     created: int = 0,
     run: str = "a-run",
     config: str = "train:\n  steps: 40\n",
+    seal: SealTerms | None = None,
     **protocol: float,
 ) -> Manifest:
     """Save a complete checkpoint. Two writers write part 1 of stage 0. `protocol` may have the loss."""
     stages = []
     for stage in range(STAGES):
-        receipts = [write(store, id, stage, part, f"s{stage}-r{part}") for part in range(PARTS)]
+        receipts = [write(store, id, stage, part, f"s{stage}-r{part}", seal) for part in range(PARTS)]
         if stage == 0:
-            receipts.append(write(store, id, stage, 1, "s0-r0"))
-        stages.append(finalize_stage(store, id, stage, receipts, inventory(stage)))
+            receipts.append(write(store, id, stage, 1, "s0-r0", seal))
+        stages.append(finalize_stage(store, id, stage, receipts, inventory(stage), seal))
     manifest = Manifest(
         id=id,
         run=run,
@@ -86,7 +91,7 @@ def save(
         protocol={"view": [1, 2, {"a": "b"}], **protocol},
         layout={"stages": STAGES},
     )
-    return commit(store, manifest)
+    return commit(store, replace(manifest, version=SEALED_VERSION, seal=seal) if seal else manifest)
 
 
 def listed(
@@ -97,9 +102,9 @@ def listed(
     return CatalogEntry(id, state, Manifest(id, "r", created, (), ""))
 
 
-def assert_restores(store: Store, manifest: Manifest) -> None:
+def assert_restores(store: Store, manifest: Manifest, keys: tuple[bytes, ...] = ()) -> None:
     """Assert that every restored tensor has the bits of its commit."""
-    reader = open_checkpoint(store, manifest)
+    reader = open_checkpoint(store, manifest, keys=keys)
     wanted = [item for stage in range(STAGES) for item in inventory(stage)]
     assert reader.names() == {item.name for item in wanted}
     for item, tensor in reader.read(wanted):

@@ -53,7 +53,7 @@ def test_a_checkpoint_of_an_older_format_is_listed_with_advice(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     save(Store.open(str(tmp_path)), OLD)
-    set_version(tmp_path / OLD.manifest, 3)
+    set_version(tmp_path / OLD.manifest, 4)
     assert main(["checkpoints", str(tmp_path)]) == 1
     out = capsys.readouterr().out
     assert "unsupported" in out and "resume it with the version of Tessera that wrote it" in out

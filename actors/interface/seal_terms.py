@@ -1,0 +1,22 @@
+"""For whom a run seals its checkpoints."""
+
+from __future__ import annotations
+
+from actors.interface.spec import ParticipantSpec
+from checkpoint.format.seal import SealTerms
+from sharding.plan.layer_shares import LayerShares
+
+
+def seal_terms(spec: ParticipantSpec) -> SealTerms | None:
+    """Return the same for all participants of a run; None if it has no trustees."""
+    settings = spec.checkpoint
+    if not settings.is_sealed:
+        return None
+    model, trustees = LayerShares.of(spec.model, spec.layout), tuple(settings.trustees)
+    needed, limit = settings.trustees_needed, share_limit(model)
+    return SealTerms(settings.owner, settings.training, spec.run_id, trustees, needed, model.shares, limit)
+
+
+def share_limit(model: LayerShares) -> float:
+    """Return the share of the model that a key may get. With one stage, that is all of it."""
+    return 1.0 if len(model.stages) == 1 else model.limit

@@ -1,0 +1,192 @@
+"""What a participant of a sealed run does beyond writing its parts: it leaves proofs, and asks trustees for keys."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass, field, replace
+from itertools import islice
+from typing import Any
+
+from actors.interface.spec import ParticipantSpec
+from actors.participant.stored_proofs import StoredProof, manifest_text, packed, post_proof, post_views
+from actors.run_events.base import RunEvent
+from actors.run_events.checkpoints import ProofNotStored, TrusteesAwaited
+from actors.steps.consensus.decision import NamedManifest
+from actors.steps.consensus.proof import ProvenDecision
+from actors.steps.core import effects, events
+from actors.steps.core.named_manifests import known_manifests
+from actors.steps.core.step_state import StepContext
+from actors.steps.core.store_access import has_store
+from checkpoint.format.errors import CheckpointError, SealedError, StoreError
+from checkpoint.format.manifest import Manifest
+from checkpoint.format.names import CheckpointId
+from checkpoint.load import load_named_manifest
+from checkpoint.sealing import mailbox
+from checkpoint.sealing.keys import PrivateKey
+from checkpoint.sealing.requests import Answers, KeyRequest
+from checkpoint.sealing.shares import KeySet
+from checkpoint.storage.store import Store
+from sharding.plan.layer_shares import LayerShares
+
+POSTERS = 2
+"""Members that store each proof. A gap in the changes of view would make all later decisions unprovable."""
+MAX_UNPOSTED = 256
+FIRST_POLL_S, LAST_POLL_S = 0.2, 5.0
+"""Between two looks for answers; it grows with the wait."""
+QUIET_S = 15.0
+"""Time that trustees have before the user hears of them."""
+
+
+@dataclass(eq=False, repr=False)
+class SealedStore:
+    """Calls to the store run in threads, beside the event loop."""
+
+    spec: ParticipantSpec
+    context: StepContext
+    sign: Callable[[bytes], bytes]
+    tell: Callable[[events.Event], None]
+    """Takes events for the protocol."""
+    report: Callable[[RunEvent], None]
+    """Called with events for the user."""
+    spawn: Callable[[Coroutine[Any, Any, None]], None]
+    _views: dict[int, ProvenDecision] = field(default_factory=dict)
+    """Changes of view that this participant has still to store, by slot."""
+    _named: NamedManifest | None = None
+    """The newest manifest that a decision has named."""
+    _posted_slot: int = -1
+    _posting: asyncio.Lock = field(default_factory=asyncio.Lock)
+    _fetches: int = 0
+    _answers: Answers | None = None
+    """To the newest request, which new shards need not repeat."""
+
+    # Proofs
+
+    def decided(self, proven: ProvenDecision) -> None:
+        """Store a decision that changes the view or names another manifest, if that is up to this participant."""
+        newest = max(proven.decision.manifests, default=None)
+        named = newest if newest != self._named else None
+        self._named = newest
+        if self._views or ((proven.changes_view or named) and self._posts()):
+            for one in (*self.context.proofs.view_changes, proven):
+                if one.changes_view and one.decision.slot > self._posted_slot and len(self._views) < MAX_UNPOSTED:
+                    self._views[one.decision.slot] = one
+            if named or not self._posting.locked():
+                self.spawn(self._post(proven, named))
+
+    def _posts(self) -> bool:
+        context = self.context
+        here = (one.peer_id for one in context.view.members if one.peer_id in context.peers.reachable)
+        return context.me.peer_id in islice((peer for peer in here if has_store(context, peer)), POSTERS)
+
+    async def _post(self, proven: ProvenDecision, named: NamedManifest | None) -> None:
+        """After a failure, the next decision tries the changes of view again."""
+        async with self._posting:
+            try:
+                while views := dict(self._views):
+                    await asyncio.to_thread(self._post_views, tuple(views.values()))
+                    self._posted_slot = max(self._posted_slot, *views)
+                    self._views = {slot: one for slot, one in self._views.items() if slot not in views}
+                if named is not None:
+                    await asyncio.to_thread(self._post_named, CheckpointId(*named[:2]), proven)
+            except StoreError as error:
+                if proven.changes_view or named:
+                    self.report(ProofNotStored(self.spec.name, str(error)))
+
+    def _post_views(self, views: tuple[ProvenDecision, ...]) -> None:
+        settings = self.spec.checkpoint
+        post_views(Store.open(settings.url), self.spec.run_id, views)
+        if settings.resume not in ("", settings.url):  # for a rollback to the first checkpoint
+            with contextlib.suppress(StoreError):
+                post_views(Store.open(settings.resume), self.spec.run_id, views)
+
+    def _post_named(self, id: CheckpointId, proven: ProvenDecision) -> None:
+        if (store := Store.open(self.spec.checkpoint.url)).exists(id.manifest):
+            post_proof(store, id, StoredProof(proven))
+
+    def manifest_signer(self) -> Callable[[Store, Manifest], None]:
+        """Return a function for a thread, which stores this member's signature of a manifest. It raises StoreError."""
+        proven, views, me = self._proven, self.context.proofs.view_changes, self.context.me.peer_id
+
+        def sign(store: Store, manifest: Manifest) -> None:
+            post_views(store, manifest.run, [one for one in views if one.decision.slot > self._posted_slot])
+            signature = self.sign(manifest_text(manifest.run, manifest.digest))
+            post_proof(store, manifest.id, StoredProof(proven, me, signature))
+
+        return sign
+
+    @property
+    def _proven(self) -> ProvenDecision:
+        return ProvenDecision(self.context.decision, self.context.proofs.newest)
+
+    # Keys
+
+    def fetch(self, effect: effects.FetchCheckpoint, load: Callable[[effects.FetchCheckpoint], None]) -> None:
+        """Get the keys of this stage, and give the effect with them to `load`; or answer it."""
+        self._fetches += 1
+        self.spawn(self._fetch(effect, load, self._fetches))
+
+    async def _fetch(
+        self, effect: effects.FetchCheckpoint, load: Callable[[effects.FetchCheckpoint], None], number: int
+    ) -> None:
+        def is_awaited() -> bool:
+            return number == self._fetches and self.context.timeouts.is_running(("fetch",))
+
+        place, settings = (effect.timeline, effect.commit), self.spec.checkpoint
+        named = settings.resume_manifest if effect.first else known_manifests(self.context).get(place, b"").hex()
+        answer: events.Event = events.KeysNotGiven()
+        try:
+            store = await asyncio.to_thread(Store.open, settings.resume if effect.first else settings.url)
+            manifest = await asyncio.to_thread(load_named_manifest, store, CheckpointId(*place), named)
+            keys = () if manifest.seal is None else await self._keys(store, manifest, effect.first, is_awaited)
+            if keys is not None and is_awaited():
+                load(replace(effect, manifest=named, keys=keys))
+                return
+        except StoreError as error:
+            answer = events.CheckpointUnusable(*place, f"the store fails: {error}", damaged=False)
+        except ValueError as error:
+            answer = events.CheckpointUnusable(*place, str(error), damaged=not isinstance(error, SealedError))
+        if is_awaited():
+            self.tell(answer)
+
+    async def _keys(
+        self, store: Store, manifest: Manifest, first: bool, is_awaited: Callable[[], bool]
+    ) -> tuple[bytes, ...] | None:
+        """Return None if the run has gone on, or if a rollback is to ask again. Raises CheckpointError."""
+        context, clock, limit_s = self.context, asyncio.get_running_loop().time, self.spec.checkpoint.trustee_timeout_s
+        layers = LayerShares.of(self.spec.model, self.spec.layout).layers([context.me.stage])
+        wanted = (await asyncio.to_thread(KeySet.load, store, manifest)).of_layers(layers)
+        answers = self._answers
+        if answers is not None and (answers.wanted != wanted or (answers.refusals and not answers.is_complete)):
+            answers = None
+        began, told, begins_run = clock(), "", first and not context.decision.rollbacks
+        while is_awaited() and context.step == manifest.id.commit:
+            waited_s = clock() - began
+            if answers is None and context.proofs.newest.votes and (first or context.view.member(context.me.peer_id)):
+                answers = self._answers = await self._ask(store, manifest, wanted)
+            if answers is not None:
+                with contextlib.suppress(StoreError):  # the next look may reach it
+                    await asyncio.to_thread(answers.collect, store)
+                if answers.is_complete:
+                    return await asyncio.to_thread(answers.keys)
+            why = "no decision has admitted this participant yet" if answers is None else str(answers)
+            is_refused = answers is not None and answers.is_refused
+            if answers is not None and answers.is_damaged:
+                raise CheckpointError(f"the trustees do not open checkpoint {manifest.id.folder}: {why}.")
+            if begins_run and (is_refused or waited_s >= limit_s):
+                raise SealedError(f"it is sealed, and after {waited_s:.0f} s {why}. See `tessera trustee run`.")
+            if why != told and (is_refused or waited_s >= min(QUIET_S, limit_s)):
+                self.report(TrusteesAwaited(self.spec.name, manifest.id.commit, told := why))
+            if waited_s >= limit_s:
+                break
+            await asyncio.sleep(min(LAST_POLL_S, max(FIRST_POLL_S, waited_s / 10)))
+        return None
+
+    async def _ask(self, store: Store, manifest: Manifest, wanted: KeySet) -> Answers:
+        reply_key, run, views = PrivateKey("reply"), self.spec.run_id, self.context.proofs.view_changes
+        me, decision = self.context.me.peer_id, packed(self._proven)
+        request = KeyRequest(manifest.id, manifest.digest, me, reply_key.public, run, decision).signed(self.sign)
+        await asyncio.to_thread(post_views, store, run, views)
+        await asyncio.to_thread(mailbox.post, store, mailbox.REQUESTS, [("", request.to_bytes())])
+        return Answers(request, reply_key, wanted)

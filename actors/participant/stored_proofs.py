@@ -1,0 +1,83 @@
+"""Proven decisions in a sealed store. Trustees take no part in a run, and participants forget its early views."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterable
+from dataclasses import dataclass
+
+import msgpack
+
+from actors.steps.consensus.proof import ProvenDecision
+from actors.transport.wire.errors import WireError
+from actors.transport.wire.fields import Budget, converter_for
+from checkpoint.format.names import CheckpointId
+from checkpoint.format.strict_json import MalformedError
+from checkpoint.sealing import mailbox
+from checkpoint.storage.store import Store
+
+MAX_DECISION_BYTES, MAX_ENTRIES = 16 << 20, 1 << 20
+PROOF = "proof-"
+_CONVERTER = converter_for(ProvenDecision)
+
+
+def packed(proven: ProvenDecision) -> bytes:
+    """Return a whole decision with its proof."""
+    return zlib.compress(msgpack.packb(_CONVERTER.pack(proven, Budget(MAX_ENTRIES))))
+
+
+def unpacked(data: bytes) -> ProvenDecision:
+    """Read what `packed` has returned. Raises MalformedError."""
+    try:
+        plain = msgpack.unpackb(zlib.decompressobj().decompress(data, MAX_DECISION_BYTES), strict_map_key=False)
+        proven: ProvenDecision = _CONVERTER.unpack(plain, Budget(MAX_ENTRIES))
+    except (ValueError, TypeError, zlib.error, msgpack.exceptions.UnpackException, WireError):
+        raise MalformedError("it has no decision") from None
+    return proven
+
+
+@dataclass(frozen=True)
+class StoredProof:
+    """A decision that changes the view, or names a manifest.
+
+    A stop leaves no decision after its checkpoint. So the member that writes a manifest also signs it, and adds the
+    decision in which it is a member.
+    """
+
+    proven: ProvenDecision
+    signer: str = ""
+    signature: bytes = b""
+    """Of `manifest_text`."""
+
+    def to_bytes(self) -> bytes:
+        """Return the file's content."""
+        signed = {"signer": self.signer, "signature": self.signature.hex()}
+        return mailbox.document("proof", signed | {"decision": packed(self.proven).hex()})
+
+    @classmethod
+    def parse(cls, data: bytes) -> StoredProof:
+        """Read a file without checking signatures. Raises MalformedError."""
+        fields = mailbox.open_document("proof", data)
+        proven = unpacked(mailbox.binary(fields, "decision"))
+        return cls(proven, fields.text("signer", 256), mailbox.binary(fields, "signature"))
+
+
+def manifest_text(run: str, manifest: str) -> bytes:
+    """Return what a member signs for the manifest with this hash."""
+    return f"tessera/manifest/1\n{run}\n{manifest}".encode()
+
+
+def view_prefix(number: int) -> str:
+    """Return how the name of the decision that ends a view begins."""
+    return f"view-{number:010d}-"
+
+
+def post_views(store: Store, run: str, changes: Iterable[ProvenDecision]) -> None:
+    """Add changes of view to a store that lacks them. Raises StoreError."""
+    files = ((view_prefix(one.proof.view_number), StoredProof(one).to_bytes()) for one in changes)
+    mailbox.post(store, mailbox.run_folder(run), files)
+
+
+def post_proof(store: Store, id: CheckpointId, proof: StoredProof) -> None:
+    """Add the proof of a manifest to its checkpoint. Raises StoreError."""
+    mailbox.post(store, id.folder, [(PROOF, proof.to_bytes())])

@@ -1,0 +1,131 @@
+"""What the manifest and the indexes of a sealed checkpoint say about its keys. `checkpoint.sealing` uses them."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import asdict, dataclass
+from functools import cached_property
+from typing import Any
+
+from checkpoint.format.hashing import DIGEST_BYTES, digest
+from checkpoint.format.holdings import MAX_LAYERS
+from checkpoint.format.strict_json import Fields, JsonObject, MalformedError, encode
+
+SEALED_VERSION = 3
+"""Of the manifest and the indexes. Plain checkpoints stay at version 2, which earlier releases read."""
+MAX_TRUSTEES = 32
+TAG_BYTES = 16
+"""Each encrypted block is this much longer than its values."""
+SEALED_SHARE_BYTES = 64
+PUBLIC_KEY = re.compile(r"([A-Za-z0-9_-]{1,32})\.tk1([a-z2-7]{109})")
+"""A name, and the keys with a checksum."""
+_PLACE = re.compile(
+    r"(?:model|optimizer\.\w+)\.(?:(?:layers|before|after)\.(?P<block>\d+)|(?P<first>embed(?:ding)?)|norm|head)(?:\..*)?"
+)
+
+
+@dataclass(frozen=True)
+class SealTerms:
+    """For whom a checkpoint is sealed. Each share is bound to all of this, so a manifest cannot lie about it."""
+
+    owner: str
+    """Public key of the run's owner."""
+    training: str
+    """The same for all runs that resume one another."""
+    run: str
+    trustees: tuple[str, ...]
+    """Their public keys."""
+    threshold: int
+    """Trustees that are needed."""
+    layer_shares: tuple[float, ...]
+    """Of the model's parameters, by layer."""
+    max_share: float
+    """That one key or group may have."""
+
+    @cached_property
+    def digest(self) -> str:
+        """Stands for the terms."""
+        return digest(encode(self.to_json()))
+
+    @property
+    def needed(self) -> str:
+        """Who can open the checkpoint, for messages."""
+        names = ", ".join(map(key_name, self.trustees))
+        return f"the trustee {names}" if len(self.trustees) == 1 else f"{self.threshold} of the trustees {names}"
+
+    def layer_of(self, tensor: str) -> int:
+        """Return the layer whose key encrypts a tensor: 0 for the embedding, then the blocks, then norm and head.
+
+        Moments and adapters belong to their parameter's layer, and a codec's tables to the block at their side of the
+        boundary. Raises ValueError for any other name.
+        """
+        if (found := _PLACE.fullmatch(tensor)) is None:
+            raise ValueError(f"tensor {tensor!r} belongs to no layer, so it cannot be sealed.")
+        return int(found["block"]) + 1 if found["block"] else 0 if found["first"] else len(self.layer_shares) - 1
+
+    def to_json(self) -> JsonObject:
+        """Return the terms as a JSON object."""
+        shares = {"layer_shares": list(map(float, self.layer_shares)), "max_share": float(self.max_share)}
+        return asdict(self) | shares | {"trustees": list(self.trustees)}
+
+    @classmethod
+    def from_json(cls, value: Any, where: str = "the seal") -> SealTerms:
+        """Parse the object of `to_json`. Raises MalformedError."""
+        fields = Fields(value, where)
+        trustees = fields.items("trustees", MAX_TRUSTEES, lambda one, at: Fields({"": one}, at).name("", PUBLIC_KEY))
+        terms = cls(
+            fields.name("owner", PUBLIC_KEY),
+            fields.text("training", 256),
+            fields.text("run", 256),
+            trustees,
+            fields.integer("threshold", 1, len(trustees)),
+            fields.items("layer_shares", MAX_LAYERS, _share),
+            _share(fields.take("max_share"), where),
+        )
+        fields.done()
+        return terms
+
+
+@dataclass(frozen=True)
+class SealedKey:
+    """The key with which one writer has encrypted what it has written of one layer."""
+
+    layer: int
+    commitment: str
+    """A hash of the key."""
+    shares: tuple[str, ...]
+    """One for each trustee, encrypted to it; hexadecimal."""
+    share_hashes: tuple[str, ...]
+    """Of the shares themselves, by which a wrong one is told from the others."""
+
+    def to_json(self) -> JsonObject:
+        """Return the key as a JSON object."""
+        return asdict(self) | {"shares": list(self.shares), "share_hashes": list(self.share_hashes)}
+
+    @classmethod
+    def from_json(cls, value: Any, where: str) -> SealedKey:
+        """Parse the object of `to_json`. Raises MalformedError."""
+
+        def hexadecimal(name: str, size: int) -> tuple[str, ...]:
+            return fields.items(name, MAX_TRUSTEES, lambda one, at: Fields({name: one}, at).digest(name, 2 * size))
+
+        fields = Fields(value, where)
+        key = cls(
+            fields.integer("layer", 0, MAX_LAYERS),
+            fields.digest("commitment", 2 * DIGEST_BYTES),
+            hexadecimal("shares", SEALED_SHARE_BYTES),
+            hexadecimal("share_hashes", DIGEST_BYTES),
+        )
+        fields.done()
+        return key
+
+
+def key_name(public_key: str) -> str:
+    """Return the name in a public key."""
+    return public_key.partition(".")[0]
+
+
+def _share(value: Any, where: str) -> float:
+    if type(value) is not float or not 0 <= value <= 1:
+        raise MalformedError(f"{where} has a share that is not from 0 to 1")
+    return value

@@ -1,0 +1,70 @@
+"""Writes one part of a sealed checkpoint. Each layer gets a fresh key, and each data file has one layer."""
+
+from __future__ import annotations
+
+import secrets
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from checkpoint.format.names import PartPlace
+from checkpoint.format.part_index import Entry, PartIndex
+from checkpoint.format.seal import TAG_BYTES, SealedKey, SealTerms
+from checkpoint.format.slices import TensorSlice
+from checkpoint.format.tensor_entry import value_bytes
+from checkpoint.part_writer import PartWriter, WriteSizes
+from checkpoint.sealing.blocks import BlockEncryptor
+from checkpoint.sealing.shares import new_key
+from checkpoint.storage.store import Store
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+
+class SealedPartWriter(PartWriter):
+    """A `PartWriter` that gives the store only ciphertext, and overwrites nothing.
+
+    A second attempt of a writer has other keys, so each has its own file names.
+    """
+
+    def __init__(self, store: Store, place: PartPlace, terms: SealTerms, sizes: WriteSizes | None = None) -> None:
+        sizes = sizes or WriteSizes()
+        attempt = replace(place, writer=f"{place.writer[:55]}-{secrets.token_hex(4)}")
+        super().__init__(store, attempt, replace(sizes, block_bytes=sizes.block_bytes + TAG_BYTES))
+        self._terms = terms
+        self._keys: dict[int, tuple[bytes, SealedKey]] = {}
+        """By layer."""
+        self._layers: list[int] = []
+        """Of each data file."""
+        self._encryptor: BlockEncryptor | None = None
+        """Of the file that is being filled."""
+
+    def _append(self, rows: TensorSlice, values: Tensor) -> None:
+        layer = self._terms.layer_of(rows.name)
+        if self._encryptor is not None and layer != self._layers[-1]:
+            self._send()
+        if self._encryptor is None:
+            if layer not in self._keys:
+                self._keys[layer] = new_key(self._terms, self._place.id, self._place.writer, layer)
+            self._layers.append(layer)
+            self._buffer.seek(0)
+            block_bytes = self._sizes.block_bytes - TAG_BYTES
+            self._encryptor = BlockEncryptor(self._buffer, self._keys[layer][0], self._files, block_bytes)
+        at = self._encryptor.position
+        self._entries.append(Entry(rows, self._files, at, rows.nbytes, at))
+        if rows.nbytes:
+            self._encryptor.add(value_bytes(values))
+        self._filled = max(1, self._encryptor.position)
+
+    def _send(self) -> None:
+        assert self._encryptor is not None
+        self._encryptor.finish()
+        self._encryptor, self._filled = None, self._buffer.tell()
+        super()._send()
+
+    def _write(self, path: str, data: bytes | memoryview) -> None:
+        self._store.create(path, data)
+
+    def _index(self) -> PartIndex:
+        index = super()._index()
+        files = tuple(replace(file, layer=layer) for file, layer in zip(index.files, self._layers, strict=True))
+        return replace(index, files=files, terms=self._terms.digest, keys=tuple(key for _, key in self._keys.values()))

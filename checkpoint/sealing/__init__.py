@@ -1,0 +1,1 @@
+"""Sealed checkpoints: keys of trustees, shares of layer keys, encrypted blocks."""

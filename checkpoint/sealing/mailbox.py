@@ -1,0 +1,91 @@
+"""Files through which participants and trustees talk. They are in the store, which both reach from behind any router.
+
+trust/requests/<name>                  for keys
+trust/answers/<request>/<name>
+trust/runs/<run>/genesis-<name>        signed by the owner
+trust/runs/<run>/view-<number>-<name>  the decision that has ended a view
+t0000-c0000000120/proof-<name>         the decision or the member that names this manifest
+
+Anybody who can write to the store can add files, so readers check each. Names end at random, so that nobody can take
+one first.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import secrets
+from collections.abc import Collection, Iterable, Iterator
+
+from checkpoint.format.hashing import digest
+from checkpoint.format.strict_json import Fields, JsonObject, MalformedError, VersionMismatchError, encode
+from checkpoint.storage.store import Store
+
+REQUESTS = "trust/requests"
+VERSION = 1
+MAX_BYTES = 4 << 20
+
+
+def answers_folder(request: str) -> str:
+    """Return where the answers to the request with this code are."""
+    return f"trust/answers/{request}"
+
+
+def run_folder(run: str) -> str:
+    """Return where the genesis and the changes of view of a run are."""
+    return f"trust/runs/{run}"
+
+
+def post(store: Store, folder: str, files: Iterable[tuple[str, bytes]]) -> None:
+    """Add files to a folder, unless it has them. Each has a prefix for its name, and its content. Raises StoreError."""
+    there = store.files(folder)
+    for prefix, data in files:
+        stem = f"{folder}/{prefix}{digest(data)[:16]}"
+        if not any(path.startswith(stem) and read(store, path) == data for path in there):
+            store.create(f"{stem}-{secrets.token_hex(8)}", data)
+
+
+def listed(store: Store, folder: str, prefix: str = "", skip: Collection[str] = ()) -> list[str]:
+    """Return the files of a folder whose names begin with `prefix`, without too large ones. Raises StoreError."""
+    files = store.files(folder)
+    named = (path for path in files if path.startswith(f"{folder}/{prefix}") and path not in skip)
+    return sorted(path for path in named if files[path].size <= MAX_BYTES and "/." not in path)
+
+
+def read(store: Store, path: str) -> bytes:
+    """Return a file; nothing if it was deleted. Raises StoreError."""
+    with contextlib.suppress(FileNotFoundError):
+        return store.read(path, 0, MAX_BYTES)
+    return b""
+
+
+def contents(store: Store, folder: str, prefix: str = "") -> Iterator[bytes]:
+    """Yield what the files of `listed` contain. Raises StoreError."""
+    return (read(store, path) for path in listed(store, folder, prefix))
+
+
+def document(kind: str, fields: JsonObject) -> bytes:
+    """Return a file of this kind. It is also what a signature of these fields is about."""
+    return encode({"format": f"tessera-{kind}", "version": VERSION, **fields})
+
+
+def open_document(kind: str, data: bytes) -> Fields:
+    """Return the fields of a `document`. Mail and editors may have changed its white space. Raises MalformedError."""
+    try:
+        value = json.loads(data)
+    except (ValueError, RecursionError):
+        raise MalformedError("it is not JSON, or not whole") from None
+    if not isinstance(value, dict) or value.pop("format", None) != f"tessera-{kind}":
+        raise MalformedError("it is another kind of file")
+    fields = Fields(value, "it")
+    if (version := fields.integer("version", 0, 1 << 31)) != VERSION:
+        raise VersionMismatchError(version, VERSION)
+    return fields
+
+
+def binary(fields: Fields, name: str) -> bytes:
+    """Return a hexadecimal field. Raises MalformedError."""
+    try:
+        return bytes.fromhex(fields.text(name, MAX_BYTES))
+    except ValueError:
+        raise MalformedError(f"its {name!r} is missing or damaged") from None
