@@ -236,4 +236,8 @@ class LayoutConfig:
     rebalance: bool = True
     """Move replicas from stages with spare throughput to stages that limit the run, one at a time."""
     max_model_share: Annotated[float, Interval(gt=0, le=1)] = 0.5
-    """Largest share of the model's parameters that one participant may hold, in all its stages together."""
+    """Largest share of the model's parameters that one participant or group may hold, in all its stages together."""
+    group_sites: bool = True
+    """The participants of one site have one share together. `false`: each has its own."""
+    guests_choose_stage: bool = False
+    """Obey a guest that asks for a certain stage, or has memory for only one."""

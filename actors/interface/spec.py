@@ -16,10 +16,12 @@ from actors.serving.config import ServeConfig
 from actors.steps.core.setup import StepSections, StepSetup
 from actors.steps.pipeline.schedules import schedule_of
 from actors.transport.emulation.config import EmulateConfig
+from checkpoint.format.holdings import Holding
 from sharding.codecs.gradient_layout import gradient_layout
 from sharding.codecs.preparation import calibration_values, codec_steps
 from sharding.config import ModelConfig
 from sharding.plan.codec_steps import CodecSteps
+from sharding.plan.layer_shares import LayerShares
 from sharding.plan.lr_schedule import learning_rate
 from sharding.plan.partition import StageSpec, partition, share, stage_parameters, trained_parameters
 from sharding.sections import Alias, accepts_aliases
@@ -86,6 +88,10 @@ class ParticipantSpec(ParticipantSections):
     """(name, stage, replica) of all participants, for faults that name several."""
     shareable_config_text: str = ""
     """`config_text` without the user's folders and credentials, for checkpoints."""
+    founders: tuple[tuple[str, int], ...] = ()
+    """Peer id and stage of the participants that an invitation names; empty without one."""
+    held_before: tuple[Holding, ...] = ()
+    """What was held in the runs that this one resumes."""
 
     profile = Alias[str]("mesh.profile")
     relay_mbps = Alias[float]("mesh.relay_mbps")
@@ -138,6 +144,8 @@ def step_setup(spec: ParticipantSpec) -> StepSetup:
         trusted_decision=spec.trusted_decision,
         min_timeout_s=MIN_TIMEOUT_S[spec.profile],
         shares=tuple(share(spec.model, stage) for stage in stages),
+        layer_shares=LayerShares.of(spec.model, spec.layout),
+        held_before=spec.held_before,
         stage_bytes=tuple(stage_bytes(spec.model, stage) for stage in stages),
         checkpoint_interval=spec.checkpoint.interval if spec.checkpoint.url else 0,
         first_commit=spec.checkpoint.first_commit,

@@ -79,6 +79,18 @@ class VoteStatus:
 
 
 @dataclass(frozen=True)
+class GroupShare:
+    """The most that a group has ever held, in this run and those that it resumes."""
+
+    share: float
+    """Of the model's parameters."""
+    group: str
+    """A site or a delegate; else the names of its members, or the beginning of its id."""
+    limit: float
+    """`layout.max_model_share`."""
+
+
+@dataclass(frozen=True)
 class Event:
     """Something that a user should know; see `actors.run_events`."""
 
@@ -179,5 +191,9 @@ class MeshStatus:
     """Name of a participant of this site whose machine is short of processors -> share of the time that it waits."""
     round_losses: dict[int, float] = field(default_factory=dict)
     """Step -> loss, of the steps that are complete in the round of local steps under way. They are not committed."""
+    quorum: int = 0
+    """How many of `votes` a decision needs."""
+    largest_share: GroupShare | None = None
+    """None before the run has begun."""
     non_voters: tuple[VoteStatus, ...] = ()
     """The members of the committed view that are not in its committee."""

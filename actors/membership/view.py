@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from actors.membership.membership import Membership
@@ -47,22 +48,27 @@ def _member(record: MemberRecord) -> Member:
     return Member(record.peer_id, record.name, record.stage, address, record.state)
 
 
-def complete(core: Membership, stages: int, replicas: int) -> bool:
+def first_members(core: Membership, founders: Mapping[str, int] | None = None) -> list[Member]:
+    """Return the members with which a run can begin.
+
+    founders: peer id -> the stage that the owner has given it, if that is known. Any record can claim a stage.
+    """
+    members = [member for member in GossipView(core).members if member.stage >= 0]
+    return [member for member in members if not founders or founders.get(member.peer_id) == member.stage]
+
+
+def complete(core: Membership, stages: int, replicas: int, founders: Mapping[str, int] | None = None) -> bool:
     """Return whether every stage has its replicas."""
-    counts = _counts(core)
+    counts = Counter(member.stage for member in first_members(core, founders))
     return all(counts[stage] >= replicas for stage in range(stages))
 
 
-def missing(core: Membership, stages: int, replicas: int) -> str:
+def missing(core: Membership, stages: int, replicas: int, founders: Mapping[str, int] | None = None) -> str:
     """Return a phrase that names the stages without enough replicas."""
-    counts = _counts(core)
+    counts = Counter(member.stage for member in first_members(core, founders))
     lacking = [stage for stage in range(stages) if counts[stage] < replicas]
     parts = [f"stage {stage} has {counts[stage]} of {replicas} replicas" for stage in lacking]
     return ", ".join(parts) or "every stage has its replicas"
-
-
-def _counts(core: Membership) -> Counter[int]:
-    return Counter(member.stage for member in GossipView(core).members)
 
 
 def state_of(core: Membership, record: MemberRecord) -> str:

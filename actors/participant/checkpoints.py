@@ -8,7 +8,7 @@ import json
 import socket
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from actors.interface.errors import StoreUnusableError
@@ -17,19 +17,23 @@ from actors.interface.spec import ParticipantSpec
 from actors.participant.sealed_store import SealedStore
 from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import CheckpointCompleted, CheckpointsNotListed
+from actors.run_events.shares import HoldingsNotRecorded
 from actors.steps.consensus.commit_record import CommitRecord
+from actors.steps.consensus.holdings import holdings_of
 from actors.steps.core import effects, events
 from actors.steps.core.named_manifests import known_manifests
 from actors.steps.protocol import StepProtocol
 from checkpoint.catalog import CheckpointState
 from checkpoint.commit import commit
 from checkpoint.format.errors import CheckpointError, StoreError
+from checkpoint.format.holdings import Holding
 from checkpoint.format.manifest import VERSION, Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.receipts import StageReceipt
 from checkpoint.format.seal import SEALED_VERSION
 from checkpoint.retention import RetentionPolicy, clean_up, recent_catalog
 from checkpoint.storage.claim_lease import RENEWAL_S, is_owner, renew
+from checkpoint.storage.holding_marks import HOLDINGS, marks_of, stored_marks, write_marks
 from checkpoint.storage.retry import PATIENT
 from checkpoint.storage.run_claims import check_writable, read_claims
 from checkpoint.storage.store import Store
@@ -51,6 +55,9 @@ class RunCheckpoints:
     """Of the decided steps; the newest last."""
     sealed: SealedStore | None = None
     """Of a run with trustees."""
+    _marks: set[str] = field(default_factory=set)
+    """Of holdings: those that are known to be in the store."""
+    _marking: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     async def list_whole(self) -> None:
         """List the checkpoints that have all their files; `CheckpointsListed` answers, unless the store fails."""
@@ -61,11 +68,27 @@ class RunCheckpoints:
             return
         self.tell(found)
 
+    async def record_holdings(self, holdings: Sequence[Holding]) -> None:
+        """Write the marks that the store lacks. If it fails, the user is told, and the next manifest has them."""
+        async with self._marking:
+            try:
+                await asyncio.to_thread(self._write_marks, set(marks_of(holdings)))
+            except Exception as error:
+                self.report(HoldingsNotRecorded(str(error) or type(error).__name__))
+
+    def _write_marks(self, marks: set[str]) -> None:
+        if marks - self._marks:
+            store = Store.open(self.spec.checkpoint.url, PATIENT)
+            self._marks = self._marks or stored_marks(store)
+            write_marks(store, sorted(marks - self._marks))
+            self._marks |= marks
+
     async def commit(self, effect: effects.CommitCheckpoint) -> None:
         """Write the manifest, and delete old checkpoints; `CheckpointCommitted` or `SaveFailed` answers."""
         place = (effect.timeline, effect.commit)
         context = self.protocol.context
         state: dict[str, Any] = {"slot": context.decision.slot, "view": context.view.number}
+        state[HOLDINGS] = marks_of(holdings_of(context.decision, context.setup.layers).entries)
         if (loss := loss_at(self.records, effect.commit)) is not None:
             state["loss"] = loss
         sign = self.sealed.manifest_signer() if self.sealed is not None else None

@@ -67,6 +67,8 @@ class EffectExecutor:
                 self.spawn(self.checkpoints.commit(effect))
             case effects.FetchCheckpoint() if self.checkpoints.sealed is not None:
                 self.checkpoints.sealed.fetch(effect, self.shards.execute)
+            case effects.RecordHoldings(holdings):
+                self.spawn(self.checkpoints.record_holdings(holdings))
             case effects.SuspectPeer(peer, reason):
                 self.gossip.hint(peer, reason)
             case effects.PeerAbsent(peer, seconds):

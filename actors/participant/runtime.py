@@ -22,7 +22,7 @@ from actors.interface.status import MeshStatus, RunPhase
 from actors.membership.state.events import MemberChange
 from actors.membership.state.profile import MEMBERSHIP_PROFILES
 from actors.membership.state.statements import Crypto, LocalMember, MemberRecord, MemberState, StatementSigner
-from actors.membership.view import complete, missing
+from actors.membership.view import complete, first_members, missing
 from actors.messaging.gossip_driver import GossipDriver
 from actors.messaging.peer_links import MeshTransport, PeerLinks
 from actors.messaging.receiver import Destinations, Receiver
@@ -183,17 +183,17 @@ class ParticipantRuntime:
 
     async def _gather(self) -> None:
         """Wait until every stage has its replicas; then begin the run with them."""
-        layout, timeout_s = self.spec.layout, MAX_GATHER_S[self.spec.profile]
+        layout, timeout_s, founders = self.spec.layout, MAX_GATHER_S[self.spec.profile], dict(self.spec.founders)
         try:
             async with asyncio.timeout(timeout_s):
-                while not complete(self.gossip.core, layout.stages, layout.replicas):
+                while not complete(self.gossip.core, layout.stages, layout.replicas, founders):
                     self.gossip.changed.clear()
                     await self.gossip.changed.wait()
         except TimeoutError:
-            lack = missing(self.gossip.core, layout.stages, layout.replicas)
+            lack = missing(self.gossip.core, layout.stages, layout.replicas, founders)
             self.log.never_began(f"{self.spec.name} did not find all participants within {timeout_s:.0f} s: {lack}")
             return
-        members = [member for member in self.gossip.view.members if member.stage >= 0]
+        members = first_members(self.gossip.core, founders)
         self._begin(tuple(Voter(member.peer_id, 0, member.name, member.stage) for member in members))
 
     def _begin(self, members: tuple[Voter, ...]) -> None:
@@ -202,7 +202,7 @@ class ParticipantRuntime:
         own = self.gossip.core.record  # gossip raises its generation above that of a process with a wrong clock
         generation = state.generation if state is not None else own.generation
         protocol = StepProtocol(
-            step_setup(spec),
+            replace(step_setup(spec), group=self._crypto.group(self._crypto.credential)),
             Voter(self.transport.peer_id, generation, spec.name, spec.stage.index),
             members,
             self._peers.traffic,

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from actors.interface.spec import ParticipantSpec
-from actors.interface.status import LinkStatus, MeshStatus, ParticipantStatus, RunPhase, VoteStatus
+from actors.interface.status import GroupShare, LinkStatus, MeshStatus, ParticipantStatus, RunPhase, VoteStatus
 from actors.membership.membership import Membership
 from actors.membership.state.statements import MemberRecord
 from actors.membership.view import state_of
@@ -14,6 +14,8 @@ from actors.messaging.gossip_driver import GossipDriver
 from actors.messaging.peer_links import MeshTransport
 from actors.participant.event_log import EventLog
 from actors.steps.consensus.commit_record import CommitRecord, StepProfile, add_profiles
+from actors.steps.consensus.holdings import group_of, holdings_of, largest_share
+from actors.steps.core.step_state import StepContext
 from actors.steps.protocol import StepProtocol
 from actors.transport.wire.values import LinkState
 from sharding.plan.partition import partition, share, stage_parameters
@@ -78,14 +80,25 @@ def describe_run(runtime: DescribedRuntime, protocol: StepProtocol | None) -> Me
         split=_names(core, core.diverged),
         paused=protocol.why_paused if protocol else "",
         committed_view=protocol.context.view.number if protocol else -1,
-        votes=_votes(protocol, voting=True) if protocol else (),
-        non_voters=_votes(protocol, voting=False) if protocol else (),
+        votes=vote_statuses(protocol, voting=True) if protocol else (),
+        non_voters=vote_statuses(protocol, voting=False) if protocol else (),
         latest=runtime.log.records[-1] if runtime.log.records else None,
         profiles=_profiles(list(runtime.log.records)[-MAX_STEPS_PROFILED:]),
         codec=spec.codec,
         round_losses=dict(enumerate(protocol.context.plan.losses, protocol.context.step)) if protocol else {},
+        quorum=protocol.context.view.quorum if protocol else 0,
+        largest_share=_largest_share(protocol.context) if protocol and protocol.started else None,
         view_decision=changes[-1].decision.reference if changes else "",
     )
+
+
+def _largest_share(context: StepContext) -> GroupShare:
+    decision, model = context.decision, context.setup.layers
+    most, group = largest_share(holdings_of(decision, model), model)
+    if not group.startswith(("site-", "delegate-")):
+        names = sorted(one.name for one in decision.members if group_of(decision, one.peer_id) == group)
+        group = ", ".join(names[:3]) or context.name(group)
+    return GroupShare(most, group, model.limit)
 
 
 def _profiles(records: Sequence[CommitRecord]) -> dict[str, StepProfile]:
@@ -94,7 +107,8 @@ def _profiles(records: Sequence[CommitRecord]) -> dict[str, StepProfile]:
     return {name: add_profiles(one.profiles[name] for one in records if name in one.profiles) for name in names}
 
 
-def _votes(protocol: StepProtocol, *, voting: bool) -> tuple[VoteStatus, ...]:
+def vote_statuses(protocol: StepProtocol, *, voting: bool) -> tuple[VoteStatus, ...]:
+    """Return the members of the committed view that vote, or those that do not."""
     context, view = protocol.context, protocol.context.view
     members = [one for one in view.members if one.peer_id not in view.removed and view.has_vote(one.peer_id) == voting]
     lost = context.lost_votes() if voting else context.lost_members() if members else {}

@@ -162,7 +162,8 @@ class Dispatcher:
             self._receive(event.peer, event.message, event.tensors)
             return
         match event:
-            case events.PeerUp(peer, name, ticket, presumed, capacity):
+            case events.PeerUp(peer, name, ticket, presumed, capacity, group):
+                self._context.peers.groups[peer] = group or self._context.peers.groups.get(peer, "")
                 self._context.peers.capacities[peer] = capacity
                 self._peer_up(peer, name, ticket, presumed=presumed)
             case events.PeerLost():

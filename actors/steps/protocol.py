@@ -25,6 +25,7 @@ from actors.steps.core.step_state import FollowedPlan, StepContext, ThisProcess
 from actors.steps.core.timers import AdaptiveTimeouts
 from actors.steps.dispatcher import Arrange, Dispatcher
 from actors.steps.durability.checkpoint_saver import CheckpointSaver
+from actors.steps.durability.holding_record import HoldingRecord
 from actors.steps.durability.local_snapshots import LocalSnapshots
 from actors.steps.leadership.leader import Leader
 from actors.steps.leadership.leader_election import LeaderElection
@@ -105,7 +106,7 @@ class StepProtocol:
         joiner_check = JoinerCheck(context, leader, election)
         parts = (quorum, saver, decisions, leader, election, report, worker, origin, follower, stage_state, averaging)
         others = (LocalSnapshots(context), fetcher, provider, departure, acceptor, joiner_check, AbsentVoters(context))
-        more = (RunStop(context, saver, leader), weights, WeightProvider(context))
+        more = (RunStop(context, saver, leader), weights, WeightProvider(context), HoldingRecord(context))
         self._dispatcher = Dispatcher(context, (*parts, *others, *more), arrange)
         decisions.begin()
 

@@ -209,6 +209,13 @@ def _add_invite(commands: Subcommands) -> None:
         metavar="HOST:PORT",
         help="to which others connect; one for each participant",
     )
+    invite.add_argument(
+        "--site",
+        action="append",
+        default=[],
+        metavar="NAME",
+        help="one for each address; a site has one share of the model (default: the addresses of one host are a site)",
+    )
 
 
 def _add_ticket_and_join(commands: Subcommands) -> None:
@@ -223,6 +230,7 @@ def _add_ticket_and_join(commands: Subcommands) -> None:
     ticket.add_argument(
         "--machines", type=int, default=1, metavar="N", help="print N tickets with one share of the model together"
     )
+    ticket.add_argument("--site", default="", metavar="NAME", help="count it for the share of this site (owner only)")
     ticket.add_argument("--owner", default="", metavar="FOLDER", help=OWNER_HELP)
     ticket.add_argument("--delegate", default="", metavar="FOLDER", help="what `tessera delegate` has written")
     ticket.add_argument("--address", default="", help=ADDRESS_HELP)
@@ -277,6 +285,9 @@ def _add_owner_commands(commands: Subcommands) -> None:
     complete_with(delegate.add_argument("run", help="run id"), complete_run)
     delegate.add_argument("name", metavar="NAME", help="the names of that person's tickets begin with it")
     delegate.add_argument("--out", default="", metavar="FOLDER", help="new folder for the key (default: NAME)")
+    delegate.add_argument(
+        "--separate", action="store_true", help="give each of its tickets a share of the model, not all together"
+    )
     for command in (revoke, renew, delegate):
         command.add_argument("--owner", default="", metavar="FOLDER", help=OWNER_HELP)
     for command in (revoke, renew):

@@ -6,6 +6,7 @@ import argparse
 import dataclasses
 import math
 import sys
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
@@ -49,7 +50,7 @@ def run_config_command(options: argparse.Namespace, command_line: str, console: 
         return show_findings(config, options.reach, as_json=options.json, console=console)
     if options.command == "invite":
         runs.check_command("invite", config)
-        return _invite(config, absolute_path(options.out, "--out"), options.address, console)
+        return _invite(config, absolute_path(options.out, "--out"), options.address, console, options.site)
     if options.command == "simulate" and options.trace:
         config = _with_trace(config, options.trace, options.trace_speed)
     return runs.run(options.command, config, command_line, console, routes=getattr(options, "routes", ""))
@@ -76,10 +77,15 @@ def _with_trace(config: RunConfig, path: str, speed: float) -> RunConfig:
     return dataclasses.replace(config, churn=[*config.churn, *churn_from_trace(events, names, speed)])
 
 
-def _invite(config: RunConfig, folder: Path, addresses: list[str], console: Console) -> int:
+def _invite(config: RunConfig, folder: Path, addresses: list[str], console: Console, sites: Sequence[str] = ()) -> int:
     from orchestrator.run.participants.invitations import write_invitation
+    from orchestrator.run.participants.site_shares import invitation_notes
     from orchestrator.run.resolve import resolve_config
 
-    for member in write_invitation(resolve_config(config, console), folder, addresses):
+    config = resolve_config(config, console)
+    members = write_invitation(config, folder, addresses, sites)
+    for member in members:
         console.print(f"{member.name}: stage {member.stage}, {member.address}", markup=False, highlight=False)
+    for note in invitation_notes(config, members, sites):
+        console.print(note, markup=False, highlight=False, soft_wrap=True)
     return 0

@@ -251,7 +251,7 @@ class Driver:
     def _train_once(self, config: RunConfig, check_commit: Callable[[CommitRecord], None]) -> str:
         telemetry, started = self.telemetry, self._started
         report = ReportOpener(config, self._command_line, str(self._folder))
-        if (genesis := launch(config, report, telemetry.phase, started)) is not None:
+        if (genesis := launch(config, report, telemetry.phase, started, telemetry.report)) is not None:
             telemetry.begin(genesis)
         churn = ScheduledChurn(config, report, started, churn_schedule(config))
         log = FaultLog(fault_folder(report.folder))

@@ -145,6 +145,8 @@ class Telemetry:
     def status(self, status: MeshStatus) -> None:
         """Take a snapshot of the mesh, with the events in it."""
         self._report.set_participants(status.participants)
+        if status.largest_share is not None:
+            self._report.add_share(status.largest_share.share, status.largest_share.group)
         self._each(lambda sink: sink.status(status))
         for event in status.events:
             self.event(event)

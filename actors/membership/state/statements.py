@@ -97,6 +97,8 @@ class MemberRecord:
     """With which it has come, by its certificate; empty if the run's owner has invited it itself."""
     devices: str = ""
     """What its shards compute on, for people; empty until they are built."""
+    group: str = ""
+    """The site or delegate in its certificate; empty for none."""
 
     @property
     def credential(self) -> bytes:
@@ -170,6 +172,9 @@ class Crypto(Protocol):
 
     def ticket(self, credential: bytes) -> str:
         """Return the ticket by which a valid certificate was made; empty if the run's owner has made it."""
+
+    def group(self, credential: bytes) -> str:
+        """Return the site or delegate for which the run's owner lets a valid certificate count; empty for none."""
 
     def owner_signed(self, body: bytes, signature: bytes) -> bool:
         """Return whether the run's owner signed `body`."""
@@ -256,8 +261,8 @@ class StatementSigner:
             if self._crypto.certified_name(credential) not in (None, record.name):
                 raise RefusedError("wrong-name", f"{record.peer_id[:8]} calls itself {record.name!r}")
             self._check(record.peer_id, body, signature)
-            ticket = self._crypto.ticket(credential)
-            return replace(record, ticket=ticket) if ticket else record
+            ticket, group = self._crypto.ticket(credential), self._crypto.group(credential)
+            return replace(record, ticket=ticket, group=group) if ticket or group else record
         if len(parts) == 3 and parts[0] == _FAILURE:
             body, signature = _typed(parts[1:], bytes, bytes)
             failure = _read_failure(body, wire)

@@ -49,8 +49,8 @@ def refusal(decision: Decision, model: LayerShares, known: Holdings, peer: str, 
         layers: that it wants.
     """
     wanted, group = frozenset(layers), group_of(decision, peer)
-    if peer in decision.liars_removed:
-        return "the run has removed this participant, as it has lied"
+    if decision.is_barred(peer):
+        return "the run has removed this participant, as it has lied or cheated"
     if not wanted <= model.layers(decision.assignments.get(peer, ())[-1:]):
         return "the decision does not assign these layers to this participant"
     assigned = holdings_of(decision, model)

@@ -62,6 +62,7 @@ class RunShape:
         """Whether the run can continue with a decision. `newcomer`: name of a participant that it gives a stage."""
         kept = (decision.assignments, decision.tickets, decision.spares, decision.rollbacks, decision.liars_removed)
         names, remembered = [member.name for member in decision.members], size_of(kept)
+        remembered += size_of((decision.groups, decision.held_before, decision.above_share))
         if newcomer is not None:
             names, remembered = [*names, newcomer], remembered + RESERVE
         return self.largest_message((len(name.encode()) for name in names), remembered).weight <= MAX_BYTES

@@ -10,6 +10,7 @@ from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.core.arrays import Float32, KeptGradient
 from actors.steps.core.shard_jobs import Job, Payload, TokensOf
+from checkpoint.format.holdings import Holding
 
 
 @dataclass(frozen=True)
@@ -262,6 +263,13 @@ class DecisionTaken:
 
 
 @dataclass(frozen=True)
+class RecordHoldings:
+    """Leave in the checkpoint store which layers each key and group has held. Nothing answers it."""
+
+    holdings: tuple[Holding, ...]
+
+
+@dataclass(frozen=True)
 class Notify:
     """Something that a user should know."""
 
@@ -326,6 +334,7 @@ Effect = (
     | DeleteSnapshot
     | CommitCheckpoint
     | ListCheckpoints
+    | RecordHoldings
     | RestartShards
     | ServeStage
     | Departed

@@ -279,6 +279,8 @@ class PeerUp:
     """The link has not formed yet, and does with the first message. This event is then repeated."""
     capacity: int = 0
     """The `StepSetup.stage_bytes` up to which it can serve a stage; 0 for any."""
+    group: str = ""
+    """The site or delegate in its certificate; empty for none."""
 
 
 @dataclass(frozen=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Annotated
 
 from annotated_types import Interval
@@ -11,9 +12,11 @@ from annotated_types import Interval
 from actors.steps.consensus.committee import COMMITTEE_SIZE
 from actors.steps.core.arrays import SMALLEST
 from checkpoint.config import CheckpointConfig
+from checkpoint.format.holdings import Holding
 from sharding.codecs.gradient_layout import GradientLayout
 from sharding.config import LayoutConfig
 from sharding.plan.codec_steps import CodecSteps
+from sharding.plan.layer_shares import LayerShares
 from sharding.plan.rounds import Rounds
 from sharding.sections import Alias, Sections, accepts_aliases
 from sharding.train_config import LostStagePolicy as LostStagePolicy
@@ -90,6 +93,12 @@ class StepSetup(StepSections):
     """Of the vector that each stage averages in other steps; empty: single tensors."""
     committee_size: int = COMMITTEE_SIZE
     """Voters of a run with more members; see `committee.py`."""
+    layer_shares: LayerShares | None = None
+    """None: each stage is one layer."""
+    held_before: tuple[Holding, ...] = ()
+    """What this site knows to have been held in the runs that this one resumes."""
+    group: str = ""
+    """The site or delegate in this participant's certificate; empty for none."""
 
     stages = Alias[int]("layout.stages")
     max_share = Alias[float]("layout.max_model_share")
@@ -117,6 +126,13 @@ class StepSetup(StepSections):
     def most_validations(self) -> int:
         """Validation microbatches of a step at most."""
         return self.codec_steps.most_validations(self.validation_microbatches if self.validate_every else 0)
+
+    @cached_property
+    def layers(self) -> LayerShares:
+        """The layers in which shares of the model are counted."""
+        stages = range(self.stages)
+        single = tuple(range(stage, stage + 1) for stage in stages)
+        return self.layer_shares or LayerShares(tuple(map(self.share, stages)), single, self.max_share)
 
     def share(self, stage: int) -> float:
         """Share of the model in a stage."""

@@ -2,15 +2,18 @@
 hold.
 
 Every decision carries, for each peer id, all stages that it was ever assigned to, the newest last. Replicas provide
-state by this log alone; what a participant claims about its past does not count.
+state by this log alone; what a participant claims about its past does not count. A key and its group are each limited,
+together with what they have held in earlier runs: see `consensus/holdings.py`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from dataclasses import replace
 
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.holdings import group_of, layers_held
 from actors.steps.consensus.membership_messages import StageRequest
 from actors.steps.core.setup import StepSetup
 from actors.steps.core.step_state import StepContext
@@ -33,30 +36,83 @@ def allowed(setup: StepSetup, stages: Iterable[int]) -> bool:
 
 
 def held_by(decision: Decision, peer: str) -> set[int]:
-    """Return the stages that count for a peer's share: its own, and those of all machines with tickets of its group.
+    """Return the stages of this run that count for a peer's share: its own, and those of its group."""
+    return {*decision.assignments.get(peer, ()), *decision.stages_by_group.get(group_of(decision, peer), ())}
 
-    A ticket of a group is written `group/voucher`.
-    """
-    groups = {ticket.partition("/")[0] for ticket, holder in decision.tickets.items() if holder == peer}
-    holders = {peer, *(holder for ticket, holder in decision.tickets.items() if ticket.partition("/")[0] in groups)}
-    return {stage for holder in holders for stage in decision.assignments.get(holder, ())}
+
+def within_share(setup: StepSetup, decision: Decision, peer: str, stage: int) -> bool:
+    """Whether a key and its group may each have a stage, with all that they have held in this run and before it."""
+    model, given = setup.layers, dict(decision.above_share)
+    if not allowed(setup, (*decision.assignments.get(peer, ()), stage)):
+        return False
+    return setup.stages == 1 or all(
+        stage in given.get(holder, ()) or model.allows(layers_held(decision, model, holder) | model.layers([stage]))
+        for holder in {peer, group_of(decision, peer)}
+    )
+
+
+def founders_above_share(setup: StepSetup, first: Decision, founders: Log) -> tuple[tuple[str, tuple[int, ...]], ...]:
+    """Return `Decision.above_share` of a run's first decision. `founders`: the stages that the owner has given."""
+    founding, model = replace(first, assignments=founders), setup.layers
+    stages = {**founders, **{group: held for group, held in founding.stages_by_group.items() if held}}
+    above = [holder for holder in sorted(stages) if not model.allows(layers_held(founding, model, holder))]
+    return tuple((holder, tuple(sorted(stages[holder]))) for holder in above) if setup.stages > 1 else ()
 
 
 def groups_error(setup: StepSetup, before: Decision, after: Decision) -> str:
-    """Why a decision must not be accepted, if it gives a group of tickets more than one share; else empty."""
-    if after.assignments == before.assignments:  # as in every commit, and there may be thousands
+    """Why a decision must not be accepted, if it gives a key or group more than its share or forgets what one has held;
+    else empty."""
+    first = before.view_number == 0
+    if not first and (after.held_before, after.above_share) != (before.held_before, before.above_share):
+        return "it changes what was held when the run began"
+    old, new = ((one.assignments, one.tickets, one.groups) for one in (before, after))
+    if not first and new == old:  # as in every commit, and there may be thousands
         return ""
-    for peer in after.tickets.values():
-        if after.assignments.get(peer) != before.assignments.get(peer) and not allowed(setup, held_by(after, peer)):
+    if first and any(after.assignments.get(peer) != stages for peer, stages in before.assignments.items()):
+        return "it gives a founder another stage than the owner has"
+    if first and after.above_share != founders_above_share(setup, after, before.assignments):
+        return "it does not say which founders have more than their share"
+    for peer in after.group_by_peer.keys() | before.group_by_peer.keys():
+        if group_of(after, peer) != group_of(before, peer) and (
+            peer not in after.assignments or (peer in before.assignments and not first)
+        ):
+            return f"it changes the group of peer {peer[:12]}"
+    for peer, stages in after.assignments.items():
+        added = stages[len(before.assignments.get(peer, ())) :]
+        if not all(within_share(setup, after, peer, stage) for stage in added):
             return f"the group of peer {peer[:12]} would have held more of the model than one participant may"
+    return ""
+
+
+def certified_group(context: StepContext, peer: str) -> str:
+    """Return the site or delegate in a peer's certificate; empty for none."""
+    return context.setup.group if peer == context.me.peer_id else context.peers.groups.get(peer, "")
+
+
+def certificates_error(context: StepContext, decision: Decision) -> str:
+    """Why a decision must not be accepted, if it puts a new participant into another group than its certificate does,
+    as far as that is known here."""
+    known, peers = context.decision, context.peers
+    if known.view_number > 0 and len(decision.assignments) == len(known.assignments):
+        return ""
+    named = dict(decision.groups)
+    for peer in decision.assignments.keys() - (known.assignments.keys() if known.view_number > 0 else ()):
+        ticket = peers.tickets.get(peer, "")
+        if peer not in peers.groups and peer not in peers.reachable:
+            continue
+        if named.get(peer, "") != certified_group(context, peer):
+            return f"peer {peer[:12]} is not in the group that its certificate names"
+        if ticket and peer not in named and group_of(decision, peer) != ticket.partition("/")[0]:
+            return f"peer {peer[:12]} has come with another ticket"
     return ""
 
 
 def may_hold(context: StepContext, peer: str, stage: int) -> bool:
     """Whether a peer is assigned to a stage, and stays within its share."""
-    held = context.decision.assignments.get(peer, ())
-    honest = peer not in context.decision.liars_removed
-    return honest and bool(held) and held[-1] == stage and allowed(context.setup, held_by(context.decision, peer))
+    decision = context.decision
+    if decision.is_barred(peer) or decision.assignments.get(peer, ())[-1:] != (stage,):
+        return False
+    return decision.view_number == 0 or within_share(context.setup, decision, peer, stage)
 
 
 def assignments_error(
@@ -88,22 +144,33 @@ def stage_for(
     wanted: StageRequest,
     strength: Mapping[int, float],
     decision: Decision | None = None,
+    *,
+    chooses: bool = True,
 ) -> int | None:
     """The stage that a newcomer should serve: the one that limits the run; None where none may be given to it.
+
+    A key that returns after a resume gets layers that it has had, unless a stage has no replica.
 
     Args:
         context: shared state.
         peer: the newcomer.
         wanted: its request.
         strength: stage -> tokens/s of those who serve it, and of those on their way to it.
-        decision: with the tickets and assignments that count; None for the newest one.
+        decision: with the groups and assignments that count; None for the newest one.
+        chooses: whether it may choose, by a wish or by having memory for only one stage.
     """
-    setup, held = context.setup, held_by(decision or context.decision, peer)
-    able = [stage for stage in range(setup.stages) if allowed(setup, (*held, stage))]
-    able = [stage for stage in able if not wanted.memory or setup.needs(stage) <= wanted.memory]
-    if wanted.preferred_stage in able:
+    setup, decision = context.setup, decision or context.decision
+    able = [stage for stage in range(setup.stages) if within_share(setup, decision, peer, stage)]
+    able.sort(key=lambda stage: (strength.get(stage, 0.0), stage))
+    before = decision.holdings_before.of(peer)
+    if able and strength.get(able[0], 0.0) > 0:
+        able.sort(key=lambda stage: not setup.layers.layers([stage]) <= before)
+    fitting = [stage for stage in able if not wanted.memory or setup.needs(stage) <= wanted.memory]
+    if chooses and wanted.preferred_stage in fitting:
         return wanted.preferred_stage
-    return min(able, key=lambda stage: (strength.get(stage, 0.0), stage), default=None)
+    if not fitting or (not chooses and len(fitting) == 1 and fitting != able[:1]):
+        return None
+    return fitting[0]
 
 
 def strengths(context: StepContext, leaving: Iterable[str] = ()) -> dict[int, float]:

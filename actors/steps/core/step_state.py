@@ -99,6 +99,8 @@ class KnownPeers:
     """Names of peers, for messages: those that are not in the committed view, too."""
     tickets: dict[str, str] = field(default_factory=dict)
     """Tickets with which peers have come, by their certificates; none for those that the owner has invited itself."""
+    groups: dict[str, str] = field(default_factory=dict)
+    """The site or delegate in each certificate that was seen; empty for none."""
     generations: dict[str, int] = field(default_factory=dict)
     """Newest generation of each peer that asked to be admitted."""
     stores: dict[str, bool] = field(default_factory=dict)
@@ -112,10 +114,11 @@ class KnownPeers:
         """Drop all about a peer that has gone. If it returns, it is announced again."""
         for known in (self.capacities, self.gone, self.names, self.tickets, self.generations, self.stores):
             known.pop(peer, None)
+        self.groups.pop(peer, None)
 
     def holder(self, peer: str) -> str:
-        """Return who speaks through a peer: one ticket, or a group of them, can bring several keys."""
-        return self.tickets.get(peer, peer).partition("/")[0]
+        """Return who speaks through a peer: one ticket, a group of them or a delegate can bring several keys."""
+        return (self.groups.get(peer) or self.tickets[peer].partition("/")[0]) if peer in self.tickets else peer
 
 
 @dataclass
@@ -189,6 +192,8 @@ class DecisionTimes:
     changed_step: int = 0
     """Step in which members or assignments last changed."""
     changed_at: float = 0.0
+    stage_lost_at: dict[int, float] = field(default_factory=dict)
+    """Stage -> when its last reachable member was lost, until a step is committed. Written by `EmptyStages`."""
     round_ends_by: float = math.inf
     """In a stop: when a round of local steps is given up, so that time is left for the last checkpoint."""
 

@@ -10,7 +10,7 @@ from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
 from actors.steps.core.named_manifests import manifests_error
-from actors.steps.core.stage_assignment import may_hold
+from actors.steps.core.stage_assignment import certificates_error, may_hold
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.voter_choice import new_member, voters_error
 from actors.steps.planning.commit_proposal import step_clip_factor
@@ -18,6 +18,7 @@ from actors.steps.planning.record_bounds import is_record, is_round
 from actors.steps.planning.signed_averages import averages_error
 from actors.steps.schema.signed_sum import SignedSum
 from actors.steps.view_change.admission_queue import AdmissionQueue
+from checkpoint.format.holdings import Holdings
 
 CARRIED = ("averages", "holders", "clip_factor", "resumed_from", "codec_learns")
 
@@ -42,6 +43,7 @@ class ProposalCheck:
     def error(self, leader: str, decision: Decision, averages: Mapping[str, SignedSum] | None = None) -> str:
         """Return what is wrong with a proposal; empty if nothing is. `averages`: as in `Accept`."""
         wrong = self._form_error(decision) or manifests_error(self._context.decision, decision)
+        wrong = wrong or certificates_error(self._context, decision) or self._forgets(decision)
         if wrong or not self._context.view.tolerated:
             return wrong
         if decision.rollbacks != self._context.decision.rollbacks:
@@ -71,6 +73,13 @@ class ProposalCheck:
         if decision.record is not None:
             return self._commit_error(decision, decision.record)
         return "" if decision.step == known.step else "it skips a step"
+
+    def _forgets(self, decision: Decision) -> str:
+        """A run's first decision has all that this founder knows of earlier runs."""
+        own, told = self._context.setup.held_before, decision.held_before
+        if self._context.view.number > 0 or Holdings(told, own).entries == told:
+            return ""
+        return "it forgets what was held before the resume"
 
     def _rollback_error(self, leader: str, decision: Decision) -> str:
         """No voter knows alone that a stage is lost. So more leaders than may lie have to say so."""
@@ -171,6 +180,8 @@ class ProposalCheck:
             ticket = context.peers.tickets.get(peer, "")
             if ticket and decision.tickets.get(ticket) != peer:
                 return f"peer {peer[:12]} has a ticket that another participant has used"
+            if peer not in context.peers.groups and peer not in context.peers.reachable:
+                return f"the certificate of peer {peer[:12]} is not known here"
         return ""
 
     def _has_asked(self, voter: Voter) -> bool:

@@ -53,6 +53,7 @@ class SelfReport(Part):
             context.timeline,
             context.plan.last_plan,
             context.route_table(context.plan.routes),
+            held_before=context.setup.held_before if context.view.number == 0 else (),
         )
 
     def unreachable(self) -> tuple[str, ...]:

@@ -22,6 +22,10 @@ class StageDenial(Enum):
     """Why a participant gets no stage."""
 
     NO_FIT = "no stage fits into your memory and the share of the model that you may hold. Use a larger machine"
+    ONE_FIT = (
+        "only one stage fits into your memory, and the run needs another one more. A guest cannot choose its stage, so "
+        "you get it when it is the slowest. The owner can allow it with layout.guests_choose_stage=true"
+    )
     TICKET_USED = "another participant has used this ticket. Ask the run's owner for another one"
     NO_ROOM = (
         "the run has as many members, and remembers as many earlier ones, as its decisions can hold. Wait until others "

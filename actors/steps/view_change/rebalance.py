@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
-from actors.steps.core.stage_assignment import allowed, held_by, pending
+from actors.steps.core.stage_assignment import pending, within_share
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import is_last_with_store
 
@@ -73,8 +73,9 @@ def due_move(context: StepContext, workers: Collection[str]) -> Move | None:
         speeds[member.stage][member.peer_id] = context.speeds.of(member.peer_id)
     if not all(speeds.values()):
         return None  # no replica could provide the state of an empty stage: the policy for lost stages applies
+    slowest = min(speeds, key=lambda stage: (sum(speeds[stage].values()), stage))
     may = {
-        member.peer_id: [s for s in range(setup.stages) if _may_serve(context, member.peer_id, s)]
+        member.peer_id: [slowest] if _may_serve(context, member.peer_id, slowest) else []
         for member in members
         if len(speeds[member.stage]) > 1 + context.view.tolerated  # otherwise only a liar may be left with the stage
     }
@@ -123,4 +124,4 @@ def _may_serve(context: StepContext, peer: str, stage: int) -> bool:
         return False
     capacity = context.process.memory if peer == context.me.peer_id else context.peers.capacities.get(peer, 0)
     fits = not capacity or context.setup.needs(stage) <= capacity
-    return fits and allowed(context.setup, (*held_by(context.decision, peer), stage))
+    return fits and within_share(context.setup, context.decision, peer, stage)

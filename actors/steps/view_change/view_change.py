@@ -10,17 +10,26 @@ from typing import Any
 from actors.run_events.base import RunEvent
 from actors.run_events.leadership import LiarRemoved
 from actors.run_events.planning import ReplicaMoved, ReplicaSucceeds, StageAssigned
+from actors.run_events.shares import WishIgnored
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.membership_messages import AdmissionRequest
 from actors.steps.core.named_manifests import manifests_to_name
-from actors.steps.core.stage_assignment import first_assignments, may_hold, stage_for, strengths
+from actors.steps.core.stage_assignment import (
+    certified_group,
+    first_assignments,
+    founders_above_share,
+    may_hold,
+    stage_for,
+    strengths,
+)
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import has_store, without_store
 from actors.steps.core.voter_choice import has_reachable_quorum, lacks_committee, new_member, with_voters
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.view_change.admission_queue import AdmissionQueue, StageDenial
 from actors.steps.view_change.rebalance import due_move, successor
+from checkpoint.format.holdings import Holdings
 
 
 @dataclass(frozen=True)
@@ -54,6 +63,16 @@ class _Draft:
         self.liars = dict(context.decision.liars_removed)
         self.tickets = dict(context.decision.tickets)
         self.denied: dict[str, StageDenial] = {}
+        self.shares = self._first_shares() if view.number == 0 else context.decision
+        """Has the next `groups`, `held_before` and `above_share`."""
+
+    def _first_shares(self) -> Decision:
+        """Take the founders' groups from their certificates, and all that any of them knows of earlier runs."""
+        context, reports = self._context, self._member_reports.reports.values()
+        known = {context.setup.held_before, *(report.held_before for report in reports)}
+        groups = tuple((peer, group) for peer in sorted(self.members) if (group := certified_group(context, peer)))
+        first = replace(context.decision, groups=groups, held_before=Holdings(*known).entries)
+        return replace(first, above_share=founders_above_share(context.setup, first, self.assignments))
 
     @property
     def view(self) -> tuple[Voter, ...]:
@@ -63,7 +82,7 @@ class _Draft:
     def _has_room(self, *, newcomer: str | None = None, **changes: Any) -> bool:
         """Whether the messages of the run would fit with this draft, and with these changes to its decision."""
         drafted = {"members": self.view, "assignments": self.assignments, "tickets": self.tickets, **changes}
-        decision = replace(self._context.decision, spares=tuple(self.spares), liars_removed=self.liars, **drafted)
+        decision = replace(self.shares, spares=tuple(self.spares), liars_removed=self.liars, **drafted)
         return self._context.shape.has_room(decision, newcomer=newcomer)
 
     def remove_dead(self) -> None:
@@ -114,15 +133,22 @@ class _Draft:
                 self.denied[peer] = StageDenial.TICKET_USED
                 continue
             tickets = {**self.tickets, ticket: peer} if ticket else self.tickets
-            drafted = replace(context.decision, assignments=self.assignments, tickets=tickets)
-            stage = stage_for(context, peer, wanted, poor, drafted)
+            groups = self.shares.groups
+            if group := certified_group(context, peer):
+                groups = tuple(sorted((*groups, (peer, group))))
+            drafted = replace(self.shares, assignments=self.assignments, tickets=tickets, groups=groups)
+            chooses = not ticket or context.setup.layout.guests_choose_stage
+            stage = stage_for(context, peer, wanted, poor, drafted, chooses=chooses)
             if stage is None:
-                self.denied[peer] = StageDenial.NO_FIT
+                fits = stage_for(context, peer, wanted, poor, drafted) is not None
+                self.denied[peer] = StageDenial.ONE_FIT if fits else StageDenial.NO_FIT
                 continue
-            if not self._has_room(newcomer=wanted.name, tickets=tickets):
+            if not self._has_room(newcomer=wanted.name, tickets=tickets, groups=groups):
                 self.denied[peer] = StageDenial.NO_ROOM
                 continue
-            self.tickets = tickets
+            if not chooses and wanted.preferred_stage not in (-1, stage):
+                self.events.append(WishIgnored(wanted.name, wanted.preferred_stage))
+            self.tickets, self.shares = tickets, drafted
             self.assignments[peer] = (stage,)
             if wanted.spare:
                 self.spares.add(peer)
@@ -187,7 +213,8 @@ def next_view(
         draft.assign()
     if idle and not spent:
         draft.release()
-        if draft.view == view.members and draft.tickets == decision.tickets:  # moves count on decided shares
+        if draft.view == view.members and (draft.tickets, draft.shares.groups) == (decision.tickets, decision.groups):
+            # Moves count on decided shares.
             (draft.succeed if waiting.leaving else draft.move)()
     after, denied = draft.view, draft.denied
     spares = tuple(sorted(draft.spares))
@@ -215,9 +242,9 @@ def next_view(
         liars_removed=draft.liars,
         codec_learns=decision.codec_learns,
         convicted=decision.convicted,
-        groups=decision.groups,
-        held_before=decision.held_before,
-        above_share=decision.above_share,
+        groups=draft.shares.groups,
+        held_before=draft.shares.held_before,
+        above_share=draft.shares.above_share,
         manifests=manifests_to_name(context),
     )
     proposal = with_voters(context, proposal)

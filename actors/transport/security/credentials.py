@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from actors.transport.security.identity import CERTIFICATE_ERRORS, Identity, chain_as_der, is_signed, read_chain
-from actors.transport.security.vouchers import ticket_of
+from actors.transport.security.vouchers import holder_of, ticket_of
 from actors.transport.wire.errors import IdentityError
 
 _MAX_CACHED = 4096
@@ -32,6 +32,7 @@ class _Certificate:
     end: datetime
     ticket: str = ""
     """Of the voucher that has signed it; empty if the run's owner has."""
+    group: str = ""
 
 
 class RunCrypto:
@@ -84,6 +85,11 @@ class RunCrypto:
         known = self._certificate(credential)
         return known.ticket if known is not None else ""
 
+    def group(self, credential: bytes) -> str:
+        """Return the site or delegate for which the run's owner lets a valid certificate count; empty for none."""
+        known = self._certificate(credential)
+        return known.group if known is not None else ""
+
     def _certificate(self, credential: bytes) -> _Certificate | None:
         known = self._known.get(credential)
         if known is None:
@@ -114,4 +120,4 @@ class RunCrypto:
             return None
         raw = key.public_bytes(serialization.Encoding.Raw, serialization.PublicFormat.Raw)
         begin, end = max(one.not_valid_before_utc for one in chain), min(one.not_valid_after_utc for one in chain)
-        return _Certificate(raw.hex(), name, begin, end, ticket)
+        return _Certificate(raw.hex(), name, begin, end, ticket, holder_of(chain))

@@ -25,7 +25,7 @@ CLOCK_SLACK = timedelta(days=1)
 """Certificates are valid from this long ago, because clocks of home machines differ."""
 DAYS = 3650
 """How long certificates are valid. They do not end a long run; the owner can revoke them."""
-GROUP_URI = "urn:tessera:group:"
+GROUP_URI, HOLDER_URI = "urn:tessera:group:", "urn:tessera:holder:"
 
 CERTIFICATE_ERRORS = (
     ValueError,
@@ -163,12 +163,21 @@ class Owner:
         return self._key.sign(body)
 
     def issue(
-        self, public_key: bytes, name: str, run_id: str, days: int = DAYS, *, levels: int = 0, group: str = ""
+        self,
+        public_key: bytes,
+        name: str,
+        run_id: str,
+        days: int = DAYS,
+        *,
+        levels: int = 0,
+        group: str = "",
+        holder: str = "",
     ) -> bytes:
         """Return a PEM certificate for a 32-byte public key. Raises IdentityError for an invalid key or name.
 
         levels: of certificates below this one: 1 for a voucher, 2 for a delegate.
         group: vouchers with the same one have one share of the model together.
+        holder: the site or delegate whose share counts instead. Only the owner can name one.
         """
         try:
             subject_key = Ed25519PublicKey.from_public_bytes(public_key)
@@ -176,7 +185,8 @@ class Owner:
         except ValueError as error:
             raise IdentityError(f"cannot invite {name!r}: {error}") from None
         ends = datetime.now(UTC) + timedelta(days=days)
-        issued = certificate(subject, subject_key, self._authority.subject, self._key, ends, levels=levels, group=group)
+        issuer = self._authority.subject
+        issued = certificate(subject, subject_key, issuer, self._key, ends, levels=levels, group=group, holder=holder)
         return issued.public_bytes(serialization.Encoding.PEM)
 
 
@@ -189,6 +199,7 @@ def certificate(
     *,
     levels: int = 0,
     group: str = "",
+    holder: str = "",
 ) -> x509.Certificate:
     """Return a certificate that is valid until `ends`; see `Owner.issue`."""
     signs = levels > 0
@@ -205,8 +216,8 @@ def certificate(
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(subject_key), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer_key.public_key()), critical=False)
     )
-    if group:
-        names = x509.SubjectAlternativeName([x509.UniformResourceIdentifier(GROUP_URI + group)])
+    if uris := [kind + value for kind, value in ((GROUP_URI, group), (HOLDER_URI, holder)) if value]:
+        names = x509.SubjectAlternativeName(map(x509.UniformResourceIdentifier, uris))
         builder = builder.add_extension(names, critical=False)
     if not signs:
         usages = [ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH]

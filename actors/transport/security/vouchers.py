@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
@@ -23,6 +24,7 @@ from actors.transport.security.identity import (
     CLOCK_SLACK,
     DAYS,
     GROUP_URI,
+    HOLDER_URI,
     RAW,
     Identity,
     Owner,
@@ -35,6 +37,8 @@ from actors.transport.security.identity import (
 from actors.transport.wire.errors import IdentityError
 
 _NAME = re.compile("[a-z][a-z0-9]{0,15}")
+SEPARATE = "separate"
+"""In place of a holder in a delegate's certificate: its tickets do not have one share together."""
 
 
 class Delegate:
@@ -60,14 +64,18 @@ class Delegate:
             raise IdentityError(f"{self.name} is a delegate of another run than {run_id}")
 
     @classmethod
-    def create(cls, owner: Owner, name: str, run_id: str, folder: Path) -> Delegate:
-        """Write a new folder. Raises IdentityError for an unusable name, or if the folder exists."""
+    def create(cls, owner: Owner, name: str, run_id: str, folder: Path, *, separate: bool = False) -> Delegate:
+        """Write a new folder. Raises IdentityError for an unusable name, or if the folder exists.
+
+        separate: each of its tickets has a share of the model, and not all together.
+        """
         if not _NAME.fullmatch(name):
             raise IdentityError(f"{name!r} cannot name a delegate; use a small letter, and up to 15 more or digits")
         if folder.exists():
             raise IdentityError(f"{folder} exists; name a new folder")
         identity = Identity.load_or_create(folder)
-        identity.install(owner.issue(identity.public_key, name, run_id, levels=2), owner.ca_pem)
+        issued = owner.issue(identity.public_key, name, run_id, levels=2, holder=SEPARATE if separate else "")
+        identity.install(issued, owner.ca_pem)
         return cls(folder, run_id)
 
     def issue(
@@ -90,14 +98,22 @@ class Voucher:
     """The private key, 32 bytes."""
 
     @classmethod
-    def issue(cls, owner: Owner | Delegate, name: str, run_id: str, days: int, group: str = "") -> Voucher:
+    def issue(
+        cls, owner: Owner | Delegate, name: str, run_id: str, days: int, group: str = "", holder: str = ""
+    ) -> Voucher:
         """Return a voucher for a participant of this name. Raises IdentityError for a name that is too long.
 
         group: up to 16 hex digits; vouchers with the same ones count as one holder of the model.
+        holder: see `Owner.issue`. Raises IdentityError if a delegate names one.
         """
         key = Ed25519PrivateKey.generate()
         public = key.public_key().public_bytes(*RAW)
-        pem = owner.issue(public, name, run_id, days, levels=1, group=group)
+        if isinstance(owner, Owner):
+            pem = owner.issue(public, name, run_id, days, levels=1, group=group, holder=holder)
+        elif holder:
+            raise IdentityError("only the run's owner can add a ticket to a site")
+        else:
+            pem = owner.issue(public, name, run_id, days, levels=1, group=group)
         return cls(chain_as_der(pem), key.private_bytes_raw())
 
     @property
@@ -146,13 +162,26 @@ def ticket_of(voucher: x509.Certificate) -> str:
     if not isinstance(key := voucher.public_key(), Ed25519PublicKey):
         raise ValueError("the voucher has no Ed25519 key")
     raw = key.public_bytes(*RAW)
-    names = [
-        name for one in voucher.extensions if isinstance(one.value, x509.SubjectAlternativeName) for name in one.value
-    ]
-    groups = [str(name.value).removeprefix(GROUP_URI) for name in names]
+    groups = [name.removeprefix(GROUP_URI) for name in _other_names(voucher) if not name.startswith(HOLDER_URI)]
     if groups and not re.fullmatch("[0-9a-f]{1,16}", "/".join(groups)):
         raise ValueError("the voucher has an invalid group")
     return "/".join([*groups, hashlib.blake2b(raw, digest_size=16).hexdigest()])
+
+
+def holder_of(chain: Sequence[x509.Certificate]) -> str:
+    """Return the site or delegate that a participant's verified certificates count for; empty for none.
+
+    Only the last certificate is read, which the owner has signed: a guest or a delegate can write anything below it.
+    """
+    named = [name.removeprefix(HOLDER_URI) for name in _other_names(chain[-1]) if name.startswith(HOLDER_URI)]
+    if named:
+        return "" if named[0] == SEPARATE else named[0]
+    return f"delegate-{next(iter(chain[-1].subject)).value!s}" if len(chain) == 3 else ""
+
+
+def _other_names(issued: x509.Certificate) -> list[str]:
+    extensions = (one.value for one in issued.extensions if isinstance(one.value, x509.SubjectAlternativeName))
+    return [str(name.value) for names in extensions for name in names]
 
 
 def renewal_for(owner: Owner, credential: bytes, now: datetime, share: float) -> bytes | None:
@@ -166,7 +195,7 @@ def renewal_for(owner: Owner, credential: bytes, now: datetime, share: float) ->
         now: in UTC.
         share: of the voucher's time that has to be over.
     """
-    _, *issuers = read_chain(credential)
+    _, *issuers = chain = read_chain(credential)
     if not issuers:
         return None
     voucher = issuers[0]
@@ -176,7 +205,8 @@ def renewal_for(owner: Owner, credential: bytes, now: datetime, share: float) ->
         return None
     name, run_id = (str(attribute.value) for attribute in voucher.subject)
     days, group = min(DAYS, max(1, round(lifetime / timedelta(1)))), ticket_of(voucher).rpartition("/")[0]
-    return owner.issue(voucher.public_key().public_bytes(*RAW), name, run_id, days, levels=1, group=group)
+    key = voucher.public_key().public_bytes(*RAW)
+    return owner.issue(key, name, run_id, days, levels=1, group=group, holder=holder_of(chain))
 
 
 def install_renewal(identity: Identity, renewal: bytes) -> None:

@@ -13,12 +13,12 @@ def run_joining_command(options: argparse.Namespace, command_line: str, console:
         from orchestrator.cli.joining.ticket import print_ticket
 
         return print_ticket(
-            options.run, options.address, options.owner, options.days, options.machines, options.delegate
+            options.run, options.address, options.owner, options.days, options.machines, options.delegate, options.site
         )
     if options.command == "delegate":
         from orchestrator.cli.joining.owner import delegate
 
-        return delegate(options.run, options.name, options.out, options.owner, console)
+        return delegate(options.run, options.name, options.out, options.owner, console, separate=options.separate)
     if options.command == "renew":
         from orchestrator.cli.joining.owner import renew
 

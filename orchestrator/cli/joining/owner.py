@@ -21,16 +21,19 @@ CONFIRM_S = 30.0
 """Time for the new certificates to come back by gossip."""
 
 
-def delegate(run_id: str, name: str, out: str, owner: str, console: Console) -> int:
+def delegate(run_id: str, name: str, out: str, owner: str, console: Console, *, separate: bool = False) -> int:
     """Write a delegate's key into the new folder `out`; return the exit code. Raises ConfigError."""
     folder = absolute_path(out or name, "--out")
     try:
-        Delegate.create(load_owner(run_id, owner, "name delegates"), name, run_id, folder)
+        Delegate.create(load_owner(run_id, owner, "name delegates"), name, run_id, folder, separate=separate)
     except (IdentityError, OSError) as error:
         raise ConfigError(f"No delegate was made: {error}.") from None
+    gets = "Together they get one share of the model."
+    if separate:
+        gets = f"With enough of them, {name} can get the whole model."
     console.print(
         f"Send the folder {folder} like a password. On a machine that takes part in the run, `tessera ticket "
-        f"--delegate {folder.name}` then prints tickets. With enough of them, {name} can get the whole model. "
+        f"--delegate {folder.name}` then prints tickets. {gets} "
         f"`tessera revoke {run_id} {name}` takes back all of them.",
         highlight=False,
         markup=False,

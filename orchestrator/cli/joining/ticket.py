@@ -21,6 +21,7 @@ from orchestrator.config.run_config import ConfigError
 from orchestrator.run.participants.invitations import RunData
 from orchestrator.run.participants.names import participant_names
 from orchestrator.run.participants.run_settings import shared_settings
+from orchestrator.run.participants.site_shares import site_group
 from orchestrator.run.participants.tickets import MAX_ADDRESSES, Ticket
 from orchestrator.run.run_connection import RunConnection, connect, load_owner
 
@@ -28,7 +29,9 @@ ANSWER_S = 10.0
 MAX_MACHINES = 64
 
 
-def print_ticket(run_id: str, address: str, owner: str, days: int, machines: int = 1, delegate: str = "") -> int:
+def print_ticket(
+    run_id: str, address: str, owner: str, days: int, machines: int = 1, delegate: str = "", site: str = ""
+) -> int:
     """Print the command with which somebody joins the run; return the exit code.
 
     Args:
@@ -38,11 +41,15 @@ def print_ticket(run_id: str, address: str, owner: str, days: int, machines: int
         days: that the ticket is valid.
         machines: number of tickets. Together they get the share of the model that one participant may hold.
         delegate: folder with a delegate's key, which signs instead of the owner's.
+        site: for whose share they count; empty for one of their own.
 
     Raises ConfigError without the owner's key, or if no participant answers.
     """
     if not (1 <= machines <= MAX_MACHINES and 1 <= days <= DAYS):
         raise ConfigError(f"--machines has to be from 1 to {MAX_MACHINES}, and --days from 1 to {DAYS}.")
+    if site and delegate:
+        raise ConfigError("--site is for the run's owner. The tickets of a delegate count for the delegate.")
+    holder = site_group(site) if site else ""
     with connect(run_id, address, as_owner=True) as connection:
         status = connection.status()
         found = _issuer(connection.run_id, owner, delegate)
@@ -63,7 +70,7 @@ def print_ticket(run_id: str, address: str, owner: str, days: int, machines: int
             RunData(config["data"]["fingerprint"], config["model"]["vocab_size"], config["data"]["tokenizer_hash"]),
             _addresses(status, in_lan),
             x509.load_pem_x509_certificate(found.ca_pem).public_bytes(serialization.Encoding.DER),
-            Voucher.issue(found, name, connection.run_id, days, group),
+            Voucher.issue(found, name, connection.run_id, days, group, holder),
             status.view_decision,
         )
         _explain(ticket, config["mesh"]["profile"])

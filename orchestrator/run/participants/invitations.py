@@ -25,8 +25,10 @@ from orchestrator.config.started_model import roster_entries
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.run.participants.addresses import invited_address
 from orchestrator.run.participants.founding import founding_signature
+from orchestrator.run.participants.site_shares import held_before, invited_groups, keep_old_stages
 from orchestrator.run.participants.specs import initial_participants, initial_specs, participant_spec
 from sharding.config import ModelConfig
+from sharding.plan.layer_shares import LayerShares
 
 
 @dataclass(frozen=True)
@@ -41,8 +43,11 @@ class RunData:
     """`data.tokenizer_hash`."""
 
 
-def write_invitation(config: RunConfig, folder: Path, addresses: list[str]) -> list[Member]:
+def write_invitation(config: RunConfig, folder: Path, addresses: list[str], sites: Sequence[str] = ()) -> list[Member]:
     """Create keys, certificates and the roster for participants to which others connect at `addresses`.
+
+    `sites` names the site of each; by default, those of one host are one. For a resume, keys that the folder has
+    already get the stages that they know, as far as possible.
 
     Raises ConfigError unless there is one usable and distinct `host:port` for each participant, and if the folder holds
     the invitation to another run.
@@ -57,12 +62,17 @@ def write_invitation(config: RunConfig, folder: Path, addresses: list[str]) -> l
     path = folder / ROSTER
     if path.exists() and _read_roster(path)[0] != config.run_id:
         raise ConfigError(f"{folder} holds the invitation to another run. Use --out to name another folder.")
+    groups = invited_groups(config, addresses, sites)
     owner = Owner.load_or_create(folder / "owner")
+    identities = [Identity.load_or_create(folder / spec.name) for spec in specs]
+    stages = [spec.stage.index for spec in specs]
+    with contextlib.suppress(ConfigError):  # the run says what is wrong with its store
+        keys = {identity.peer_id: group for identity, group in zip(identities, groups, strict=True)}
+        stages = keep_old_stages(LayerShares.of(config.model, config.layout), held_before(config), keys, stages)
     members = []
-    for spec, address in zip(specs, addresses, strict=True):
-        identity = Identity.load_or_create(folder / spec.name)
-        identity.install(owner.issue(identity.public_key, spec.name, config.run_id), owner.ca_pem)
-        members.append(Member(identity.peer_id, spec.name, spec.stage.index, address))
+    for spec, identity, group, stage, address in zip(specs, identities, groups, stages, addresses, strict=True):
+        identity.install(owner.issue(identity.public_key, spec.name, config.run_id, holder=group), owner.ca_pem)
+        members.append(Member(identity.peer_id, spec.name, stage, address))
     data = RunData(config.data.fingerprint, config.model.vocab_size, config.data.tokenizer_hash)
     write_roster(folder, config.run_id, data, members, founding_signature(config.run_id, owner, members), config.model)
     return members
@@ -219,4 +229,5 @@ def invited_specs(config: RunConfig, members: list[Member]) -> list[ParticipantS
             stage = member.stage if member.stage >= 0 else None
             specs.append(participant_spec(config, member.name, stage, replicas[member.stage], folder, address))
         replicas[member.stage] += 1
-    return specs
+    founders = () if config.mesh.mode.is_guest else tuple((member.peer_id, member.stage) for member in members)
+    return [dataclasses.replace(spec, founders=founders) for spec in specs]

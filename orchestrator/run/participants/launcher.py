@@ -20,6 +20,7 @@ from actors.interface.spec import NAMESPACE, ParticipantSpec
 from actors.membership.view import Member
 from actors.participant.mesh_actor import MeshActor
 from actors.participant.storage.state_dir import delete_owner, owner_folder
+from actors.run_events.base import RunEvent
 from actors.transport.security.identity import Owner
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.ledger.genesis import Genesis
@@ -30,6 +31,7 @@ from orchestrator.run.participants.founding import founding_signature, genesis_o
 from orchestrator.run.participants.invitations import invited_specs, read_founding, read_invitation
 from orchestrator.run.participants.names import participant_names
 from orchestrator.run.participants.report import ReportOpener
+from orchestrator.run.participants.site_shares import cluster_group, held_before, site_note
 from orchestrator.run.participants.specs import (
     fault_schedule,
     initial_participants,
@@ -95,7 +97,11 @@ def check_unused(config: RunConfig) -> None:
 
 
 def launch(
-    config: RunConfig, report: ReportOpener, show_phase: Callable[[str], None], started: list[LaunchedParticipant]
+    config: RunConfig,
+    report: ReportOpener,
+    show_phase: Callable[[str], None],
+    started: list[LaunchedParticipant],
+    tell: Callable[[RunEvent], None] = lambda event: None,
 ) -> Genesis | None:
     """Start the participants of this site; return what it knows of the beginning of the run, see `genesis_of`.
 
@@ -104,6 +110,7 @@ def launch(
         report: for participants that lose their driver.
         show_phase: displays what is being done.
         started: each participant is appended once its actor exists, so that the caller can end it after an error.
+        tell: takes what this site has to know about its share of the model.
 
     Raises ConfigError for settings that do not fit the Ray cluster or the invitation.
     """
@@ -115,7 +122,8 @@ def launch(
         check_cluster_addresses(config.mesh, [node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]])
         specs = initial_specs(config)
     FaultLog(fault_folder(report.folder)).clear()  # of an earlier run with this id
-    specs = [_with_faults(config, report, spec) for spec in specs]
+    before = held_before(config, tell)
+    specs = [dataclasses.replace(_with_faults(config, report, spec), held_before=before) for spec in specs]
     with reserved_nodes([spec.needs for spec in specs], config.ray.placement_timeout_s, show_phase) as nodes:
         started.extend(
             LaunchedParticipant(spec, _create_actor(spec, node)) for spec, node in zip(specs, nodes, strict=True)
@@ -130,7 +138,7 @@ def launch(
         if members is None:
             owner = _new_owner(config)
             certificates = [
-                (owner.issue(public_key, spec.name, config.run_id), owner.ca_pem)
+                (owner.issue(public_key, spec.name, config.run_id, holder=cluster_group(config)), owner.ca_pem)
                 for spec, (_, public_key, _) in zip(specs, opened, strict=True)
             ]
             first = [
@@ -141,6 +149,9 @@ def launch(
             _check_invited(config, specs, [has_certificate for _, _, has_certificate in opened])
             genesis = genesis_of(config, members, *read_founding(config, members))
             certificates = [(b"", b"")] * len(specs)  # they are in the invitation
+        here = {peer: spec.stage.index for spec, (peer, _, _) in zip(specs, opened, strict=True)}
+        if note := site_note(config, before, here):
+            tell(note)
         calls = [actor.listen.remote(*pair) for actor, pair in zip(actors, certificates, strict=True)]
         addresses = answers(names, calls, "exchanging certificates and addresses", show_phase)
     if members is not None:
@@ -194,7 +205,7 @@ def start_newcomer(config: RunConfig, newcomer: LaunchedParticipant, others: Seq
     actor = newcomer.actor
     _, public_key, _ = ray.get(actor.open.remote(new_run=True), timeout=ANSWER_TIMEOUT_S)
     owner = Owner.load(owner_folder(config.run_id))
-    certificate = owner.issue(public_key, newcomer.spec.name, config.run_id)
+    certificate = owner.issue(public_key, newcomer.spec.name, config.run_id, holder=cluster_group(config))
     ray.get(actor.listen.remote(certificate, owner.ca_pem), timeout=ANSWER_TIMEOUT_S)
     ray.get(actor.start.remote(addresses[:MAX_BOOTSTRAP_ADDRESSES]), timeout=ANSWER_TIMEOUT_S)
 

@@ -49,6 +49,10 @@ class StubCrypto:
         """Empty: nobody comes with a ticket."""
         return ""
 
+    def group(self, credential: bytes) -> str:
+        """Empty: these certificates name no site."""
+        return ""
+
 
 def credential_of(peer_id: str) -> bytes:
     """The certificate of a peer, as long as a real one."""

@@ -26,6 +26,8 @@ class PeerOracle:
         """(Observer, peer) -> what the observer heard last, and about which process."""
         self.tickets: dict[str, str] = {}
         """Peer -> the ticket with which it has come."""
+        self.groups: dict[str, str] = {}
+        """Peer -> the site or delegate in its certificate."""
 
     def is_up(self, observer: str, peer: str) -> bool:
         """Whether an observer heard last that a peer is up."""
@@ -90,5 +92,5 @@ class PeerOracle:
         elif truth == "gone":
             self._world.deliver(observer, generation, events.PeerLost(peer.peer, f"{peer.name} is held dead", True))
         if truth == "up":
-            up = events.PeerUp(peer.peer, ticket=self.tickets.get(peer.peer, ""))
+            up = events.PeerUp(peer.peer, ticket=self.tickets.get(peer.peer, ""), group=self.groups.get(peer.peer, ""))
             self._world.deliver(observer, generation, up)

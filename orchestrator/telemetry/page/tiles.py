@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
-from orchestrator.telemetry.format.text import count, duration, loss, loss_unit, share, size
+from orchestrator.telemetry.format.text import count, duration, loss, loss_unit, share, shorten, size
 from orchestrator.telemetry.page.markup import Markup, tag
 
 MAX_TILES = 6
@@ -94,7 +94,10 @@ def _share(report: Mapping[str, Any]) -> Markup | None:
     if largest is None:
         return None
     whole = max((m["parameters"] / m["share"] for m in report["participants"] if m["share"]), default=0)
-    return _tile("Largest model share", share(largest), "", f"of {count(whole)} parameters" if whole else "")
+    more = f"of {count(whole)} parameters" if whole else ""
+    if (most := report.get("max_group_share")) is not None:
+        more = f"ever, by {shorten(str(report.get('max_share_group')), 40)}; one stage is {share(largest)}"
+    return _tile("Largest model share", share(largest if most is None else most), "", more)
 
 
 def _bytes(report: Mapping[str, Any]) -> Markup | None:

@@ -16,6 +16,7 @@ from actors.run_events.driver import DataFound
 from actors.run_events.membership import MemberDied, MemberJoined, MemberLeft
 from actors.run_events.participant import PeerUnreachable
 from actors.run_events.planning import RolledBack, ViewChanged
+from actors.run_events.shares import SiteAboveShare
 from actors.steps.consensus.commit_record import CommitRecord, StepProfile
 from checkpoint.compat.moved import moved_name
 from orchestrator.compat.setting_names import with_old_names
@@ -162,6 +163,7 @@ class Report:
         self._events_dropped = 0
         self._codec_check: dict[str, Any] | None = None
         self._data: list[str] = []
+        self._largest_share: tuple[float, str] | None = None
         self._heard: dict[int, None] = {}
         """Hashes of the keys of the newest events, those that are not kept included."""
         self._facts: dict[tuple[str, str], Event] = {}
@@ -207,6 +209,8 @@ class Report:
         self._profile.add_event(event)
         if event.kind == CodecChecked.kind:
             self._codec_check = {name: event.data.get(name) for name in ("step", "loss", "dense_loss")}
+        if event.kind == SiteAboveShare.kind and isinstance(share := event.data.get("share"), int | float):
+            self.add_share(share, "this site")
         if event.kind == DataFound.kind:
             self._data = [str(line) for line in event.data.get("lines", ())]
         # which participants say something may matter there; the clock of their machine may be ahead
@@ -246,6 +250,11 @@ class Report:
         self._profile.set_participants(participants)
         self._lanes.update(participants, self._clock() if at is None else at)
 
+    def add_share(self, share: float, group: str) -> None:
+        """A group has held this much of the model."""
+        if self._largest_share is None or share > self._largest_share[0] + 1e-9:
+            self._largest_share = share, group
+
     def finish(self, outcome: str, failure: str = "") -> None:
         """Set the outcome: finished, failed or stopped. Raises ValueError for any other."""
         if outcome not in OUTCOMES:
@@ -278,6 +287,8 @@ class Report:
             "versions": versions(),
             "participants": self._lanes.to_list(self._profile.participants),
             "max_model_share": self._lanes.max_share,
+            "max_group_share": self._largest_share and self._largest_share[0],
+            "max_share_group": self._largest_share and self._largest_share[1],
             "bottleneck": bottleneck.to_dict() if bottleneck is not None else None,
             "data": self._data,
             "codec_check": self._codec_check,

@@ -78,6 +78,9 @@ def render_status(status: MeshStatus) -> RenderableType:
         waits = _first([f"{name} waits {share(wait)}" for name, wait in status.processor_waits.items()])
         parts.append(Text(f"SHORT OF PROCESSORS: {waits} of the time for one", "bold yellow"))
     parts += [Text(), _participants(status)]
+    if (most := status.largest_share) is not None:
+        line = f"largest share ever held: {share(most.share)} by {shorten(most.group, 60)} (limit {share(most.limit)})"
+        parts.append(Text(line, "yellow" if most.share > most.limit + 1e-9 else "dim"))
     parts += device_lines(status)
     other = sorted(member.name for member in status.participants if not member.data_ok)
     if other:

@@ -133,14 +133,18 @@ def test_who_has_not_asked_gets_neither_a_vote_nor_a_stage() -> None:
     assert check_of(known, x=join_of("x", 1)).error("a", joined) == ""
     assigned = replace(CHANGE, view_number=2, assignments={**KNOWN.assignments, "x": (1,)})
     assert check_of().error("a", assigned) == "peer x has not asked for a stage"
-    assert check_of(x=enlist_of("x")).error("a", assigned) == ""
+    check = check_of(x=enlist_of("x"))
+    assert check.error("a", assigned) == "the certificate of peer x is not known here"
+    check._context.peers.groups["x"] = "site-lab"
+    assert check.error("a", assigned) == "peer x is not in the group that its certificate names"
+    assert check.error("a", replace(assigned, groups=(("x", "site-lab"),))) == ""
 
 
 def test_who_has_come_with_a_ticket_gets_a_stage_by_this_ticket_only() -> None:
     assigned = replace(CHANGE, view_number=2, assignments={**KNOWN.assignments, "x": (1,)})
     check = check_of(x=enlist_of("x"))
-    check._context.peers.tickets["x"] = "t"
-    assert check.error("a", assigned) == "peer x has a ticket that another participant has used"
+    check._context.peers.tickets["x"], check._context.peers.groups["x"] = "t", ""
+    assert check.error("a", assigned) == "peer x has come with another ticket"
     assert check.error("a", replace(assigned, tickets={"t": "x", "t/c": "c"})) == "peer c has not come with this ticket"
     assert check.error("a", replace(assigned, tickets={"t": "x"})) == ""
     assert check.error("a", replace(COMMIT, tickets={"t": "x"})) == "it changes members or assignments with a commit"

@@ -1,0 +1,48 @@
+"""Leaving each assignment in the store, for a run that resumes from a checkpoint before it."""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from actors.steps.consensus.holdings import holdings_of
+from actors.steps.core.effects import RecordHoldings
+from actors.steps.core.hooks import DecisionChange
+from actors.steps.core.part import Part
+from actors.steps.core.step_state import StepContext
+from actors.steps.core.store_access import has_store
+
+WRITERS = 3
+"""Members that write the record, or more if as many may lie. It is lost only if all of them fail with the run."""
+
+
+class HoldingRecord(Part):
+    """The first reachable members with a store write what each key and group has held, whenever that changes."""
+
+    def __init__(self, context: StepContext) -> None:
+        super().__init__(context)
+        self._is_due = True
+
+    def decided(self, change: DecisionChange) -> None:
+        """Write before any state is provided by this decision."""
+        before, decision = change.before, change.decision
+        self._is_due = self._is_due or decision.assignments != before.assignments
+        if decision.members != before.members or decision.assignments != before.assignments:
+            self._write()
+
+    def peer_lost(self, peer: str) -> None:
+        """It may not have written."""
+        self._write()
+
+    def stores_changed(self) -> None:
+        """One that was taken for a writer may have no store."""
+        self._write()
+
+    def _write(self) -> None:
+        context = self._context
+        if not (self._is_due and context.setup.checkpoint_interval and context.view.number > 0):
+            return
+        here = (one.peer_id for one in context.view.members if one.peer_id in context.peers.reachable)
+        writers = islice((peer for peer in here if has_store(context, peer)), WRITERS + context.setup.liars)
+        if context.me.peer_id in writers:
+            self._is_due = False
+            context.out.append(RecordHoldings(holdings_of(context.decision, context.setup.layers).entries))
