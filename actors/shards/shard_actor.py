@@ -46,7 +46,12 @@ ACTIVITIES = {
 """What the time of each kind of job counts for. The engine counts parts of it for other activities."""
 
 
-@ray.remote(num_cpus=0, max_restarts=0, concurrency_groups={"watch": 1, "control": 1, "hash": 1, "save": 4})
+@ray.remote(
+    num_cpus=0,
+    max_restarts=0,
+    concurrency_groups={"watch": 1, "control": 1, "hash": 1, "save": 4},
+    enable_task_events=False,  # or Ray records every microbatch, and sends that to its head
+)
 class ShardActor:
     """Holds one shard of a stage. Methods without a concurrency group run one at a time, in the order of the calls."""
 

@@ -13,7 +13,7 @@ import torch.nn.functional as functional
 from torch import Tensor, nn
 
 from sharding.config import ModelConfig
-from sharding.model.kernels import rms_norm
+from sharding.model.kernels import causal_attention, rms_norm
 from sharding.model.kv_cache import LayerCache, capacity_for
 from sharding.model.rotary import Scaling, rotary_tables, rotate
 from sharding.parallel.group import ALONE, TensorParallelGroup
@@ -100,9 +100,11 @@ class Attention(nn.Module):
         visible = x_BTD.new_ones(tokens, first + tokens, dtype=torch.bool).tril(first) if first and tokens > 1 else None
         if k_BKTH.shape[1] != self.num_heads and not _fuses_groups(q_BNTH, masked=visible is not None):
             k_BKTH, v_BKTH = (_repeated(x, self.num_heads) for x in (k_BKTH, v_BKTH))
-        mixed_BNTH = functional.scaled_dot_product_attention(
-            q_BNTH, k_BKTH, v_BKTH, visible, is_causal=not first, enable_gqa=k_BKTH.shape[1] != self.num_heads
-        )
+        if first:
+            grouped = k_BKTH.shape[1] != self.num_heads
+            mixed_BNTH = functional.scaled_dot_product_attention(q_BNTH, k_BKTH, v_BKTH, visible, enable_gqa=grouped)
+        else:
+            mixed_BNTH = causal_attention(q_BNTH, k_BKTH, v_BKTH)
         y_BTD: Tensor = self.out(mixed_BNTH.transpose(1, 2).reshape(batch, tokens, -1))
         return y_BTD
 

@@ -27,7 +27,7 @@ def test_a_contender_that_fails_ends_the_benchmark_with_its_output(tmp_path):
 @pytest.mark.timeout(900)
 def test_all_contenders_have_the_losses_of_the_mesh(tmp_path):
     others = ["torch_pipelining", "torch_transformers", "reference"]
-    small = ["codec.name=dense", "train.num_microbatches=4", "optimizer.warmup_steps=0", "train.steps=8"]
+    small = ["train.num_microbatches=4", "optimizer.warmup_steps=0", "train.steps=8"]
     assert not main(["pipeline", *small, "--json", str(tmp_path / "figures.json"), "--only", *others])
     figures = json.loads((tmp_path / "figures.json").read_text())["figures"]
     assert all(figures[f"loss_difference_{name}"] < 1e-4 and figures[f"pipeline_vs_{name}"] > 0 for name in others)
