@@ -90,8 +90,8 @@ class _Rotation(torch.autograd.Function):
 def causal_attention(q_BNTH: Tensor, k_BKTH: Tensor, v_BKTH: Tensor) -> Tensor:
     """Return [B, N, T, H]. On a CPU, each block of queries gets only the keys up to its end: a quarter less time."""
     tokens, grouped = q_BNTH.shape[2], k_BKTH.shape[1] != q_BNTH.shape[1]
-    gains = _HAS_GROUPED_KERNEL and not q_BNTH.is_cuda and 2 * QUERY_BLOCK <= tokens <= MAX_BLOCKED_TOKENS
-    if not gains or torch.compiler.is_compiling():
+    gains = _HAS_GROUPED_KERNEL and q_BNTH.is_cpu and 2 * QUERY_BLOCK <= tokens <= MAX_BLOCKED_TOKENS
+    if not gains or torch.compiler.is_compiling() or torch.overrides.has_torch_function((q_BNTH,)):  # is traced
         return scaled_dot_product_attention(q_BNTH, k_BKTH, v_BKTH, is_causal=True, enable_gqa=grouped)
     y_BNTH: Tensor = _BlockedAttention.apply(q_BNTH, k_BKTH, v_BKTH)  # type: ignore[no-untyped-call]
     return y_BNTH
