@@ -5,7 +5,7 @@ from __future__ import annotations
 import platform
 from importlib import metadata
 
-VERSION = "0.3.0"
+VERSION = "0.4.0"
 """Tessera's own version. pyproject.toml reads it from here."""
 PACKAGES = ("torch", "ray", "deepspeed", "numpy", "wandb", "rich", "omegaconf", "pydantic", "msgpack", "cryptography")
 

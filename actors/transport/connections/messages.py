@@ -9,11 +9,11 @@ from dataclasses import dataclass
 
 from actors.transport.wire.schema import Lane, MessageRegistry
 
-PROTOCOL = 8
+PROTOCOL = 9
 """Raised when messages change. Neighbouring versions understand each other; see "Upgrades" in docs/paths.md."""
-FIRST_UPGRADABLE = 8
-"""Earlier versions work only with themselves: they hash parameters in another way."""
-SOFTWARE = "0.3.0"
+FIRST_UPGRADABLE = 9
+"""Earlier versions work only with themselves: they send and sign whole decisions."""
+SOFTWARE = "0.4.0"
 """Version of the package. It appears in refusals and is not compared."""
 
 LINK_MESSAGES = MessageRegistry()
