@@ -9,6 +9,8 @@ With a rounded format, the owner adds the decoded values to its own and rounds t
 decode these bytes. Two replicas swap their rounded chunks instead, and both add them: as many bytes, but one hop and
 one rounding.
 
+In a stage with too many replicas for that, chunks pass through other replicas, which add them on the way (`grid.py`).
+
 Chunks are begun in order, and only a window of them is under way. So what waits for a slow link does not grow with the
 stage. The sums that return move the window on: there are no acknowledgements.
 
@@ -25,6 +27,7 @@ from functools import cached_property
 import numpy as np
 
 from actors.steps.averaging.formats import AverageFormat, ExactFormat
+from actors.steps.averaging.grid import Grid
 from actors.steps.averaging.messages import AllReducePhase
 from actors.steps.averaging.ownership import owner_of
 from actors.steps.core.arrays import Chunk, Float32, average_digest, digest
@@ -44,6 +47,16 @@ class SliceOut:
     values: Chunk
 
 
+@dataclass(frozen=True)
+class _Role:
+    """What one replica does with a chunk."""
+
+    parent: str
+    """Gets its values or its sum, and returns the result; empty for the owner."""
+    terms: tuple[str, ...]
+    """Those whose parts it adds, in this order, itself among them; none if it only sends its own."""
+
+
 class AllReduce:
     """One round at one replica, as a state machine: values in, slices out.
 
@@ -56,6 +69,7 @@ class AllReduce:
         key: of the rounding; another one in each step, so that errors do not repeat.
         weights: of the replicas' shares; by default equal.
         signed: each chunk needs an owner that signs its sum, so two replicas do not swap.
+        grid: through which chunks pass; then `weights` do not count.
     """
 
     def __init__(
@@ -69,12 +83,13 @@ class AllReduce:
         key: int = 0,
         weights: tuple[int, ...] = (),
         signed: bool = False,
+        grid: Grid | None = None,
     ) -> None:
-        self._group = tuple(group)
+        self._group, self._grid, self._place = tuple(group), grid, group.index(me)
         self._me = me
         self._values = values
         self._format = format_ or ExactFormat(len(values), len(self._group))
-        self._key, self._weights = (key, self._group.index(me)), weights
+        self._key, self._weights = (key, self._place), weights
         self._swaps = self._format.rounds and len(self._group) == 2 and not signed
         self.chunks = self._format.count
         """Number of chunks."""
@@ -84,9 +99,11 @@ class AllReduce:
         """A replica whose values are not finite, although those of this one are: the average is of no use."""
         self.begun = 0
         """Chunks whose own values were handed out."""
-        self._window = min(MAX_WINDOW, WINDOW * len(self._group))
+        self._window = min(MAX_WINDOW, WINDOW * (grid.sides[0] if grid else len(self._group)))
         self._begun_by_others = 0
         self._parts: dict[int, dict[str, Chunk]] = {}
+        self._passed_on: set[int] = set()
+        """Chunks whose partial sum was sent."""
         self._codes: dict[int, Chunk] = {}
         self._digests: dict[int, bytes] = {}
         self._squares: dict[int, float] = {}
@@ -108,12 +125,12 @@ class AllReduce:
         stop = self.chunks if stop is None else min(stop, self.chunks)
         self.begun = max(self.begun, stop)
         for chunk in range(first, stop):
-            own = self._values[self._format.span(chunk)]
-            if receivers := [peer for peer in self._adders(chunk) if peer != self._me]:
+            own, role = self._values[self._format.span(chunk)], self._role(chunk)
+            if self._swaps or not role.terms:
                 own = self._format.encode(chunk, own, self._key)
-                out.append(SliceOut(receivers[0], AllReducePhase.SCATTER, chunk, own))
-            if self._me in self._adders(chunk):
-                out += self._add(chunk, self._me, own)
+                out.append(SliceOut(role.parent or self._group[1 - self._place], AllReducePhase.SCATTER, chunk, own))
+            if role.terms:
+                out += self._add(chunk, role, self._me, own)
         return out
 
     def receive(self, sender: str, phase: AllReducePhase, chunk: int, values: Chunk) -> list[SliceOut]:
@@ -123,10 +140,13 @@ class AllReduce:
             return []
         if sender == self._me or not self._format.fits(chunk, values):
             return []
-        if phase is AllReducePhase.SCATTER and self._me in self._adders(chunk):
+        role = self._role(chunk)
+        if sender in role.terms and phase is self._phase_from(sender, chunk) and chunk not in self._passed_on:
             self._begun_by_others = max(self._begun_by_others, chunk + 1)
-            return self._add(chunk, sender, values)
-        if phase is AllReducePhase.GATHER and self._adders(chunk) == (sender,) and not self._finish(chunk, values):
+            return self._add(chunk, role, sender, values)
+        if phase is AllReducePhase.GATHER and sender == role.parent:
+            if self._finish(chunk, values):
+                return self._returned(chunk, role)
             self.spoilt_by = sender
         return []
 
@@ -163,41 +183,85 @@ class AllReduce:
         """Return the replicas whose slices are missing, or the one whose values are of no use."""
         if self.spoilt_by:
             return [self.spoilt_by]
-        awaited: set[str] = set()
-        for chunk in range(self.begun):
-            if chunk in self._digests:
-                continue
-            if self._me in self._adders(chunk):
-                awaited |= set(self._group) - set(self._parts.get(chunk, {}))
-            else:
-                awaited.update(self._adders(chunk))
-        return sorted(awaited)
+        awaited = self._awaited()
+        return sorted(awaited[min(awaited)]) if awaited else []
 
-    def _adders(self, chunk: int) -> tuple[str, ...]:
-        return self._group if self._swaps else (owner_of(chunk, self._group, self._weights),)
+    @property
+    def hops_before(self) -> int:
+        """Hops of a grid that come before those of the missing slices. Their senders may be waiting on one of these."""
+        return 0 if self.spoilt_by else min(self._awaited(), default=0)
 
-    def _add(self, chunk: int, sender: str, values: Chunk) -> list[SliceOut]:
+    def _awaited(self) -> dict[int, set[str]]:
+        """Return hops before a slice -> those from which such slices are missing. Only a grid counts hops.
+
+        There, only the oldest chunks count: others may not have begun the newest, as their windows are stuck, too.
+        """
+        grid, found = self._grid, dict[int, set[str]]()
+        chunks = [chunk for chunk in range(self.begun) if chunk not in self._digests]
+        for chunk in chunks:
+            role = self._role(chunk)
+            adds = bool(role.terms) and chunk not in self._passed_on
+            peers = set(role.terms) - self._parts.get(chunk, {}).keys() if adds else {role.parent}
+            if grid is None:
+                found.setdefault(0, set()).update(peers)
+            elif chunk >= chunks[0] + self._window // 2:
+                break
+            elif adds:
+                for place, level in grid.children(self._place, chunk).items():
+                    if self._group[place] in peers:
+                        found.setdefault(level, set()).add(self._group[place])
+            elif parent := grid.parent(self._place, chunk):
+                found.setdefault(2 * len(grid.sides) - 1 - parent[0], set()).update(peers)
+        return found
+
+    def owner(self, chunk: int) -> str:
+        """Return the replica that makes the final sum of a chunk."""
+        return owner_of(chunk, self._group, self._weights, self._grid)
+
+    def _role(self, chunk: int) -> _Role:
+        group, grid = self._group, self._grid
+        if grid is None:
+            owner = self.owner(chunk)
+            return _Role("", group) if self._swaps or owner == self._me else _Role(owner, ())
+        parent, children = grid.parent(self._place, chunk), grid.children(self._place, chunk)
+        terms = tuple(group[place] for place in sorted([self._place, *children])) if children else ()
+        return _Role(group[parent[1]] if parent else "", terms)
+
+    def _phase_from(self, sender: str, chunk: int) -> AllReducePhase:
+        """Return the phase of a replica's slice on its way to the owner."""
+        parent = self._grid.parent(self._group.index(sender), chunk) if self._grid else None
+        return AllReducePhase.PARTIAL if parent and parent[0] else AllReducePhase.SCATTER
+
+    def _add(self, chunk: int, role: _Role, sender: str, values: Chunk) -> list[SliceOut]:
         parts = self._parts.setdefault(chunk, {})
         parts.setdefault(sender, values)
-        if len(parts) < len(self._group):
+        if len(parts) < len(role.terms):
             return []
         del self._parts[chunk]
         with np.errstate(over="ignore", invalid="ignore"):  # a sum that is not finite is noticed below
-            result = self._sum(chunk, parts)
-        others = [peer for peer in self._group if peer != self._me]
-        if not self._finish(chunk, result):
-            self.spoilt_by = max(others, key=lambda peer: _largest(self._format.values(chunk, parts[peer])))
-            return []
-        result = self._codes.get(chunk, self.average[self._format.span(chunk)])
-        return [] if self._swaps else [SliceOut(peer, AllReducePhase.GATHER, chunk, result) for peer in others]
+            result = self._sum(chunk, role.terms, parts)
+        if role.parent:
+            self._passed_on.add(chunk)
+            if np.isfinite(self._format.values(chunk, result)).all() or not self._is_finite:
+                return [SliceOut(role.parent, AllReducePhase.PARTIAL, chunk, result)]
+        elif self._finish(chunk, result):
+            return [] if self._swaps else self._returned(chunk, role)
+        others = [peer for peer in role.terms if peer != self._me]
+        self.spoilt_by = max(others, key=lambda peer: _largest(self._format.values(chunk, parts[peer])))
+        return []
 
-    def _sum(self, chunk: int, parts: dict[str, Chunk]) -> Chunk:
-        """Return the sum of all replicas' parts of a chunk, as it travels."""
+    def _returned(self, chunk: int, role: _Role) -> list[SliceOut]:
+        """Return the result of a chunk for those whose parts this replica has added."""
+        result = self._codes.get(chunk, self.average[self._format.span(chunk)])
+        return [SliceOut(peer, AllReducePhase.GATHER, chunk, result) for peer in role.terms if peer != self._me]
+
+    def _sum(self, chunk: int, peers: Sequence[str], parts: dict[str, Chunk]) -> Chunk:
+        """Return the sum of these replicas' parts of a chunk, as it travels."""
         format_ = self._format
         if self._swaps:
-            return format_.add(chunk, [parts[peer] for peer in self._group])
-        terms = (parts[peer] if peer == self._me else format_.values(chunk, parts[peer]) for peer in self._group)
-        total = next(terms) + next(terms) if len(self._group) > 1 else next(terms)
+            return format_.add(chunk, [parts[peer] for peer in peers])
+        terms = (parts[peer] if peer == self._me else format_.values(chunk, parts[peer]) for peer in peers)
+        total = next(terms) + next(terms) if len(peers) > 1 else next(terms)
         for term in terms:
             total += term
         return format_.encode(chunk, total, self._key)

@@ -14,6 +14,8 @@ class AllReducePhase(StrEnum):
 
     SCATTER = "scatter"
     """A replica's own values, on their way to the slice's owner."""
+    PARTIAL = "partial"
+    """In a grid: the sum of some replicas' values, on its way to the owner."""
     GATHER = "gather"
     """The owner's sum, on its way to every replica."""
 

@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import lru_cache
 
+from actors.steps.averaging.grid import Grid
+
 MAX_WEIGHT = 16
 """Of the replica that owns most. A replica's share is its weight over the sum of the weights."""
 WORTHWHILE = 0.9
@@ -45,8 +47,10 @@ def weights_for(rates: Sequence[float]) -> tuple[int, ...]:
     return tuple(round(MAX_WEIGHT * share / max(shares)) for share in shares)
 
 
-def owner_of(chunk: int, group: Sequence[str], weights: tuple[int, ...] = ()) -> str:
+def owner_of(chunk: int, group: Sequence[str], weights: tuple[int, ...] = (), grid: Grid | None = None) -> str:
     """Return the replica that adds a chunk. Without weights that fit the group, the replicas take turns."""
+    if grid is not None:
+        return group[grid.owner(chunk)]
     turns = _turns(weights) if len(weights) == len(group) else ()
     return group[turns[chunk % len(turns)] if turns else chunk % len(group)]
 

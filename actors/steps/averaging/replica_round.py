@@ -9,6 +9,7 @@ from typing import Any
 
 from actors.steps.averaging.allreduce import MAX_WINDOW, AllReduce, SliceOut
 from actors.steps.averaging.formats import format_of_step
+from actors.steps.averaging.grid import grid_of
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.consensus.leader_messages import AveragingStalled, StartAveraging
 from actors.steps.core.arrays import Chunk, Float32, KeptGradient, average_digest, largest_chunk, same_squares
@@ -31,6 +32,10 @@ MAX_ROUNDED_AT_ONCE = 2
 
 MAX_SLICE_S = 16.0
 """A round whose slices take longer than this for 1 MiB of the vector gets no more time than the leader's timeout."""
+
+HOP_TIMEOUTS = 1 / 3
+"""In a grid, a replica waits this much longer for each hop before the one that it misses. So those next to a replica
+that withholds its part report first, and name it alone."""
 
 MAX_AVERAGES = 4
 """Complete averages that are kept of one step."""
@@ -114,6 +119,7 @@ class ReplicaRound(Part):
         """Stop the round."""
         self._context.timeouts.cancel(("export",))
         self._context.timeouts.cancel(("reduce",))
+        self._context.timeouts.cancel(("reduce_later",))
         self.order, self._reduce, self._kept = None, None, False
         self._early.clear()
         self._sums.clear()
@@ -164,6 +170,7 @@ class ReplicaRound(Part):
             key=order.step,
             weights=order.weights_of(context.me.stage),
             signed=order.signed,
+            grid=grid_of(context, len(group)),
         )
         text = f"step {context.step}: averaging of stage {context.me.stage} got stuck at {context.me.name}"
         context.timeouts.start(context.now, ("reduce",), "reduce", text)
@@ -219,10 +226,13 @@ class ReplicaRound(Part):
             self._context.ignore("a slice of an earlier round")
         elif theirs == ours and self._reduce is not None:
             self._slices += 1
-            self._send(self._reduce.receive(peer, message.phase, message.chunk, array))
-            if self._signs and message.chunk not in self._sums:
+            slices = self._reduce.receive(peer, message.phase, message.chunk, array)
+            if self._signs and message.phase is AllReducePhase.GATHER and message.chunk not in self._sums:
                 self._check_sum(self._reduce, peer, message)
+            if not self._reduce.spoilt_by:  # else those who get it from here would blame this replica
+                self._send(slices)
             self._context.timeouts.restart(self._context.now, ("reduce",))
+            self._context.timeouts.cancel(("reduce_later",))
             self._complete()
         else:
             self._reorder_buffer.append((peer, message, array))
@@ -244,7 +254,7 @@ class ReplicaRound(Part):
             signed is not None
             and (signed.chunks, signed.digest) == (found.chunks, found.digest)
             and same_squares(signed.squares, found.squares, 1e-9)  # stricter than the leader, who adds them
-            and self._context.proofs.is_sum(_order(message), message.chunk, peer, signed)
+            and self._context.proofs.is_sum(_order(message), message.chunk, reduce.owner(message.chunk), signed)
         ):
             self._sums[message.chunk] = signed
         else:
@@ -255,12 +265,19 @@ class ReplicaRound(Part):
         """Whether the round under way is done."""
         return self._kept or (self._reduce is not None and self._reduce.complete)
 
-    @on_timer("reduce")
+    @on_timer("reduce", "reduce_later")
     def overdue(self, timer: str, text: str) -> None:
-        """Tell the leader that the round is stuck."""
+        """Tell the leader that the round is stuck, after those nearer to the cause have had their time."""
+        context = self._context
+        hops = self._reduce.hops_before if self._reduce is not None and timer == "reduce" else 0
         stalled = self.stalled()
-        if stalled is not None:
-            self._context.send(self._context.leader.peer_id, stalled)
+        if stalled is None:
+            return
+        if not hops:
+            context.send(context.leader.peer_id, stalled)
+        elif not context.timeouts.is_running(("reduce_later",)):
+            seconds = hops * HOP_TIMEOUTS * context.timeouts.timeout("reduce")
+            context.timeouts.after(context.now, ("reduce_later",), seconds, text)
 
     def stalled(self) -> AveragingStalled | None:
         """Return the replicas whose slices are missing, and wait again; None if the round is complete, or there is
@@ -277,7 +294,8 @@ class ReplicaRound(Part):
         for out in slices:
             message = GradientSlice(context.step_id, order.slot, order.ballot, order.number, out.phase, out.chunk)
             if self._signs and out.phase is AllReducePhase.GATHER and (result := self._reduce.result(out.chunk)):
-                self._sums[out.chunk] = context.proofs.sign_sum(_order(message), out.chunk, result)
+                if out.chunk not in self._sums:  # else it is passed on with its owner's signature
+                    self._sums[out.chunk] = context.proofs.sign_sum(_order(message), out.chunk, result)
                 message = replace(message, signed=self._sums[out.chunk])
             context.send(out.to, message, (out.values,))
 

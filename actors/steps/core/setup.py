@@ -93,6 +93,10 @@ class StepSetup(StepSections):
     """Of the vector that each stage averages in other steps; empty: single tensors."""
     committee_size: int = COMMITTEE_SIZE
     """Voters of a run with more members; see `committee.py`."""
+    max_links: int = 64
+    """Links that a participant needs at most, however many members the run has."""
+    averaging_links: int = 0
+    """Replicas with which one exchanges slices at most; 0: a share of `max_links`, if there are more members."""
     layer_shares: LayerShares | None = None
     """None: each stage is one layer."""
     held_before: tuple[Holding, ...] = ()

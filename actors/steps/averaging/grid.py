@@ -1,0 +1,94 @@
+"""Who sends a chunk to whom in a stage whose replicas are too many for each to have a link to every other.
+
+The replicas fill the rows of a grid, in their order. A chunk belongs to one cell. In each row, the replica in that
+cell's column adds the row's values and sends the sum to the owner. The result returns on the same links. So a replica
+talks to its row and its column, and sends about twice its vector, as with a single level.
+If that is still too many links, the grid has a further dimension.
+
+Fewer replicas are left over than there are rows. Each joins one row, and adds nothing.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+from functools import cached_property, lru_cache
+from itertools import accumulate
+from operator import mul
+
+from actors.steps.core.step_state import StepContext
+
+LINK_SHARE = 3 / 8
+"""Of a participant's links, for averaging. The others are for microbatches, orders and gossip."""
+
+
+@dataclass(frozen=True)
+class Grid:
+    """Replicas are named by their places in the group."""
+
+    replicas: int
+    sides: tuple[int, ...]
+    """Cells of a row, of a column, and so on: one number for each level."""
+
+    @cached_property
+    def cells(self) -> int:
+        """Replicas that add chunks."""
+        return math.prod(self.sides)
+
+    @property
+    def links(self) -> int:
+        """Of one replica at most."""
+        return sum(side - 1 for side in self.sides) + (self.replicas > self.cells)
+
+    @cached_property
+    def _strides(self) -> tuple[int, ...]:
+        return tuple(accumulate(self.sides[:-1], mul, initial=1))
+
+    def owner(self, chunk: int) -> int:
+        """Return who makes the final sum of a chunk."""
+        return chunk % self.cells
+
+    def parent(self, place: int, chunk: int) -> tuple[int, int] | None:
+        """Return the level on which a replica passes a chunk on, and to whom; None for the owner."""
+        owner, row = self.owner(chunk), self.sides[0]
+        if place >= self.cells:
+            return 0, (place - self.cells) * row + owner % row
+        for level, (side, stride) in enumerate(zip(self.sides, self._strides, strict=True)):
+            if steps := owner // stride % side - place // stride % side:
+                return level, place + steps * stride
+        return None
+
+    def children(self, place: int, chunk: int) -> dict[int, int]:
+        """Return those that pass a chunk on to a replica -> on which level."""
+        parent = self.parent(place, chunk)
+        found: dict[int, int] = {}
+        for level in range(len(self.sides) if parent is None else parent[0]):
+            side, stride = self.sides[level], self._strides[level]
+            first = place - place // stride % side * stride
+            found |= {other: level for other in range(first, first + side * stride, stride) if other != place}
+            if level == 0 and (left_over := self.cells + place // side) < self.replicas:
+                found[left_over] = 0
+        return found
+
+
+def grid_of(context: StepContext, replicas: int) -> Grid | None:
+    """Return the grid for a round of so many replicas; None where a single level keeps within the bound on links."""
+    setup = context.setup
+    is_large = len(context.view.members) > setup.max_links
+    return grid_for(replicas, setup.averaging_links or (int(LINK_SHARE * setup.max_links) if is_large else 0))
+
+
+@lru_cache(maxsize=64)
+def grid_for(replicas: int, links: int) -> Grid | None:
+    """Return the grid with the fewest levels that needs at most `links`, else the one that needs the fewest.
+
+    None if each replica can have a link to every other, or if `links` is 0.
+    """
+    if not links or replicas - 1 <= links:
+        return None
+    found = []
+    for levels in range(2, replicas.bit_length()):
+        side = round(replicas ** (1 / levels))
+        found.append(Grid(replicas, (replicas // side ** (levels - 1), *(side,) * (levels - 1))))
+    found = [grid for grid in found if grid.sides[0] > 1]
+    return min(found, key=lambda grid: max(grid.links, links), default=None)
