@@ -11,6 +11,7 @@ from checkpoint.format.names import CheckpointId
 from checkpoint.format.part_index import PartIndex, parse_index
 from checkpoint.format.receipts import FileRecord, PartReceipt
 from checkpoint.format.strict_json import MalformedError, VersionMismatchError
+from checkpoint.sealing.shares import KeySet, StoredKey
 from checkpoint.storage.store import Store
 
 
@@ -75,3 +76,23 @@ def load_index(store: Store, id: CheckpointId, stage: int, receipt: PartReceipt)
     if (len(index.files), sum(file.size for file in index.files)) != (receipt.files, receipt.data_bytes):
         raise DamagedError(path, "lists other data files than its receipt")
     return index
+
+
+def load_part(store: Store, manifest: Manifest, stage: int, receipt: PartReceipt) -> PartIndex:
+    """Return the index of a part, which must be sealed like its manifest, or plain like it. Raises as `load_index`."""
+    index = load_index(store, manifest.id, stage, receipt)
+    if not index.is_sealed_by(manifest.seal):
+        raise DamagedError(f"{manifest.id.stage(stage)}/{receipt.index_file}", "is not sealed as its manifest says")
+    return index
+
+
+def load_keys(store: Store, manifest: Manifest) -> KeySet:
+    """Return the sealed keys of all layers of a sealed checkpoint. Raises DamagedError, StoreError."""
+    assert manifest.seal is not None
+    keys = [
+        StoredKey(key, part.writer, f"{manifest.id.stage(stage.stage)}/{part.index_file}")
+        for stage in manifest.stages
+        for part in stage.parts
+        for key in load_part(store, manifest, stage.stage, part).keys
+    ]
+    return KeySet(manifest.id, manifest.seal, tuple(keys))

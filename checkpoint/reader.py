@@ -18,7 +18,7 @@ from checkpoint.format.manifest import Manifest
 from checkpoint.format.part_index import Entry, PartIndex
 from checkpoint.format.slices import DTYPE_BYTES, SliceLike, TensorSlice, coverage_error, narrow
 from checkpoint.format.tensor_entry import empty, fill
-from checkpoint.load import load_index
+from checkpoint.load import load_part
 from checkpoint.sealing.blocks import decrypt_blocks
 from checkpoint.sealing.shares import commitment
 from checkpoint.storage.store import Store
@@ -66,9 +66,7 @@ def _parts(store: Store, manifest: Manifest, stages: Iterable[int] | None) -> li
     for stage in manifest.stages:
         folder = manifest.id.stage(stage.stage)
         for receipt in stage.parts if wanted is None or stage.stage in wanted else ():
-            index = load_index(store, manifest.id, stage.stage, receipt)
-            if not index.is_sealed_by(manifest.seal):
-                raise DamagedError(f"{folder}/{receipt.index_file}", "is not sealed as its manifest says")
+            index = load_part(store, manifest, stage.stage, receipt)
             paths = tuple(f"{folder}/{index.file_name(number)}" for number in range(len(index.files)))
             parts.append(StoredPart(index, paths))
     return parts

@@ -14,7 +14,7 @@ from checkpoint.format.names import DCP_METADATA, CheckpointId
 from checkpoint.format.part_index import PartIndex
 from checkpoint.format.slices import DTYPE_BYTES
 from checkpoint.format.tensor_entry import is_finite
-from checkpoint.load import load_file, load_index
+from checkpoint.load import load_file, load_part
 from checkpoint.storage.store import Store
 
 READ_BYTES = 16 << 20
@@ -34,7 +34,7 @@ def verify(store: Store, manifest: Manifest) -> Iterator[DamagedError | Diverged
             yield error
         for receipt in stage.parts:
             try:
-                index = load_index(store, manifest.id, stage.stage, receipt)
+                index = load_part(store, manifest, stage.stage, receipt)
             except DamagedError as error:
                 yield error
                 continue

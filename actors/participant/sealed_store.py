@@ -22,7 +22,7 @@ from actors.steps.core.store_access import has_store
 from checkpoint.format.errors import CheckpointError, SealedError, StoreError
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
-from checkpoint.load import load_named_manifest
+from checkpoint.load import load_keys, load_named_manifest
 from checkpoint.sealing import mailbox
 from checkpoint.sealing.keys import PrivateKey
 from checkpoint.sealing.requests import Answers, KeyRequest
@@ -156,7 +156,7 @@ class SealedStore:
         """Return None if the run has gone on, or if a rollback is to ask again. Raises CheckpointError."""
         context, clock, limit_s = self.context, asyncio.get_running_loop().time, self.spec.checkpoint.trustee_timeout_s
         layers = LayerShares.of(self.spec.model, self.spec.layout).layers([context.me.stage])
-        wanted = (await asyncio.to_thread(KeySet.load, store, manifest)).of_layers(layers)
+        wanted = (await asyncio.to_thread(load_keys, store, manifest)).of_layers(layers)
         answers = self._answers
         if answers is not None and (answers.wanted != wanted or (answers.refusals and not answers.is_complete)):
             answers = None

@@ -13,13 +13,10 @@ from blake3 import blake3
 from Crypto.Protocol.SecretSharing import Shamir
 
 from checkpoint.format.errors import DamagedError, SealedError
-from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.seal import SealedKey, SealTerms, key_name
 from checkpoint.format.strict_json import encode
-from checkpoint.load import load_index
 from checkpoint.sealing.keys import PrivateKey, PublicKey
-from checkpoint.storage.store import Store
 
 KEY_BYTES = 16
 Shares = tuple[bytes, ...]
@@ -67,20 +64,6 @@ class KeySet:
     id: CheckpointId
     terms: SealTerms
     keys: tuple[StoredKey, ...]
-
-    @classmethod
-    def load(cls, store: Store, manifest: Manifest) -> KeySet:
-        """Return those of all layers. Raises DamagedError, StoreError."""
-        assert manifest.seal is not None
-        keys = []
-        for stage in manifest.stages:
-            for receipt in stage.parts:
-                index = load_index(store, manifest.id, stage.stage, receipt)
-                path = f"{manifest.id.stage(stage.stage)}/{receipt.index_file}"
-                if not index.is_sealed_by(manifest.seal):
-                    raise DamagedError(path, "is not sealed as its manifest says")
-                keys += [StoredKey(key, index.writer, path) for key in index.keys]
-        return cls(manifest.id, manifest.seal, tuple(keys))
 
     def of_layers(self, layers: Iterable[int]) -> KeySet:
         """Return those of some layers."""

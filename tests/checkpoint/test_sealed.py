@@ -15,6 +15,7 @@ from checkpoint.format.errors import DamagedError, IncompleteError, SealedError
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.seal import SealTerms
+from checkpoint.load import load_keys
 from checkpoint.reader import open_checkpoint
 from checkpoint.sealing import mailbox
 from checkpoint.sealing.keys import PrivateKey, PublicKey
@@ -23,7 +24,6 @@ from checkpoint.sealing.shares import KeySet
 from checkpoint.storage.store import Store
 from tests.checkpoint.faults.faulty import Fault, FaultyFileSystem, Stopped
 from tests.checkpoint.support.small_checkpoint import IMPATIENT, assert_restores, bits, inventory, save, values, write
-from tests.checkpoint.support.store_urls import bucket, store_url  # noqa: F401
 
 TRUSTEES = [PrivateKey(name) for name in ("ada", "bo", "cy")]
 PUBLIC = tuple(str(one.public) for one in TRUSTEES)
@@ -39,7 +39,7 @@ def keys_of(wanted: KeySet, numbers: tuple[int, ...] = (0, 1)) -> tuple[bytes, .
 def sealed(tmp_path: Path) -> tuple[Store, Manifest, KeySet]:
     store = Store.open(str(tmp_path))
     manifest = save(store, ID, seal=TERMS)
-    return store, manifest, KeySet.load(store, manifest)
+    return store, manifest, load_keys(store, manifest)
 
 
 def test_no_file_has_16_bytes_of_a_tensor_and_any_two_trustees_open_it(sealed, tmp_path: Path) -> None:
@@ -56,7 +56,7 @@ def test_no_file_has_16_bytes_of_a_tensor_and_any_two_trustees_open_it(sealed, t
     assert leaks("plain"), "the search finds what is there"
     for pair in combinations(range(3), 2):
         assert_restores(store, manifest, keys_of(keys, pair))
-    again = KeySet.load(store, save(store, CheckpointId(0, 6), seal=TERMS))
+    again = load_keys(store, save(store, CheckpointId(0, 6), seal=TERMS))
     assert len({*keys_of(keys), *keys_of(again)}) == 8, "a fresh key for each layer, writer and checkpoint"
 
 
@@ -90,7 +90,7 @@ def test_too_few_wrong_and_foreign_shares_open_nothing(sealed, tmp_path: Path) -
     with pytest.raises(SealedError, match="is no trustee's"):
         keys.shares_of(PrivateKey("ada"))
     store = Store.open(str(tmp_path / "other"))
-    other = KeySet.load(store, save(store, ID, run="other", seal=replace(TERMS, run="other")))
+    other = load_keys(store, save(store, ID, run="other", seal=replace(TERMS, run="other")))
     with pytest.raises(SealedError, match="those of bo are not for this checkpoint"):
         keys.combine({0: keys.shares_of(TRUSTEES[0]), 1: other.shares_of(TRUSTEES[1])})
     first = keys.keys[0]
@@ -140,11 +140,11 @@ def test_a_crash_at_any_point_leaves_a_checkpoint_that_opens(tmp_path: Path, fau
             break
         except Stopped:
             newest, _ = newest_good(store, deep=True)
-            assert_restores(store, newest, keys_of(KeySet.load(store, newest)))
+            assert_restores(store, newest, keys_of(load_keys(store, newest)))
     assert point > 25
 
 
-def test_nothing_is_overwritten_by_a_second_attempt_or_a_second_manifest(store_url: str) -> None:  # noqa: F811
+def test_nothing_is_overwritten_by_a_second_attempt_or_a_second_manifest(store_url: str) -> None:
     store = Store.open(store_url)
     parts = [write(store, ID, 0, 0, "same", TERMS) for _ in range(2)]
     assert parts[0].index_file != parts[1].index_file

@@ -235,12 +235,12 @@ def test_a_failed_commit_costs_only_this_checkpoint(tmp_path: Path, receipt: byt
 
 
 def test_an_error_without_a_message_is_named_by_its_type(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def broken(*given: Any) -> None:
+    def broken(*given: Any, **named: object) -> None:
         raise RuntimeError
 
     told = opened(spec_for(tmp_path))
     monkeypatch.setattr("actors.participant.checkpoints.commit_checkpoint", broken)
-    monkeypatch.setattr("actors.participant.checkpoints.whole_checkpoints", broken)
+    monkeypatch.setattr("actors.participant.checkpoints.recent_catalog", broken)
     asyncio.run(told.work.commit(effects.CommitCheckpoint(1, 10, ())))
     asyncio.run(told.work.list_whole())
     assert told.events == [events.SaveFailed(1, 10, "RuntimeError")]
