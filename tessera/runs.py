@@ -86,7 +86,7 @@ class _PrintingCallbacks(CallbackList):
 
 def check_command(command: str, config: RunConfig) -> None:
     """Raise ConfigError for a setting that a command does not take."""
-    for name in ("faults", "churn") if command not in ("simulate", "reference") else ():
+    for name in ("faults", "churn") if command not in ("simulate", "reference", "serve") else ():
         if getattr(config, name):
             raise ConfigError(f"{name}: only `tessera simulate` takes this setting.")
     if command == "train":

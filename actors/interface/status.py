@@ -119,6 +119,8 @@ class RunPhase(StrEnum):
 
     STARTING = "starting"
     TRAINING = "training"
+    SERVING = "serving"
+    """In the place of `TRAINING`, in a run that only answers requests."""
     PAUSED = "paused"
     """No step can be committed now."""
     FINISHED = "finished"

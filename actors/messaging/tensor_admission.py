@@ -6,6 +6,8 @@ from collections.abc import Callable
 
 from actors.interface.counted_tokens import plain_ids, positions, split_labels
 from actors.interface.spec import ParticipantSpec
+from actors.messaging.serving_admission import ServingAdmission
+from actors.serving.messages import ServingMessage
 from actors.steps.averaging.formats import largest_rounded_chunk
 from actors.steps.averaging.messages import GradientSlice
 from actors.steps.consensus.timeline import follows, step_of
@@ -51,6 +53,7 @@ class TensorAdmission:
 
     def __init__(self, spec: ParticipantSpec, stage_of: Callable[[str], int | None]) -> None:
         self._spec, self._stage_of = spec, stage_of
+        self._serving = ServingAdmission(spec)
         self.gradient_length = 0
         """Elements of the stage's flat gradient; 0 until the shards are built."""
         self.state_length = 0
@@ -58,7 +61,7 @@ class TensorAdmission:
 
     def serve(self, spec: ParticipantSpec) -> None:
         """This participant serves another stage, whose lengths are not known yet."""
-        self._spec = spec
+        self._spec, self._serving = spec, ServingAdmission(spec)
         self.gradient_length = self.state_length = 0
 
     def check(self, peer_id: str, message: object, specs: tuple[TensorSpec, ...], step_id: int) -> str | None:
@@ -66,6 +69,10 @@ class TensorAdmission:
         stage = self._stage_of(peer_id)
         if stage is None:
             return "the sender serves no stage"
+        if isinstance(message, ServingMessage):
+            return self._serving.check(stage, message, specs) if specs else None
+        if self._spec.serve.only and specs and not isinstance(message, StateChunk | WeightsChunk):
+            return "this run does not train"
         own = self._spec.stage.index
         if isinstance(message, Forward | Backward | GradientSlice) and not (
             step_id <= message.step_id <= step_id + self._spec.averaging.interval or follows(step_id, message.step_id)
@@ -99,6 +106,8 @@ class TensorAdmission:
         Shards end with an error if a token id is outside the vocabulary. Too few counted tokens would give a
         microbatch more weight than its whole step has.
         """
+        if isinstance(message, ServingMessage):
+            return self._serving.wrong_values(tensors)
         if not isinstance(message, Forward):
             return None
         vocab_size = self._spec.model.vocab_size

@@ -33,6 +33,7 @@ class StepDriver:
         clock: of the process.
         faults: sees each effect before it is carried out, and may end the process there.
         broken: called with the event and the error if handling an event fails.
+        settled: called whenever all events are handled, and their effects carried out.
     """
 
     def __init__(
@@ -43,13 +44,14 @@ class StepDriver:
         clock: Clock,
         faults: FaultHook,
         broken: Callable[[events.Event, Exception], None] = lambda event, error: None,
+        settled: Callable[[], None] = lambda: None,
     ) -> None:
         self.protocol = protocol
         self._executor, self._storage, self._clock, self._faults = executor, storage, clock, faults
         self._events: deque[events.Event] = deque()
         """They wait until the effects under way are carried out."""
         self._busy = False
-        self._on_broken = broken
+        self._on_broken, self._settled = broken, settled
         self._broken = False
         """The protocol's state may be half changed, so it gets no further events."""
 
@@ -68,6 +70,7 @@ class StepDriver:
             raise
         finally:
             self._busy = False
+        self._settled()
 
     def _handle(self, event: events.Event) -> None:
         protocol, faults = self.protocol, self._faults

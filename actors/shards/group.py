@@ -12,6 +12,7 @@ from actors.shards.operations import Answer, Operation
 from actors.steps.core.shard_jobs import Job
 from checkpoint.format.slices import TensorSlice
 from sharding.devices import Device
+from sharding.generation.batch import Batch
 
 Array = npt.NDArray[Any]
 
@@ -75,6 +76,16 @@ class BuiltStage:
     def state_length(self) -> int:
         """Number of elements of the state."""
         return sum(one.elements for one in self.state)
+
+
+class GeneratingGroup(Protocol):
+    """What a `ShardGroup` also does in a run that answers requests. It raises the same errors."""
+
+    def generate(self, batch: Batch) -> Awaitable[Array]:
+        """Start a batch; there is one at a time."""
+
+    def keep_versions(self, versions: tuple[int, ...]) -> Awaitable[None]:
+        """Start to copy and drop weights, in its turn among the operations; see `KeepVersions`."""
 
 
 class ShardGroup(Protocol):

@@ -10,8 +10,12 @@ from dataclasses import dataclass
 
 from ray._private.utils import estimate_available_memory  # it knows the limit of a container, as psutil does not
 
+from actors.interface.serving_setup import max_context
 from actors.interface.spec import ParticipantSpec, step_setup
+from actors.serving.messages import MAX_VERSIONS
 from actors.steps.pipeline.schedules import schedule_of
+from sharding.generation.batch import cache_bytes_per_token
+from sharding.generation.memory import serving_memory
 from sharding.measurement.nvidia import find_driver
 from sharding.plan.memory import Duties, MemoryEstimate, Microbatches, estimate_memory
 from sharding.plan.partition import StageSpec
@@ -50,7 +54,15 @@ class Shortage:
 
 def participant_memory(spec: ParticipantSpec) -> MemoryEstimate:
     """Return what each shard of a participant needs."""
-    return stage_memory(spec, spec.stage, on_gpu=spec.needs.gpus > 0, checkpoints=bool(spec.checkpoint.url))
+    on_gpu, serve = spec.needs.gpus > 0, spec.serve
+    training = (
+        None if serve.only else stage_memory(spec, spec.stage, on_gpu=on_gpu, checkpoints=bool(spec.checkpoint.url))
+    )
+    if training is not None and not serve.while_training:
+        return training
+    per_token = cache_bytes_per_token(spec.model, spec.stage, spec.local)
+    caches = min(serve.cache_mb << 20, serve.max_requests * max_context(spec) * per_token)
+    return serving_memory(spec, spec.stage, caches, on_gpu=on_gpu, training=training, copies=MAX_VERSIONS)
 
 
 def stage_memory(run: Sections, stage: StageSpec, *, on_gpu: bool, checkpoints: bool = False) -> MemoryEstimate:

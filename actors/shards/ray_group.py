@@ -21,6 +21,7 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 from actors.interface.errors import reason
 from actors.interface.shard_needs import ShardNeeds
 from actors.interface.spec import NAMESPACE, ParticipantSpec
+from actors.shards.direct_channel import DirectChannel
 from actors.shards.group import Array, BuiltStage, JobResult, ShardFailedError, ShardLostError
 from actors.shards.operations import WRITES, Answer, Operation, combine, rank_ranges
 from actors.shards.shard_actor import ShardActor
@@ -31,6 +32,7 @@ from actors.steps.core.events import GradientExported
 from actors.steps.core.shard_jobs import Job
 from checkpoint.compat.moved import deprecated
 from sharding.codecs.preparation import calibration_values
+from sharding.generation.batch import Batch
 from sharding.plan.tensor_split import proportional_ranges
 
 DEATH_NOTICE_S = 2.0
@@ -92,6 +94,7 @@ class RayShardGroup:
         """Held while calls begin, which takes long where a fetched average is copied."""
         self._closed = False
         self._on_lost = on_lost
+        self._channel: DirectChannel | None = None
         suffix = f".{number}" if number else ""
         self._actors = [
             cast(Any, ShardActor)
@@ -111,6 +114,10 @@ class RayShardGroup:
         self._watching = [asyncio.create_task(self._watch(rank)) for rank in range(len(self._actors))]
         built: list[BuiltStage] = await self._answers([actor.build.remote() for actor in self._actors])
         self._gradient_length = sum(one.gradient_length for one in built)
+        if self._spec.serve.only and len(self._actors) == 1:  # several ranks need one order of all their calls
+            (path,) = await self._answers([self._actors[0].listen.remote()])
+            with contextlib.suppress(OSError):  # Ray's calls do it, too, and report the shard's death
+                self._channel = await DirectChannel.open(path) if path else None
         processes = tuple(process for one in built for process in one.processes)
         peak_flops = sum(one.peak_flops for one in built)
         devices = tuple(device for one in built for device in one.devices)
@@ -151,6 +158,24 @@ class RayShardGroup:
         if isinstance(operation, WRITES):
             return combine(await self._answers([actor.finish.remote(operation) for actor in self._actors]))
         return answer
+
+    async def generate(self, batch: Batch) -> Array:
+        """Compute a batch of generation."""
+        if self._channel is not None:
+            try:
+                return await self._channel.generate(batch)
+            except (EOFError, OSError):
+                raise ShardLostError(self._lost(0)) from None
+        async with self._order:
+            calls = [actor.generate.remote(batch) for actor in self._actors[: self._tensor_parallel]]
+        result: Array = (await self._answers(calls))[0]
+        return result
+
+    async def keep_versions(self, versions: tuple[int, ...]) -> None:
+        """Copy and drop weights for answers."""
+        async with self._order:
+            calls = [actor.keep_versions.remote(versions) for actor in self._actors]
+        await self._answers(calls)
 
     async def _shared_vector(self, operation: Operation) -> Float32 | None:
         """Return the vector that the shards write or read in an operation, if any."""
@@ -226,6 +251,8 @@ class RayShardGroup:
         """Free the devices."""
         self._closed = True
         self._vectors.shrink()
+        if self._channel is not None:
+            self._channel.close()
         for task in self._watching:
             task.cancel()
         for actor in self._actors:

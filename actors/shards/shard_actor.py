@@ -17,8 +17,11 @@ from typing import TYPE_CHECKING, Any
 
 import ray
 
+from actors.interface.serving_setup import kept_channels
+from actors.shards import direct_channel
 from actors.shards.group import BuiltStage, JobResult, ShardTimes
 from actors.shards.priority import lower_priority
+from actors.shards.processors import SPINS, serving_threads
 from actors.shards.shard import Shard
 from actors.shards.shared_vectors import MappedVectors, SharedPart
 from actors.steps.core.effects import ApplyUpdate, ExportGradient
@@ -35,6 +38,7 @@ if TYPE_CHECKING:
     from actors.interface.spec import ParticipantSpec
     from actors.shards.operations import Answer, Operation
     from actors.steps.core.shard_jobs import Job
+    from sharding.generation.batch import Batch
 
 ACTIVITIES = {
     JobKind.FORWARD: Activity.FORWARD,
@@ -64,7 +68,12 @@ class ShardActor:
             device=reserved if spec.local.device == "auto" else spec.local.device,
             offload_dir=spec.local.offload_dir or str(Path(spec.folder) / "offload"),
         )
+        if spec.serve.only:
+            os.environ.setdefault("GOMP_SPINCOUNT", SPINS)
+            self._local = dataclasses.replace(self._local, threads=serving_threads(spec))
         self._engine: Any = None
+        self._generator: Any = None
+        """Computes batches of generation, in a run that answers requests."""
         self._shard: Any = None
         self._stopwatch = Stopwatch()
         """That of the engine, once there is one."""
@@ -84,16 +93,22 @@ class ShardActor:
 
     def _build(self) -> BuiltStage:
         from sharding.engine.engine import EngineSpec, StageEngine
+        from sharding.generation.copies import CommitCopies
+        from sharding.generation.engine import ServingEngine
 
         spec = self._spec
         if spec.checkpoint.url:  # it takes seconds, in which the first checkpoint would be overtaken by the next
             importlib.import_module("torch.distributed.checkpoint")
         sections = Sections.taken_from(spec, local=self._local)
-        engine = self._engine = StageEngine(
-            EngineSpec(
-                **sections, stage=spec.stage, rank=self._rank, rendezvous=self._rendezvous, codec_steps=spec.codec_steps
-            )
+        settings = EngineSpec(
+            **sections, stage=spec.stage, rank=self._rank, rendezvous=self._rendezvous, codec_steps=spec.codec_steps
         )
+        if spec.serve.only:
+            self._engine = self._generator = ServingEngine(settings, kept_channels(spec))
+        else:
+            self._engine = StageEngine(settings)
+            self._generator = CommitCopies(self._engine, kept_channels(spec)) if spec.serve.while_training else None
+        engine = self._engine
         self._shard, self._stopwatch = Shard(spec, self._rank, engine), engine.stopwatch
         state = tuple(TensorSlice.of(one) for one in engine.state_inventory())
         length, hash_, peak = engine.gradient_length, engine.parameter_hash(), engine.peak_flops()
@@ -113,6 +128,24 @@ class ShardActor:
             self._pace(job, began + self._stopwatch.seconds[Activity.CODEC] - codec_s)
         return JobResult(out, loss, time.perf_counter() - began, self._times())
 
+    def generate(self, batch: Batch) -> np.ndarray:
+        """Compute a batch of generation."""
+        began = time.perf_counter()
+        with self._explaining_memory(), self._stopwatch.during(Activity.OTHER):
+            result: np.ndarray = self._generator.generate(batch)
+            tokens = sum(tokens for _, tokens in batch.pieces)
+            self._wait(tokens * schedule_of(self._spec.train).cost(JobKind.FORWARD), began)
+        return result
+
+    def keep_versions(self, versions: tuple[int, ...]) -> None:
+        """Copy and drop weights for answers."""
+        with self._explaining_memory(), self._stopwatch.during(Activity.OTHER):
+            self._generator.keep(versions)
+
+    def listen(self) -> str:
+        """Take batches over a socket, too; see `direct_channel.listen`."""
+        return direct_channel.listen(self.generate)
+
     def _times(self) -> ShardTimes:
         seconds = {str(activity): seconds for activity, seconds in self._stopwatch.seconds.items()}
         return ShardTimes(**seconds, peak_memory=self._engine.peak_memory())
@@ -120,11 +153,13 @@ class ShardActor:
     def _pace(self, job: Job, began: float) -> None:
         """Wait as long as the emulated device, the owner's share or an injected fault requires. Codecs take their own
         time."""
-        pace = self._spec.emulate.tokens_per_s
-        if pace > 0:
-            train = self._spec.train
-            wanted = train.microbatch_size * train.seq_len * schedule_of(train).cost(job.kind) / pace
-            time.sleep(max(0.0, wanted - (time.perf_counter() - began)))
+        train = self._spec.train
+        self._wait(train.microbatch_size * train.seq_len * schedule_of(train).cost(job.kind), began)
+
+    def _wait(self, tokens: float, began: float) -> None:
+        """The same after as much work as a forward and backward pass of so many tokens."""
+        if (pace := self._spec.emulate.tokens_per_s) > 0:
+            time.sleep(max(0.0, tokens / pace - (time.perf_counter() - began)))
         if (share := self._spec.limits.compute_share) < 1:
             time.sleep((1 / share - 1) * (time.perf_counter() - began))
         if time.monotonic() < self._slow_until:

@@ -22,7 +22,7 @@ from actors.run_events.participant import (
     DevicesChosen,
 )
 from actors.run_events.storage import SnapshotDamaged, SnapshotNotSaved
-from actors.shards.group import BuiltStage, ShardGroup, ShardLostError
+from actors.shards.group import BuiltStage, GeneratingGroup, ShardGroup, ShardLostError
 from actors.shards.operations import Operation, Outcome, SnapshotFailed, StateWritten
 from actors.shards.profiler import StepProfiler
 from actors.shards.stage_weights import Prepared, StageWeights
@@ -36,6 +36,7 @@ from checkpoint.states.shared_state import ProvidedState
 from checkpoint.states.snapshot_folder import SnapshotFolder
 from sharding.codecs.formats import token_dtype
 from sharding.devices import Device, PassMemoryError, describe_devices
+from sharding.generation.batch import Batch
 
 log = logging.getLogger("tessera.shards")
 BUILD_DELAYS_S = (0.0, 0.0, 1.0, 5.0, 30.0)
@@ -48,6 +49,9 @@ MAX_SAVING = 2
 fewer, one is skipped when the disk is slow for a moment."""
 MAX_ERROR_LENGTH = 1000
 """Characters of an error's message that the other participants get. The log has all of it."""
+GIVE_WAY_S = 2.0
+"""A batch of generation waits this long for shards that train, and then takes its turn. With more, answers stand still
+on a stage that is always busy; with less, they cost it more time."""
 
 MakeShards = Callable[[ParticipantSpec, Callable[[str], None], int], ShardGroup]
 
@@ -104,6 +108,8 @@ class ShardSupervisor:
         """Writes the state that is fetched from other replicas."""
         self._saving = 0
         """Snapshots that the present group is writing."""
+        self._jobs, self._idle = 0, asyncio.Event()
+        """Jobs of the training that the shards have, and whether there is none."""
         self._recomputes = False
         """A pass has run out of memory, so shards get activation checkpointing."""
 
@@ -113,7 +119,7 @@ class ShardSupervisor:
         Without the run's corpus, the participant serves its stage, but originates no microbatches.
         """
         try:
-            tokens = await asyncio.to_thread(self._spec.tokens)
+            tokens = None if self._spec.serve.only else await asyncio.to_thread(self._spec.tokens)
             steps, first = self._spec.codec_steps, self._spec.checkpoint.first_commit
             self._samples = None if tokens is None else StepSamples(tokens, self._spec.train, steps, first)
             self._data_ok = tokens is not None and tokens.fingerprint == self._spec.fingerprint
@@ -126,6 +132,7 @@ class ShardSupervisor:
                 self._add_event(CorpusDiffers(self._spec.name, tokens.fingerprint, self._spec.fingerprint))
         except ValueError as error:
             self._add_event(CorpusUnreadable(self._spec.name, str(error)))
+        self._data_ok |= self._spec.serve.only  # it has all that this run needs
         self._opened = True
         if self._spec.stage.assigned:
             self.start()
@@ -263,6 +270,42 @@ class ShardSupervisor:
                 lines = self._profiler.line_seconds()
                 self._tell(events.Computed(job, result.tensors, result.loss, result.seconds, *lines))
 
+        self._jobs += 1
+        self._idle.clear()
+        self._spawn(finish(), self._number - 1).add_done_callback(self._job_done)
+
+    def _job_done(self, task: asyncio.Task[None]) -> None:
+        self._jobs -= 1
+        if not self._jobs:
+            self._idle.set()
+
+    def generate(self, batch: Batch, done: Callable[[Array], None]) -> None:
+        """Compute a batch of generation at the lowest priority; `done` gets its result, unless the shards are lost."""
+        group = self._group
+
+        async def run() -> None:
+            if self._jobs:
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(self._idle.wait(), GIVE_WAY_S)
+            if group is None or group is not self._group:
+                return
+            result = await cast(GeneratingGroup, group).generate(batch)
+            if group is self._group:
+                if self._spec.serve.only and batch.pieces:  # as an update does in training
+                    self._attempts = self._errors = 0
+                done(result)
+
+        self._spawn(run(), self._number - 1)
+
+    def keep_versions(self, versions: tuple[int, ...]) -> None:
+        """Let the shards keep these copies of their weights, before any later update."""
+        if self._group is None:
+            return
+        running = cast(GeneratingGroup, self._group).keep_versions(versions)
+
+        async def finish() -> None:
+            await running
+
         self._spawn(finish(), self._number - 1)
 
     def execute(self, operation: Operation) -> None:
@@ -386,11 +429,12 @@ class ShardSupervisor:
 
     # Errors
 
-    def _spawn(self, work: Coroutine[Any, Any, None], number: int) -> None:
+    def _spawn(self, work: Coroutine[Any, Any, None], number: int) -> asyncio.Task[None]:
         """Run a task of group `number`."""
         task: asyncio.Task[None] = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(lambda done: self._finished(done, number))
+        return task
 
     def _finished(self, task: asyncio.Task[None], number: int) -> None:
         self._tasks.discard(task)

@@ -16,7 +16,7 @@ from actors.transport.connections.address import check_reachable, split_optional
 from actors.transport.emulation.config import EmulateConfig
 from actors.transport.wire.frame import MAX_PAYLOAD
 from checkpoint.storage.user_folders import checked_name
-from orchestrator.config.local_checks import check_local
+from orchestrator.config.local_checks import check_local, variants
 from orchestrator.config.pretrained import check_pretrained
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS, DataConfig
@@ -69,10 +69,25 @@ def check(config: RunConfig) -> None:
     if config.averaging.bits not in AVERAGING_BITS:
         raise ConfigError(f"averaging.bits={config.averaging.bits} must be 32, 16, 8 or 4.")
     check_local(config)
+    _check_serving(config)
     _check_codec_overrides(config)
     _check_message_size(config)
     _check_run_size(config)
     check_model_share(config)
+
+
+def _check_serving(config: RunConfig) -> None:
+    serve = config.serve
+    if serve.answers and config.model.block:
+        raise ConfigError(f"The block {config.model.block!r} has no key-value cache, so this model cannot be served.")
+    if serve.only and (config.checkpoint.url or config.checkpoint.keep_model):
+        raise ConfigError("A run with serve.only writes no checkpoints. Start it with `tessera serve`.")
+    for key, local in variants(config.local).items():
+        if serve.only and local.data_parallel > 1:
+            raise ConfigError(
+                f"{key}.data_parallel={local.data_parallel} has no use without training. Use {key}.tensor_parallel, or "
+                "more replicas."
+            )
 
 
 def _check_mix(data: DataConfig) -> None:

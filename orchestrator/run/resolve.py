@@ -17,6 +17,7 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS, STANDARD_LIBRARY
 from orchestrator.data.fingerprint import difference
 from orchestrator.data.samples.source import describe
+from orchestrator.data.tokens.model_tokenizer import read_tokenizer
 from orchestrator.data.tokens.tokenizer import ByteTokenizer
 from orchestrator.run.checkpoints.format_1 import has_fingerprint
 from orchestrator.run.data_summary import beginning, data_lines
@@ -75,9 +76,11 @@ def resolve_data(
             console.print(line, markup=False, highlight=False, soft_wrap=True)
 
     config = pinned(config)
+    invited = None if config.mesh.mode.is_whole else read_invited_data(config)
+    if config.serve.only:
+        return _with_data(config, invited or _without_corpus(config))
     for line in start_lines(config):
         say(line)
-    invited = None if config.mesh.mode.is_whole else read_invited_data(config)
     if config.data.source == NO_CORPUS:
         if invited is None:
             raise ConfigError("data.source=none needs mesh.invitation_dir: another site must have the corpus.")
@@ -114,6 +117,14 @@ def resolve_data(
             "ids. Leave it at 0."
         )
     return _with_data(config, RunData(found.fingerprint, found.vocab_size, found.tokenizer))
+
+
+def _without_corpus(config: RunConfig) -> RunData:
+    """Return what a run that only answers requests knows of its tokens. Raises DataError."""
+    data = config.data
+    tokenizer = data.tokenizer_hash or (data.tokenizer if data.tokenizer in ("bytes", "bpe") else "")
+    tokenizer = tokenizer or read_tokenizer(data.tokenizer, data.tokenizer_revision).parse().fingerprint
+    return RunData(data.fingerprint, config.model.vocab_size or ByteTokenizer.vocab_size, tokenizer)
 
 
 def _is_old_fingerprint(config: RunConfig, expected: str) -> bool:

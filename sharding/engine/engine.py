@@ -47,7 +47,13 @@ from sharding.measurement.stopwatch import Activity, Stopwatch
 from sharding.model.initial_values import InitialValues
 from sharding.model.stage import build_stage
 from sharding.optimizers.builder import build_matrix_updates, build_optimizer, set_learning_rate
-from sharding.parallel.local_ranks import ModelParallelUnit, calm_gloo_threads, form_groups, shares_by_speed
+from sharding.parallel.local_ranks import (
+    LocalRanks,
+    ModelParallelUnit,
+    calm_gloo_threads,
+    form_groups,
+    shares_by_speed,
+)
 from sharding.parallel.slices import parameter_slices
 from sharding.parallel.weight_gradients import WeightGradients
 from sharding.plan.codec_steps import CodecSteps, Coding
@@ -499,6 +505,11 @@ class StageEngine:
         return CheckpointState(self)
 
     # Device
+
+    @property
+    def ranks(self) -> LocalRanks:
+        """This process among the local devices."""
+        return self._ranks
 
     def peak_flops(self) -> float:
         """Measure the FLOP/s that the device reaches at most."""

@@ -91,7 +91,7 @@ def open_telemetry(
         folder=folder,
         resolved_config=as_dict(config),
         command=command_line,
-        total_steps=config.total_steps,
+        total_steps=0 if config.serve.only else config.total_steps,
         participants=participants,
         console=console,
         resume=resume,

@@ -1,0 +1,70 @@
+"""Who may say what about a route. No honest participant breaks these rules; one that does is named.
+
+The shapes of tensors and the range of their token ids are checked earlier, by `actors.messaging.tensor_admission`.
+"""
+
+from __future__ import annotations
+
+import math
+
+from actors.serving.batching import HostedRoute
+from actors.serving.context import ServingSetup
+from actors.serving.messages import (
+    MAX_LISTED,
+    MAX_VERSIONS,
+    PIECE,
+    Chosen,
+    OpenRoute,
+    Piece,
+    ReplicaStatus,
+    StatusRequest,
+)
+from actors.serving.request_check import wrong_options
+from sharding.generation.batch import NO_TOKEN, NOT_FINITE
+
+
+def wrong_request(request: StatusRequest) -> str:
+    """Return what is wrong with a message; empty if nothing is. The other functions do the same."""
+    return "it lists too much" if max(len(request.versions), len(request.following)) > MAX_LISTED else ""
+
+
+def wrong_status(status: ReplicaStatus) -> str:
+    """Routes are chosen by its figures."""
+    times = (status.batch_s, *status.round_trips.values())
+    are_times = len(times) <= MAX_LISTED + 1 and all(math.isfinite(one) and one >= 0 for one in times)
+    are_versions = len(status.versions) <= MAX_VERSIONS and min(status.versions, default=0) >= 0
+    return "" if are_times and are_versions and status.routes >= 0 else "its figures are impossible"
+
+
+def wrong_route(opened: OpenRoute, setup: ServingSetup) -> str:
+    """It decides how much memory is reserved."""
+    if len(opened.route) != setup.stages or not 1 <= opened.window <= setup.stages:
+        return "its route does not fit the stages"
+    if min(opened.prompt_tokens, opened.max_tokens) < 1 or opened.capacity >= setup.max_context:
+        return "its lengths do not fit the model's context"
+    return "its options are out of range" if wrong_options(opened.rule, opened.end_ids, opened.account) else ""
+
+
+def wrong_prompt(route: HostedRoute, tokens: int) -> str:
+    """A route is found by its entry, so nobody else can send its prompt."""
+    is_awaited = route.stage == 0 and not route.received and tokens == route.opened.prompt_tokens
+    return "" if is_awaited else "it is not the prompt that its route has announced"
+
+
+def wrong_piece(route: HostedRoute, sender: str, piece: Piece) -> str:
+    """Whoever could feed a stage could ask it anything."""
+    if route.stage == 0 or sender != route.opened.route[route.stage - 1]:
+        return "the activations do not come from the participant before on their route"
+    fits = 0 < piece.tokens <= PIECE and 0 <= piece.first <= route.opened.capacity - piece.tokens
+    is_one_pass = piece.tokens == 1 or piece.first + piece.tokens <= route.opened.prompt_tokens
+    return "" if fits and is_one_pass else "a piece does not fit its route"
+
+
+def wrong_token(opened: OpenRoute, sender: str, chosen: Chosen, setup: ServingSetup) -> str:
+    """Only the last hop chooses."""
+    if sender != opened.route[-1]:
+        return "the token does not come from the last participant of its route"
+    if chosen.position < opened.prompt_tokens:
+        return "" if chosen.token == NO_TOKEN else "it chooses a token within the prompt"
+    is_token = 0 <= chosen.token < setup.vocab_size or chosen.token == NOT_FINITE
+    return "" if is_token and chosen.position <= opened.capacity else "it is no token of its route"

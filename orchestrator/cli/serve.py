@@ -1,0 +1,28 @@
+"""`tessera serve`: brings a model up across participants, which answer requests until the run is stopped."""
+
+from __future__ import annotations
+
+import argparse
+import dataclasses
+import sys
+
+from rich.console import Console
+
+from orchestrator.config.loading import as_settings, as_yaml
+from orchestrator.serving.served_config import served_config
+from tessera import runs
+from tessera.own_parts import prepared
+
+
+def serve_command(options: argparse.Namespace, command_line: str, console: Console) -> int:
+    """Serve, and return the exit code. Raises ValueError."""
+    source, settings = options.source, options.set
+    if "=" in source.partition("/")[0]:  # the source may be left out
+        source, settings = "", [source, *settings]
+    config = served_config(source, options.config, settings, commit=options.commit, base=options.base)
+    if options.verbose:
+        config = dataclasses.replace(config, telemetry=dataclasses.replace(config.telemetry, verbose=True))
+    if options.dry_run:
+        sys.stdout.write(as_yaml(config, values_of=as_settings))
+        return 0
+    return runs.run("serve", prepared(config), command_line, console)

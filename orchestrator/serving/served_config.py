@@ -1,0 +1,114 @@
+"""The config of `tessera serve`: the model's settings come from its checkpoint, and nothing trains or is saved."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+from collections.abc import Collection, Sequence
+from typing import Any
+
+from pydantic import TypeAdapter, ValidationError
+
+from checkpoint.format.errors import IncompatibleError
+from orchestrator.config.given import Given, from_argument, from_file, verbatim
+from orchestrator.config.loading import load
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.data.config import NO_CORPUS, is_hub_name
+from orchestrator.export.base_model import base_name, locate_base
+from orchestrator.export.places import Found, find_checkpoint
+from orchestrator.run.checkpoints.changed_settings import saved_settings
+from sharding.codecs.narrow_boundaries import model_boundaries
+from sharding.config import CodecConfig, LayoutConfig, ModelConfig
+from sharding.pretrained.hub import CONFIG
+
+NO_TRAINING = ("serve.only=true", "checkpoint.url=", "checkpoint.keep_model=false", "train.on_stage_lost=wait")
+NO_DATA = (f"data.source={NO_CORPUS}", "data.mix=[]", "codec.name=dense", "codec.overrides=[]")
+"""So the config file of the training can be used as it is."""
+TOKENIZER = ("tokenizer", "tokenizer_revision", "tokenizer_hash", "vocab_size", "num_ids", "fingerprint")
+SHORTEST = 2
+"""`train.seq_len` of a pretrained model, so that its own context counts."""
+
+
+def is_model(source: str) -> bool:
+    """Whether a user means a model in the format of transformers, and not a run's checkpoints."""
+    folder = os.path.expanduser(source)
+    has_config = any(os.path.isfile(os.path.join(folder, name)) for name in (CONFIG, f"adapter_{CONFIG}"))
+    is_mistyped_path = os.path.isdir(os.path.dirname(folder) or ".")
+    return has_config or (is_hub_name(source) and not is_mistyped_path)
+
+
+def served_config(
+    source: str, path: str | None = None, overrides: Sequence[str] = (), *, commit: int | None = None, base: str = ""
+) -> RunConfig:
+    """Return the config that serves a model. Raises ValueError.
+
+    Args:
+        source: checkpoints, as `find_checkpoint` takes them, or a pretrained model. Empty: those of the config.
+        path: of a config file.
+        overrides: settings as `key=value`.
+        commit: of the checkpoint; None for the newest good one.
+        base: where the pretrained model of a fine-tuning is now.
+    """
+    given: Given = {} if path is None else from_file(path)
+    given |= {key: value for override in overrides for key, value in from_argument(override).items()}
+    named = ("checkpoint.resume", "checkpoint.url", "model.pretrained")
+    source = source or next((str(given[key]) for key in named if given.get(key)), "")
+    if not source:
+        raise ConfigError("Name what to serve: a run's output folder, its checkpoints, or a pretrained model.")
+    if commit is None and isinstance(chosen := given.get("checkpoint.resume_commit"), int):
+        commit = chosen
+    run = ""
+    if not is_model(source):
+        found = find_checkpoint(source, commit)
+        layer, run = _of_checkpoint(found, base, given.keys()), found.manifest.run
+    elif commit is not None or base:
+        raise ConfigError(f"{source} is a model, and no folder of checkpoints. Leave --commit and --base out.")
+    else:
+        train = {"seq_len": SHORTEST, "local_snapshot_interval": 0}  # its files are its snapshot
+        layer = {"model": {"pretrained": source, "lora_rank": 0}, "train": train, "checkpoint": {"resume": ""}}
+    if "layout.replicas" not in given:
+        layer.setdefault("layout", {})["replicas"] = 1
+    config = load(path, [*overrides, *NO_TRAINING, *NO_DATA], layers=[verbatim(layer)])
+    is_taken = bool(run) and config.run_id == run and config.mesh.mode.is_whole  # its report would be replaced
+    return dataclasses.replace(config, run_id=f"{run}-serve") if is_taken else config
+
+
+def _of_checkpoint(found: Found, given_base: str, given: Collection[str]) -> dict[str, dict[str, Any]]:
+    """Return the settings that follow from a checkpoint. Its layout counts unless the user has chosen one."""
+    manifest, saved = found.manifest, saved_settings(found.manifest)
+    try:
+        model, codec = TypeAdapter(ModelConfig).validate_python(saved["model"]), saved["codec"]
+        layout, seq_len = TypeAdapter(LayoutConfig).validate_python(saved["layout"]), saved["train"]["seq_len"]
+        boundaries = model_boundaries(model, TypeAdapter(CodecConfig).validate_python(codec), layout)
+        data = {key: value for key, value in saved["data"].items() if key in TOKENIZER}
+    except (ValidationError, ValueError, KeyError):
+        raise IncompatibleError(
+            f"checkpoint {manifest.id.folder} has no settings of a model that this version of Tessera knows."
+        ) from None
+    base = locate_base(model, found.url, given_base)
+    if base is None and model.lora_rank:
+        raise ConfigError(
+            f"The model {base_name(model)}, which the run has started from, was not found with the same weights: name "
+            "its folder with --base."
+        )
+    if model.is_pretrained and data.get("tokenizer") == model.pretrained:
+        data["tokenizer"] = found.url if base is None else base.pretrained
+    served = dataclasses.asdict(base or dataclasses.replace(model, pretrained="", revision=""))
+    stages: dict[str, Any] = (
+        {"max_model_share": layout.max_model_share} if "layout.max_model_share" not in given else {}
+    )
+    if not {"layout.stages", "layout.layers_per_stage"} & set(given):
+        stages |= {"stages": layout.stages, "layers_per_stage": layout.layers_per_stage}
+    kept = [boundaries[layer].kept if layer in boundaries else 0 for layer in range(max(boundaries, default=-1) + 1)]
+    return {
+        "model": served,
+        "data": data | {"fingerprint": str(manifest.data_position.get("fingerprint") or "")},
+        "layout": stages,
+        "train": {"seq_len": seq_len, "steps": manifest.id.commit + 1},  # a resume needs a step that is still to come
+        "checkpoint": {
+            "resume": found.url,
+            "resume_timeline": manifest.id.timeline,
+            "resume_commit": manifest.id.commit,
+        },
+        "serve": {"kept_channels": kept},
+    }

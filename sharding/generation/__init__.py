@@ -1,0 +1,1 @@
+"""Generation by one stage: batches of pieces of many sequences, each with its key-value cache."""

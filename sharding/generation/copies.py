@@ -1,0 +1,58 @@
+"""Generation by a shard that trains: from copies of its weights, so that neither changes the other."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+import numpy as np
+
+from sharding.engine.engine import StageEngine
+from sharding.generation.batch import Array, Batch
+from sharding.generation.decoder import StageDecoder
+from sharding.generation.weights import DecoderWeights
+from sharding.model.initial_values import InitialValues
+
+
+class CommitCopies:
+    """All local ranks must make the same calls, in their turn among those of the engine.
+
+    Only the first data parallel rank has copies and computes. With LoRA, the copies share one of the frozen weights.
+
+    Args:
+        engine: that trains.
+        kept: see `StageDecoder`.
+    """
+
+    def __init__(self, engine: StageEngine, kept: Mapping[int, int]) -> None:
+        spec, compute_type = engine.spec, engine.computes_on.compute_type
+        self._engine, self._group = engine, replace(engine.ranks.tensor, sequence_parallel=False)
+        self._computed = replace(spec.model, dtype=compute_type)
+        self._computes = engine.ranks.data_rank == 0
+        self._decoder = StageDecoder(spec.model, spec.stage, compute_type, self._group, engine.device, kept)
+        self._copies: dict[int, DecoderWeights | None] = {}
+        """By version; None on a rank that does not compute."""
+        self._frozen: DecoderWeights | None = None
+
+    def keep(self, versions: Sequence[int]) -> None:
+        """Keep exactly these versions. One that is new is that of the engine's last commit."""
+        self._copies = {version: one for version, one in self._copies.items() if version in versions}
+        for version in versions:
+            if version not in self._copies:
+                weights = self._copies[version] = self._new_weights() if self._computes else None
+                for name, whole in self._engine.full_parameters():
+                    if weights is not None:
+                        weights.load(name, whole)
+
+    def _new_weights(self) -> DecoderWeights:
+        spec = self._engine.spec
+        weights = DecoderWeights(self._computed, spec.stage, self._group, self._engine.device, self._frozen)
+        if spec.model.lora_rank and self._frozen is None:  # from their files, as ZeRO 3 has them in pieces
+            frozen = [name for name in weights.slices if name not in weights.trained]
+            weights.load_all(frozen, InitialValues(spec.model, spec.seed))
+            self._frozen = weights
+        return weights
+
+    def generate(self, batch: Batch) -> Array:
+        """See `StageDecoder.run`."""
+        return self._decoder.run(batch, self._copies.get(batch.version)) if self._computes else np.empty(0, np.int32)

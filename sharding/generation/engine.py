@@ -1,0 +1,136 @@
+"""The shard of a run that only answers requests: weights and caches, without DeepSpeed, gradients or an optimizer."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import replace
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from sharding.dtypes import DTYPES
+from sharding.engine.broadcast import from_first_rank
+from sharding.engine.device_choice import choose_device, prepare_device
+from sharding.engine.engine import EngineSpec
+from sharding.engine.host_copies import moved
+from sharding.engine.named_state import MODEL, SliceAddress, StateSlice, tensor_name
+from sharding.engine.parameter_hash import ParameterHash
+from sharding.engine.process_group import join_group
+from sharding.generation.batch import Array, Batch
+from sharding.generation.decoder import StageDecoder
+from sharding.generation.weights import DecoderWeights
+from sharding.measurement.device import peak_memory
+from sharding.measurement.stopwatch import Stopwatch
+from sharding.model.initial_values import InitialValues
+from sharding.parallel.local_ranks import calm_gloo_threads, form_groups
+from sharding.plan.partition import stage_parameters, trained_parameters
+from sharding.zero.heap import trim_heap
+
+
+class ServingEngine:
+    """Its state has the names of `StageEngine`'s, but only the trained parameters, rounded to the model's type.
+
+    So it reads a part of a checkpoint, and replicas fetch and hash it as in training. With several ranks, all of them
+    must make the same calls in the same order.
+
+    Args:
+        spec: of the shard, whose ranks are all tensor parallel.
+        kept: see `StageDecoder`.
+    """
+
+    gradient_length = 0
+    counted: frozenset[tuple[int, int]] = frozenset()
+
+    def __init__(self, spec: EngineSpec, kept: Mapping[int, int]) -> None:
+        self.spec, local, model = spec, spec.local, spec.model
+        self.device, self.stopwatch = choose_device(local.device), Stopwatch()
+        torch.set_num_threads(local.threads)
+        self.is_partitioned = local.world_size > 1
+        if self.is_partitioned:
+            join_group(spec.rank, local.world_size, spec.rendezvous, self.device)
+        self.computes_on = prepare_device(self.device, local, model.dtype)
+        compute_type, group = self.computes_on.compute_type, form_groups(spec.rank, 1, local.tensor_weights).tensor
+        self._weights = DecoderWeights(replace(model, dtype=compute_type), spec.stage, group, self.device)
+        self._decoder = StageDecoder(model, spec.stage, compute_type, group, self.device, kept)
+        self._exact: dict[str, Tensor] | None = {} if (model.dtype, compute_type) == ("fp32", "bf16") else None
+        """The slices in the machine's memory, if those that compute are rounded more than the state."""
+        self._state = {tensor_name(MODEL, name): name for name in self._weights.trained}
+        values = InitialValues(model, spec.seed)
+        for name, held in self._weights.slices.items():
+            self._put(name, values(name, held.shape))
+        count = trained_parameters(model, spec.stage)
+        self._hash = ParameterHash(self, self._weights.trained, values.frozen_hash(), count, self.device)
+        self.parameters_count = stage_parameters(model, spec.stage)
+        if self.is_partitioned:
+            calm_gloo_threads()
+        trim_heap(self.parameters_count)
+
+    def generate(self, batch: Batch) -> Array:
+        """See `StageDecoder.run`."""
+        if torch.get_num_threads() != self.spec.local.threads:  # each thread that calls has its own number
+            torch.set_num_threads(self.spec.local.threads)
+        return self._decoder.run(batch, self._weights)
+
+    def discard(self) -> None:
+        """There is no work of a step to forget."""
+
+    def _put(self, name: str, whole: Tensor) -> None:
+        whole = whole.to(getattr(torch, DTYPES[self.spec.model.dtype].torch_name))
+        self._weights.load(name, whole)
+        if self._exact is not None and tensor_name(MODEL, name) in self._state:
+            self._exact[name] = self._weights.slices[name].of(whole).to("cpu", copy=True)
+
+    def own_weights(self, name: str) -> Tensor:
+        """Return a whole parameter, as `parameter_hash.Weights` asks."""
+        own = (self._weights.tensors if self._exact is None else self._exact)[name].float()
+        if not self.is_partitioned:
+            return own
+        held = self._weights.slices[name]
+        whole = torch.full(held.shape, -0.0)
+        held.of(whole).copy_(own)
+        return whole
+
+    def parameter_hash(self) -> str:
+        """Return a hash of all parameters, in any layout. A collective call."""
+        return self._hash()
+
+    def state_inventory(self) -> tuple[StateSlice, ...]:
+        """Return the slices that `named_state` yields, in its order, without values."""
+        shapes = {tensor: self._weights.slices[name].shape for tensor, name in self._state.items()}
+        return tuple(StateSlice(tensor, "float32", shape, (0,) * len(shape), shape) for tensor, shape in shapes.items())
+
+    def named_state(self, names: Collection[str] | None = None) -> Iterator[tuple[StateSlice, Tensor]]:
+        """Yield the state's tensors, all or those in `names`, fp32 on the CPU. Do not write to them."""
+        for one in self.state_inventory():
+            if names is None or one.name in names:
+                whole = self.own_weights(self._state[one.name])
+                if self.is_partitioned:
+                    whole = moved(whole, self.device)
+                    dist.all_reduce(whole.view(torch.int32), dist.ReduceOp.MAX)
+                yield one, moved(whole, "cpu")
+
+    def load_named_state(self, tensors: Iterable[tuple[SliceAddress, Tensor]] | None) -> None:
+        """Replace the state; see `StageEngine.load_named_state`. Raises ValueError."""
+        missing = {one.name: one.sizes for one in self.state_inventory()}
+        if self.is_partitioned:
+            tensors = from_first_rank(self.state_inventory(), tensors, self.device)
+        for address, values in tensors or ():
+            if missing.pop(address.name, None) != tuple(values.shape):
+                raise ValueError(f"tensor {address.name!r} of shape {tuple(values.shape)} is not part of this state.")
+            self._put(self._state[address.name], values)
+        if missing:
+            raise ValueError(f"the state lacks {len(missing)} tensors, the first is {next(iter(missing))!r}.")
+        trim_heap(self.parameters_count)
+
+    def peak_flops(self) -> float:
+        """Return 0 for unknown: no step is compared with it."""
+        return 0.0
+
+    def peak_memory(self) -> int:
+        """Return the most bytes that this process had on the device at any time."""
+        return peak_memory(self.device)
+
+    def inventory(self) -> dict[str, tuple[int, ...]]:
+        """Return name and full shape of every parameter."""
+        return {name: held.shape for name, held in self._weights.slices.items()}

@@ -1,0 +1,57 @@
+"""How much memory a shard needs for generation. Does not import torch."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from sharding.plan.memory import (
+    CONTROL_PROCESS,
+    CPU_KERNELS,
+    FP32,
+    GPU_CONTEXT,
+    IMPORTS,
+    STAGING,
+    MemoryEstimate,
+    MemoryParts,
+)
+from sharding.plan.partition import StageSpec, stage_parameters, trained_parameters
+from sharding.sections import Sections
+
+LOADING_COPIES = 2
+"""Of the largest parameter, while it is read and converted."""
+
+
+def serving_memory(
+    run: Sections, stage: StageSpec, cache_bytes: int, *, on_gpu: bool, training: MemoryEstimate | None, copies: int
+) -> MemoryEstimate:
+    """Return what each shard of a participant needs.
+
+    Args:
+        run: with the participant's devices.
+        stage: that it serves.
+        cache_bytes: for the keys and values of all its ranks.
+        on_gpu: where it computes.
+        training: what it needs to train; None if it only answers requests.
+        copies: of the trained weights, if it trains.
+    """
+    model, local = run.model, run.local
+    is_bf16, share = (
+        local.compute_type(model.dtype, has_bf16=on_gpu) == "bf16",
+        max(local.tensor_weights) / sum(local.tensor_weights),
+    )
+    trained = trained_parameters(model, stage)
+    values = stage_parameters(model, stage) + (0 if training is None else (copies - 1) * trained)
+    weights, caches = round((2 if is_bf16 else FP32) * values * share), round(cache_bytes * share)
+    if training is None:
+        largest = model.hidden_size * max(model.intermediate_size, model.vocab_size * (stage.embedding or stage.head))
+        machine = MemoryParts(
+            imports=IMPORTS + CONTROL_PROCESS // local.world_size,
+            master_weights=round(FP32 * trained * share) if is_bf16 and model.dtype == "fp32" else 0,
+            working=LOADING_COPIES * FP32 * largest + (STAGING if on_gpu else CPU_KERNELS),
+        )
+        training = MemoryEstimate(
+            machine, MemoryParts(imports=GPU_CONTEXT, working=STAGING) if on_gpu else MemoryParts()
+        )
+    place = training.gpu if on_gpu else training.machine
+    place = replace(place, parameters=place.parameters + weights, activations=place.activations + caches)
+    return replace(training, gpu=place) if on_gpu else replace(training, machine=place)

@@ -1,0 +1,150 @@
+"""The weights of a stage, arranged for generation: projections that read the same input are one matrix.
+
+Legend: R rows, I inputs, O outputs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from sharding.config import ModelConfig
+from sharding.dtypes import DTYPES
+from sharding.engine.host_copies import copy_values
+from sharding.model.stage import build_stage
+from sharding.parallel.group import TensorParallelGroup
+from sharding.parallel.slices import parameter_slices
+from sharding.plan.partition import StageSpec
+from sharding.pretrained.names import is_adapter
+
+FEW_ROWS = range(2, 33)
+"""For these, a CPU computes W x' faster than x W', for which its library first copies all of W into another order."""
+
+
+@dataclass(frozen=True)
+class Projection:
+    """Linear layers with the same input, whose outputs are side by side."""
+
+    weight: Tensor
+    bias: Tensor | None = None
+    adapters: tuple[tuple[slice, Tensor, Tensor], ...] = ()
+    """Outputs, A and B of each layer that LoRA adapts."""
+    scale: float = 0.0
+
+    def __call__(self, x_RI: Tensor) -> Tensor:
+        """Return y_RO."""
+        if len(x_RI) in FEW_ROWS and x_RI.is_cpu and x_RI.dtype is torch.float32:
+            y_RO = (self.weight @ x_RI.T).T.contiguous()
+            y_RO = y_RO if self.bias is None else y_RO.add_(self.bias)
+        else:
+            y_RO = functional.linear(x_RI, self.weight, self.bias)
+        for outputs, a, b in self.adapters:
+            y_RO[:, outputs].add_(functional.linear(functional.linear(x_RI, a) * self.scale, b))
+        return y_RO
+
+
+@dataclass(frozen=True)
+class LayerWeights:
+    """Of one block."""
+
+    attention_norm: Tensor
+    qkv: Projection
+    q_norm: Tensor | None
+    k_norm: Tensor | None
+    out: Projection
+    ffn_norm: Tensor
+    gate_up: Projection
+    down: Projection
+
+
+class DecoderWeights:
+    """This rank's slices. They have no values until `load`.
+
+    Args:
+        model: with the type that is computed with.
+        stage: the stage.
+        group: the ranks of tensor parallelism.
+        device: where they are.
+        frozen: with LoRA, weights with which these share all but the adapters.
+    """
+
+    def __init__(
+        self,
+        model: ModelConfig,
+        stage: StageSpec,
+        group: TensorParallelGroup,
+        device: str,
+        frozen: DecoderWeights | None = None,
+    ) -> None:
+        self.slices = parameter_slices(build_stage(model, stage, 0, "meta", group))
+        self.trained = [name for name in self.slices if is_adapter(name) or not model.lora_rank]
+        """Names of the parameters that training changes, in the model's order."""
+        self.tensors: dict[str, Tensor] = {}
+        """By parameter; views of the projections."""
+        self._blocks: dict[str, Tensor] = {}
+        """The memory, by the first parameter in it."""
+        self._frozen: dict[str, Tensor] = {} if frozen is None else frozen._blocks
+        self._model, self._device = model, device
+        self.embedding = self._place("embedding.weight")
+        self.layers = [self._layer(f"layers.{layer}") for layer in stage.layers]
+        self.norm = self._place("norm.weight")
+        self.head = self._projection("head") if stage.head else None
+        self._frozen = {}
+
+    def load(self, name: str, whole: Tensor) -> None:
+        """Take this rank's slice of a whole parameter."""
+        copy_values(self.tensors[name], self.slices[name].of(whole))
+
+    def load_all(self, names: Sequence[str], value: Callable[[str, Sequence[int]], Tensor]) -> None:
+        """The same for several, one at a time. `value` returns a parameter from its name and shape."""
+        for name in names:
+            self.load(name, value(name, self.slices[name].shape))
+
+    def _place(self, *names: str) -> Tensor | None:
+        """Return memory for parameters, one after the other along their first dimension; None if the model has none."""
+        if names[0] not in self.slices:
+            return None
+        sizes = [self.slices[name].sizes for name in names]
+        rows, dtype = [size[0] for size in sizes], getattr(torch, DTYPES[self._model.dtype].torch_name)
+        block = None if is_adapter(names[0]) else self._frozen.get(names[0])
+        if block is None:
+            block = torch.empty((sum(rows), *sizes[0][1:]), dtype=dtype, device=self._device)
+        self._blocks[names[0]] = block
+        self.tensors.update(zip(names, torch.split(block, rows), strict=True))
+        return block
+
+    def _required(self, *names: str) -> Tensor:
+        block = self._place(*names)
+        assert block is not None, names
+        return block
+
+    def _projection(self, *modules: str) -> Projection:
+        weight, bias = (
+            self._required(*(f"{one}.weight" for one in modules)),
+            self._place(*(f"{one}.bias" for one in modules)),
+        )
+        adapters, first = [], 0
+        for module in modules:
+            outputs = slice(first, first + self.slices[f"{module}.weight"].sizes[0])
+            if (a := self._place(f"{module}.lora_A.weight")) is not None:
+                adapters.append((outputs, a, self._required(f"{module}.lora_B.weight")))
+            first = outputs.stop
+        scale = self._model.lora_alpha / self._model.lora_rank if adapters else 0.0
+        return Projection(weight, bias, tuple(adapters), scale)
+
+    def _layer(self, layer: str) -> LayerWeights:
+        attention, ffn = f"{layer}.attention", f"{layer}.ffn"
+        return LayerWeights(
+            self._required(f"{attention}_norm.weight"),
+            self._projection(f"{attention}.q", f"{attention}.k", f"{attention}.v"),
+            self._place(f"{attention}.q_norm.weight"),
+            self._place(f"{attention}.k_norm.weight"),
+            self._projection(f"{attention}.out"),
+            self._required(f"{ffn}_norm.weight"),
+            self._projection(f"{ffn}.gate", f"{ffn}.up"),
+            self._projection(f"{ffn}.down"),
+        )
