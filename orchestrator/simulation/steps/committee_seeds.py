@@ -89,9 +89,10 @@ class CommitteeWorld(StepWorld):
 
     def _check_decision(self, node: Node[StepProtocol], proven: ProvenDecision) -> None:
         decision, proof = proven.decision, proven.proof
+        is_new = decision.slot not in self.decisions and decision.record is None
         if self.decisions.setdefault(decision.slot, decision).digest != decision.digest:
             raise self.violation(f"{node.name} has another decision for slot {decision.slot} than others have")
-        if len(decision.committee or decision.members) > self.setup.committee_size:
+        if is_new and len(decision.committee or decision.members) > self.setup.committee_size:
             raise self.violation(f"slot {decision.slot} has too many voters")
         before = self.decisions.get(decision.slot - 1)
         if before is not None and before.committee and not proof.removals:
@@ -218,7 +219,8 @@ def one(seed: int, story: str = "", **changes: Any) -> Counter[str]:
         return Counter({f"liar, {kind}": 1 for kind in liar(seed, **changes) if kind.startswith("ended")})
     world = STORIES[story](seed, **changes)
     reached = Counter({f"note {kind}": 1 for kind in world.notes})
-    reached[f"{story}, ended: {'all committed' if world.finished else world.why_unrecoverable() or 'goes on'}"] = 1
+    unfinished = "goes on" if story == "churn" else world.why_unrecoverable()
+    reached[f"{story}, ended: {'all committed' if world.finished else unfinished}"] = 1
     committees = [set(decision.committee) for decision in world.decisions.values() if decision.committee]
     reached["a whole new committee"] = int(any(committees[0].isdisjoint(other) for other in committees))
     reached["a removal"] = int(world.removed)

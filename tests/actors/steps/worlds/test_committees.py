@@ -4,21 +4,26 @@ from __future__ import annotations
 
 import os
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
+from actors.participant.status_snapshot import vote_statuses
 from actors.steps.consensus.committed_view import CommittedView
 from actors.steps.consensus.leader_messages import Heartbeat
-from actors.steps.consensus.membership_messages import Abort
+from actors.steps.consensus.membership_messages import Abort, RemoveVoters
 from actors.steps.consensus.messages import Accept, BallotRejected, Decided, Prepare
 from actors.steps.consensus.proof import Proof
 from actors.steps.core import events
-from actors.steps.core.effects import Send
+from actors.steps.core.effects import DecisionTaken, Send
+from orchestrator.cli.remove_voters import lost_voters
 from orchestrator.simulation.faults import WorldFault
 from orchestrator.simulation.seeds import many
 from orchestrator.simulation.steps import committee_seeds
 from orchestrator.simulation.steps.committee_seeds import CommitteeWorld
 from orchestrator.simulation.trace import Violation
+from orchestrator.telemetry.terminal.mesh_map import vote_lines
+from orchestrator.verification.proven_run import DecisionChain
 from tests.effort import by_effort
 
 SEEDS = by_effort(quick=5, usual=10, long=500)
@@ -103,7 +108,8 @@ def test_a_lying_leader_cannot_choose_the_voters():
             return [effect]
         world.liar = who
         friends = [one.peer_id for one in decision.members if one.peer_id not in decision.committee]
-        packed = replace(decision, committee=tuple(sorted([context.me.peer_id, *friends[:3]])))
+        seats = tuple(sorted([context.me.peer_id, *friends[:3]]))
+        packed = replace(decision, committee=seats, view_number=context.view.number + 1)
         signed = context.proofs.propose(decision.slot, effect.message.ballot, packed)
         return [replace(effect, message=replace(effect.message, decision=packed, signed=signed))]
 
@@ -135,3 +141,34 @@ def test_a_commit_that_only_one_member_without_a_vote_knows_outlives_the_whole_c
     world.remove_lost(next(node for node in world.up() if node is not knows))
     told.clear()
     assert world.settle(600) == "" and world.decisions[commit.slot].digest == commit.digest
+
+
+def test_the_owner_removes_the_whole_committee_by_the_status_and_all_decisions_verify():
+    taken = {}
+
+    def keeps(who, effect):
+        if isinstance(effect, DecisionTaken):
+            taken.setdefault(effect.proven.decision.slot, effect.proven)
+        return [effect]
+
+    world = begun((7, 7), meddle=keeps, steps=3)
+    witness = others(world)[-1]
+    world.lose([*world.voters(), *others(world)[:3]])  # unless they are named, these are the substitutes
+    world.run(30.0)
+    lists = {name: vote_statuses(witness.core, voting=name == "votes") for name in ("votes", "non_voters")}
+    status = SimpleNamespace(**lists, paused=witness.core.why_paused, committed_view=witness.core.context.view.number)
+    assert [line.plain.split(":")[0] for line in vote_lines(status)] == ["PAUSED", "3 of 14 members vote", "view 1"]
+    named = lost_voters(status, [vote.name for vote in status.votes])
+    world.give(witness, events.Received(witness.peer, RemoveVoters(status.committed_view, named, "00")))
+    world.removed = True
+    world.until(lambda: False, "the end")
+    chain = DecisionChain(witness.core.context.proofs, CommittedView.first(world.members))
+    assert not any(chain.follow(taken[slot]) for slot in sorted(taken)) and len(taken[1].proof.votes) == 9
+
+
+def test_a_run_in_which_all_have_voted_gets_a_committee_after_a_restart():
+    world = begun(committee_size=8, snapshot_interval=1, steps=4)
+    for node in world.up():
+        world.begin(WorldFault(world.now, "kill", (node.name,), 1.0))
+    world.setup = replace(world.setup, committee_size=3)
+    assert world.settle(600) == "" and len(world.newest.committee) == 3

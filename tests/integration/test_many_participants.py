@@ -1,0 +1,79 @@
+"""Many participants with the NumPy model over real sockets, in one process."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from statistics import median
+
+import pytest
+
+from actors.interface.listen_address import ListenAddress
+from actors.interface.status import RunPhase
+from actors.participant.process import ParticipantProcess
+from actors.transport.security.identity import Owner
+from orchestrator.simulation.runtime.numpy_model import CountingTokens, base_spec, reference
+from sharding.plan.partition import partition
+from tests.actors.transport.helpers import figure
+from tests.integration.test_participant_process import quick  # noqa: F401
+
+STEPS, DEATH, MAX_LINKS = 20, 8, 64
+
+
+def links(process):
+    """Return the peers with which it has a connection: for the protocol, and with those for gossip."""
+    transport = process._runtime.transport
+    data = {peer for peer, link in transport._links.items() if link.up}
+    return data, data | {peer for peer, connections in transport.gossip._links.items() if connections}
+
+
+@pytest.mark.long
+@pytest.mark.connected
+@pytest.mark.usefixtures("quick")
+@pytest.mark.parametrize(("stages", "replicas"), [(4, 16), (2, 40)], ids=["64", "80 on grids"])
+def test_they_commit_twenty_steps_through_the_death_of_their_leader(stages, replicas, tmp_path, monkeypatch):
+    monkeypatch.setattr("actors.participant.process.DRIVER_LEASE_S", 1e9)
+    base = base_spec(stages, replicas, steps=STEPS, num_microbatches=2 * replicas, validate_every=0)
+    base = replace(base, profile="wan", address=ListenAddress("127.0.0.1"), tokens=lambda: CountingTokens(base))
+    base = replace(base, layout=replace(base.layout, rebalance=False))
+    owner, processes, most = Owner.create(tmp_path / "owner"), {}, {}
+
+    async def until(holds):
+        async with asyncio.timeout(900):
+            while not holds():
+                for name, one in processes.items():
+                    assert not one._runtime.failure
+                    most[name] = tuple(map(max, most.get(name, (0, 0)), map(len, links(one))))
+                await asyncio.sleep(0.1)
+
+    def records():
+        return next(iter(processes.values())).poll(0, 0, 0).records
+
+    async def run():
+        for number in range(stages * replicas):
+            name, stage = f"n{number}", partition(base.model, stages)[number % stages]
+            one = ParticipantProcess(replace(base, name=name, stage=stage, folder=str(tmp_path / name)), lambda: None)
+            _, public_key, _ = await one.open()
+            await one.listen(owner.issue(public_key, name, base.run_id), owner.ca_pem)
+            processes[name] = one
+        for one in processes.values():
+            await one.start([processes[f"n{number}"].address() for number in range(3)])
+        await until(lambda: len(records()) >= DEATH)
+        leader = records()[-1].leader
+        dead = processes.pop(leader)
+        dead._runtime.cut_off(lambda *place: False, both=True)  # so that it says no goodbye
+        await dead.end()
+        await until(lambda: all(one._runtime.phase() is RunPhase.FINISHED for one in processes.values()))
+        found = records(), next(iter(processes.values())).status()
+        await asyncio.gather(*(one.end() for one in processes.values()))
+        return leader, *found
+
+    leader, committed, status = asyncio.run(run())
+    wanted = reference(base, CountingTokens(base)).losses
+    assert [record.loss for record in committed[:STEPS]] == pytest.approx(wanted, rel=1e-4)
+    assert committed[-1].leader != leader
+    assert (len(status.votes), len(status.non_voters)) == (9, stages * replicas - 10)
+    figure(f"leaders: {[record.leader for record in committed]}")
+    for what, counts in zip(("links", "with gossip"), zip(*most.values(), strict=True), strict=True):
+        figure(f"{what}: median {median(counts)}, most {max(counts)}")
+    assert max(data for data, _ in most.values()) <= MAX_LINKS
