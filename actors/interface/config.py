@@ -74,6 +74,9 @@ class MeshConfig:
     machine back."""
     preemption_url: str = ""
     """Address of the metadata service, where it is not the usual one."""
+    remove_voters_after_s: Annotated[float, Interval(ge=0, le=1_000_000), Unit("s")] = 0.0
+    """A driver with the owner's key removes the lost voters when the run has had no quorum for this long. If they were
+    only out of reach, the run splits into two models. 0: never."""
 
     @property
     def mode(self) -> RunMode:

@@ -109,6 +109,15 @@ class ReplicaMoved(RunEvent):
 
 
 @event("moves", Severity.INFO)
+class ReplicaStandsIn(RunEvent):
+    """A replica takes over a stage that has lost all its members."""
+
+    participant: str
+    stage: int
+    template = "{participant} moves to stage {stage}, which is lost and will be loaded from a checkpoint"
+
+
+@event("moves", Severity.INFO)
 class ReplicaSucceeds(RunEvent):
     """A replica takes over the stage of a participant that wants to leave, and is the last one there."""
 

@@ -6,22 +6,23 @@ it for one view: the named participants lose their votes, and a majority of the 
 
 from __future__ import annotations
 
-import contextlib
+import re
+import time
 from collections.abc import Sequence
 
 from rich.console import Console
 
 from actors.interface.status import MeshStatus
-from actors.steps.consensus.membership_messages import removal_text
+from actors.run_events.base import RunEvent
+from actors.run_events.removals import RISK
 from orchestrator.config.run_config import ConfigError
 from orchestrator.output.standard_streams import can_ask
+from orchestrator.run.participants.voter_removal import UnattendedRemoval, send_removal
 from orchestrator.run.run_connection import connect, load_owner
 
-WARNING = (
-    "Only continue if these participants are lost for good. If a majority of the voters still runs somewhere out of "
-    "reach, it continues there too, and the run splits into two models. A step that only the lost participants had "
-    "agreed on is trained again."
-)
+WARNING = f"Only continue if these participants are lost for good. {RISK}"
+LOOK_INTERVAL_S = 1.0
+SECONDS = {"": 1, "s": 1, "sec": 1, "m": 60, "min": 60, "h": 3600}
 
 
 def remove_voters(
@@ -40,8 +41,6 @@ def remove_voters(
     Raises ConfigError if a participant is unknown or still reachable, or without the owner's key.
     """
     with connect(run_id, address, as_owner=True) as connection:
-        import ray
-
         status = connection.status()
         _print_lost_voters(status, console)
         if not names:
@@ -50,14 +49,69 @@ def remove_voters(
         console.print(WARNING, highlight=False)
         if not assume_yes and not _confirmed(console):
             return 1
-        signature = load_owner(connection.run_id, owner, "remove voters").sign(
-            removal_text(connection.run_id, status.committed_view, voters)
-        )
-        for actor in connection.actors().values():
-            with contextlib.suppress(ray.exceptions.RayError):
-                actor.remove_voters.remote(status.committed_view, voters, signature.hex())
+        key = load_owner(connection.run_id, owner, "remove voters")
+        send_removal(key, connection.run_id, status.committed_view, voters, connection.actors().values())
         console.print(f"Asked the remaining participants to continue without {', '.join(names)}", highlight=False)
     return 0
+
+
+def watch_voters(
+    run_id: str, address: str, names: Sequence[str], after: str, owner: str, *, assume_yes: bool, console: Console
+) -> int:
+    """Until the run ends, remove the lost voters whenever it has had no quorum for a while; return the exit code.
+
+    Args:
+        run_id: id of the run.
+        address: of its Ray cluster; empty to look it up by the run id.
+        names: must be empty.
+        after: how long, such as `2m`.
+        owner: folder with the owner's key; empty for the folder in which the run created it.
+        assume_yes: do not ask for confirmation.
+        console: for the warning, the question and each removal.
+
+    Raises ConfigError for a time that is none, without the owner's key, or if no participant answers at first.
+    """
+
+    def say(text: str) -> None:
+        console.print(text, markup=False, highlight=False, soft_wrap=True)
+
+    def report(event: RunEvent) -> None:
+        say(f"{time.strftime('%Y-%m-%d %H:%M:%S')} {event.sentence}")
+
+    if names:
+        raise ConfigError("--after removes whoever is lost then. Give either names or --after.")
+    after_s = parse_after(after)
+    with connect(run_id, address, as_owner=True) as connection:
+        key, status = load_owner(connection.run_id, owner, "remove voters"), connection.status()
+        say(f"Lost voters will be removed whenever the run has had no quorum for {after_s:g} s. {RISK}")
+        if not assume_yes and not _confirmed(console, "Watch the run, and remove voters without asking again"):
+            return 1
+        say(f"Watching run {connection.run_id}. Ctrl+C ends that, and the run continues.")
+        remove, answers = UnattendedRemoval(key, after_s, lambda: connection.actors().values(), report), True
+        while status.phase not in ("finished", "failed", "stopped"):
+            time.sleep(LOOK_INTERVAL_S)
+            try:
+                status = connection.status()
+            except ConfigError:
+                if not connection.actors():
+                    say(f"Run {connection.run_id} has no participants here any more, so it is not watched.")
+                    return 0
+                if answers:  # Ray may restart them
+                    say("No participant here answers. Nobody is removed until one does.")
+                answers = False
+            else:
+                answers = True
+                remove(status)
+        say(f"Run {connection.run_id} has {status.phase}.")
+    return 0
+
+
+def parse_after(text: str) -> float:
+    """Return the seconds of `90s`, `2m` or `1.5h`. Raises ConfigError."""
+    given = re.fullmatch(r"\s*([0-9]{1,6}(?:\.[0-9]{1,6})?)\s*([a-z]*)\s*", text)
+    if given is None or given[2] not in SECONDS or not float(given[1]):
+        raise ConfigError(f"--after {text!r} is not a time above 0, such as 90s, 2m or 1h.")
+    return float(given[1]) * SECONDS[given[2]]
 
 
 def _print_lost_voters(status: MeshStatus, console: Console) -> None:
@@ -85,7 +139,7 @@ def lost_voters(status: MeshStatus, names: Sequence[str]) -> dict[str, int]:
     return {member.peer_id: member.generation for member in lost}
 
 
-def _confirmed(console: Console) -> bool:
+def _confirmed(console: Console, question: str = "Remove these voters") -> bool:
     if not can_ask(console):
         raise ConfigError("Cannot ask for confirmation without a terminal. Use --yes to confirm.")
-    return console.input("Remove these voters (y/N)? ").strip().lower().startswith("y")
+    return console.input(f"{question} (y/N)? ").strip().lower().startswith("y")

@@ -70,6 +70,7 @@ from orchestrator.run.participants.report import (
     show_report,
 )
 from orchestrator.run.participants.specs import churn_schedule, fault_schedule, initial_participants, participants_here
+from orchestrator.run.participants.voter_removal import removal_by_setting
 from orchestrator.run.pretrained_start import fetch_weights
 from orchestrator.run.resolve import resolve_config
 from orchestrator.run.scheduled_churn import ScheduledChurn
@@ -266,7 +267,10 @@ class Driver:
             if not self._mode.is_guest:  # a guest cannot change the settings
                 averaging.commit(record)
 
-        monitor = RunMonitor(started, first, telemetry, faults, churn, on_commit, renewal, is_told_to_leave, grace_s)
+        removal = removal_by_setting(config, lambda: [one.actor for one in started], telemetry.report)
+        monitor = RunMonitor(
+            started, first, telemetry, faults, churn, on_commit, renewal, is_told_to_leave, grace_s, removal
+        )
         try:
             outcome = monitor.wait_for_end()
         except KeyboardInterrupt as interrupt:

@@ -114,6 +114,7 @@ class RunMonitor:
         renew: called about once a second with a MeshActor that answers.
         is_told_to_leave: whether a user has asked this site to leave, by another command.
         save_grace_s: `SAVE_GRACE_S` for this run's stages.
+        on_status: called about once a second with the status that a participant reports.
     """
 
     def __init__(
@@ -127,7 +128,9 @@ class RunMonitor:
         renew: Callable[[Any], None] = lambda actor: None,
         is_told_to_leave: Callable[[], bool] = lambda: False,
         save_grace_s: float = SAVE_GRACE_S,
+        on_status: Callable[[MeshStatus], None] = lambda status: None,
     ) -> None:
+        self._on_status = on_status
         self._renew, self._is_told_to_leave, self._save_grace_s = renew, is_told_to_leave, save_grace_s
         self._started, self._telemetry = started, telemetry
         self._faults, self._churn, self._check_commit = faults, churn, check_commit
@@ -274,6 +277,7 @@ class RunMonitor:
                 self._no_quorum_since = None if _has_quorum(status) else self._no_quorum_since or time.monotonic()
                 self._round_step = max(status.round_losses, default=-1) + 1
                 self._telemetry.status(status)
+                self._on_status(status)
                 self._renew(present.launched.actor)
 
 

@@ -53,8 +53,9 @@ def within_share(setup: StepSetup, decision: Decision, peer: str, stage: int) ->
 
 def founders_above_share(setup: StepSetup, first: Decision, founders: Log) -> tuple[tuple[str, tuple[int, ...]], ...]:
     """Return `Decision.above_share` of a run's first decision. `founders`: the stages that the owner has given."""
-    founding, model = replace(first, assignments=founders), setup.layers
-    stages = {**founders, **{group: held for group, held in founding.stages_by_group.items() if held}}
+    groups = tuple((peer, group) for peer, group in first.groups if peer in founders)
+    founding, model = replace(first, assignments=founders, tickets={}, groups=groups), setup.layers
+    stages = {**founders, **founding.stages_by_group}
     above = [holder for holder in sorted(stages) if not model.allows(layers_held(founding, model, holder))]
     return tuple((holder, tuple(sorted(stages[holder]))) for holder in above) if setup.stages > 1 else ()
 

@@ -61,7 +61,9 @@ class LostStageWatch:
             self._since = context.now
             if setup.on_stage_lost is LostStagePolicy.ROLLBACK:
                 context.out.append(ListCheckpoints())  # the members that knew of the newest one may be lost
-        left = self._since + setup.min_timeout_s - context.now
+        lost_at = max(min(self._since, context.times.stage_lost_at.get(stage, math.inf)) for stage in lost)
+        listed_by = self._since + min(setup.heartbeat_s, setup.min_timeout_s)
+        left = max(lost_at + setup.min_timeout_s, listed_by) - context.now
         if left > 0:
             context.timeouts.after(context.now, ("lost",), left, "")
             return NoRollback(why)

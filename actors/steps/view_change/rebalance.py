@@ -75,7 +75,7 @@ def due_move(context: StepContext, workers: Collection[str]) -> Move | None:
         return None  # no replica could provide the state of an empty stage: the policy for lost stages applies
     slowest = min(speeds, key=lambda stage: (sum(speeds[stage].values()), stage))
     may = {
-        member.peer_id: [slowest] if _may_serve(context, member.peer_id, slowest) else []
+        member.peer_id: [slowest] if may_serve(context, member.peer_id, slowest) else []
         for member in members
         if len(speeds[member.stage]) > 1 + context.view.tolerated  # otherwise only a liar may be left with the stage
     }
@@ -110,12 +110,12 @@ def successor(context: StepContext, workers: Collection[str], leaving: Collectio
             for peer in peers:
                 left = sum(context.speeds.of(other) for other in peers if other != peer)
                 after = min(left, context.speeds.of(peer))
-                if _may_serve(context, peer, leaver.stage) and (best is None or after > best[0]):
+                if may_serve(context, peer, leaver.stage) and (best is None or after > best[0]):
                     best = after, peer, leaver.peer_id
     return None if best is None else best[1:]
 
 
-def _may_serve(context: StepContext, peer: str, stage: int) -> bool:
+def may_serve(context: StepContext, peer: str, stage: int) -> bool:
     """Whether a stage fits into a member's memory, and into its share of the model.
 
     The last replica of a stage that can write checkpoints stays where it is.

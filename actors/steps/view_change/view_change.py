@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
 from actors.run_events.base import RunEvent
 from actors.run_events.leadership import LiarRemoved
-from actors.run_events.planning import ReplicaMoved, ReplicaSucceeds, StageAssigned
+from actors.run_events.planning import ReplicaMoved, ReplicaStandsIn, ReplicaSucceeds, StageAssigned
 from actors.run_events.shares import WishIgnored
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
@@ -28,6 +28,7 @@ from actors.steps.core.store_access import has_store, without_store
 from actors.steps.core.voter_choice import has_reachable_quorum, lacks_committee, new_member, with_voters
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.view_change.admission_queue import AdmissionQueue, StageDenial
+from actors.steps.view_change.empty_stages import stages_to_restore, stand_in
 from actors.steps.view_change.rebalance import due_move, successor
 from checkpoint.format.holdings import Holdings
 
@@ -100,15 +101,20 @@ class _Draft:
             if peer != self._context.me.peer_id and (peer in self._context.peers.gone or newer):
                 del self.members[peer]
 
-    def admit(self) -> None:
-        """Add joiners that hold the step's parameters. A replica has to attest that, if their stage has any."""
+    def admit(self, lost: Collection[int] = ()) -> None:
+        """Add joiners that hold the step's parameters. A replica has to attest that, if their stage has any.
+
+        Those that will load a `lost` stage from the store need none: their votes may be all that the run has left when
+        the other lost stages are served.
+        """
         context, waiting = self._context, self._admission_queue
         served, long_waiting = self._member_reports.served_stages(), waiting.long_waiting()
         for peer, join in waiting.joiners.items():
             attested = join.stage not in served or _attested(context, waiting, peer, join)
             taken = any(member.name == join.name for other, member in self.members.items() if other != peer)
             may = attested and not taken and may_hold(context, peer, join.stage)
-            if may and _admissible(context, peer, join, peer in long_waiting):
+            ready = join.report.commit == context.step or (join.stage in lost and has_store(context, peer))
+            if may and ready and _admissible(context, peer, join, peer in long_waiting):
                 voter = new_member(context, peer, join)
                 if peer not in self.members and not self._has_room(members=(*self.view, voter)):
                     self.denied[peer] = StageDenial.NO_ROOM
@@ -181,6 +187,15 @@ class _Draft:
             self.assignments[peer] = (*self.assignments[peer], stage)
             self.events.append(ReplicaSucceeds(self._context.named(peer), stage, self._context.named(leaver)))
 
+    def stand_in(self, lost: Collection[int]) -> None:
+        """Move a replica to a lost stage for which no newcomer has come."""
+        found = stand_in(self._context, lost, self._admission_queue.leaving)
+        if found is not None and self._has_room(newcomer=""):
+            peer, stage = found
+            del self.members[peer]
+            self.assignments[peer] = (*self.assignments[peer], stage)
+            self.events.append(ReplicaStandsIn(self._context.named(peer), stage))
+
     def move(self) -> None:
         """Move a replica to the slowest stage, if that is worth it."""
         move = due_move(self._context, self._member_reports.active_workers())
@@ -209,8 +224,11 @@ def next_view(
     view, decision, draft = context.view, context.decision, _Draft(context, waiting, member_reports)
     draft.remove_dead()
     if idle:
-        draft.admit()
+        lost = stages_to_restore(context, member_reports)
+        draft.admit(lost)
         draft.assign()
+        if lost and (draft.view, draft.assignments) == (view.members, decision.assignments):
+            draft.stand_in(lost)
     if idle and not spent:
         draft.release()
         if draft.view == view.members and (draft.tickets, draft.shares.groups) == (decision.tickets, decision.groups):
@@ -270,14 +288,13 @@ def _attested(context: StepContext, waiting: AdmissionQueue, peer: str, join: Ad
 
 
 def _admissible(context: StepContext, peer: str, join: AdmissionRequest, long_waiting: bool) -> bool:
-    """Whether a joiner can work immediately and reaches all members. After a long wait, those of its stage suffice."""
+    """Whether a joiner is in this run and reaches all members. After a long wait, those of its stage suffice."""
     others = [member for member in context.view.members if member.peer_id != peer]
     unreachable = context.peers.reachable & set(join.report.unreachable)
     near = {member.peer_id for member in others if not long_waiting or member.stage == join.stage}
     return (
         peer in context.peers.reachable
         and peer not in context.peers.gone
-        and join.report.commit == context.step
         and join.report.timeline == context.timeline
         and join.report.config_hash == context.setup.config_hash
         and 0 <= join.stage < context.setup.stages

@@ -28,6 +28,8 @@ class Storage:
     ) -> None:
         self._world, self._shards, self._disks, self._store = world, shards, disks, store
         self._invariants = invariants
+        self.stage_s: float | None = None
+        """How long it takes one participant to write or read a whole stage in the store; None: up to two seconds."""
 
     # --- snapshots -----------------------------------------------------------------------------------------------
 
@@ -78,6 +80,8 @@ class Storage:
             return
         id, stage = (effect.timeline, effect.commit), node.core.stage
         engine, seconds = self._shards.engines[node.peer], kernel.rng.choice([0.0, 0.01, 0.3, 2.0])
+        if self.stage_s is not None and isinstance(effect, effects.SavePart | effects.FetchCheckpoint):
+            seconds = self.stage_s / (effect.parts if isinstance(effect, effects.SavePart) else 1)
         match effect:
             case effects.SavePart():
                 self._shards.submit(node, 0.0, lambda: self._save_part(node, engine, effect, seconds))

@@ -1,0 +1,82 @@
+"""Stages that have lost all their members, and who takes them over if the run returns to a checkpoint."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from actors.steps.consensus.decision import NO_CHECKPOINT
+from actors.steps.core.hooks import DecisionChange
+from actors.steps.core.part import Part
+from actors.steps.core.setup import LostStagePolicy
+from actors.steps.core.stage_assignment import pending
+from actors.steps.core.step_state import StepContext
+from actors.steps.core.store_access import has_store
+from actors.steps.planning.member_reports import MemberReports
+from actors.steps.view_change.rebalance import may_serve
+from actors.steps.view_change.rollback import lost_stages
+
+
+class EmptyStages(Part):
+    """Notes when a stage loses its last member. The wait for its replicas then runs during a pause without a quorum,
+    too, and does not begin again with each newcomer's slot."""
+
+    def decided(self, change: DecisionChange) -> None:
+        """All stages are served again."""
+        if change.next_step or change.rolled_back:
+            self._context.times.stage_lost_at.clear()
+
+    def slot_begun(self) -> None:
+        """The view may have a stage without a member."""
+        context = self._context
+        for stage in filter(self._is_empty, range(context.setup.stages)):
+            context.times.stage_lost_at.setdefault(stage, context.now)
+
+    def peer_lost(self, peer: str) -> None:
+        """It may have been the last one."""
+        member = self._context.view.member(peer)
+        if member is not None and self._is_empty(member.stage):
+            self._context.times.stage_lost_at[member.stage] = self._context.now
+
+    def peer_up(self, peer: str) -> None:
+        """It may bring its stage back."""
+        if (member := self._context.view.member(peer)) is not None:
+            self._context.times.stage_lost_at.pop(member.stage, None)
+
+    def _is_empty(self, stage: int) -> bool:
+        return not any(one.peer_id in self._context.peers.reachable for one in self._context.view.replicas(stage))
+
+
+def stages_to_restore(context: StepContext, member_reports: MemberReports) -> list[int]:
+    """Return the stages that have lost all members, if a checkpoint will bring them back."""
+    setup, empty = context.setup, context.times.stage_lost_at
+    if not empty or setup.on_stage_lost is not LostStagePolicy.ROLLBACK or context.step <= setup.first_commit:
+        return []
+    if context.saved.newest_checkpoint == NO_CHECKPOINT and setup.resumed_timeline < 0:
+        return []
+    return lost_stages(context, member_reports, [stage for stage in member_reports.missing_stages() if stage in empty])
+
+
+def stand_in(context: StepContext, lost: Collection[int], leaving: Collection[str]) -> tuple[str, int] | None:
+    """Return a member, and the lost stage that it takes over because no newcomer has come for it.
+
+    It comes from the stage with the most members. As with all moves, there is one at a time.
+    """
+    setup, view, assigned = context.setup, context.view, context.decision.assignments
+    if not (lost and setup.rebalance):
+        return None
+    coming, stays = pending(context), context.peers.reachable.difference(leaving)
+    here = [[one.peer_id for one in view.replicas(stage) if one.peer_id in stays] for stage in range(setup.stages)]
+    if any(len(assigned[peer]) > 1 for peer in coming) or sum(map(len, here)) + len(coming) < setup.stages:
+        return None
+    awaited = {assigned[peer][-1] for peer in coming if has_store(context, peer)}
+    for stage in lost:
+        waited = context.now >= context.times.stage_lost_at[stage] + setup.min_timeout_s
+        if not waited or stage in awaited or any(has_store(context, peer) for peer in here[stage]):
+            continue
+        donors = [
+            peer for peers in sorted(here, key=len, reverse=True) if len(peers) > 1 + view.tolerated for peer in peers
+        ]
+        for peer in donors:
+            if has_store(context, peer) and may_serve(context, peer, stage):
+                return peer, stage
+    return None

@@ -1,0 +1,74 @@
+"""The run's owner removes lost voters: by a command, or by `mesh.remove_voters_after_s` in its driver."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+from actors.interface.removal_watch import RemovalWatch
+from actors.interface.status import MeshStatus
+from actors.participant.storage.state_dir import owner_folder
+from actors.run_events.base import RunEvent
+from actors.run_events.removals import RemovalImpossible, RemovalPlanned, RemovalSigned
+from actors.steps.consensus.membership_messages import removal_text
+from actors.transport.security.identity import Owner
+from actors.transport.wire.errors import IdentityError
+from orchestrator.config.run_config import RunConfig
+
+
+def send_removal(owner: Owner, run_id: str, view_number: int, voters: Mapping[str, int], actors: Iterable[Any]) -> None:
+    """Sign a removal, and give it to these MeshActors, which pass it on."""
+    import ray
+
+    signature = owner.sign(removal_text(run_id, view_number, dict(voters))).hex()
+    for actor in actors:
+        with contextlib.suppress(ray.exceptions.RayError):
+            actor.remove_voters.remote(view_number, dict(voters), signature)
+
+
+class UnattendedRemoval:
+    """Called often with the status of the run; removes the lost members when `RemovalWatch` says so.
+
+    Args:
+        owner: of the run.
+        after_s: how long the quorum has to be missing.
+        actors: returns the MeshActors that can be reached from here.
+        report: takes each removal.
+        clock: in seconds.
+    """
+
+    def __init__(
+        self,
+        owner: Owner,
+        after_s: float,
+        actors: Callable[[], Iterable[Any]],
+        report: Callable[[RunEvent], None],
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._owner, self._after_s, self._actors, self._report, self._clock = owner, after_s, actors, report, clock
+        self._watch = RemovalWatch(after_s)
+
+    def __call__(self, status: MeshStatus) -> None:
+        """Sign and send the removal that is due, if any."""
+        due = self._watch.look(self._clock(), status.committed_view, status.quorum, status.votes, status.non_voters)
+        if due is not None and status.phase not in ("finished", "failed", "stopped", "left"):
+            send_removal(self._owner, status.run_id, due.view_number, due.voters, self._actors())
+            self._report(RemovalSigned(due.view_number, tuple(member.name for member in due.lost), self._after_s))
+
+
+def removal_by_setting(
+    config: RunConfig, actors: Callable[[], Iterable[Any]], report: Callable[[RunEvent], None]
+) -> Callable[[MeshStatus], None]:
+    """Return what a driver calls with each status. It does nothing without the setting, or without the owner's key."""
+    after_s, mode = config.mesh.remove_voters_after_s, config.mesh.mode
+    if not after_s:
+        return lambda status: None
+    try:
+        owner = Owner.load(owner_folder(config.run_id) if mode.is_whole else mode.folder / "owner")
+    except (IdentityError, OSError) as error:
+        report(RemovalImpossible(str(error)))
+        return lambda status: None
+    report(RemovalPlanned(after_s))
+    return UnattendedRemoval(owner, after_s, actors, report)
