@@ -78,6 +78,8 @@ class ResumedFromCheckpoint(RunEvent):
     checkpoint: str
     """Its folder."""
     commit: int
+    run: str = ""
+    """Id of the run that has written it."""
     template = "resuming from commit {commit} ({checkpoint})"
 
 

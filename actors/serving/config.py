@@ -7,6 +7,7 @@ from typing import Annotated
 
 from annotated_types import Interval, Unit
 
+AUTO, NO_API = "auto", "none"
 SHARED_SERVE_SETTINGS = ("only", "while_training", "max_context")
 """Those that the run decides. Each machine chooses the others."""
 
@@ -27,6 +28,15 @@ class ServeConfig:
     `max_tokens`; one that finds no room is refused."""
     max_requests: Annotated[int, Interval(ge=1, le=1024)] = 64
     """Answers that a participant here works on at the same time. Further requests are refused."""
+    listen: str = AUTO
+    """`host` or `host:port` of the OpenAI API at this driver. `auto`: 127.0.0.1. `none`: no API here. Without a port:
+    8000, or a free one. Any address but loopback needs API keys."""
+    require_keys: bool = False
+    """Loopback and the live page need an API key, too. Set it behind a proxy, or on a machine that others use."""
+    keys_file: str = ""
+    """The owner's API keys, as in `tessera keys --file`. Empty: one file for all runs of this user."""
+    model_name: str = ""
+    """What clients ask for. Empty: the run id, or the name of a pretrained model that is served as it is."""
 
     @property
     def answers(self) -> bool:

@@ -50,7 +50,9 @@ def argument_parser() -> argparse.ArgumentParser:
     _add_checkpoints(commands)
     _add_export(commands)
     _add_generate(commands)
+    _add_keys(commands)
     _add_verify(commands)
+    _add_shares(commands)
     _add_completion(commands)
     return parser
 
@@ -464,6 +466,51 @@ def _add_verify(commands: Subcommands) -> None:
         "--owner", default="", metavar="FILE", help="the run owner's certificate, ca.pem (default: accept any owner)"
     )
     verify.add_argument("--json", action="store_true", help="print JSON")
+
+
+def _add_keys(commands: Subcommands) -> None:
+    keys = _add(
+        commands,
+        "keys",
+        "Make, list and revoke the API keys of the runs that you own.",
+        "tessera keys new alice",
+        "tessera keys list",
+        "tessera keys revoke alice",
+    )
+    keys.add_argument("action", choices=("new", "list", "revoke"), help="what to do")
+    keys.add_argument("name", nargs="?", default="", metavar="NAME", help="under which the key's tokens are counted")
+    keys.add_argument("--file", default="", metavar="FILE", help="as serve.keys_file (default: one for all your runs)")
+    keys.add_argument("--json", action="store_true", help="list them as JSON")
+    run = keys.add_argument("--run", default="", metavar="RUN", help="then tell this run, whose driver has ended")
+    complete_with(run, complete_run)
+    keys.add_argument("--owner", default="", metavar="FOLDER", help=OWNER_HELP)
+    keys.add_argument("--address", default="", help=ADDRESS_HELP)
+
+
+def _add_shares(commands: Subcommands) -> None:
+    shares = _add(
+        commands,
+        "shares",
+        "Divide a model among those who have trained and served it, by their signed records. It moves no money.",
+        "tessera shares outputs/1217-093000-otter",
+        "tessera shares outputs/1217-093000-otter --amount 1500 --payees payees.csv --csv",
+    )
+    runs = shares.add_argument(
+        "runs",
+        nargs="+",
+        metavar="RUN",
+        help="folder or id of any run of the model, or its checkpoints; then folders with its other runs, "
+        "if they are not beside that one",
+    )
+    complete_with(runs, complete_run)
+    shares.add_argument("--amount", metavar="1500.00", help="also divide this into payouts that add up to it")
+    shares.add_argument("--decimals", type=int, metavar="N", help="of the payouts (default: the amount's, at least 2)")
+    shares.add_argument("--payees", default="", metavar="FILE", help="CSV with the columns participant and payee")
+    shares.add_argument("--no-later", action="store_true", help="leave out runs that have trained on from RUN")
+    form = shares.add_mutually_exclusive_group()
+    for name in ("csv", "json"):
+        form.add_argument(f"--{name}", dest="form", action="store_const", const=name, help=f"print {name.upper()}")
+    shares.set_defaults(form="text")
 
 
 def _add_completion(commands: Subcommands) -> None:

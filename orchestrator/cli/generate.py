@@ -13,7 +13,7 @@ from orchestrator.data.config import is_hub_name
 from orchestrator.export.generation import TextModel, load_model, load_pretrained
 from orchestrator.export.saved_model import SavedModel, with_saved_model
 from orchestrator.export.text_stream import text_pieces, without_control_codes
-from orchestrator.output.standard_streams import has_reader
+from orchestrator.output.standard_streams import has_reader, standard_input
 from sharding.model.sampling import Sampling
 from sharding.pretrained.hub import CONFIG
 
@@ -23,7 +23,7 @@ def generate_command(options: argparse.Namespace, console: Console) -> int:
     sampling = Sampling(options.temperature, options.top_p, options.seed)
     if options.raw and options.system:
         raise ValueError("A system message needs the chat template. Leave --raw or --system out.")
-    prompt = _standard_input() if options.prompt == "-" else options.prompt
+    prompt = standard_input() if options.prompt == "-" else options.prompt
     with console.status("Loading the model"):
         model = _load(options)
     chat = bool(options.chat or options.system or (model.is_chat and not options.raw))
@@ -52,12 +52,6 @@ def generate_command(options: argparse.Namespace, console: Console) -> int:
     if note := _note(model, len(ids), written, None if options.max_tokens else most):
         _say(note)
     return 0
-
-
-def _standard_input() -> str:
-    """Return its text without the line end that `echo` and editors add."""
-    text = sys.stdin.buffer.read().decode("utf-8-sig", "replace") if sys.stdin else ""
-    return text.replace("\r\n", "\n").removesuffix("\n")
 
 
 def _note(model: TextModel, prompt: int, written: int, default: int | None) -> str:

@@ -113,6 +113,23 @@ def _run(options: argparse.Namespace, command_line: str, console: Console) -> in
             from orchestrator.cli.generate import generate_command
 
             return generate_command(options, console)
+        case "keys":
+            from orchestrator.cli.keys import keys_command
+
+            return keys_command(options, console)
+        case "shares":
+            from orchestrator.shares.command import show_shares
+            from orchestrator.shares.division import read_amount
+
+            amount = None if options.amount is None else read_amount(options.amount, options.decimals)
+            return show_shares(
+                options.runs,
+                console,
+                amount=amount,
+                payees=options.payees,
+                form=options.form,
+                later=not options.no_later,
+            )
         case "verify":
             from orchestrator.verification.command import verify_run
 

@@ -140,6 +140,7 @@ def shared_values(config: RunConfig) -> dict[str, Any]:
     shared = {section: dataclasses.asdict(getattr(config, section)) for section in SHARED_SECTIONS}
     shared["checkpoint"] = {key: getattr(config.checkpoint, key) for key in SHARED_CHECKPOINT_SETTINGS}
     shared["serve"] = {key: getattr(config.serve, key) for key in SHARED_SERVE_SETTINGS}
+    shared["shares"] = dataclasses.asdict(config.shares)
     shared["consensus"] = dataclasses.asdict(config.consensus)
     del shared["model"]["block_flops"], shared["model"]["block_activations"]  # they depend on the version of torch
     if config.model.pretrained_hash:  # sites may have the same files anywhere

@@ -14,6 +14,7 @@ from actors.steps.core.setup import ConsensusConfig, TrainConfig
 from actors.transport.emulation.config import EmulateConfig
 from checkpoint.config import CheckpointConfig
 from orchestrator.data.config import DataConfig
+from orchestrator.ledger.shares_config import SharesConfig
 from orchestrator.telemetry.config import TelemetryConfig
 from sharding.codecs.preparation import codec_steps
 from sharding.config import AveragingConfig, CodecConfig, LayoutConfig, ModelConfig, OptimizerConfig
@@ -69,6 +70,7 @@ class RunConfig:
     telemetry: TelemetryConfig = field(default_factory=TelemetryConfig)
     checkpoint: CheckpointConfig = field(default_factory=CheckpointConfig)
     serve: ServeConfig = field(default_factory=ServeConfig, kw_only=True)
+    shares: SharesConfig = field(default_factory=SharesConfig, kw_only=True)
     faults: list[str] = field(default_factory=list)
     """`simulate` only: faults to inject, one sentence each, such as `kill leader at step 5 averaging`."""
     churn: list[str] = field(default_factory=list)

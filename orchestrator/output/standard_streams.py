@@ -112,3 +112,9 @@ def others_write_to(path: Path) -> Iterator[int]:
 def _redirect(targets: dict[int, int]) -> None:
     for number, target in targets.items():
         os.dup2(target, number)
+
+
+def standard_input() -> str:
+    """Return its text without the line end that `echo` and editors add."""
+    text = sys.stdin.buffer.read().decode("utf-8-sig", "replace") if sys.stdin else ""
+    return text.replace("\r\n", "\n").removesuffix("\n")

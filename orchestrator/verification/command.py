@@ -11,19 +11,19 @@ from typing import Any
 
 from rich.console import Console
 from rich.table import Table
+from rich.text import Text
 
 from orchestrator.ledger.genesis import Genesis, LedgerError, fingerprint
 from orchestrator.ledger.ledger_file import Ledger
+from orchestrator.ledger.serving_file import PATTERN
+from orchestrator.output.plain_names import visible
 from orchestrator.telemetry.config import TelemetryConfig
 from orchestrator.telemetry.format.ranges import Ranges
-from orchestrator.verification.contributions import Contribution, contributions
+from orchestrator.verification.contributions import Contribution, contributions, parameters_of
 from orchestrator.verification.proven_run import ProvenRun, follow
 from orchestrator.verification.report_check import differences
-from sharding.config import ModelConfig
-from sharding.plan.partition import partition, stage_parameters
-
-MAX_SHOWN = 20
-"""Differences that are printed one by one."""
+from orchestrator.verification.served_tokens import Served, members_of, served_tokens
+from orchestrator.verification.tables import MAX_SHOWN, served_table, usage_table
 
 
 def verify_run(target: str, owner: str, *, as_json: bool, console: Console) -> int:
@@ -46,7 +46,11 @@ def verify_run(target: str, owner: str, *, as_json: bool, console: Console) -> i
     try:
         wrong = [run.problem] if run.problem else []
         wrong += differences(report, genesis, run)
-        shares = contributions(run, _parameters(genesis))
+        shares = contributions(run, parameters_of(genesis))
+        served = Served()
+        if any(folder.glob(PATTERN)):  # its members cost another pass over the decisions
+            served = served_tokens([folder], genesis, members_of(genesis, ledger, run))
+        wrong += served.problems
     except LedgerError:
         raise
     except (KeyError, TypeError, ValueError, AttributeError) as error:
@@ -56,9 +60,10 @@ def verify_run(target: str, owner: str, *, as_json: bool, console: Console) -> i
         values: dict[str, Any] = {"run_id": genesis.run_id, "owner": proven_owner, "decisions": run.decisions}
         values |= {"from_beginning": genesis.is_known, "trusted_decisions": run.trusted}
         values |= {"steps": run.steps, "finished": run.finished, "problems": wrong}
+        values |= {"served": served.to_json()} if served.records else {}
         sys.stdout.write(json.dumps(values | {"contributions": [_as_json(one) for one in shares]}, indent=1) + "\n")
     else:
-        _print(genesis, run, wrong, shares, console)
+        _print(genesis, run, wrong, shares, served, console)
     return 1 if wrong else 0
 
 
@@ -86,11 +91,6 @@ def _read_report(path: Path) -> dict[str, Any]:
     return report
 
 
-def _parameters(genesis: Genesis) -> list[int]:
-    model, layout = ModelConfig(**genesis.settings["model"]), genesis.settings["layout"]
-    return [stage_parameters(model, stage) for stage in partition(model, layout["stages"], layout["layers_per_stage"])]
-
-
 def _as_json(one: Contribution) -> dict[str, Any]:
     return asdict(one) | {"stages": sorted(one.stages)}
 
@@ -115,10 +115,15 @@ def _some(parts: Sequence[str]) -> str:
 
 
 def _print(
-    genesis: Genesis, run: ProvenRun, wrong: Sequence[str], shares: Sequence[Contribution], console: Console
+    genesis: Genesis,
+    run: ProvenRun,
+    wrong: Sequence[str],
+    shares: Sequence[Contribution],
+    served: Served,
+    console: Console,
 ) -> None:
     def say(text: str) -> None:
-        console.print(text, highlight=False, markup=False, soft_wrap=True)
+        console.print(visible(text), highlight=False, markup=False, soft_wrap=True)
 
     end = "and its end" if run.finished else "but not its end"
     say(f"Run {genesis.run_id}: {run.decisions} decisions are signed, with {run.steps} steps {end}.")
@@ -131,8 +136,12 @@ def _print(
         for one in shares:
             stages = ", ".join(str(stage) for stage in sorted(one.stages))
             share, confirmed = f"{one.work / total:.1%}", f"{one.confirmed / one.work:.0%}" if one.work else ""
-            table.add_row(one.name, one.peer_id[:16], stages, str(one.microbatches), share, confirmed)
+            table.add_row(Text(visible(one.name)), one.peer_id[:16], stages, str(one.microbatches), share, confirmed)
         console.print(table)
+    if served.records:
+        say(f"{served.records} serving records are signed. {served.unconfirmed:,} tokens lack a second signature.")
+        for shown in filter(None, (served_table(served), usage_table(served.keys))):
+            console.print(shown)
     for text in wrong[:MAX_SHOWN]:
         say(f"Wrong: {text}")
     if len(wrong) > MAX_SHOWN:

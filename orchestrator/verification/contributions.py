@@ -6,7 +6,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from actors.steps.consensus.decision import Decision
+from orchestrator.ledger.genesis import Genesis
 from orchestrator.verification.proven_run import ProvenRun
+from sharding.config import ModelConfig
+from sharding.plan.partition import partition, stage_parameters
 
 
 @dataclass
@@ -21,6 +24,14 @@ class Contribution:
     """Sum over its microbatches: tokens x parameters of the stage."""
     confirmed: int = 0
     """Part of `work` that another participant has signed for."""
+    tokens: dict[int, int] = field(default_factory=dict)
+    """Stage -> tokens of its microbatches."""
+
+
+def parameters_of(genesis: Genesis) -> list[int]:
+    """Return the parameters of each stage of a run."""
+    model, layout = ModelConfig(**genesis.settings["model"]), genesis.settings["layout"]
+    return [stage_parameters(model, stage) for stage in partition(model, layout["stages"], layout["layers_per_stage"])]
 
 
 def contributions(run: ProvenRun, parameters: Sequence[int], before: int | None = None) -> list[Contribution]:
@@ -48,6 +59,7 @@ def contributions(run: ProvenRun, parameters: Sequence[int], before: int | None 
             stage = stages[peer]
             one.stages.add(stage)
             one.microbatches += len(indices)
+            one.tokens[stage] = one.tokens.get(stage, 0) + len(indices) * tokens
             one.work += len(indices) * tokens * parameters[stage]
             one.confirmed += len(confirmed[peer]) * tokens * parameters[stage]
     return sorted(found.values(), key=lambda one: (-one.work, one.name))

@@ -16,6 +16,7 @@ from orchestrator.config.added_settings import without_added_defaults
 from orchestrator.config.loading import as_dict, from_yaml, shared_values
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.ledger.genesis import settings_hash
+from orchestrator.ledger.shares_config import SharesConfig
 from orchestrator.output.shareable import shareable
 from orchestrator.run.checkpoints.calibration import saved_run
 from orchestrator.run.checkpoints.store_claim import why_in_use
@@ -71,6 +72,7 @@ def _with(config: RunConfig, **changes: Any) -> RunConfig:
 def _training(config: RunConfig) -> dict[str, object]:
     """Return the settings that decide what is trained."""
     codec = dataclasses.replace(config.codec, calibration_steps=[])
+    config = dataclasses.replace(config, shares=SharesConfig())
     return shared_values(dataclasses.replace(config, checkpoint=CheckpointConfig(), codec=codec))
 
 

@@ -16,7 +16,7 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NAMED_SOURCES, NO_CORPUS, STANDARD_LIBRARY, is_hub_name
 from sharding.pretrained.hub import HUB_NAME, is_model_source
 
-DECIDED_SECTIONS = (*(section for section in SHARED_SECTIONS if section != "data"), "consensus")
+DECIDED_SECTIONS = (*(section for section in SHARED_SECTIONS if section != "data"), "consensus", "shares")
 """Sections that belong to the run as a whole."""
 LOCAL = ("data.cache", "data.fingerprint", "data.tokenizer_hash")
 NAMED = (*NAMED_SOURCES, "bytes", "bpe", "")

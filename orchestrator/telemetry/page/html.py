@@ -23,8 +23,8 @@ MAX_INCIDENTS = 500
 MAX_RANGES = 5
 
 
-def render_page(report: Mapping[str, Any], more_script: str = "") -> str:
-    """Return the page of a report, given the content of report.json, and a script to add."""
+def render_page(report: Mapping[str, Any], more_script: str = "", box: Markup | None = None) -> str:
+    """Return the page of a report, given the content of report.json, a script to add, and a box below the figures."""
     head = tag(
         "head",
         tag("meta", charset="utf-8"),
@@ -32,13 +32,14 @@ def render_page(report: Mapping[str, Any], more_script: str = "") -> str:
         tag("title", f"{report['run_id']} · Tessera"),
         tag("style", Markup(STYLE)),
     )
-    body = tag("body", tag("main", *_sections(report)), tag("script", Markup(SCRIPT + more_script)))
+    body = tag("body", tag("main", *_sections(report, box)), tag("script", Markup(SCRIPT + more_script)))
     return f"<!doctype html>\n{tag('html', head, body, lang='en')}\n"
 
 
-def _sections(report: Mapping[str, Any]) -> list[Markup]:
+def _sections(report: Mapping[str, Any], box: Markup | None) -> list[Markup]:
     failure = report["totals"]["failure"]
     parts = [_header(report), tag("div", failure, class_="failure") if failure else Markup(), tiles(report)]
+    parts += [box] if box else []
     parts += [tag("p", text, class_="hint") for text in _coverage(report)]
     if report["participants"]:
         parts.append(_mesh(report))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from html import escape
 
-VOID = frozenset({"meta", "br", "path", "line", "rect", "circle", "polyline"})
+VOID = frozenset({"meta", "br", "input", "path", "line", "rect", "circle", "polyline"})
 """Elements without content."""
 
 

@@ -155,7 +155,13 @@ try{text=await(await fetch('/')).text()}catch{chip.textContent='no connection: t
 const next=new DOMParser().parseFromString(text,'text/html').querySelector('main');
 const open=[...document.querySelectorAll('details')].map(e=>e.open);
 const places=[...document.querySelectorAll(lists)].map(e=>[e.scrollLeft,e.scrollTop]);
-document.querySelector('main').replaceWith(next);
+const main=document.querySelector('main'),box=document.getElementById('talk');
+const parts=[...next.children],at=parts.findIndex(e=>e.id==='talk');
+if(box&&at>=0){ // the box stays where it is, with its focus and what is selected in it
+[...main.children].forEach(e=>e===box||e.remove());
+box.before(...parts.slice(0,at));box.after(...parts.slice(at+1));
+}else if(at>=0)return location.reload();
+else main.replaceWith(next);
 document.querySelectorAll('details').forEach((e,i)=>{e.open=open[i]??false});
 document.querySelectorAll(lists).forEach((e,i)=>{if(places[i])[e.scrollLeft,e.scrollTop]=places[i]});
 takeTitles();

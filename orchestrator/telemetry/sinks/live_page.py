@@ -11,9 +11,11 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from actors.interface.status import Event, MeshStatus
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.telemetry.incidents.incident import Incident
+from orchestrator.telemetry.page import talk_box
 from orchestrator.telemetry.page.html import render_page
 from orchestrator.telemetry.page.page_style import REFRESH
 from orchestrator.telemetry.report.report import Report
+from orchestrator.telemetry.sinks.page_proxy import PATHS, PageProxy
 
 HOSTS = ("127.0.0.1", "localhost")
 """Names under which the page may be asked for. With any other name, a web site could read it through the browser."""
@@ -41,15 +43,23 @@ class LivePage:
         self._is_current = threading.Event()
         """Set while the page has all that the report knows."""
         self._content = b""
+        self._proxy: PageProxy | None = None
         self._render()
         self._next = clock()  # the empty page must not stand in for the first steps
         self._server = ThreadingHTTPServer((HOSTS[0], port), self._handler())
         self.url = f"http://{HOSTS[0]}:{self._server.server_port}"
         threading.Thread(target=self._server.serve_forever, name="live-page", daemon=True).start()
 
+    def talk_to(self, proxy: PageProxy) -> None:
+        """Show a box in which one talks to the model behind this gateway."""
+        self._proxy = proxy
+        self._render()
+        self._next = self._clock()
+
     def _render(self) -> None:
         began = self._clock()
-        self._content = render_page(self._report.to_dict(), more_script=REFRESH).encode()
+        script, box = (REFRESH + talk_box.SCRIPT, talk_box.talk_box()) if self._proxy else (REFRESH, None)
+        self._content = render_page(self._report.to_dict(), script, box).encode()
         self._asked.clear()
         self._next = self._clock() + (self._clock() - began) / MAX_RENDER_SHARE
         self._is_current.set()
@@ -72,10 +82,17 @@ class LivePage:
                 """Send the page."""
                 if self.headers.get("Host", "").rpartition(":")[0] not in HOSTS:
                     self.send_error(HTTPStatus.FORBIDDEN)
-                elif self.path != "/":
-                    self.send_error(HTTPStatus.NOT_FOUND)
-                else:
+                elif self.path == "/":
                     page.send(self)
+                else:
+                    self.do_POST()
+
+            def do_POST(self) -> None:
+                """Pass on a request of the box."""
+                if page._proxy is not None and self.path in PATHS:
+                    page._proxy.forward(self)
+                else:
+                    self.send_error(HTTPStatus.NOT_FOUND)
 
             def log_message(self, format: str, *args: object) -> None:
                 """Print nothing: the terminal shows the progress."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import html
 import shutil
 import subprocess
 import urllib.error
@@ -14,11 +15,27 @@ from typing import Any
 
 import pytest
 
+from orchestrator.telemetry.page import talk_box
 from orchestrator.telemetry.sinks import live_page
 from orchestrator.telemetry.sinks.live_page import LivePage
+from orchestrator.telemetry.sinks.page_proxy import PageProxy
+from tests.orchestrator.gateway.support import serving
 from tests.orchestrator.telemetry import runs
 
 MEMBERS = runs.participants(4, 2)
+TYPIST = """
+const typed=document.getElementById('talk-prompt');
+typed.value='<b>Hi</b>';typed.dispatchEvent(new KeyboardEvent('keydown',{key:'Enter'}));
+if(sessionStorage.reloaded){
+typed.value='half a thought';typed.focus();
+setTimeout(()=>{document.title=typed.value+(document.activeElement===typed?', in focus':'')},10000);
+}else{
+const answered=()=>{
+if(document.querySelector('#talk .reply:not(.writing)')){sessionStorage.reloaded=1;location.reload()}};
+new MutationObserver(answered).observe(document.getElementById('talk'),{subtree:true,childList:true});
+}
+"""
+"""Asks, reloads the page, asks again, and types on while the page is refreshed."""
 
 
 @pytest.fixture
@@ -103,7 +120,9 @@ def test_a_closed_page_is_gone(page: LivePage) -> None:
 
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("chromium") is None, reason="needs the program `chromium`")
-def test_a_browser_shows_news_without_a_reload(page: LivePage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_browser_shows_news_and_talks_to_the_model(
+    page: LivePage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     send = page.send
 
     def send_and_fail(request: Any) -> None:
@@ -112,9 +131,23 @@ def test_a_browser_shows_news_without_a_reload(page: LivePage, tmp_path: Path, m
         page.status(runs.status(MEMBERS, 3, 9))
 
     monkeypatch.setattr(page, "send", send_and_fail)
+    monkeypatch.setattr(talk_box, "SCRIPT", talk_box.SCRIPT + TYPIST)
     browser = ["chromium", "--headless", "--no-sandbox", "--disable-gpu", f"--user-data-dir={tmp_path}"]
     offline = ["--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]
     command = [*browser, *offline, "--enable-logging=stderr", "--virtual-time-budget=30000", "--dump-dom", page.url]
-    shown = subprocess.run(command, capture_output=True, text=True, check=True)
+    with serving(tmp_path) as served:
+        served.guard.needs_key, served.stages.text = True, "<img src=x onerror=hacked()></div>ü"
+        served.stages.routes[9] = ("amber-bear", "<i>spare</i>")
+        page.talk_to(PageProxy("127.0.0.1", served.port, served.guard.own_key))
+        shown = subprocess.run(command, capture_output=True, text=True, check=True)
+        foreign = urllib.request.Request(f"{page.url}/v1/completions", b"{}", {"Origin": "https://evil.example"})
+        with pytest.raises(urllib.error.HTTPError, match="403") as refusal:
+            urllib.request.urlopen(foreign, timeout=60)
+        refusal.value.close()
     assert "the mesh was lost" in shown.stdout and "Uncaught" not in shown.stderr
     assert "<svg" in shown.stdout and all(member.name in shown.stdout for member in MEMBERS)
+    box = shown.stdout.partition('id="talk-turns"')[2].partition("<form")[0]
+    for text in ("<b>Hi</b>", served.stages.text, "calm-crane", "<i>spare</i>", "commit 7 · 36 tokens"):
+        assert box.count(html.escape(text)) == 2, "once from before the reload, and once after it"
+    assert "<title>half a thought, in focus</title>" in shown.stdout
+    assert served.stages.text.encode() in bytes(served.stages.asked[1].prompt), "the conversation goes on"

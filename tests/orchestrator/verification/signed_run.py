@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -45,26 +45,23 @@ class SignedRun:
     silent: tuple[str, ...] = ()
     plan: Callable[[tuple[Voter, ...]], Iterable[Decision]] | None = None
     keys: dict[str, Identity] = field(default_factory=dict)
+    run_id: str = "run"
+    settings: Sequence[str] = ()
 
     def write(self) -> Path:
         """Return the folder of the report."""
         self.keys = {name: Identity.load_or_create(self.folder / name) for name in "ABCD"}
         self.owner = Owner.create(self.folder / "owner")
-        self.config = replace(
-            load(
-                None,
-                ["train.num_microbatches=4", "model.vocab_size=256", "layout.stages=2", "layout.max_model_share=1"],
-            ),
-            run_id="run",
-        )
+        usual = ["train.num_microbatches=4", "model.vocab_size=256", "layout.stages=2", "layout.max_model_share=1"]
+        self.config = replace(load(None, [*usual, *self.settings]), run_id=self.run_id)
         first = tuple(Voter(key.peer_id, 0, name, "ABCD".index(name) // 2) for name, key in self.keys.items())
-        signature = self.owner.sign(founding_text("run", first)).hex()
-        self.genesis = Genesis("run", first, self.owner.ca_pem.decode(), signature, shared_values(self.config))
+        signature = self.owner.sign(founding_text(self.run_id, first)).hex()
+        self.genesis = Genesis(self.run_id, first, self.owner.ca_pem.decode(), signature, shared_values(self.config))
         proofs = {
-            key.peer_id: DecisionProofs("run", Signing(key), lambda message: False, self.genesis.config_hash)
+            key.peer_id: DecisionProofs(self.run_id, Signing(key), lambda message: False, self.genesis.config_hash)
             for key in self.keys.values()
         }
-        ledger, report = LedgerFile(self.folder / "report"), Report("run", config=as_dict(self.config))
+        ledger, report = LedgerFile(self.folder / "report"), Report(self.run_id, config=as_dict(self.config))
         ledger.begin(self.genesis)
         view = self.genesis.view
         for decision in self._decisions(proofs):

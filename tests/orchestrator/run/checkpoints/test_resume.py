@@ -9,6 +9,7 @@ import pytest
 from actors.run_events.base import RunEvent
 from actors.run_events.driver import CheckpointSkipped, ResumedFromCheckpoint
 from checkpoint.format.names import CheckpointId
+from checkpoint.load import load_manifest
 from checkpoint.storage.store import Store
 from orchestrator.config.loading import config_hash, load
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -35,7 +36,8 @@ def test_the_newest_timeline_wins_over_the_newest_commit(store_folder: Path) -> 
     resuming = config(f"checkpoint.resume={store_folder}", f"checkpoint.url={store_folder}")
     chosen = resolve_checkpoint(resuming, events.append).checkpoint
     assert (chosen.resume_timeline, chosen.resume_commit, chosen.first_timeline) == (1, 15, 2)
-    assert events == [ResumedFromCheckpoint("t0001-c0000000015", 15)]
+    writer = load_manifest(Store.open(str(store_folder)), CheckpointId(1, 15)).run
+    assert events == [ResumedFromCheckpoint("t0001-c0000000015", 15, writer)]
 
 
 def test_damaged_checkpoints_are_skipped_and_reported(store_folder: Path) -> None:

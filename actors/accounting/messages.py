@@ -1,0 +1,59 @@
+"""Messages about serving records, API keys and the tokenizer. Senders repeat what is lost."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from actors.accounting.key_list import KeyList
+from actors.accounting.tallies import Tally
+from actors.steps.schema.message import Message
+
+
+class AccountingMessage(Message):
+    """A message for `Accounts`, and not for the step protocol."""
+
+
+@dataclass(frozen=True)
+class TallySigned(AccountingMessage):
+    """A page of the sender's own totals."""
+
+    tally: Tally
+
+
+@dataclass(frozen=True)
+class TallyTaken(AccountingMessage):
+    """The sender needs this page again only with a higher number."""
+
+    page: str
+    number: int
+
+
+@dataclass(frozen=True)
+class KeysWanted(AccountingMessage):
+    """The sender wants each list of keys with a higher number than this, for some time."""
+
+    number: int
+
+
+@dataclass(frozen=True)
+class KeysSigned(AccountingMessage):
+    """The newest list of keys that the sender knows."""
+
+    keys: KeyList
+
+
+@dataclass(frozen=True)
+class VocabularyWanted(AccountingMessage):
+    """The sender has a gateway, and this many bytes of the receiver's packed tokenizer."""
+
+    offset: int
+
+
+@dataclass(frozen=True)
+class VocabularyPart(AccountingMessage):
+    """Answers `VocabularyWanted`."""
+
+    offset: int
+    size: int
+    """Of the whole; 0 if the sender has none."""
+    data: bytes

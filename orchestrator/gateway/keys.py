@@ -1,0 +1,142 @@
+"""API keys: the owner's file with their hashes. A key itself is shown once, and stored nowhere."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import logging
+import os
+import secrets
+import time
+import unicodedata
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict, dataclass, replace
+from datetime import UTC, datetime
+from pathlib import Path
+
+from actors.accounting.key_list import MAX_KEYS
+from actors.participant.storage.state_dir import state_folder
+from actors.serving.requests import MAX_ACCOUNT
+from checkpoint.storage.atomic_file import atomic_write
+from checkpoint.storage.file_lock import FileLock
+
+log = logging.getLogger("tessera.gateway")
+PREFIX = "tsk-"
+FORMAT = "tessera.keys/1"
+LOCK_S = 10.0
+
+
+class KeyFileError(ValueError):
+    """The file of API keys cannot be read or changed like this."""
+
+
+@dataclass(frozen=True)
+class ApiKey:
+    """What is kept of a key."""
+
+    name: str
+    """Under which its tokens are counted. A revoked key's name may be given again."""
+    hash: str
+    created: str
+    revoked: str = ""
+
+
+def key_hash(key: str) -> str:
+    """Return what stands for a key. A key has 256 random bits, so it needs neither salt nor a slow hash."""
+    return hashlib.sha256(key.encode("utf-8", "replace")).hexdigest()
+
+
+class KeyFile:
+    """The keys for the runs that this user owns. Methods raise KeyFileError.
+
+    Args:
+        path: of the file; empty for the one in this user's state folder.
+    """
+
+    def __init__(self, path: str = "") -> None:
+        self.path = Path(os.path.expanduser(path)).absolute() if path else state_folder() / "api-keys.json"
+        self._version: tuple[int, ...] | None = None
+        self._valid: Mapping[str, str] = {}
+
+    def read(self) -> list[ApiKey]:
+        """Return all keys, the oldest first."""
+        try:
+            stored = json.loads(self.path.read_bytes())
+            if stored["format"] != FORMAT:
+                raise ValueError(f"it has the format {stored['format']!r}, and this Tessera reads {FORMAT}")
+            keys = [ApiKey(**one) for one in stored["keys"]]
+            if not all(isinstance(value, str) for key in keys for value in asdict(key).values()):
+                raise ValueError("a value is no text")
+        except FileNotFoundError:
+            return []
+        except (OSError, ValueError, TypeError, KeyError, RecursionError) as error:
+            why = f"it lacks {error}" if isinstance(error, KeyError) else error
+            raise KeyFileError(f"{self.path} cannot be read as a file of API keys: {why}.") from None
+        return keys
+
+    def valid(self) -> Mapping[str, str]:
+        """Return hash -> name of the keys that work now; none while the file is damaged. Cheap, and never raises."""
+        try:
+            found = self.path.stat()
+        except OSError:
+            return {}
+        if (version := (found.st_ino, found.st_mtime_ns, found.st_size)) != self._version:
+            self._version, self._valid = version, {}
+            try:
+                self._valid = {key.hash: key.name for key in self.read() if not key.revoked}
+            except KeyFileError as error:
+                log.warning("No API key is accepted. %s", error)
+        return self._valid
+
+    def create(self, name: str) -> str:
+        """Add a key and return it."""
+        name = unicodedata.normalize("NFC", name).strip()
+        if not 0 < len(name) <= MAX_ACCOUNT or not name.isprintable() or name.startswith((PREFIX, "(")):
+            raise KeyFileError(
+                f"A key's name has 1 to {MAX_ACCOUNT} printable characters, and begins with neither ( nor {PREFIX}."
+            )
+        key = PREFIX + secrets.token_hex(32)
+        with self._changing() as keys:
+            names = [one.name for one in keys if not one.revoked]
+            if name in names:
+                raise KeyFileError(f"There is a key named {name!r}. Revoke it first, or choose another name.")
+            if len(names) >= MAX_KEYS:
+                raise KeyFileError(f"There are {MAX_KEYS:,} keys, and no more are possible. Revoke some.")
+            keys.append(ApiKey(name, key_hash(key), _now()))
+        return key
+
+    def revoke(self, name_or_key: str) -> str:
+        """Take a key back for good; return its name."""
+        given = unicodedata.normalize("NFC", name_or_key).strip()
+        with self._changing() as keys:
+            for place, key in enumerate(keys):
+                if not key.revoked and (key.name == given or key.hash == key_hash(given)):
+                    keys[place] = replace(key, revoked=_now())
+                    return key.name
+            what = "such key" if given.startswith(PREFIX) else f"key named {given!r}"
+            raise KeyFileError(f"{self.path} has no {what} that works. `tessera keys list` shows them.")
+
+    @contextlib.contextmanager
+    def _changing(self) -> Iterator[list[ApiKey]]:
+        """Yield the keys, and write them afterwards. Without the lock, a new key could undo a revocation."""
+        lock, deadline = FileLock(self.path.with_name(f"{self.path.name}.lock")), time.monotonic() + LOCK_S
+        try:
+            self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            while not lock.acquire():
+                if time.monotonic() > deadline:
+                    raise KeyFileError(f"Another command has been changing {self.path} for {LOCK_S:g} s.")
+                time.sleep(0.02)
+            try:
+                keys = self.read()
+                yield keys
+                with atomic_write(self.path, 0o600) as file:
+                    file.write(json.dumps({"format": FORMAT, "keys": [*map(asdict, keys)]}, indent=1).encode() + b"\n")
+            finally:
+                lock.release(delete=True)
+        except OSError as error:
+            raise KeyFileError(f"{self.path} cannot be written: {error.strerror or error}.") from None
+
+
+def _now() -> str:
+    return f"{datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}"

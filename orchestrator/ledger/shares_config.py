@@ -1,0 +1,20 @@
+"""The rule by which work becomes a share."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Annotated, Literal
+
+from annotated_types import Interval
+
+
+@dataclass(frozen=True)
+class SharesConfig:
+    """How `tessera shares` weighs work: tokens x the stage's part of the model x a weight. All participants sign it."""
+
+    training_weight: Annotated[float, Interval(ge=0, le=1_000_000)] = 3.0
+    """Of a token that was trained. With its backward pass, it costs three times as much as one that was served."""
+    serving_weight: Annotated[float, Interval(ge=0, le=1_000_000)] = 1.0
+    """Of a token of a prompt or an answer."""
+    stage_cost: Literal["parameters", "compute", "equal"] = "parameters"
+    """A stage's part of the model: by its `parameters`, by `compute` (those without the embedding), or `equal`."""

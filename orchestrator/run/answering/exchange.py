@@ -1,0 +1,85 @@
+"""A driver gives its participants the API keys and the tokenizer, and writes down their serving records."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from pathlib import Path
+from typing import Any
+
+from actors.accounting.accounts import AccountsNews
+from actors.accounting.key_list import KeyList
+from actors.accounting.tallies import TallyBook
+from actors.transport.security.identity import Owner
+from orchestrator.gateway.keys import KeyFile
+from orchestrator.ledger.serving_file import RunIdentity, add_tallies
+from orchestrator.run.answering.participant_calls import ANSWER_S, Actors, answer_of
+from orchestrator.run.answering.run_keys import signed_keys
+
+log = logging.getLogger("tessera.gateway")
+INTERVAL_S = 2.0
+"""Between two questions to each participant, and so between two versions of the file."""
+KEYS_S = 0.1
+"""Between two looks at the file of keys. A revocation needs that long to leave this site."""
+
+
+class Exchange:
+    """For one launch of a run.
+
+    Args:
+        run: its identity.
+        folder: of its report.
+        actors: of this site.
+        owner: with its file of keys, if this site has the owner's key.
+    """
+
+    def __init__(self, run: RunIdentity, folder: Path, actors: Actors, owner: tuple[Owner, KeyFile] | None) -> None:
+        self._run, self._folder, self._actors, self._owner = run, folder, actors, owner
+        self._keys, self._book, self._written = KeyList(), TallyBook(), -1
+        self._news: dict[Any, AccountsNews] = {}
+        """MeshActor -> its last answer."""
+        self._writing, self._has_warned = asyncio.Lock(), False
+        self.vocabulary = b""
+        """Packed, once this site has it."""
+
+    async def run(self) -> None:
+        """Go on until it is cancelled. A dead participant delays no revocation."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._collect())
+            valid = None
+            while self._owner is not None:
+                if (now := self._owner[1].valid()) != valid:
+                    valid, self._keys = now, signed_keys(now, self._owner[0], self._run.run_id, self._keys.number)
+                    tasks.create_task(self.once())
+                await asyncio.sleep(KEYS_S)
+
+    async def _collect(self) -> None:
+        while True:
+            await self.once()
+            await asyncio.sleep(INTERVAL_S)
+
+    async def once(self, timeout_s: float = ANSWER_S) -> None:
+        """Ask all participants, and write the records if there are new ones."""
+        await asyncio.gather(*(self._ask(actor, timeout_s) for actor in self._actors()))
+        async with self._writing:
+            if (changes := self._book.changes) == self._written:
+                return
+            try:
+                add_tallies(self._folder, self._book.since(), self._run)
+                self._written = changes
+            except OSError as error:
+                if not self._has_warned:
+                    log.warning("The serving records cannot be written now, and are kept in memory: %s", error)
+                self._has_warned = True
+
+    async def _ask(self, actor: Any, timeout_s: float) -> None:
+        last = self._news.get(actor, AccountsNews(("", 0), (), 0, False))
+        keys = self._keys if last.keys < self._keys.number else None
+        vocabulary = b"" if last.has_vocabulary or actor not in self._news else self.vocabulary
+        news: AccountsNews | None = await answer_of(actor.accounts.remote(last.cursor, keys, vocabulary), timeout_s)
+        if news is None:
+            self._news.pop(actor, None)
+            return
+        self._news[actor] = news
+        for tally in news.tallies:
+            self._book.add(tally)

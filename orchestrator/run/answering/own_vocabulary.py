@@ -1,0 +1,34 @@
+"""Finds a run's tokenizer and chat template on this machine."""
+
+from __future__ import annotations
+
+from checkpoint.storage.store import Store
+from orchestrator.config.run_config import RunConfig
+from orchestrator.data.config import NO_CORPUS
+from orchestrator.data.errors import DataError
+from orchestrator.data.samples.source import OpenTokens
+from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
+from orchestrator.data.tokens.model_tokenizer import read_tokenizer
+from orchestrator.data.tokens.tokenizer import ByteTokenizer
+from orchestrator.export.base_model import end_ids
+from orchestrator.gateway.vocabulary import Vocabulary
+from orchestrator.run.checkpoints.saved_tokenizer import had_conversations, load_tokenizer
+
+
+def own_vocabulary(config: RunConfig) -> Vocabulary:
+    """Return the vocabulary by the corpus, the resumed checkpoint or the model. Raises ValueError."""
+    data, has_conversations = config.data, False
+    if not config.serve.only and data.source != NO_CORPUS:
+        tokens = OpenTokens(data, config.train)()
+        tokenizer, has_conversations = ChatTokenizer(tokens.tokenizer), tokens.description.conversations is not None
+    elif config.checkpoint.resumed is not None:
+        store = Store.open(config.checkpoint.resume)
+        tokenizer, has_conversations = load_tokenizer(store, data), had_conversations(store, data)
+    elif data.tokenizer == "bytes":
+        tokenizer = ChatTokenizer(ByteTokenizer())
+    else:
+        tokenizer = ChatTokenizer(read_tokenizer(data.tokenizer, data.tokenizer_revision).parse())
+    if data.tokenizer_hash not in ("", tokenizer.tokenizer.fingerprint):
+        raise DataError(f"data.tokenizer={data.tokenizer} is not the tokenizer of the run.")
+    base = config.model if config.model.pretrained and data.tokenizer == config.model.pretrained else None
+    return Vocabulary(tokenizer, end_ids(base, tokenizer.stop_ids), tokenizer.has_own_template or has_conversations)

@@ -1,0 +1,71 @@
+"""The API keys of a run: in the owner's file at the site that has the owner's key, and from the mesh at all others."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Mapping
+from dataclasses import replace
+
+from actors.accounting.key_list import KeyList
+from actors.transport.security.identity import Owner
+from orchestrator.gateway.keys import KeyFile
+from orchestrator.run.answering.participant_calls import Actors, answer_of
+
+FRESH_S = 0.1
+"""A list that was asked for this recently is not asked for again, however many requests come."""
+FIRST_LIST_S = 3.0
+"""Time for which the first request with a key waits for the list."""
+
+
+def signed_keys(valid: Mapping[str, str], owner: Owner, run_id: str, after: int = 0) -> KeyList:
+    """Return a list that replaces all earlier ones, also the one with the number `after`."""
+    keys = KeyList(max(after + 1, time.time_ns() // 1000), tuple(sorted(valid.items())))
+    return replace(keys, signature=owner.sign(keys.text(run_id)))
+
+
+class OwnKeys:
+    """Implements `Keys` with the owner's file."""
+
+    def __init__(self, file: KeyFile) -> None:
+        self.file = file
+
+    def valid(self) -> Mapping[str, str]:
+        """Return what the file has now."""
+        return self.file.valid()
+
+    async def refresh(self) -> None:
+        """Do nothing."""
+
+
+class MeshKeys:
+    """Implements `Keys` with the list of this site's participants, which have checked the owner's signature."""
+
+    def __init__(self, actors: Actors) -> None:
+        self._actors, self._lock = actors, asyncio.Lock()
+        self._number, self._valid, self._asked_at = 0, dict[str, str](), -FRESH_S
+        self.is_used = False
+
+    def valid(self) -> Mapping[str, str]:
+        """Return what the last `refresh` has found."""
+        return self._valid
+
+    async def refresh(self) -> None:
+        """Ask the first participant that answers."""
+        async with self._lock:
+            if time.monotonic() - self._asked_at < FRESH_S:
+                return
+            deadline, self.is_used = time.monotonic() + (0.0 if self.is_used else FIRST_LIST_S), True
+            await self._ask()
+            while not self._number and time.monotonic() < deadline:
+                await asyncio.sleep(FRESH_S)
+                await self._ask()
+            self._asked_at = time.monotonic()
+
+    async def _ask(self) -> None:
+        for actor in self._actors():
+            keys: KeyList | None = await answer_of(actor.api_keys.remote(self._number))
+            if keys is not None:
+                if keys.number > self._number:
+                    self._number, self._valid = keys.number, dict(keys.keys)
+                return

@@ -1,0 +1,121 @@
+"""`tessera shares`: finds the runs of a model, checks their records, and divides. It moves no money."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Iterator, Sequence
+from decimal import Decimal
+from pathlib import Path
+from typing import Literal
+
+from rich.console import Console
+
+from checkpoint.format.names import CheckpointId
+from orchestrator.export.places import REPORT, find_checkpoint
+from orchestrator.ledger.genesis import LedgerError
+from orchestrator.ledger.ledger_file import NAME
+from orchestrator.ledger.shares_config import SharesConfig
+from orchestrator.shares.division import shares_of, stated_rule
+from orchestrator.shares.lineage import Lineage, lineage_of, newest_resume
+from orchestrator.shares.payees import Payees, read_payees
+from orchestrator.shares.statement import Statement
+from orchestrator.shares.stored_runs import StoredRun, StoredRuns
+from orchestrator.telemetry.config import TelemetryConfig
+
+NOTABLE = 0.01
+"""A smaller part of the work that lacks a neighbour's signature is usual after faults, and is not mentioned."""
+
+
+def show_shares(
+    places: Sequence[str],
+    console: Console,
+    *,
+    amount: Decimal | None = None,
+    payees: str = "",
+    form: Literal["text", "csv", "json"] = "text",
+    later: bool = True,
+) -> int:
+    """Print the shares; return 1 if a record is false, else 0. Raises ValueError if nothing can be divided.
+
+    Args:
+        places: a run of the model, or its checkpoints; then further folders with runs.
+        console: for the text.
+        amount: to divide.
+        payees: file that says who gets the shares of which participants.
+        form: of the output.
+        later: also count runs that have trained on from that run.
+    """
+    table = read_payees(payees) if payees else Payees()
+    runs = StoredRuns()
+    try:
+        run, checkpoint = _find(runs, places)
+        if later and checkpoint is None and run.trains:
+            run = newest_resume(runs, run)
+        lineage = lineage_of(runs, run, checkpoint)
+        stated = [(one.stored, rule) for one in lineage.runs if (rule := stated_rule(one)) is not None]
+        deciding, rule = max(stated, key=lambda pair: pair[0].order, default=(run, SharesConfig()))
+        shares = shares_of(lineage.runs, rule, table.of)
+    except (KeyError, TypeError, AttributeError) as error:
+        raise LedgerError(f"The settings in a ledger near {places[0]} are not those of a run: {error!r}") from None
+    if not shares and not lineage.problems:
+        why = " ".join(lineage.missing)
+        raise LedgerError(f"Run {run.genesis.run_id} has no proven work with a weight, so there are no shares. {why}")
+    notes = [*_notes(lineage), *table.unused()]
+    if others := [one.genesis.run_id for one, other in stated if other != rule]:
+        notes.append(f"The rule is that of run {deciding.genesis.run_id}. Another was signed in {', '.join(others)}.")
+    statement = Statement(lineage, rule, shares, amount, notes)
+    if form == "json":
+        sys.stdout.write(json.dumps(statement.to_json(), indent=1) + "\n")
+    elif form == "csv":
+        sys.stdout.write(statement.to_csv())
+        sys.stderr.writelines(f"{line}\n" for line in statement.remarks())
+    else:
+        statement.show(console)
+    return 1 if lineage.problems else 0
+
+
+def _find(runs: StoredRuns, places: Sequence[str]) -> tuple[StoredRun, CheckpointId | None]:
+    """Add all runs near these places; return the one that the first names, and the checkpoint if it names one."""
+    first, *more = map(_folder, places)
+    is_run = (first / NAME).exists() or (first / REPORT).exists()
+    run = runs.add(first) if is_run else None
+    for place, folder in zip(places[1:], more, strict=True):
+        if (folder / NAME).exists():
+            runs.add(folder)
+        if not runs.search([folder]) and not (folder / REPORT).exists():
+            raise LedgerError(f"{place} is no folder of a run, and has none.")
+    if run is not None:
+        runs.search([first.resolve().parent])
+        return run, None
+    try:
+        found = find_checkpoint(places[0])
+    except ValueError:
+        raise LedgerError(
+            f"{places[0]} is neither a run nor its checkpoints. Name the folder of a report, such as outputs/RUN."
+        ) from None
+    runs.search([Path(TelemetryConfig().output), *Path(found.url).absolute().parents[:2]])
+    if (run := runs.writer(found.manifest.id, found.manifest.run)) is None:
+        raise LedgerError(f"Run {found.manifest.run} has written this checkpoint. Name the folder of its report, too.")
+    return run, found.manifest.id
+
+
+def _folder(place: str) -> Path:
+    path = Path(place).expanduser()
+    return path.parent if path.is_file() else path if path.is_dir() else Path(TelemetryConfig().output) / place
+
+
+def _notes(lineage: Lineage) -> Iterator[str]:
+    for stored in lineage.left_out:
+        yield f"Run {stored.genesis.run_id} is left out: it has resumed from this model, and its steps are not in it."
+    for run in lineage.runs:
+        where = f"In run {run.stored.genesis.run_id},"
+        for peer in sorted(run.members.barred):
+            name = run.members.names.get(peer, peer[:16])
+            yield f"{where} {name} was removed for false work or a lie: it earns nothing."
+        doubtful = [one.name for one in run.trained if one.work - one.confirmed > NOTABLE * one.work]
+        if doubtful and len(run.trained) > 1:
+            names = ", ".join(doubtful[:10]) + (" and others" if len(doubtful) > 10 else "")
+            yield f"{where} some training by {names} is signed by the voters, but by no neighbour. It counts."
+        if run.served.unconfirmed > NOTABLE * sum(run.served.tokens.values()):
+            yield f"{where} {run.served.unconfirmed:,} served tokens lack a second signature. They do not count."

@@ -1,0 +1,114 @@
+"""Turns counted work into shares and payouts. All arithmetic is exact."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from decimal import Decimal
+from fractions import Fraction
+
+from pydantic import TypeAdapter, ValidationError
+
+from orchestrator.ledger.genesis import Genesis, LedgerError
+from orchestrator.ledger.shares_config import SharesConfig
+from orchestrator.shares.lineage import CountedRun
+from orchestrator.verification.contributions import parameters_of
+from sharding.config import ModelConfig
+from sharding.plan.presets import embedding_parameters
+
+MAX_DECIMALS = 18
+PayeeOf = Callable[[str, str, str], str]
+"""Run id, name and peer id of a participant -> who gets its share; empty for itself."""
+
+
+@dataclass
+class Share:
+    """One contributor: a key, or a payee with several."""
+
+    name: str
+    peer_ids: set[str] = field(default_factory=set)
+    runs: set[str] = field(default_factory=set)
+    trained_tokens: int = 0
+    """That have passed its stage."""
+    served_tokens: int = 0
+    training: Fraction = Fraction(0)
+    """Its part of the whole that comes from training."""
+    serving: Fraction = Fraction(0)
+
+    @property
+    def share(self) -> Fraction:
+        """Those of all contributors add up to one."""
+        return self.training + self.serving
+
+
+def stated_rule(run: CountedRun) -> SharesConfig | None:
+    """Return the rule that a run's participants have signed; None if it has only defaults. Raises LedgerError."""
+    stated = run.stored.genesis.settings.get("shares")
+    try:
+        return TypeAdapter(SharesConfig).validate_python(stated) if stated else None
+    except ValidationError:
+        raise LedgerError(f"Run {run.stored.genesis.run_id} has a rule for shares that is not known here.") from None
+
+
+def stage_costs(genesis: Genesis, rule: SharesConfig) -> list[Fraction]:
+    """Return each stage's part of the model, so that runs with other layouts compare."""
+    costs = parameters_of(genesis)
+    if rule.stage_cost == "compute":
+        costs[0] -= embedding_parameters(ModelConfig(**genesis.settings["model"]))
+    elif rule.stage_cost == "equal":
+        costs = [1] * len(costs)
+    return [Fraction(cost, sum(costs)) for cost in costs]
+
+
+def shares_of(runs: Sequence[CountedRun], rule: SharesConfig, payee_of: PayeeOf) -> list[Share]:
+    """Return the contributors, the largest first; none if no work has a weight."""
+    found: dict[tuple[str, str], Share] = {}
+    for run in runs:
+        run_id, costs = run.stored.genesis.run_id, stage_costs(run.stored.genesis, rule)
+        trained = Counter({(one.peer_id, stage): n for one in run.trained for stage, n in one.tokens.items()})
+        served = Counter(run.served.tokens)
+        for peer, stage in trained | served:
+            if peer in run.members.barred:
+                continue
+            name = run.members.names[peer]
+            payee = payee_of(run_id, name, peer)
+            share = found.setdefault((payee, "" if payee else peer), Share(payee or name))
+            share.peer_ids.add(peer)
+            share.runs.add(run_id)
+            share.trained_tokens += trained[peer, stage]
+            share.served_tokens += served[peer, stage]
+            share.training += trained[peer, stage] * costs[stage] * Fraction(str(rule.training_weight))
+            share.serving += served[peer, stage] * costs[stage] * Fraction(str(rule.serving_weight))
+    if not (total := sum(one.share for one in found.values())):
+        return []
+    for share in found.values():
+        share.training, share.serving = share.training / total, share.serving / total
+    return sorted(found.values(), key=lambda one: (-one.share, one.name, min(one.peer_ids)))
+
+
+def divided(amount: Decimal, shares: Sequence[Fraction]) -> list[Decimal]:
+    """Return parts with the amount's decimals that add up to it, by Hamilton's method of the largest remainder."""
+    decimals = max(0, -int(amount.as_tuple().exponent))
+    units = int(Fraction(amount) * 10**decimals)
+    parts = [math.floor(share * units) for share in shares]
+    by_remainder = sorted(range(len(parts)), key=lambda place: parts[place] - shares[place] * units)
+    for place in by_remainder[: units - sum(parts)]:
+        parts[place] += 1
+    return [Decimal(f"{part}e-{decimals}") for part in parts]
+
+
+def read_amount(text: str, decimals: int | None = None) -> Decimal:
+    """Return an amount with these decimals; by default with its own, and at least two. Raises ValueError."""
+    written = re.fullmatch(rf"([0-9]{{0,30}})(?:\.([0-9]{{0,{MAX_DECIMALS}}}))?", text.strip())
+    if written is None or not written[0].strip("."):
+        raise ValueError(f"--amount {text!r} must be digits with at most one point, such as 1500 or 1500.50.")
+    whole, fraction = written[1], written[2] or ""
+    decimals = max(2, len(fraction)) if decimals is None else decimals
+    if not 0 <= decimals <= MAX_DECIMALS:
+        raise ValueError(f"--decimals must be from 0 to {MAX_DECIMALS}.")
+    if fraction[decimals:].strip("0"):
+        raise ValueError(f"--amount {text} cannot be divided exactly with --decimals {decimals}.")
+    return Decimal(f"0{whole}.{fraction[:decimals].ljust(decimals, '0')}")

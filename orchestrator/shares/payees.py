@@ -1,0 +1,87 @@
+"""Reads the table that says who gets the shares of which participants. Each run gives a person another key."""
+
+from __future__ import annotations
+
+import csv
+import io
+import re
+import unicodedata
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+from pathlib import Path
+
+from orchestrator.data.corpus.encodings import as_utf8
+
+MAX_BYTES = 4 << 20
+COLUMNS = ("participant", "payee")
+_KEY = re.compile(r"[0-9a-f]{16,64}")
+
+
+@dataclass
+class Payees:
+    """Rules of the form: a name, `run/name`, a pattern of those with `*`, or the beginning of a key -> a payee."""
+
+    path: str = ""
+    rules: list[tuple[int, str, str]] = field(default_factory=list)
+    """Line, participant and payee."""
+    _used: set[int] = field(default_factory=set)
+
+    def of(self, run_id: str, name: str, peer_id: str) -> str:
+        """Return the payee of a participant; empty without one. Raises ValueError if it has two."""
+        found = [rule for rule in self.rules if _matches(rule[1].lower(), run_id.lower(), name.lower(), peer_id)]
+        self._used.update(line for line, _, _ in found)
+        if other := next((rule for rule in found if rule[2] != found[0][2]), None):
+            raise ValueError(f"{self.path}: lines {found[0][0]} and {other[0]} give {name} two payees. Keep one.")
+        return found[0][2] if found else ""
+
+    def unused(self) -> list[str]:
+        """Return a sentence for each line that no participant has matched."""
+        lines = [rule for rule in self.rules if rule[0] not in self._used]
+        return [f"Line {line} of {self.path} names {who!r}, which is no contributor." for line, who, _ in lines]
+
+
+def _matches(pattern: str, run_id: str, name: str, peer_id: str) -> bool:
+    if _KEY.fullmatch(pattern) and peer_id.startswith(pattern):
+        return True
+    return any(text == pattern or fnmatchcase(text, pattern) for text in (name, f"{run_id}/{name}"))
+
+
+def read_payees(path: str) -> Payees:
+    """Read a CSV file with the columns `participant` and `payee`. Raises ValueError."""
+    try:
+        with Path(path).expanduser().open("rb") as file:
+            content = as_utf8(file, path).read(MAX_BYTES + 1)
+    except OSError as error:
+        raise ValueError(f"{path} cannot be read: {error.strerror or error}.") from None
+    if len(content) > MAX_BYTES:
+        raise ValueError(f"{path} is larger than {MAX_BYTES >> 20} MiB, so it is no table of payees.")
+    try:
+        text = content.decode()
+    except UnicodeDecodeError:
+        raise ValueError(f"{path} is not UTF-8, so names could be misread. Save it as CSV UTF-8.") from None
+    for delimiter in ",;\t|":
+        if (rules := _rules(text, delimiter, path)) is not None:
+            return Payees(path, rules)
+    raise ValueError(f"{path} needs a line with the columns {' and '.join(COLUMNS)}, as in `{','.join(COLUMNS)}`.")
+
+
+def _rules(text: str, delimiter: str, path: str) -> list[tuple[int, str, str]] | None:
+    """Return the rows below the header; None if there is none with this delimiter."""
+    reader = csv.reader(io.StringIO(text, newline=""), delimiter=delimiter, skipinitialspace=True)
+    places: list[int] = []
+    rules, width = [], 0
+    try:
+        for row in reader:
+            cells = [" ".join(unicodedata.normalize("NFC", cell).split()) for cell in row]
+            if set(COLUMNS) <= set(names := [cell.lower() for cell in cells]):
+                places, width = [names.index(name) for name in COLUMNS], len(cells)
+            elif places and any(cells) and not cells[0].startswith("#"):
+                who, payee = (cells[place] if place < len(cells) else "" for place in places)
+                if any(cells[width:]):
+                    raise ValueError(f"Line {reader.line_num} of {path} has too many cells. Put the payee in quotes.")
+                if not (who and payee):
+                    raise ValueError(f"Line {reader.line_num} of {path} has no {COLUMNS[bool(who)]}.")
+                rules.append((reader.line_num, who, payee))
+    except csv.Error as error:
+        raise ValueError(f"Line {reader.line_num} of {path} is not CSV: {error}.") from None
+    return rules if places else None

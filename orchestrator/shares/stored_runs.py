@@ -1,0 +1,188 @@
+"""Finds runs in folders, and which run has written the checkpoint from which another one has resumed."""
+
+from __future__ import annotations
+
+import contextlib
+import heapq
+import json
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+from itertools import groupby, islice, repeat
+from pathlib import Path
+from typing import Any
+
+from cryptography import x509
+
+from actors.run_events.driver import ResumedFromCheckpoint
+from actors.steps.consensus.proof import ProvenDecision
+from checkpoint.format.names import CheckpointId
+from checkpoint.load import load_manifest
+from checkpoint.storage.store import Store
+from orchestrator.export.places import REPORT, nearby
+from orchestrator.ledger.genesis import Genesis, LedgerError
+from orchestrator.ledger.ledger_file import NAME, Ledger
+from orchestrator.ledger.serving_file import RunIdentity
+from orchestrator.telemetry.format.files import Journal, placed_lines
+from orchestrator.verification.served_tokens import LEDGERS
+
+FIRST_EVENTS = 200
+"""The driver says among them from what it resumes."""
+SHAPE = ("vocab_size", "hidden_size", "num_layers")
+
+
+@dataclass(eq=False)
+class StoredRun:
+    """One run, in the ledgers of one or several sites. Iterating it yields their decisions by slot."""
+
+    ledgers: dict[Path, Ledger] = field(default_factory=dict)
+
+    @cached_property
+    def genesis(self) -> Genesis:
+        """That of a founder, if there is one."""
+        return max((ledger.genesis for ledger in self.ledgers.values()), key=lambda one: one.is_known)
+
+    @property
+    def folders(self) -> list[Path]:
+        """Of its reports."""
+        return list(dict.fromkeys(path.parent for path in self.ledgers))
+
+    def __iter__(self) -> Iterator[ProvenDecision]:
+        """Of a slot that several ledgers have, yield what the first one has."""
+        numbered = [zip(repeat(number), ledger) for number, ledger in enumerate(self.ledgers.values())]
+        for _, same in groupby(heapq.merge(*numbered, key=_slot), key=_slot):
+            found = list(same)
+            yield from (proven for number, proven in found if number == found[0][0])
+
+    def setting(self, section: str, name: str, default: Any = None) -> Any:
+        """Return one of those that its participants have signed."""
+        return self.genesis.settings.get(section, {}).get(name, default)
+
+    @property
+    def trains(self) -> bool:
+        """False for a run of `tessera serve`."""
+        return not self.setting("serve", "only")
+
+    @property
+    def resumed(self) -> CheckpointId | None:
+        """The checkpoint with which it has begun."""
+        commit = self.setting("checkpoint", "resume_commit")
+        return None if commit is None else CheckpointId(self.setting("checkpoint", "resume_timeline") or 0, commit)
+
+    @property
+    def first_timeline(self) -> int:
+        """Higher than those of all earlier runs in its store."""
+        return int(self.setting("checkpoint", "first_timeline", 0))
+
+    @cached_property
+    def order(self) -> tuple[float, float, int]:
+        """Higher for a later run: when its owner's key was made, and for runs of one second or one owner the rest."""
+        made = x509.load_pem_x509_certificate(self.genesis.authority.encode()).not_valid_before_utc
+        started = self._report.get("started")
+        return made.timestamp(), started if isinstance(started, int | float) else 0.0, self.first_timeline
+
+    @cached_property
+    def _report(self) -> Mapping[str, Any]:
+        """Not signed, so it only helps to find runs. Empty if a later run with this id has replaced it."""
+        for path in self.ledgers:
+            with contextlib.suppress(OSError, ValueError, RecursionError):
+                if path.name == NAME and isinstance(found := json.loads(path.with_name(REPORT).read_bytes()), dict):
+                    return {key: found.get(key) for key in ("started", "config")}
+        return {}
+
+    def store(self, setting: str) -> str:
+        """Return `url` or `resume` of its checkpoints, as the report has it; empty if that is not known."""
+        with contextlib.suppress(LookupError, TypeError):
+            return str(self._report["config"]["checkpoint"][setting])
+        return ""
+
+    @cached_property
+    def resumed_stores(self) -> list[str]:
+        """Folders of this machine that `checkpoint.resume` may mean."""
+        return list(nearby(self.store("resume"), str(self.folders[0])))
+
+    @cached_property
+    def resumed_run(self) -> str:
+        """Id of the run that has written its first checkpoint, by its events or that checkpoint; empty if unknown."""
+        for path in self.ledgers:
+            events = path.with_name(path.name.replace(Path(NAME).stem, Path(Journal.EVENTS).stem))
+            with contextlib.suppress(OSError, LookupError, TypeError):
+                for _, _, line in islice(placed_lines(events), FIRST_EVENTS):
+                    if line.get("name") == ResumedFromCheckpoint.__name__ and self.resumed is not None:
+                        data = line["data"]
+                        if data["commit"] == self.resumed.commit and data["run"]:
+                            return str(data["run"])
+        for url in self.resumed_stores:
+            with contextlib.suppress(ValueError):
+                assert self.resumed is not None
+                return load_manifest(Store.open(url), self.resumed).run
+        return ""
+
+
+def _slot(numbered: tuple[int, ProvenDecision]) -> int:
+    return numbered[1].decision.slot
+
+
+class StoredRuns:
+    """The runs that were found."""
+
+    def __init__(self) -> None:
+        self._runs: dict[RunIdentity, StoredRun] = {}
+        self._searched: set[Path] = set()
+
+    def __iter__(self) -> Iterator[StoredRun]:
+        return iter(list(self._runs.values()))
+
+    def add(self, folder: Path, name: str = NAME) -> StoredRun:
+        """Add a ledger, and return its run. Raises LedgerError."""
+        path = folder.resolve() / name
+        if known := next((run for run in self if path in run.ledgers), None):
+            return known
+        ledger = Ledger(folder, name)
+        run = self._runs.setdefault(RunIdentity.of(ledger.genesis), StoredRun())
+        run.ledgers[path] = ledger
+        vars(run).pop("genesis", None)
+        return run
+
+    def search(self, folders: Iterable[Path]) -> int:
+        """Add the runs in these folders and in those directly below; return how many ledgers there are."""
+        found = 0
+        for folder in (folder.resolve() for folder in folders):
+            for path in sorted([*folder.glob(LEDGERS), *folder.glob(f"*/{LEDGERS}")]):
+                found += 1
+                if path not in self._searched:
+                    self._searched.add(path)
+                    with contextlib.suppress(LedgerError, OSError):  # if the model needs it, it is named as missing
+                        self.add(path.parent, path.name)
+        return found
+
+    def parent(self, run: StoredRun) -> StoredRun | None:
+        """Return the run that has written the checkpoint with which this one has begun; None if none is found.
+
+        Many runs have a timeline and a commit of these numbers, so that is not enough.
+        """
+        if (resumed := run.resumed) is None:
+            return None
+        self.search(Path(store).parent for store in run.resumed_stores)
+        return self.writer(resumed, run.resumed_run, run)
+
+    def writer(self, checkpoint: CheckpointId, run_id: str, child: StoredRun | None = None) -> StoredRun | None:
+        """Return the run that has written a checkpoint. Without its id, it is one with the child's store or folder."""
+
+        def fits(one: StoredRun) -> bool:
+            began = one.resumed.commit if one.resumed else -1
+            if not one.trains or one.first_timeline > checkpoint.timeline or began >= checkpoint.commit:
+                return False
+            if child is None:
+                return one.genesis.run_id == run_id
+            if any(one.setting("model", name) != child.setting("model", name) for name in SHAPE):
+                return False
+            if run_id:  # clocks of two machines may differ, so the time only chooses among runs with this id
+                return one.genesis.run_id == run_id
+            is_near = one.folders == child.folders or "" != one.store("url") == child.store("resume")
+            return is_near and one.order <= child.order
+
+        def rank(one: StoredRun) -> tuple[object, ...]:
+            return child is None or one.order <= child.order, one.first_timeline, one.order
+
+        return max(filter(fits, self), key=rank, default=None)

@@ -1,0 +1,51 @@
+"""Passes the requests of the live page's box on to the gateway, so that one forwarded port is enough for both."""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import dataclass, field
+from http import HTTPStatus
+from http.client import HTTPConnection, HTTPException
+from http.server import BaseHTTPRequestHandler
+
+from orchestrator.output.own_requests import is_own_request
+
+PATHS = ("/v1/models", "/v1/completions", "/v1/chat/completions")
+MAX_BODY = 4 << 20
+ANSWER_S = 300.0
+"""Longest silence of the gateway. A long prompt on busy stages takes minutes."""
+
+
+@dataclass(frozen=True)
+class PageProxy:
+    """Where the gateway listens."""
+
+    host: str
+    port: int
+    key: str = field(repr=False)
+    """With which the page gets in; empty if its user needs an API key."""
+
+    def forward(self, request: BaseHTTPRequestHandler) -> None:
+        """Answer a request as the gateway does. If the browser hangs up, so does this at the next token."""
+        length = request.headers.get("Content-Length", "0")
+        if not is_own_request({name.title(): value for name, value in request.headers.items()}):
+            request.send_error(HTTPStatus.FORBIDDEN)
+            return
+        if not (length.isdecimal() and len(length) < 10 and int(length) <= MAX_BODY):
+            request.send_error(HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
+            return
+        headers = {"Authorization": request.headers.get("Authorization", f"Bearer {self.key}")}
+        with contextlib.closing(HTTPConnection(self.host, self.port, timeout=ANSWER_S)) as gateway:
+            try:
+                gateway.request(request.command, request.path, request.rfile.read(int(length)), headers)
+                answer = gateway.getresponse()
+            except (OSError, HTTPException, ValueError):
+                request.send_error(HTTPStatus.BAD_GATEWAY)
+                return
+            with answer, contextlib.suppress(OSError, HTTPException):
+                request.send_response(answer.status)
+                request.send_header("Content-Type", answer.getheader("Content-Type", "application/json"))
+                request.send_header("Cache-Control", "no-store")
+                request.end_headers()
+                while data := answer.read1():
+                    request.wfile.write(data)

@@ -1,0 +1,220 @@
+"""`tessera shares` on runs with real signatures: A and B serve stage 0, C and D stage 1."""
+
+from __future__ import annotations
+
+import csv
+import io
+import json
+import shutil
+from decimal import Decimal
+from fractions import Fraction
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from actors.accounting.tallies import OwnTallies
+from actors.serving.requests import Ending, RouteEnded
+from actors.steps.consensus.decision import Decision
+from actors.transport.security.identity import Identity
+from orchestrator.cli.main import main
+from orchestrator.ledger.serving_file import RunIdentity, add_tallies
+from orchestrator.shares.division import divided, read_amount
+from tests.actors.steps.support.builders import commit_record
+from tests.orchestrator.verification.signed_run import COUNTED, SignedRun
+
+pytestmark = pytest.mark.slow
+RELEASES = Path(__file__).parents[2] / "releases"
+EQUAL = "shares.stage_cost=equal"
+
+
+def trained(root, run_id, *timelines, resumed=None, first=0, settings=(), convicted=""):
+    """Write `root/outputs/run_id` with these steps on each timeline. `resumed`: run, timeline and commit."""
+
+    def plan(members):
+        slots, rollbacks, stages = iter(range(2, 99)), (), {one.name: one.stage for one in members}
+        barred = tuple(one.peer_id for one in members if one.name in convicted)
+        for era, steps in enumerate(timelines):
+            if era:
+                rollbacks += ((timelines[era - 1].stop, steps.start),)
+                yield Decision(next(slots), 1, members, steps.start, rollbacks=rollbacks)
+            for step in steps:
+                record = commit_record(step, counted=COUNTED, stages=stages, era=era, tokens=400)
+                yield Decision(next(slots), 1, members, step + 1, record, rollbacks=rollbacks, convicted=barred)
+
+    settings = [
+        *settings,
+        f"checkpoint.first_timeline={first}",
+        *["checkpoint.url=s3://bucket/store"] * bool(timelines),
+    ]
+    if resumed:
+        names = ("resume", "resume_timeline", "resume_commit")
+        settings += map("checkpoint.{}={}".format, names, ("s3://bucket/store", *resumed[1:]))
+    run = SignedRun(root / "keys" / f"{run_id}{first}", plan=plan, run_id=run_id, settings=settings)
+    run.report = shutil.copytree(run.write(), root / "outputs" / run_id, dirs_exist_ok=True)
+    if resumed and resumed[0]:
+        event = {"name": "ResumedFromCheckpoint", "data": {"run": resumed[0], "commit": resumed[2]}}
+        (run.report / "events.jsonl").write_text(json.dumps(event))
+    return run
+
+
+def tallies_of(run, signers="BAC", key="alice", route="AC", tokens=100, signing=None):
+    """What these sign for a request at B's gateway."""
+    peers, identity = tuple(run.keys[name].peer_id for name in route), RunIdentity.of(run.genesis)
+    for name in signers:
+        me = signing or run.keys[name]
+        own = OwnTallies(me.peer_id, key, lambda one, me=me: me.sign(one.text(identity.run_id, identity.config_hash)))
+        for stage in [-1] * (name == "B") + [stage for stage, hop in enumerate(route) if hop == name]:
+            own.count(RouteEnded(run.keys["B"].peer_id, 1, key, 0, peers, stage, tokens - 40, 0, 40, Ending.FINISHED))
+        yield from own.news()
+
+
+def served(run, *arguments, **options):
+    add_tallies(run.report, tallies_of(run, *arguments, **options), RunIdentity.of(run.genesis))
+
+
+@pytest.fixture
+def shares(capsys):
+    def run(*arguments, code=0):
+        assert main(["shares", *map(str, arguments), "--json"]) == code
+        answer = json.loads(capsys.readouterr().out)
+        assert sum(one["share"] for one in answer["contributors"]) == pytest.approx(1, abs=1e-12)
+        return answer
+
+    return run
+
+
+def column(answer, name):
+    return {one["name"]: one[name] for one in answer["contributors"]}
+
+
+def steps(answer):
+    return {one["run_id"]: one["steps"] for one in answer["runs"]}
+
+
+def test_training_and_serving_count_by_the_signed_rule(tmp_path, shares):
+    run = trained(tmp_path, "run", range(1), settings=[EQUAL, "shares.training_weight=1", "shares.serving_weight=4"])
+    served(run)
+    answer = shares(run.report, "--amount", "0.10")
+    assert column(answer, "share") == {"A": 700 / 1600, "C": 600 / 1600, "D": 200 / 1600, "B": 100 / 1600}
+    assert column(answer, "payout") == {"A": "0.04", "C": "0.04", "D": "0.01", "B": "0.01"}
+    assert answer["api_keys"] == [{"key": "alice", "requests": 1, "prompt_tokens": 60, "completion_tokens": 40}]
+
+
+def test_served_tokens_count_only_as_far_as_the_gateway_and_a_neighbour_have_signed(tmp_path, shares):
+    run = trained(tmp_path, "run", range(1))
+    served(run, "BA")
+    served(run, "C", tokens=70)
+    served(run, "B", key="own", route="BD", tokens=10**6)
+    assert column(shares(run.report), "served_tokens") == {"A": 70, "B": 0, "C": 100, "D": 0}
+    served(run, "D", key="own", route="BD", tokens=50)
+    answer = shares(run.report)
+    assert column(answer, "served_tokens") == {"A": 70, "B": 50, "C": 100, "D": 50}
+    assert any("lack a second signature" in note for note in answer["notes"])
+
+
+def test_changed_invented_repeated_and_foreign_records_are_found(tmp_path, shares, capsys):
+    run, other = trained(tmp_path, "run", range(1)), trained(tmp_path, "other", range(1))
+    served(run)
+    served(other)
+    path, true = run.report / "serving.jsonl", shares(run.report)
+    text, foreign = path.read_text(), (other.report / "serving.jsonl").read_text()
+    line = text.splitlines(keepends=True)[1]
+    served(run, "A", key="more", signing=Identity.load_or_create(tmp_path / "stranger"))
+    for false, found, counts_the_same in (
+        (path.read_text(), "no member of this run", True),
+        (text.replace('"new_tokens": 40', '"new_tokens": 41'), "has not signed", False),
+        (text.replace("alice", "bob"), "has not signed", False),
+        (text + line.replace('"page": "alice', '"page": "new'), "has not signed", True),
+        (text + line, "repeats the record in line 2", True),
+        (text + foreign.splitlines(keepends=True)[1], "no member of this run", True),
+        (foreign, "records of another run", False),
+        (text + line[:50], "is no serving record", True),
+        (text.replace("serving/1", "serving/2"), "this Tessera reads", False),
+    ):
+        path.write_text(false)
+        answer = shares(run.report, code=1)
+        assert found in answer["problems"][0]
+        assert (answer["contributors"] == true["contributors"]) == counts_the_same
+        assert main(["verify", str(run.report)]) == 1 and found in capsys.readouterr().out
+
+
+def test_all_resumes_count_and_each_step_once(tmp_path, shares):
+    first = trained(tmp_path, "first", range(6), range(2, 5))
+    trained(tmp_path, "unrelated", range(9))
+    trained(tmp_path, "given-up", range(4, 7), resumed=("first", 1, 4), first=2)
+    trained(tmp_path, "second", range(5, 8), resumed=("first", 0, 5), first=3)
+    trained(tmp_path, "third", range(7, 9), resumed=("", 3, 7), first=4)
+    serving = trained(tmp_path, "serving", resumed=("third", 4, 9), first=5, settings=["serve.only=true"])
+    served(serving)
+    for named in (first, serving):
+        answer = shares(named.report)
+        assert steps(answer) == {"first": [[1, 5]], "second": [[6, 7]], "third": [[8, 9]], "serving": []}
+        assert sum(one["trained_tokens"] for one in answer["contributors"]) == 9 * 400 * 2
+        assert sum(one["served_tokens"] for one in answer["contributors"]) == 200
+        assert not answer["missing"] and any("given-up is left out" in note for note in answer["notes"])
+    assert steps(shares(first.report, "--no-later")) == {"first": [[1, 5]]}
+    moved = shutil.move(first.report, tmp_path / "elsewhere")
+    missing = shares(serving.report)["missing"]
+    assert "1 to 5" in missing[0] and "run first" in missing[1]
+    assert not shares(serving.report, moved)["missing"]
+
+
+def test_a_run_id_that_was_used_again_keeps_the_records_of_both_runs(tmp_path, shares):
+    old = trained(tmp_path, "run", range(4))
+    served(old)
+    (old.report / "decisions.jsonl").rename(old.report / "decisions.1.jsonl")
+    served(trained(tmp_path, "run", range(3, 5), resumed=("run", 0, 3), first=1))
+    answer = shares(old.report)
+    assert [one["steps"] for one in answer["runs"]] == [[[1, 3]], [[4, 5]]] and answer["api_keys"][0]["requests"] == 2
+
+
+def test_a_convicted_member_earns_nothing(tmp_path, shares):
+    run = trained(tmp_path, "run", range(2), convicted="A")
+    served(run)
+    answer = shares(run.report)
+    assert set(column(answer, "share")) == set("BCD") and any("A was removed" in note for note in answer["notes"])
+
+
+def test_payees_join_keys_and_their_names_stay_text(tmp_path, capsys):
+    run, table = trained(tmp_path, "-run", range(1), settings=[EQUAL]), tmp_path / "payees.csv"
+    served(run, key="[bold]\x1b[2J", tokens=50)
+    rows = ["Payee;Participant", "=1+1;a", f"=1+1;{run.keys['B'].peer_id[:16]}", "@x\x1b[/b];*run/C", '"a;+b";D', "x;E"]
+    table.write_text("\r\n".join(rows), "utf-16")
+    command = ["shares", str(run.report), "--payees", str(table), "--amount", "100"]
+    assert main([*command, "--csv"]) == 0
+    out, err = capsys.readouterr()
+    lines = list(csv.DictReader(io.StringIO(out)))
+    assert [one["name"] for one in lines] == ["'=1+1", "'@x\\x1b[/b]", "a;'+b"] and lines[0]["runs"] == "'-run"
+    assert [sum(Decimal(one[name]) for one in lines) for name in ("share", "payout")] == [1, 100]
+    assert "Line 6" in err
+    assert main(command) == 0
+    text = capsys.readouterr().out
+    assert "@x\\x1b[/b]" in text and "[bold]\\x1b[2J" in text and "\x1b" not in text
+    table.write_text("participant,payee\nA,one\n*,other\n")
+    assert main(command) == 2 and "two payees" in capsys.readouterr().err
+
+
+def test_the_folders_of_releases(shares, capsys):
+    assert steps(shares(RELEASES / "4e95974")) == {"fixture": [[1, 6]]}
+    assert not shares(RELEASES / "local_steps")["missing"]
+    assert shares(RELEASES / "guest")["missing"]
+    assert main(["shares", str(RELEASES / "0275dc1")]) == 2 and "cannot be verified" in capsys.readouterr().err
+    assert steps(shares(RELEASES / "4e95974" / "checkpoints")) == {"fixture": [[1, 3]]}
+
+
+@given(st.lists(st.integers(1, 10**12), min_size=1, max_size=9), st.decimals(0, 10**20, places=3))
+def test_payouts_add_up_exactly_and_are_within_one_unit(work, amount):
+    shares = [Fraction(one, sum(work)) for one in work]
+    parts = [Fraction(part) for part in divided(read_amount(f"{amount:f}"), shares)]
+    assert sum(parts) == Fraction(amount)
+    assert all(
+        abs(part - share * Fraction(amount)) < Fraction(1, 1000) for part, share in zip(parts, shares, strict=True)
+    )
+
+
+@pytest.mark.parametrize(("text", "decimals"), [("1,000", None), ("-1", None), ("1e3", None), (".", 2), ("1.5", 0)])
+def test_an_amount_that_could_be_misread_is_refused(text, decimals):
+    with pytest.raises(ValueError, match="--amount"):
+        read_amount(text, decimals)
