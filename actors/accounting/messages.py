@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import ClassVar
 
 from actors.accounting.key_list import KeyList
 from actors.accounting.tallies import Tally
-from actors.steps.schema.message import Message
+from actors.steps.schema.message import Channel
 
 
-class AccountingMessage(Message):
-    """A message for `Accounts`, and not for the step protocol."""
+class AccountingMessage:
+    """The base of all of them. The step protocol never sees them."""
+
+    channel: ClassVar[Channel] = Channel.CONTROL
 
 
 @dataclass(frozen=True)
