@@ -14,6 +14,7 @@ scripts/bench codecs [--short | --search] [--codec NAME] [--json PATH]
 scripts/bench averaging [--only scratch|finetuning|loopback] [--set averaging.key=value ...] [--json PATH]
 scripts/bench drift [--codec NAME] [--json PATH]
 scripts/bench finetune [--only FIGURE ...] [--repeats N] [--json PATH]
+scripts/bench serve [--only FIGURE ...] [--repeats N] [--json PATH]
 scripts/bench tickets [--json PATH] [section.key=value ...]
 scripts/bench soak [--steps N] [--output FOLDER] [--json PATH]
 scripts/bench local [--only FIGURE ...] [--json PATH]
@@ -44,6 +45,7 @@ from benchmarks.membership import processes
 from benchmarks.pipeline import command as pipeline
 from benchmarks.plan import command as plan
 from benchmarks.scale import command as scale
+from benchmarks.serve import command as serve
 from benchmarks.soak import command as soak
 from benchmarks.wan import command as wan
 from orchestrator.config.old_settings import renamed_arguments
@@ -62,6 +64,7 @@ BENCHMARKS = {
     "averaging": averaging,
     "drift": drift,
     "finetune": finetune,
+    "serve": serve,
     "hostile": hostile,
     "homes": homes,
     "local": local,

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated
 
 from annotated_types import Interval, Unit
 
 AUTO, NO_API = "auto", "none"
-SHARED_SERVE_SETTINGS = ("only", "while_training", "max_context")
+SHARED_SERVE_SETTINGS = ("only", "while_training", "max_context", "kept_channels")
 """Those that the run decides. Each machine chooses the others."""
 
 
@@ -28,6 +28,12 @@ class ServeConfig:
     `max_tokens`; one that finds no room is refused."""
     max_requests: Annotated[int, Interval(ge=1, le=1024)] = 64
     """Answers that a participant here works on at the same time. Further requests are refused."""
+    threads: Annotated[int, Interval(ge=0, le=1_000)] = 0
+    """torch threads of a shard that only answers requests, on the CPU. 0: `local.threads` if that is above 1; else as
+    many as the machine has cores, and its stages take turns."""
+    kept_channels: list[Annotated[int, Interval(ge=0, le=1_000_000)]] = field(default_factory=list)
+    """Channels that go on after each layer, if the model was trained with `transform`; 0 for all. `tessera serve` takes
+    them from the checkpoint, so it can use any layout."""
     listen: str = AUTO
     """`host` or `host:port` of the OpenAI API at this driver. `auto`: 127.0.0.1. `none`: no API here. Without a port:
     8000, or a free one. Any address but loopback needs API keys."""

@@ -59,6 +59,8 @@ def stop_run(run_id: str, address: str, console: Console) -> int:
     if config and config.mesh.mode.is_whole:  # so that the next command can continue in its store
         _wait_while(lambda: is_under_way(run_id))
     console.print(f"Run {run_id} has stopped", highlight=False)
+    if config and config.serve.only:
+        return 0
     if config:
         events, step = (watch.newest.events, watch.newest.step) if watch.newest else ((), 0)
         show_checkpoint(config, events, finished=False, console=console, last_commit=step, is_remote=True)

@@ -23,6 +23,7 @@ _RESULTS = {
     "checkpoint": "first_sample first_timeline held_out owner training resume_manifest",
     "codec": "calibration_steps",
     "model": "pretrained_hash block_hash block_sizes block_flops block_activations",
+    "serve": "kept_channels",
     "mesh": "joins trusted_decision",
 }
 RESULTS = frozenset(f"{section}.{name}" for section, names in _RESULTS.items() for name in names.split())

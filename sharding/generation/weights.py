@@ -21,8 +21,19 @@ from sharding.parallel.slices import parameter_slices
 from sharding.plan.partition import StageSpec
 from sharding.pretrained.names import is_adapter
 
-FEW_ROWS = range(2, 33)
-"""For these, a CPU computes W x' faster than x W', for which its library first copies all of W into another order."""
+FEW_ROWS = 48
+"""Up to these, a CPU uses `_product_by_blocks`."""
+
+
+def _product_by_blocks(weight_OI: Tensor, x_RI: Tensor) -> Tensor:
+    """Return x W' as (W x')', with a block of W for each thread.
+
+    For x W', MKL first copies all of W into another order, and for a single row it uses only one thread.
+    """
+    outputs, inputs = weight_OI.shape
+    blocks = next(count for count in range(torch.get_num_threads(), 0, -1) if outputs % count == 0)
+    y_OR = torch.bmm(weight_OI.view(blocks, -1, inputs), x_RI.T.expand(blocks, -1, -1)).view(outputs, -1)
+    return y_OR.T.contiguous()
 
 
 @dataclass(frozen=True)
@@ -37,8 +48,8 @@ class Projection:
 
     def __call__(self, x_RI: Tensor) -> Tensor:
         """Return y_RO."""
-        if len(x_RI) in FEW_ROWS and x_RI.is_cpu and x_RI.dtype is torch.float32:
-            y_RO = (self.weight @ x_RI.T).T.contiguous()
+        if len(x_RI) <= FEW_ROWS and x_RI.is_cpu and x_RI.dtype is torch.float32:
+            y_RO = _product_by_blocks(self.weight, x_RI)
             y_RO = y_RO if self.bias is None else y_RO.add_(self.bias)
         else:
             y_RO = functional.linear(x_RI, self.weight, self.bias)

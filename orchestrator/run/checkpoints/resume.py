@@ -110,7 +110,7 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
     for found in unusable:
         report_event(CheckpointSkipped(found.id.folder, found.problems[0] if found.problems else found.state.value))
     report_event(ResumedFromCheckpoint(manifest.id.folder, manifest.id.commit, manifest.run))
-    for change in changes:
+    for change in () if config.serve.only else changes:  # they are about the training
         report_event(change)
     first, left_out = next_sample(manifest, config), settings.skip_steps * samples_per_step(vars(config.train))
     if left_out:

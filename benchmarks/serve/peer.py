@@ -1,0 +1,94 @@
+"""What serving is compared with: the whole model in this process, by transformers and by our own engine."""
+
+from __future__ import annotations
+
+import statistics
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import psutil
+import torch
+import transformers
+
+from sharding.config import ModelConfig
+from sharding.engine.engine import EngineSpec
+from sharding.generation.batch import Batch, NewSequence
+from sharding.generation.engine import ServingEngine
+from sharding.local_config import LocalConfig
+from sharding.plan.partition import whole_stage
+from sharding.pretrained.families import model_settings
+from sharding.pretrained.files import commit_of
+
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+QUESTIONS = (
+    "Why is the sky blue?",
+    "Write a poem about a lighthouse.",
+    "How does a bicycle stay upright?",
+    "Give me a recipe for pancakes.",
+    "Explain what a prime number is.",
+    "Tell a story about a lost robot.",
+    "What should I see in Lisbon?",
+    "Describe how bees make honey.",
+)
+THREADS = min(len(psutil.Process().cpu_affinity()), psutil.cpu_count(logical=False) or 1)
+
+
+class Transformers:
+    """The model in fp32, on all cores."""
+
+    def __init__(self, source: str = MODEL) -> None:
+        torch.set_num_threads(THREADS)
+        transformers.logging.disable_progress_bar()  # type: ignore[no-untyped-call]
+        self._model: Any = transformers.AutoModelForCausalLM.from_pretrained(source, dtype=torch.float32)
+        self._model.generation_config.eos_token_id = None
+
+    def generate(self, prompts: Sequence[Sequence[int]], tokens: int) -> list[list[int]]:
+        """Return the greedy answers of one batch, each of exactly so many tokens."""
+        longest = max(map(len, prompts))
+        ids = torch.tensor([[0] * (longest - len(one)) + list(one) for one in prompts])
+        mask = torch.tensor([[0] * (longest - len(one)) + [1] * len(one) for one in prompts])
+        texts = self._model.generate(ids, attention_mask=mask, do_sample=False, max_new_tokens=tokens, pad_token_id=0)
+        answers: list[list[int]] = texts[:, longest:].tolist()
+        return answers
+
+
+def chat_prompts() -> list[list[int]]:
+    """Return the questions in the model's chat template."""
+    tokenizer: Any = transformers.AutoTokenizer.from_pretrained(MODEL)
+    turns = [[{"role": "user", "content": question}] for question in QUESTIONS]
+    texts = [tokenizer.apply_chat_template(one, add_generation_prompt=True, tokenize=False) for one in turns]
+    return [tokenizer(text, add_special_tokens=False)["input_ids"] for text in texts]
+
+
+def tiny_model(folder: Path) -> str:
+    """Write a random model of four layers with the tokenizer of `MODEL`; return its folder."""
+    sizes = {"hidden_size": 32, "intermediate_size": 48, "num_attention_heads": 2, "num_key_value_heads": 2}
+    config = transformers.AutoConfig.from_pretrained(MODEL, num_hidden_layers=4, head_dim=64, **sizes)
+    transformers.logging.disable_progress_bar()  # type: ignore[no-untyped-call]
+    transformers.AutoModelForCausalLM.from_config(config).save_pretrained(folder)  # type: ignore[no-untyped-call]
+    transformers.AutoTokenizer.from_pretrained(MODEL).save_pretrained(folder)
+    return str(folder)
+
+
+class OneStage:
+    """All layers in one shard: what a token costs without links, processes and a gateway."""
+
+    def __init__(self) -> None:
+        revision = commit_of(MODEL, "")
+        model = ModelConfig(pretrained=MODEL, revision=revision, **model_settings(MODEL, revision))
+        local = LocalConfig(device="cpu", threads=THREADS)
+        self._engine = ServingEngine(EngineSpec(model=model, stage=whole_stage(model), local=local), {})
+
+    def token_s(self, prompt: Sequence[int], tokens: int) -> float:
+        """Return the median time of a token."""
+        opened, ids = (NewSequence(0, len(prompt), len(prompt) + tokens),), np.array(prompt, np.int32)
+        ids, seconds = self._engine.generate(Batch(opened=opened, pieces=((0, len(ids)),), ids=ids)), []
+        for _ in range(tokens - 1):
+            began = time.perf_counter()
+            ids = self._engine.generate(Batch(pieces=((0, 1),), ids=ids))
+            seconds.append(time.perf_counter() - began)
+        self._engine.generate(Batch(freed=(0,)))
+        return statistics.median(seconds)
