@@ -75,14 +75,16 @@ class EffectExecutor:
                 self.peers.absent(peer, seconds)
             case effects.Notify(event):
                 self.event_log.add(event)
-            case effects.Committed(record):
-                self.event_log.records.append(record)
+            case effects.Committed(record, omitted_details):
+                self.event_log.committed(record, omitted_details)
                 if tokens_per_s := record.throughput.get(self.gossip.core.record.name):
                     self.gossip.report_throughput(tokens_per_s)
             case effects.DecisionTaken(proven):
                 self.event_log.decisions.append(proven)
                 if self.checkpoints.sealed is not None:
                     self.checkpoints.sealed.decided(proven)
+            case effects.DetailsFetched(slot, details):
+                self.event_log.complete(slot, details)
             case effects.ServeStage(stage):
                 self.serve(stage)
             case effects.Departed(reason):

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
-from collections.abc import Callable, Sized
-from itertools import takewhile
+from collections.abc import Callable, Iterable, Sized
+from dataclasses import dataclass
+from itertools import islice, takewhile
 from typing import TypeVar
 
 from actors.interface.clock import SYSTEM_CLOCK, Clock
@@ -12,7 +14,8 @@ from actors.interface.status import Event, PollAnswer, RunPhase
 from actors.run_events.base import RunEvent
 from actors.run_events.run_end import ParticipantLeft, RunFailed, RunFinished, RunStopped
 from actors.steps.consensus.commit_record import CommitRecord
-from actors.steps.consensus.proof import ProvenDecision
+from actors.steps.consensus.details import Details
+from actors.steps.consensus.proof import ProvenDecision, most_kept
 from actors.steps.protocol import StepProtocol
 
 MAX_RECORDS = 8192
@@ -24,9 +27,11 @@ MIN_RECORDS = 128
 MAX_DECISIONS = 256
 """Older decisions are dropped with their signatures. They are larger than records, and read several times a second."""
 MAX_DECISION_BYTES = 8 << 20
-"""Of all of them, as they would be sent. Decisions grow with each key that joins."""
+"""Of all of them, as they would be sent."""
 MAX_EVENTS = 2048
 """Older events are dropped."""
+MAX_ASKED = 4
+"""Commits whose details are asked for at once."""
 T = TypeVar("T")
 
 
@@ -41,6 +46,12 @@ class RecentRecords(deque[CommitRecord]):
         self.estimated_bytes += memory_of(record)
         while len(self) > MAX_RECORDS or (self.estimated_bytes > MAX_RECORD_BYTES and len(self) > MIN_RECORDS):
             self.estimated_bytes -= memory_of(self.popleft())
+
+    def reset(self, records: Iterable[CommitRecord]) -> None:
+        """Keep these instead. None is dropped before the next `append`."""
+        self.clear()
+        self.extend(records)
+        self.estimated_bytes = sum(map(memory_of, self))
 
 
 def memory_of(record: CommitRecord) -> int:
@@ -70,8 +81,25 @@ class RecentDecisions(deque[ProvenDecision]):
         """Keep a decision, and drop the oldest ones beyond the bounds."""
         super().append(proven)
         self.weight += proven.weight
-        while len(self) > MAX_DECISIONS or self.weight > MAX_DECISION_BYTES:
+        most = min(MAX_DECISIONS, most_kept(proven.decision))
+        while len(self) > most or self.weight > MAX_DECISION_BYTES:
             self.weight -= self.popleft().weight
+
+    def reset(self, decisions: Iterable[ProvenDecision]) -> None:
+        """Keep these instead. None is dropped before the next `append`."""
+        self.clear()
+        self.extend(decisions)
+        self.weight = sum(one.weight for one in self)
+
+
+@dataclass(frozen=True)
+class _Abridged:
+    """A commit whose details are not here."""
+
+    digest: bytes
+    last_step: tuple[int, int]
+    """Era and step."""
+    since: float
 
 
 class EventLog:
@@ -84,10 +112,12 @@ class EventLog:
 
     def __init__(self, name: str, clock: Clock = SYSTEM_CLOCK) -> None:
         self._name, self._clock = name, clock
-        self.records: deque[CommitRecord] = RecentRecords()
+        self.records = RecentRecords()
         """Newest last."""
-        self.decisions: deque[ProvenDecision] = RecentDecisions()
+        self.decisions = RecentDecisions()
         """Newest last."""
+        self._abridged: dict[int, _Abridged] = {}
+        """By slot, the newest last. A report takes them only when their details have come, or are given up."""
         self.events: deque[tuple[int, Event]] = deque(maxlen=MAX_EVENTS)
         """Each with its number; newest last."""
         self._count = int(clock.wall() * 1000)
@@ -107,13 +137,60 @@ class EventLog:
 
     def news(self, protocol: StepProtocol | None, era: int, step: int, event: int, slot: int) -> PollAnswer:
         """Return commits from `step` of `era` on, events after number `event`, and decisions after `slot`."""
+        records, decisions = self.for_report(era, step, slot)
+        waits = bool(self.lacking(era, step))  # after the end, nobody would ask again
         return PollAnswer(
-            self.phase(protocol),
+            RunPhase.TRAINING if waits and self.ended_at is not None else self.phase(protocol),
             self.failure(protocol),
-            _newest(self.records, lambda record: (record.era, record.step) >= (era, step)),
+            records,
             _newest(self.events, lambda entry: entry[0] > event),
             self.damaged_checkpoint,
-            _newest(self.decisions, lambda proven: proven.decision.slot > slot),
+            decisions,
+        )
+
+    # Details of commits. In a large run, a participant without a vote fetches them only if a report needs them
+
+    def committed(self, record: CommitRecord, omitted_details: bytes = b"") -> None:
+        """Keep a record; see `Committed`."""
+        self.records.append(record)
+        if omitted_details:
+            self._abridged[record.slot] = _Abridged(omitted_details, (record.era, record.step), self._clock.monotonic())
+        while self._abridged and (oldest := next(iter(self._abridged))) < self.records[0].slot:
+            del self._abridged[oldest]
+
+    def lacking(self, era: int, step: int, older_than_s: float = -math.inf) -> tuple[tuple[int, bytes], ...]:
+        """Return slot and digest of the first commits from a step on that lack their details."""
+        until = self._clock.monotonic() - older_than_s
+        found = ((slot, one) for slot, one in self._abridged.items() if one.last_step >= (era, step))
+        return tuple((slot, one.digest) for slot, one in islice(found, MAX_ASKED) if one.since <= until)
+
+    def complete(self, slot: int, details: Details | None) -> None:
+        """Put a commit's details in place of its summary; None: a report has to do without."""
+        if self._abridged.pop(slot, None) is None or details is None:
+            return
+        steps = {one.step: one for one in details.record.single_steps()}
+        records, decisions = list(self.records), list(self.decisions)
+        self.records.reset(steps[one.step] if one.slot == slot else one for one in records)
+        self.decisions.reset(
+            ProvenDecision(one.decision.with_details(details), one.proof) if one.decision.slot == slot else one
+            for one in decisions
+        )
+
+    def do_without_details(self) -> None:
+        """Let a report take the summaries that are here."""
+        self._abridged.clear()
+
+    def for_report(self, era: int, step: int, slot: int) -> tuple[tuple[CommitRecord, ...], tuple[ProvenDecision, ...]]:
+        """Return records from a step on and decisions after a slot, up to the first commit that lacks its details.
+
+        A report that has a step has got its decision, too. So an earlier one that lacks its details is left out.
+        """
+        end = next((slot for slot, _ in self.lacking(era, step)), math.inf)
+        records = _newest(self.records, lambda record: (record.era, record.step) >= (era, step))
+        decisions = _newest(self.decisions, lambda proven: proven.decision.slot > slot)
+        return (
+            tuple(one for one in records if one.slot < end),
+            tuple(one for one in decisions if one.decision.slot < end and one.decision.slot not in self._abridged),
         )
 
     # The end

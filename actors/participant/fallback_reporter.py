@@ -28,6 +28,9 @@ class ReportedRuntime(Protocol):
     def failure(self) -> str:
         """Why the run failed here; empty otherwise."""
 
+    def fetch_details(self, era: int, step: int) -> None:
+        """Ask for what the records from a step on lack."""
+
     def phase(self) -> RunPhase:
         """Return how far the run is here."""
 
@@ -85,11 +88,13 @@ class FallbackReporter:
         if self._spec.sink is None or self._done:
             return None
         log, end, keeps_report = runtime.log, None, runtime.keeps_report
-        if log.ended_at is not None and keeps_report:
+        era, step = self._newest[0], self._newest[1] + 1
+        if keeps_report and log.lacking(era, step):
+            runtime.fetch_details(era, step)
+        if log.ended_at is not None and keeps_report and not log.lacking(era, step):
             end = RunEnd(runtime.phase(), runtime.failure, runtime.status())
-        records = tuple(record for record in log.records if (record.era, record.step) > self._newest)
+        records, decisions = log.for_report(era, step, self._slot)
         events = tuple(entry for entry in log.events if entry[0] > self._event)
-        decisions = tuple(proven for proven in log.decisions if proven.decision.slot > self._slot)
         return ReportSnapshot(keeps_report, records, decisions, events, end)
 
     def write(self, news: ReportSnapshot) -> None:

@@ -342,6 +342,8 @@ class ParticipantProcess:
         """
         self._polled_at = time.monotonic()
         protocol = self._runtime.protocol if self._runtime is not None else None
+        if self._runtime is not None:
+            self._runtime.fetch_details(era, step, among_others=True)
         return self._log.news(protocol, era, step, event, slot)
 
     def address(self) -> str:

@@ -9,8 +9,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+import zlib
 from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass, replace
+from itertools import chain
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -49,6 +51,8 @@ log = logging.getLogger("tessera.participant")
 MAX_GATHER_S = {"local": 180.0, "lan": 600.0, "wan": 3600.0}
 """Time for the run's participants to find each other, by network profile. With less, a run fails because one machine is
 slow to start; with more, a run that lacks a participant takes longer to say so."""
+MAX_DETAILS_WAIT_S = 2.0
+"""See `fetch_details`. With less, more participants of a site fetch the same; with more, progress is shown later."""
 
 
 class ParticipantCrypto(Crypto, Protocol):
@@ -390,8 +394,24 @@ class ParticipantRuntime:
             return False
         context = self._steps.protocol.context
         here = [member.peer_id for member in context.view.members if member.peer_id in context.peers.reachable]
-        here.sort(key=lambda peer: (peer in context.decision.tickets.values(), not has_store(context, peer)))
-        return bool(here) and here[0] == self.transport.peer_id
+        guests = set(context.decision.tickets.values())
+        here = [peer for peer in here if peer not in guests] or here
+        return next(chain((peer for peer in here if has_store(context, peer)), here), "") == self.transport.peer_id
+
+    def fetch_details(self, era: int, step: int, *, among_others: bool = False) -> None:
+        """Ask voters for what the records from a step on lack. A guest's report does without: guests may be thousands.
+
+        `among_others`: a driver asks all participants of its site. Each waits another time, so that few have to fetch.
+        """
+        if self._steps is None or not self.log.lacking(era, step):
+            return
+        context = self._steps.protocol.context
+        waits = among_others and self.log.ended_at is None
+        turn_s = MAX_DETAILS_WAIT_S * zlib.crc32(context.me.peer_id.encode()) / 2**32 if waits else 0.0
+        if context.me.peer_id in context.decision.tickets.values():
+            self.log.do_without_details()
+        elif wanted := self.log.lacking(era, step, turn_s):
+            self.handle(events.DetailsWanted(wanted))
 
     def voters_with_tickets(self) -> list[MemberRecord]:
         """Return the records of the live voters that have come with a ticket."""

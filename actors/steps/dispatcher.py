@@ -21,6 +21,8 @@ from actors.steps.core.step_state import StepContext
 from actors.steps.durability.local_snapshots import LocalSnapshots
 from actors.steps.leadership.leader import Leader
 from actors.steps.leadership.leader_election import LeaderElection
+from actors.steps.member.roster_transfer import RosterTransfer
+from actors.steps.member.thin_messages import CARRIERS, ThinMessages
 from actors.steps.schema.message import AskingMessage, Message, SlotMessage, StepMessage
 from actors.steps.sender_rules import RULES, Rule
 from actors.steps.state_transfer.fetcher import StateFetcher
@@ -138,14 +140,18 @@ class Dispatcher:
             for key, method in part.handlers.items():
                 assert key not in self._handlers, f"{type(part).__name__} is not the only part that handles {key}"
                 self._handlers[key] = getattr(part, method)
+        rosters = next((part for part in parts if isinstance(part, RosterTransfer)), None) or RosterTransfer(context)
+        self.thin_messages = ThinMessages(context, rosters)
         arranged = list(parts)
         arrange(arranged)
         self._everyone = context.everyone = AllParts(arranged)
 
     def handle(self, event: Event) -> None:
         """Handle an event, and all messages that this participant sends to itself because of it."""
-        context = self._context
+        context, released = self._context, self.thin_messages.rosters.released
         self._dispatch(event)
+        while released and not context.failed:
+            self._receive(*released.pop(0), ())
         rounds = 0
         while (context.inbox or self._everyone.admits_more) and not context.failed:
             rounds += 1
@@ -170,6 +176,8 @@ class Dispatcher:
                 self._peer_lost(event)
             case events.Tick(stalled_s) if not self._context.finished:
                 self._tick(stalled_s)
+            case events.DetailsWanted():
+                self._handlers[type(event)](event)
             case events.StopRequested(reason, failed):
                 self._context.fail(reason, stopped=not failed)
             case events.LocalFailure(reason) if not self._context.finished:
@@ -219,6 +227,8 @@ class Dispatcher:
         rule = RULES[type(message)]
         if self._admits(peer, message, payload) and (rule is None or self._keeps(rule, peer, message)):
             handler = self._handlers[type(message)]
+            if type(message) in CARRIERS and (message := self.thin_messages.whole(peer, message)) is None:
+                return
             if message.channel.tensors:
                 handler(peer, message, payload)
             else:

@@ -35,9 +35,11 @@ from actors.steps.member.absent_voters import AbsentVoters
 from actors.steps.member.acceptor import PaxosAcceptor
 from actors.steps.member.decision_log import DecisionLog
 from actors.steps.member.departure import Departure
+from actors.steps.member.details_transfer import DetailsTransfer, is_about_details
 from actors.steps.member.joiner_check import JoinerCheck
 from actors.steps.member.plan_follower import PlanFollower
 from actors.steps.member.proposal_check import ProposalCheck
+from actors.steps.member.roster_transfer import RosterTransfer
 from actors.steps.member.run_stop import RunStop
 from actors.steps.member.self_report import SelfReport
 from actors.steps.member.stage_state import StageState
@@ -107,7 +109,8 @@ class StepProtocol:
         parts = (quorum, saver, decisions, leader, election, report, worker, origin, follower, stage_state, averaging)
         others = (LocalSnapshots(context), fetcher, provider, departure, acceptor, joiner_check, AbsentVoters(context))
         more = (RunStop(context, saver, leader), weights, WeightProvider(context), HoldingRecord(context))
-        self._dispatcher = Dispatcher(context, (*parts, *others, *more), arrange)
+        transfers = (RosterTransfer(context), DetailsTransfer(context))
+        self._dispatcher = Dispatcher(context, (*transfers, *parts, *others, *more), arrange)
         decisions.begin()
 
     # What other packages read
@@ -194,6 +197,10 @@ class StepProtocol:
         """Handle an event; return the effects in the order in which they must be carried out."""
         context = self._context
         context.now = now
+        if context.failed and is_about_details(event):  # the report of a stopped run is completed, too
+            context.out = []
+            self._dispatcher.handle(event)
+            return context.out
         if not context.failed:
             self._dispatcher.handle(event)
         effects, context.out = context.out, []
@@ -201,6 +208,7 @@ class StepProtocol:
             del effects[next((n for n, effect in enumerate(effects, 1) if isinstance(effect, Failed)), None) :]
             context.timeouts.clear()
         effects[:0] = self._acceptor_state_to_save()
+        self._dispatcher.thin_messages.thin(effects)
         return effects
 
     def _acceptor_state_to_save(self) -> list[Effect]:

@@ -13,6 +13,7 @@ from actors.steps.averaging.messages import GradientSlice
 from actors.steps.consensus import leader_messages as leading
 from actors.steps.consensus import membership_messages as membership
 from actors.steps.consensus import messages as voting
+from actors.steps.consensus import transfer_messages as parts
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.planned_route import PlannedRoute
 from actors.steps.core.round_bounds import has_local_steps
@@ -155,6 +156,10 @@ RULES: dict[type[Message], Rule | None] = {
     voting.BallotRejected: None,
     voting.Decided: None,
     voting.DecisionRequest: None,
+    parts.RosterRequest: None,
+    parts.RosterPage: None,
+    parts.DetailsRequest: None,
+    parts.DetailsAnswer: None,
     leading.Heartbeat: None,
     leading.Plan: None,
     leading.StartAveraging: _averages,

@@ -1,33 +1,25 @@
-"""The file `decisions.jsonl` of a run's report: its genesis, and one line for each decision.
-
-A decision is kept as it was sent, because its signatures are about all of it.
-"""
+"""The file `decisions.jsonl` of a run's report: its genesis, and one line for each decision (`decision_lines.py`)."""
 
 from __future__ import annotations
 
-import base64
 import heapq
 import json
-import zlib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 from actors.steps.consensus.proof import ProvenDecision
-from actors.transport.wire.errors import WireError
-from actors.transport.wire.fields import Budget, converter_for
-from actors.transport.wire.schema import MAX_HEADER, pack, unpack
+from orchestrator.ledger.decision_lines import LineReader, LineWriter
 from orchestrator.ledger.genesis import Genesis, LedgerError
 from orchestrator.telemetry.format.files import Journal, placed_lines
 from orchestrator.telemetry.format.ranges import Ranges
 
 NAME = "decisions.jsonl"
-FORMAT, ROUNDS_FORMAT = 2, 3
-"""Versions of the file. Each change of `Decision` needs a new one, as signatures are about all of its fields. Format 3
-is that of a run with local steps, whose decisions have more fields."""
-JOINED_FORMAT = 4
-"""Of a site that has joined later: its genesis has no participants, and it lacks the decisions that it has not seen."""
-_CONVERTER = converter_for(ProvenDecision)
+FORMAT = 5
+"""Version of the file. Each change of `Decision` needs a new one, as signatures are about all of its fields. The
+genesis of a site that has joined later is marked `joined`: it names no participants, and decisions may be missing."""
+FIRST_FORMAT, ROUNDS_FORMAT, JOINED_FORMAT = 2, 3, 4
+"""These have whole decisions: of a plain run, of one with local steps, and of a site that has joined later."""
 
 
 class LedgerFile:
@@ -40,9 +32,10 @@ class LedgerFile:
 
     def __init__(self, folder: Path, *, resume: bool = False) -> None:
         self._slots, self._has_joined = Ranges(), False
+        self._lines, self._has_failed = LineWriter(), False
         for _, _, line in placed_lines(folder / NAME) if resume else ():
-            if line.get("format") == JOINED_FORMAT:
-                self._has_joined = True
+            if _is_joined(line):
+                self._has_joined = line["format"] == FORMAT
             elif "genesis" in line:
                 self._slots = Ranges()
             elif isinstance(slot := line.get("slot"), int):
@@ -54,18 +47,22 @@ class LedgerFile:
         if not genesis.is_known:  # a guest that comes back continues its ledger
             is_written, self._has_joined = self._has_joined, True
             if not is_written:
-                self._journal.append({"format": JOINED_FORMAT, "genesis": genesis.to_dict()})
+                self._journal.append({"format": FORMAT, "joined": True, "genesis": genesis.to_dict()})
             return
-        self._slots = Ranges()
-        has_rounds = genesis.settings.get("averaging", {}).get("interval", 1) > 1
-        self._journal.append({"format": ROUNDS_FORMAT if has_rounds else FORMAT, "genesis": genesis.to_dict()})
+        self._slots, self._lines = Ranges(), LineWriter()
+        self._journal.append({"format": FORMAT, "genesis": genesis.to_dict()})
 
     def add(self, proven: ProvenDecision) -> None:
         """Add a decision of the run that has begun last. Raises OSError; the line is then written later."""
         slot = proven.decision.slot
-        if slot not in self._slots:
-            self._slots.add(slot)
-            self._journal.append({"slot": slot, "decided": _encoded(proven)})
+        if slot in self._slots:
+            return
+        self._slots.add(slot)
+        line, had_failed, self._has_failed = self._lines.line(proven), self._has_failed, True
+        if had_failed:  # a full journal drops lines, so the next one must not build on this one
+            self._lines = LineWriter()
+        self._journal.append(line)
+        self._has_failed = False
 
     def flush(self) -> None:
         """Write lines that could not be written. Raises OSError."""
@@ -87,6 +84,8 @@ class Ledger:
         self._path = folder / name
         self._stretches: list[tuple[int, int, int]] = []
         """First slot, and offsets of the beginning and the end."""
+        self._rosters: dict[str, int] = {}
+        """See `LineReader`."""
         first = self._find_stretches()
         if first is None:
             raise LedgerError(
@@ -98,22 +97,24 @@ class Ledger:
                 f"{self._path} does not begin with the run's first participants or its settings. Verify the report "
                 "of a site that has begun the run."
             )
-        if (found := first.get("format")) not in (FORMAT, ROUNDS_FORMAT, JOINED_FORMAT):
+        if (found := first.get("format")) not in (FIRST_FORMAT, ROUNDS_FORMAT, JOINED_FORMAT, FORMAT):
             raise LedgerError(
-                f"{self._path} has format {found}, and this Tessera reads format {FORMAT} to {JOINED_FORMAT}. Use the "
+                f"{self._path} has format {found}, and this Tessera reads format {FIRST_FORMAT} to {FORMAT}. Use the "
                 "version that has trained the run."
             )
-        self.genesis = Genesis.from_dict(first["genesis"], joined=found == JOINED_FORMAT)
+        self.genesis = Genesis.from_dict(first["genesis"], joined=_is_joined(first))
 
     def _find_stretches(self) -> dict[str, Any] | None:
         """Return the last genesis, or the first line if there is none."""
         first, newest = None, 0
         for start, end, line in placed_lines(self._path):
             if "genesis" in line:
-                first, self._stretches = line, self._stretches if line.get("format") == JOINED_FORMAT else []
+                first, self._stretches = line, self._stretches if _is_joined(line) else []
                 continue
             first = first or line
             slot = _slot(line)
+            if isinstance(roster := line.get("roster"), str):
+                self._rosters.setdefault(roster, start)
             if self._stretches and self._stretches[-1][2] == start and slot >= newest:
                 self._stretches[-1] = (*self._stretches[-1][:2], end)
             else:
@@ -124,7 +125,8 @@ class Ledger:
     def __iter__(self) -> Iterator[ProvenDecision]:
         waiting = sorted(self._stretches)
         try:
-            with self._path.open("rb") as file:
+            with self._path.open("rb") as file, self._path.open("rb") as earlier:
+                reader = LineReader(earlier, self._rosters)
                 while waiting:
                     _, start, end = heapq.heappop(waiting)
                     file.seek(start)
@@ -134,7 +136,7 @@ class Ledger:
                             heapq.heappush(waiting, (_slot(line), start, end))
                             break
                         start += len(text)
-                        yield _decoded(line)
+                        yield reader.decision(line)
         except LedgerError:
             raise
         except (OSError, ValueError) as error:
@@ -152,15 +154,5 @@ def _slot(line: Mapping[str, Any]) -> int:
     return slot if isinstance(slot, int) else 0
 
 
-def _encoded(proven: ProvenDecision) -> str:
-    data = pack({"proven": _CONVERTER.pack(proven, Budget())})
-    return base64.b64encode(zlib.compress(data)).decode()
-
-
-def _decoded(line: Mapping[str, Any]) -> ProvenDecision:
-    try:
-        data = zlib.decompressobj().decompress(base64.b64decode(line["decided"]), MAX_HEADER)
-        proven: ProvenDecision = _CONVERTER.unpack(unpack(data).get("proven"), Budget())
-    except (KeyError, TypeError, ValueError, zlib.error, WireError) as error:
-        raise LedgerError(f"The line of decision {line.get('slot')} is damaged: {error}") from None
-    return proven
+def _is_joined(line: Mapping[str, Any]) -> bool:
+    return line.get("format") == JOINED_FORMAT or (line.get("format") == FORMAT and line.get("joined") is True)

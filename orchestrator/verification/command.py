@@ -106,6 +106,8 @@ def _coverage(run: ProvenRun) -> str:
     if run.trusted:
         slots = _some([str(slot) for slot in run.trusted])
         text += f" The check trusts what it was shown first (decision{'s' * (len(run.trusted) > 1)} {slots})."
+    if run.abridged:
+        text += " In a large run a guest is not told who has counted what, so that is not checked in all of them."
     return f"{text} Only the report of a site that has begun the run proves the rest, and who owns the run."
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -38,7 +39,7 @@ def contributions(run: ProvenRun, parameters: Sequence[int], before: int | None 
     """Return what each key has contributed, the largest first.
 
     A microbatch is confirmed by a participant that has worked on it in a stage beside, as it has received the results.
-    In a run of one stage, the other replicas confirm it: they have averaged with this one.
+    In a run of one stage, it is confirmed if all other replicas have signed for theirs.
 
     Args:
         run: its decisions.
@@ -48,7 +49,7 @@ def contributions(run: ProvenRun, parameters: Sequence[int], before: int | None 
     found: dict[str, Contribution] = {}
     for decision in run.commits.values():
         record, work = decision.record, decision.work
-        if record is None or not record.tokens or (before is not None and record.commit > before):
+        if record is None or not work or not record.tokens or (before is not None and record.commit > before):
             continue
         names = {member.peer_id: member.name for member in decision.members}
         stages = {peer: record.stages[names[peer]] for peer in work}
@@ -69,19 +70,20 @@ def _confirmed(
     run: ProvenRun, decision: Decision, work: Mapping[str, tuple[int, ...]], stages: Mapping[str, int]
 ) -> dict[str, set[int]]:
     """Return for each participant the microbatches for which another one has signed."""
-    signers = {
-        peer
-        for number, receipt in decision.receipts.items()
-        if 0 <= number < len(decision.members)
-        and run.proofs.is_receipt(decision.slot, work, peer := decision.members[number].peer_id, receipt)
+    members, slot = decision.members, decision.slot
+    receipts = {members[number].peer_id: one for number, one in decision.receipts.items() if 0 <= number < len(members)}
+    signers = set() if decision.signed_whole else run.proofs.signers(slot, work, stages, receipts)
+    others = [peer for peer in work if peer in receipts and peer not in signers]
+    of_all = {peer for peer in others if run.proofs.is_receipt(slot, work, peer, receipts[peer])}  # earlier releases
+    signers |= of_all
+    if len(set(stages.values())) == 1:
+        silent = work.keys() - signers
+        is_sure = {peer: len(work) > 1 and (silent <= {peer} or bool(of_all - {peer})) for peer in work}
+        return {peer: set(indices) if is_sure[peer] else set() for peer, indices in work.items()}
+    signed: defaultdict[int, set[int]] = defaultdict(set)
+    for peer in signers:
+        signed[stages[peer]].update(work[peer])
+    return {
+        peer: {index for index in indices if index in signed[stages[peer] - 1] or index in signed[stages[peer] + 1]}
+        for peer, indices in work.items()
     }
-    alone = len(set(stages.values())) == 1
-    found: dict[str, set[int]] = {}
-    for peer, indices in work.items():
-        others = [other for other in signers & work.keys() if other != peer]
-        if alone:
-            found[peer] = set(indices) if others else set()
-        else:
-            beside = [other for other in others if abs(stages[other] - stages[peer]) == 1]
-            found[peer] = set(indices) & {index for other in beside for index in work[other]}
-    return found

@@ -141,6 +141,15 @@ class ProvenRun:
     """Slots of the decisions that follow from no earlier one. Only the ledger of a site that has joined has any."""
 
     @cached_property
+    def abridged(self) -> list[tuple[int, int]]:
+        """First and last of the steps in a row whose decisions lack their details."""
+        steps = Ranges()
+        for record in (decision.record for decision in self.commits.values() if not decision.has_details):
+            for one in record.single_steps() if record is not None else ():
+                steps.add(one.step)
+        return [(first, last) for first, last in steps.ranges()]
+
+    @cached_property
     def steps(self) -> int:
         """Number of steps that have trained the model. The closing one only validates it."""
         records = (decision.record for decision in self.commits.values())

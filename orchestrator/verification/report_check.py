@@ -24,12 +24,14 @@ UNSIGNED_SETTINGS = ("model.pretrained", "model.revision", *(old for old, new in
 """Each site has its own: where the model's files are, and the old names of settings in `local`."""
 ROUNDED = ("seconds", "tokens_per_s")
 """Totals whose last digits depend on the order of the sum."""
+DETAILS = ("stages", "counted", "hashes", "throughput")
+"""Of a step, which only the details of its decision prove."""
 T = TypeVar("T")
 
 
 def differences(report: Mapping[str, Any], genesis: Genesis, run: ProvenRun) -> list[str]:
     """Return what the report says otherwise than the run's decisions, as sentences."""
-    return [*_settings(report, genesis), *_steps(report, run), *_outcome(report, run)]
+    return [*_settings(report, genesis), *_details(genesis, run), *_steps(report, run), *_outcome(report, run)]
 
 
 def _settings(report: Mapping[str, Any], genesis: Genesis) -> Iterator[str]:
@@ -43,6 +45,13 @@ def _settings(report: Mapping[str, Any], genesis: Genesis) -> Iterator[str]:
             is_signed = key in agreed or (key in shown and f"{section}.{key}" not in UNSIGNED_SETTINGS)
             if is_signed and shown.get(key) != value:
                 yield f"{section}.{key} is {shown.get(key)} in the report, and was {value} in the run."
+
+
+def _details(genesis: Genesis, run: ProvenRun) -> Iterator[str]:
+    """Only a guest of a large run does not get them. Without them, a report could credit anybody."""
+    for first, last in run.abridged if genesis.is_known else ():
+        steps = f"step {first}" if first == last else f"steps {first} to {last}"
+        yield f"The decisions lack who has counted what in {steps}, so that is not proven."
 
 
 class SeriesCheck(Generic[T]):
@@ -126,6 +135,8 @@ def _steps(report: Mapping[str, Any], run: ProvenRun) -> Iterator[str]:
         if figures.trains:
             shown = steps.shown(record.step)
             entry = step_entry(record, 0.0 if shown is None else shown["time"])
+            if any(first <= record.step <= last for first, last in run.abridged):
+                entry = {name: value for name, value in entry.items() if name not in DETAILS}
             steps.take(key, (record, 0.0), entry)
             timed += [] if shown is None else [entry]
         if record.validation_loss is not None:
@@ -136,12 +147,13 @@ def _steps(report: Mapping[str, Any], run: ProvenRun) -> Iterator[str]:
     if series:
         missing = sum(last - first + 1 for first, last in present.gaps())
         yield from _values("the series", series, {"thinned": series["steps_every"] > 1, "steps_missing": missing})
-    yield from _totals(report["totals"], plain(totals(timed, validation, sums)), is_old=not series)
-
-
-def _totals(shown: Mapping[str, Any], proven: dict[str, Any], *, is_old: bool) -> Iterator[str]:
-    if is_old and "microbatches_by_participant" not in shown:
+    proven = plain(totals(timed, validation, sums))
+    if run.abridged or (not series and "microbatches_by_participant" not in report["totals"]):
         del proven["microbatches_by_participant"]
+    yield from _totals(report["totals"], proven)
+
+
+def _totals(shown: Mapping[str, Any], proven: dict[str, Any]) -> Iterator[str]:
     for key in ROUNDED:
         if isinstance(shown.get(key), float) and proven[key] is not None and math.isclose(shown[key], proven[key]):
             del proven[key]

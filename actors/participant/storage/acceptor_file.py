@@ -2,7 +2,9 @@
 
     vote              the state, replaced with each promise and vote
     vote.views/SLOT   one of the last changes of view, written once
+    vote.views/roster-DIGEST   a roster, whole or as a change of another, written once
 
+A decision with a large roster is stored as its head, with its details.
 Each file is a hash, then msgpack. No limit of messages applies to them.
 """
 
@@ -12,22 +14,38 @@ import contextlib
 import hashlib
 import shutil
 import sys
-from dataclasses import replace
+from collections.abc import Callable
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 import msgpack
 
-from actors.steps.consensus.acceptor_state import AcceptorState
+from actors.steps.consensus.acceptor_state import AcceptorState, Proposal
+from actors.steps.consensus.decision import NO_ROSTER, Decision
 from actors.steps.consensus.proof import ProvenDecision
+from actors.steps.consensus.roster import Roster, RosterChange
+from actors.steps.consensus.thinning import restored, thinned
 from actors.transport.wire.errors import WireError
 from actors.transport.wire.fields import Budget, Converter, converter_for
 from checkpoint.storage.atomic_file import atomic_write, fsync_folder
 
-FORMAT = 5
-"""Version of the files' content. Goes up with every change of `AcceptorState` or `Decision`, but for `ADDED` fields:
-only a run with settings that an older Tessera refuses has any."""
-_STATE, _CHANGE = converter_for(AcceptorState), converter_for(ProvenDecision)
+FORMAT, WHOLE_FORMAT = 6, 5
+"""Versions of the files' content. They go up with every change of `AcceptorState` or `Decision`, but for `ADDED` fields
+that only a run with settings that an older Tessera refuses has. Format 5 has decisions that were signed whole."""
+MAX_CHAIN = 32
+"""Changes in a row, after which a roster is written whole. More save writes; fewer save files."""
+
+
+@dataclass(frozen=True)
+class StoredRoster:
+    """One of the two."""
+
+    data: bytes = b""
+    change: RosterChange | None = None
+
+
+_STATE, _CHANGE, _ROSTER = converter_for(AcceptorState), converter_for(ProvenDecision), converter_for(StoredRoster)
 _HASH_BYTES = 16
 
 
@@ -61,12 +79,16 @@ class AcceptorFile:
         self._views = path.with_name(f"{path.name}.views")
         self._written: set[str] | None = None
         """Names of the changes of view that this object has written or read; None before it has done either."""
+        self._chains: dict[bytes, tuple[bytes, ...]] = {}
+        """Digest of a roster that is on disk -> those of the files that it needs."""
+        self._last: Roster | None = None
+        """The one that was written or read last."""
 
     def write(self, state: AcceptorState) -> None:
         """Replace the state; it is on disk when this returns. Raises AcceptorStaleError, and keeps the older one."""
         changes = {str(one.decision.slot): one for one in state.view_changes}
-        before, written = self._written, set(self._written or ())
-        for name in changes.keys() - written:
+        before, written = (self._written, set(self._chains)), set(self._written or ())
+        for name in [name for name in changes if name not in written]:
             with contextlib.suppress(OSError, WireError):  # then it goes into the vote's own file
                 self._views.mkdir(mode=0o700, exist_ok=True)
                 self._write(self._views / name, _CHANGE, changes[name])
@@ -78,13 +100,34 @@ class AcceptorFile:
         except (OSError, WireError) as error:
             raise AcceptorStaleError(f"{self._path} cannot be written: {error}") from None
         self._written = written & changes.keys()
-        if self._written != before:
+        large = [one.roster.digest for one in _decisions(state) if not one.travels_whole()]
+        needed = {digest for one in large for digest in self._chains.get(one, ())}
+        self._chains = {digest: chain for digest, chain in self._chains.items() if digest in needed}
+        if (self._written, needed) != before:
+            kept = {*changes, *(_name(digest) for digest in needed)}
             with contextlib.suppress(OSError):  # an older change of view does no harm
                 for path in self._views.iterdir():
-                    if path.name not in changes:
+                    if path.name not in kept:
                         path.unlink()
 
+    def _stored(self, decision: Decision) -> Decision:
+        """Return what is written in place of a decision, once its roster is on disk."""
+        if decision.travels_whole():
+            return decision
+        roster, base = decision.roster, self._last
+        if roster.digest not in self._chains:
+            chain = self._chains.get(base.digest, ()) if base is not None else ()
+            if base is not None and 0 < len(chain) <= MAX_CHAIN:
+                stored = StoredRoster(change=roster.change_from(base))
+            else:
+                stored, chain = StoredRoster(roster.data()), ()
+            self._views.mkdir(mode=0o700, exist_ok=True)
+            self._write(self._views / _name(roster.digest), _ROSTER, stored)
+            self._chains[roster.digest], self._last = (*chain, roster.digest), roster
+        return thinned(decision, details=True)
+
     def _write(self, path: Path, converter: Converter, value: object) -> None:
+        value = _with_decisions(value, self._stored)
         plain = {"format": FORMAT, "run_id": self._run_id, "state": converter.pack(value, Budget(sys.maxsize))}
         data = msgpack.packb(plain)
         with atomic_write(path) as file:
@@ -92,20 +135,38 @@ class AcceptorFile:
 
     def read(self) -> AcceptorState | None:
         """Return the state of an earlier process, None if there is none of this run. Raises AcceptorLostError."""
-        state: AcceptorState | None = self._read(self._path, _STATE)
+        rosters: dict[bytes, Roster] = {}
+        state: AcceptorState | None = self._read(self._path, _STATE, rosters)
         if state is None:
             return None
         changes = {one.decision.slot: one for one in state.view_changes}
         self._written = set()
         for path in self._views.glob("[0-9]*"):
             with contextlib.suppress(AcceptorLostError):  # it is no vote: other members can show it, too
-                one = self._read(path, _CHANGE)
+                one = self._read(path, _CHANGE, rosters)
                 if one is not None and one.decision.slot <= state.decision.slot:
                     changes[one.decision.slot] = one
                     self._written.add(path.name)
         return replace(state, view_changes=tuple(changes[slot] for slot in sorted(changes)))
 
-    def _read(self, path: Path, converter: Converter) -> Any:
+    def _restored(self, decision: Decision, rosters: dict[bytes, Roster]) -> Decision:
+        return decision if decision.thin is None else restored(decision, self._roster(decision.thin.roster, rosters))
+
+    def _roster(self, digest: bytes, rosters: dict[bytes, Roster]) -> Roster:
+        """Return a roster from its files. `rosters`: those that were read."""
+        if digest not in rosters:
+            stored: StoredRoster | None = self._read(self._views / _name(digest), _ROSTER, rosters)
+            if stored is None:
+                raise AcceptorLostError(f"{self._views / _name(digest)} is missing")
+            if stored.change is None:
+                roster, chain = NO_ROSTER.read(stored.data), tuple[bytes, ...]()
+            else:
+                roster = self._roster(stored.change.base, rosters).changed(stored.change)
+                chain = self._chains[stored.change.base]
+            rosters[digest], self._chains[digest], self._last = roster, (*chain, digest), roster
+        return rosters[digest]
+
+    def _read(self, path: Path, converter: Converter, rosters: dict[bytes, Roster]) -> Any:
         try:
             content = path.read_bytes()
         except FileNotFoundError:
@@ -119,11 +180,13 @@ class AcceptorFile:
             plain = msgpack.unpackb(data, strict_map_key=False)
             if plain.get("run_id") != self._run_id:
                 return None
-            if plain.get("format") != FORMAT:
-                found = plain.get("format", 1)
+            if (found := plain.get("format", 1)) not in (FORMAT, WHOLE_FORMAT):
                 raise AcceptorLostError(f"{path} has format {found}, and this Tessera reads format {FORMAT}")
-            return converter.unpack(plain.get("state"), Budget(sys.maxsize))
-        except (WireError, ValueError, TypeError, AttributeError) as error:
+            value = converter.unpack(plain.get("state"), Budget(sys.maxsize))
+            if found == WHOLE_FORMAT:
+                return _with_decisions(value, lambda one: replace(one, signed_whole=True))
+            return _with_decisions(value, lambda one: self._restored(one, rosters))
+        except (WireError, ValueError, TypeError, AttributeError, RecursionError) as error:
             raise AcceptorLostError(f"{path} is damaged: {error}") from None
 
     def delete(self) -> None:
@@ -131,7 +194,27 @@ class AcceptorFile:
         self._path.unlink(missing_ok=True)
         fsync_folder(self._path.parent)
         shutil.rmtree(self._views, ignore_errors=True)
-        self._written = None
+        self._written, self._chains = None, {}
+
+
+def _name(roster: bytes) -> str:
+    return f"roster-{roster.hex()}"
+
+
+def _decisions(state: AcceptorState) -> list[Decision]:
+    accepted = [state.accepted.decision] if state.accepted is not None else []
+    return [*(one.decision for one in state.view_changes), state.decision, *accepted]
+
+
+def _with_decisions(value: Any, convert: Callable[[Decision], Decision]) -> Any:
+    """Return the content of a file with each decision converted."""
+    if isinstance(value, ProvenDecision | Proposal):
+        return replace(value, decision=convert(value.decision))
+    if isinstance(value, AcceptorState):
+        changes = tuple(_with_decisions(one, convert) for one in value.view_changes)
+        decision, accepted = convert(value.decision), _with_decisions(value.accepted, convert)
+        return replace(value, view_changes=changes, decision=decision, accepted=accepted)
+    return value
 
 
 def _digest(data: bytes) -> bytes:

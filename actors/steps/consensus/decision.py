@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
+from itertools import compress
+from operator import lt
 
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.committed_view import CommittedView, Voter
+from actors.steps.consensus.details import Details, summary
 from actors.steps.consensus.evidence import Evidence
 from actors.steps.consensus.planned_route import PlanNumber, RouteTable
+from actors.steps.consensus.roster import Roster, RosterChange
 from actors.steps.consensus.timeline import plausible_rollbacks
+from actors.steps.schema.bitmap import from_marks, to_marks
 from actors.steps.schema.digest import digest
 from actors.steps.schema.message import ADDED
 from actors.steps.schema.size import size_of
@@ -24,6 +29,22 @@ NamedManifest = tuple[int, int, bytes]
 """Timeline and commit of a sealed checkpoint, and the hash of its manifest."""
 MAX_MANIFESTS = 4
 """That a decision names. A rollback goes back further if the newest checkpoint is damaged."""
+ROSTER = (
+    "members",
+    "assignments",
+    "tickets",
+    "groups",
+    "spares",
+    "rollbacks",
+    "liars_removed",
+    "convicted",
+    "held_before",
+    "above_share",
+)
+"""Fields of a decision that grow with the mesh, or with the run, and change rarely."""
+FEW = 32
+"""A decision travels whole while its roster has at most so many entries, and all members get its details while they are
+at most so many."""
 
 
 @dataclass(frozen=True)
@@ -47,8 +68,28 @@ class Equivocation:
 
 
 @dataclass(frozen=True)
+class Thin:
+    """What the head of a decision has in place of the fields that grow."""
+
+    roster: bytes
+    """Its digest."""
+    roster_bytes: int
+    holders: bytes
+    """A bit for each member. The head's own `holders` are those that are no members."""
+    sources: bytes
+    """The same for `sources` of the record."""
+    change: RosterChange | None = field(default=None, metadata=ADDED)
+    """Leads to the roster from one that the receiver may have. This and the next field are not signed."""
+    details: bytes = field(default=b"", metadata=ADDED)
+    """`Details.packed`, if the receiver needs them."""
+
+
+@dataclass(frozen=True)
 class Decision:
-    """What was decided in `slot`. It is complete: earlier decisions are not needed to continue from it."""
+    """What was decided in `slot`. It is complete: earlier decisions are not needed to continue from it.
+
+    Voters sign its `head`, which names the roster and the details by their digests; see `thinning.py`.
+    """
 
     slot: int
     view_number: int
@@ -103,6 +144,12 @@ class Decision:
     """Peer ids of those whose work was proven wrong, the newest last. They never get a vote or a stage again."""
     evidence: tuple[Evidence, ...] = field(default=(), metadata=ADDED)
     """Against those that this decision adds to `convicted`. All work of the step under way is discarded then."""
+    omitted_details: bytes = field(default=b"", metadata=ADDED)
+    """Digest of the details, if they are not here: `record` is then their `summary`, and there are no receipts."""
+    thin: Thin | None = field(default=None, metadata=ADDED)
+    """Only in a head. No part of the protocol acts on one."""
+    signed_whole: bool = field(default=False, metadata=ADDED)
+    """Set when it is read from a file of a release whose voters signed all fields at once. It always travels whole."""
 
     def is_barred(self, peer: str) -> bool:
         """Whether a participant is removed for good."""
@@ -110,8 +157,9 @@ class Decision:
 
     def is_plausible(self, stages: int) -> bool:
         """Whether this can be a decision of a run with this many stages."""
-        ordered = list(self.members) == sorted({member.peer_id: member for member in self.members}.values())
-        placed = all(0 <= member.stage < stages for member in self.members)
+        peers = [member.peer_id for member in self.members]
+        ordered = all(map(lt, peers, peers[1:]))
+        placed = all(0 <= stage < stages for stage in {member.stage for member in self.members})
         seated = list(self.committee) == sorted(self.view.peers.intersection(self.committee))
         return bool(self.members) and ordered and placed and seated and plausible_rollbacks(self.rollbacks)
 
@@ -151,20 +199,100 @@ class Decision:
         counted = self.record.work if self.record is not None else {}
         return {one.peer_id: counted[one.name] for one in self.members if one.name in counted}
 
+    # Its parts
+
+    @cached_property
+    def roster(self) -> Roster:
+        """The fields in `ROSTER`. `follow` makes it faster."""
+        return NO_ROSTER.with_values(vars(self))
+
+    @property
+    def has_details(self) -> bool:
+        """Whether record and receipts are whole, if it has any."""
+        return not self.omitted_details
+
+    @cached_property
+    def details(self) -> Details | None:
+        """Record and receipts; None if it commits no step, or they are omitted."""
+        return Details(self.record, self.receipts) if self.record is not None and self.has_details else None
+
+    @cached_property
+    def head(self) -> Decision:
+        """What all members get, and voters sign. It grows by two bits for each member."""
+        if self.thin is not None:
+            return replace(self, thin=replace(self.thin, change=None, details=b""))
+        short, holders, held = self.without_details(), self.holders, b""
+        if all(map(lt, holders, holders[1:])):  # else bits would not restore their order
+            peers, holding = [member.peer_id for member in self.members], set(holders)
+            held, holders = to_marks([peer in holding for peer in peers]), tuple(sorted(holding.difference(peers)))
+        record, reading = short.record, set(short.record.sources if short.record is not None else ())
+        sources = to_marks([member.name in reading for member in self.members]) if reading else b""
+        thin = Thin(self.roster.digest, self.roster.nbytes, held, sources)
+        return replace(
+            short, record=record and replace(record, sources=[]), holders=holders, thin=thin, **NO_ROSTER.values
+        )
+
+    def with_roster(self, roster: Roster) -> Decision:
+        """Return the decision of which this is the head, without its details."""
+        assert self.thin is not None
+        values, holders, record = roster.values, self.holders, self.record
+        if self.thin.holders:
+            held = [member.peer_id for member in compress(values["members"], from_marks(self.thin.holders))]
+            holders = tuple(sorted((*held, *holders)) if holders else held)
+        if record is not None:
+            sources = compress(values["members"], from_marks(self.thin.sources))
+            record = replace(record, sources=[member.name for member in sources])
+        return replace(self, record=record, holders=holders, thin=None, **values).remember(roster=roster)
+
+    def with_details(self, details: Details) -> Decision:
+        """Return it with these details. Its digest shows whether they are its own."""
+        whole = replace(self, record=details.record, receipts=details.receipts, omitted_details=b"")
+        return whole.remember(details=details, **self._remembered("roster", "view"))
+
+    def without_details(self) -> Decision:
+        """Return it as members without a vote have it. It keeps its digest."""
+        if self.details is None or self.signed_whole:
+            return self
+        short = replace(self, record=summary(self.details.record), receipts={}, omitted_details=self.details.digest)
+        return short.remember(**self._remembered("roster", "view", "head", "digest"))
+
+    def follow(self, before: Decision) -> None:
+        """Take over from an earlier decision what was computed there, as far as it is equal."""
+        if "roster" not in vars(self):
+            self.remember(roster=before.roster.with_values(vars(self)))
+        if self.view == before.view:
+            self.remember(view=before.view)
+
+    def remember(self, **properties: object) -> Decision:
+        """Set cached properties to the values that they would get; returns this decision."""
+        vars(self).update(properties)
+        return self
+
+    def _remembered(self, *names: str) -> dict[str, object]:
+        return {name: vars(self)[name] for name in names if name in vars(self)}
+
     @cached_property
     def digest(self) -> bytes:
         """Stands for the decision in signatures."""
-        return digest(self)
+        is_old = self.signed_whole and self.thin is None
+        return digest(replace(self, signed_whole=False) if is_old else self.head)
+
+    def travels_whole(self, few: int = FEW) -> bool:
+        """Whether it is sent and stored as it is."""
+        return self.signed_whole or len(self.roster) <= few
 
     @cached_property
     def weight(self) -> int:
-        """Bytes that it takes of a message, at most."""
-        return size_of(self).weight
+        """Bytes that it takes of a message, at most; without a roster that travels apart."""
+        return size_of(self if self.travels_whole() else (self.head, self.details)).weight
 
     @property
     def reference(self) -> str:
         """Stands for the decision in tickets: `slot:digest`."""
         return f"{self.slot}:{self.digest.hex()}"
+
+
+NO_ROSTER = Roster.empty(Decision, ROSTER)
 
 
 @dataclass(frozen=True)

@@ -146,6 +146,7 @@ class PaxosInstance:
         """Learn a decision, and begin the next slot; returns whether it was newer than the one known."""
         if decision.slot <= self.decision.slot:
             return False
+        decision.follow(self.decision)
         self.decision = decision
         self.view = decision.view
         self._begin()
@@ -291,6 +292,7 @@ class PaxosInstance:
         if proposer.proposal is None:
             highest = self._highest()
             proposer.proposal = highest.decision if highest is not None else decision
+            proposer.proposal.follow(self.decision)
             proposer.endorsement = highest.endorsement if highest is not None else None
         return Accept(self.slot, proposer.ballot, proposer.proposal, self.removed, proposer.endorsement)
 

@@ -3,7 +3,7 @@
 A signed vote names the run, its settings, the slot, the ballot, the view that decides, and the decision. So whoever
 knows one view can check every decision of that view, and with it the next view. See docs/threat_model.md.
 
-A signed receipt confirms who has counted which microbatches in a step. Those who have worked on them, too, sign it.
+A signed receipt confirms who has counted which microbatches in a step: see `receipts.py`.
 """
 
 from __future__ import annotations
@@ -17,6 +17,8 @@ from typing import Protocol
 from actors.steps.consensus.committed_view import CommittedView
 from actors.steps.consensus.decision import Decision, Equivocation, SignedProposal
 from actors.steps.consensus.membership_messages import RemoveVoters
+from actors.steps.consensus.receipts import Work as Work
+from actors.steps.consensus.receipts import expected_work
 from actors.steps.schema.digest import digest
 from actors.steps.schema.signed_sum import SignedSum
 from actors.steps.schema.size import size_of
@@ -27,11 +29,9 @@ on the newest view."""
 MAX_RECENT, MAX_RECENT_VOTERS = 64, 2000
 """Decisions that are kept for participants that missed them: 64, and less if their views have more voters together."""
 MAX_KEPT_BYTES = 2 << 20
-"""Of the changes of view, and of the last decisions, as they would be sent. Decisions grow with each key that joins."""
-
-
-Work = Mapping[str, tuple[int, ...]]
-"""Peer id -> the microbatches that it has counted in a step, in their order."""
+"""Of the changes of view, and of the last decisions, as they would be sent."""
+MAX_KEPT_ENTRIES = 1 << 20
+"""Of the rosters of some decisions that are kept. Each change copies a roster's lists, at about 50 bytes an entry."""
 
 
 class Signatures(Protocol):
@@ -180,6 +180,11 @@ class DecisionProofs:
         """Whether a peer has signed a receipt for this work."""
         return self._signatures.verify(peer, self._receipt(slot, counted), signature)
 
+    def signers(self, slot: int, work: Work, stages: Mapping[str, int], receipts: Mapping[str, bytes]) -> set[str]:
+        """Return the peers whose receipt agrees with a step's work. `stages`: of all who took part."""
+        expected = expected_work(work, stages, receipts)
+        return {peer for peer, seen in expected.items() if self.is_receipt(slot, seen, peer, receipts[peer])}
+
     def _receipt(self, slot: int, counted: Work) -> bytes:
         return f"tessera/work/1\n{self._run}\n{slot}\n".encode() + digest(counted)
 
@@ -238,7 +243,7 @@ class DecisionProofs:
         learned = [*earlier, proven]
         changes = [one for one in learned if one.changes_view]
         self.view_changes = _newest(_continued(self.view_changes, changes), MAX_VIEW_CHANGES)
-        kept = min(MAX_RECENT, max(1, MAX_RECENT_VOTERS // len(proven.decision.members)))
+        kept = min(MAX_RECENT, max(1, MAX_RECENT_VOTERS // len(proven.decision.committee or proven.decision.members)))
         self.recent = _newest(_continued(self.recent, learned), kept)
 
     def between(self, slot: int, newest: int) -> tuple[ProvenDecision, ...]:
@@ -269,7 +274,13 @@ def leading(decisions: Iterable[ProvenDecision], nbytes: int) -> tuple[ProvenDec
 
 
 def _newest(decisions: tuple[ProvenDecision, ...], count: int) -> tuple[ProvenDecision, ...]:
+    count = min(count, most_kept(decisions[-1].decision)) if decisions else count
     return leading(reversed(decisions[-count:]), MAX_KEPT_BYTES)[::-1]
+
+
+def most_kept(newest: Decision) -> int:
+    """Return how many decisions with such a roster one list may keep."""
+    return max(2, MAX_KEPT_ENTRIES // max(1, len(newest.roster)))
 
 
 def _continued(known: tuple[ProvenDecision, ...], later: Iterable[ProvenDecision]) -> tuple[ProvenDecision, ...]:

@@ -1,7 +1,8 @@
 """Whether the messages of a run fit on the wire. Pure functions.
 
-Decisions grow with members, microbatches and all that a run has to remember; plans and reports with microbatches. What
-would make one of them too large is refused before it happens: a config at the start, a participant when it asks.
+Proposals grow with members and microbatches; plans and reports with microbatches; the roster, which travels in pages,
+with each key that joins. What would make one of them too large is refused before it happens: a config at the start, a
+participant when it asks.
 """
 
 from __future__ import annotations
@@ -9,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from actors.steps.consensus.decision import Decision
-from actors.steps.schema.size import MAX_BYTES, Size, size_of
+from actors.steps.consensus.decision import ROSTER, Decision
+from actors.steps.schema.size import MAX_BYTES, Size
 
 FIXED = Size(16 << 10, 256)
 """Fields of which a message has one, with the reasons for unusable checkpoints."""
@@ -20,10 +21,11 @@ NAMES = 6
 """How often a decision has the name of a member."""
 PROFILE, MAX_PROFILES = Size(2000, 10), 64
 """A profile with a timeline, and how many a commit record has at most."""
-FOUNDER = Size(72, 2)
-"""The assignment of a participant that begins the run."""
 RESERVE = Size(32 << 10, 2048)
-"""Left by newcomers for the rollbacks, moves and returns of those that take part."""
+"""For a roster that travels whole, and for evidence."""
+MAX_REMEMBERED, MAX_FOR_NEWCOMERS = 300_000, 250_000
+"""Entries of a roster, so that it stays below `MAX_ROSTER_BYTES`. A key takes one, and more with a ticket or a group.
+Newcomers leave the rest for the rollbacks and returns of those that take part."""
 USUAL_NAME = 16
 
 
@@ -39,7 +41,7 @@ class RunShape:
     """Steps of a round at most."""
 
     def largest_message(self, name_lengths: Iterable[int], remembered: Size) -> Size:
-        """Return the bounds for members with such names, and decisions that remember this much."""
+        """Return the bounds for members with such names, and this much more in a decision."""
         lengths = list(name_lengths)
         members = (MEMBER + SIGNED_AVERAGE if self.liars else MEMBER) * len(lengths) + Size(NAMES * sum(lengths))
         counted = Size(3, 1) * (self.microbatches * self.stages) + Size(96, 2) * self.stages
@@ -56,13 +58,12 @@ class RunShape:
 
     def can_begin(self, members: int) -> bool:
         """Whether a run of this many participants fits."""
-        return self.largest_message([USUAL_NAME] * members, FOUNDER * members + RESERVE).weight <= MAX_BYTES
+        return self.largest_message([USUAL_NAME] * members, RESERVE).weight <= MAX_BYTES
 
     def has_room(self, decision: Decision, *, newcomer: str | None = None) -> bool:
         """Whether the run can continue with a decision. `newcomer`: name of a participant that it gives a stage."""
-        kept = (decision.assignments, decision.tickets, decision.spares, decision.rollbacks, decision.liars_removed)
-        names, remembered = [member.name for member in decision.members], size_of(kept)
-        remembered += size_of((decision.groups, decision.held_before, decision.above_share))
-        if newcomer is not None:
-            names, remembered = [*names, newcomer], remembered + RESERVE
-        return self.largest_message((len(name.encode()) for name in names), remembered).weight <= MAX_BYTES
+        names = [member.name for member in decision.members] + ([] if newcomer is None else [newcomer])
+        entries = sum(len(getattr(decision, name)) for name in ROSTER)
+        if entries > (MAX_REMEMBERED if newcomer is None else MAX_FOR_NEWCOMERS):
+            return False
+        return self.largest_message((len(name.encode()) for name in names), RESERVE).weight <= MAX_BYTES

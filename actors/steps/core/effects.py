@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from actors.run_events.base import RunEvent
 from actors.steps.consensus.acceptor_state import AcceptorState
 from actors.steps.consensus.commit_record import CommitRecord
+from actors.steps.consensus.details import Details
 from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.core.arrays import Float32, KeptGradient
 from actors.steps.core.shard_jobs import Job, Payload, TokensOf
@@ -253,6 +254,17 @@ class Committed:
     """A step is committed."""
 
     record: CommitRecord
+    omitted_details: bytes = b""
+    """If the record names no participant but this one: see `Decision`, and `DetailsWanted`."""
+
+
+@dataclass(frozen=True)
+class DetailsFetched:
+    """Answers `DetailsWanted` for one commit."""
+
+    slot: int
+    details: Details | None
+    """None if no voter has provided them."""
 
 
 @dataclass(frozen=True)
@@ -340,6 +352,7 @@ Effect = (
     | Departed
     | Committed
     | DecisionTaken
+    | DetailsFetched
     | Notify
     | SuspectPeer
     | PeerAbsent

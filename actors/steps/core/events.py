@@ -267,6 +267,14 @@ class Resumed:
 
 
 @dataclass(frozen=True)
+class DetailsWanted:
+    """The report needs the details of these commits. Repeated until `DetailsFetched` has answered for each."""
+
+    commits: tuple[tuple[int, bytes], ...]
+    """Slot and `Decision.omitted_details`."""
+
+
+@dataclass(frozen=True)
 class PeerUp:
     """A participant can be reached: there is a link to it, and the mesh does not hold it dead."""
 
@@ -366,6 +374,7 @@ Event = (
     | CheckpointsListed
     | KeysNotGiven
     | CheckpointCommitted
+    | DetailsWanted
     | PeerUp
     | PeerLost
     | LocalFailure

@@ -10,6 +10,7 @@ from typing import Annotated
 from annotated_types import Interval
 
 from actors.steps.consensus.committee import COMMITTEE_SIZE
+from actors.steps.consensus.decision import FEW
 from actors.steps.core.arrays import SMALLEST
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.holdings import Holding
@@ -85,6 +86,8 @@ class StepSetup(StepSections):
     """Timeline of the checkpoint that the run begins with; -1 without one."""
     heartbeat_s: float = 2.0
     """Seconds between two heartbeats of the leader. Lost messages are repeated at about this interval."""
+    few: int = FEW
+    """See `FEW`. Simulations lower it, so that small worlds send decisions as large runs do."""
     codec_steps: CodecSteps = field(default_factory=CodecSteps)
     """Those of `steps` that calibrate the codec, or check it."""
     calibration_lengths: tuple[int, ...] = ()

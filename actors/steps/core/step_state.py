@@ -11,6 +11,8 @@ from actors.run_events.base import RunEvent
 from actors.steps.consensus.catch_up import answer
 from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.consensus.decision import NO_CHECKPOINT, Decision, Equivocation, SignedProposal, UnusableCheckpoint
+from actors.steps.consensus.details import KeptDetails
+from actors.steps.consensus.leader_messages import ReadyToCommit
 from actors.steps.consensus.membership_messages import Abort
 from actors.steps.consensus.messages import Decided
 from actors.steps.consensus.paxos import PaxosInstance
@@ -138,6 +140,8 @@ class FollowedPlan:
     losses: tuple[float, ...] = ()
     """See `RouteTable`, also for the next field."""
     validated: tuple[float, ...] = ()
+    reported: ReadyToCommit | None = None
+    """The last one that this participant has sent."""
 
     @property
     def first_index(self) -> int | None:
@@ -214,6 +218,8 @@ class StepContext:
     plan: FollowedPlan = field(default_factory=FollowedPlan)
     saved: SavedStates = field(default_factory=SavedStates)
     times: DecisionTimes = field(default_factory=DecisionTimes)
+    kept_details: KeptDetails = field(default_factory=KeptDetails)
+    """Written by `DecisionLog`."""
     now: float = 0.0
     finished: bool = False
     """Whether the closing decision is known."""

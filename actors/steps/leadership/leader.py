@@ -94,7 +94,7 @@ class Leader(Part):
             return
         prepare = context.paxos.start_prepare(ballot)
         self._schedule_heartbeat()
-        if ballot == 0 and context.decision.record is not None:
+        if ballot == 0 and context.decision.details is not None:
             self._slot.member_reports.assume()
             self._continue(LeaderPhase.WORK)
             return

@@ -9,6 +9,7 @@ from actors.run_events.planning import RolledBack, ViewChanged
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.messages import Accepted, Decided, DecisionRequest
+from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.core.effects import Committed, DecisionTaken, Finished, ServeStage
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_message, on_timer
@@ -17,6 +18,7 @@ from actors.steps.core.store_access import has_store
 from actors.steps.leadership.leader import Leader
 from actors.steps.member.decision_check import DecisionCheck
 from actors.steps.member.departure import Departure
+from actors.steps.planning.commit_proposal import with_own_part
 
 
 class DecisionLog(Part):
@@ -35,8 +37,7 @@ class DecisionLog(Part):
 
     def begin(self) -> None:
         """Begin with the decision that this process has from the one before it, which may not have reported it."""
-        if self._context.decision.record is not None:
-            self._context.out += map(Committed, self._context.decision.record.single_steps())
+        self._report(self._context.decision)
         if self._context.decision.finished:
             self._finish()
         else:
@@ -106,9 +107,8 @@ class DecisionLog(Part):
         for missed in before:
             if 0 <= known.slot < missed.decision.slot:
                 context.out.append(DecisionTaken(missed))
-                if missed.decision.record is not None:
-                    context.out += map(Committed, missed.decision.record.single_steps())
-        context.proofs.learn(message.proven, before)
+                self._report(missed.decision)
+        context.proofs.learn(self._as_kept(message.proven), before)
         context.out.append(DecisionTaken(message.proven))
         if decision.record is not None:
             self._committed(decision, decision.record)
@@ -138,20 +138,39 @@ class DecisionLog(Part):
     def _committed(self, decision: Decision, record: CommitRecord) -> None:
         context = self._context
         context.times.decided_at = context.now
-        by_name = {member.name: member.peer_id for member in decision.members}
+        by_name = {member.name: member.peer_id for member in decision.members} if decision.has_details else {}
         context.speeds.learn({by_name[name]: v for name, v in record.throughput.items() if name in by_name})
         profiles = record.profiles.items()
         context.speeds.learn_uplinks({by_name[name]: one.up_bytes_per_s for name, one in profiles if name in by_name})
-        context.out += map(Committed, record.single_steps())
+        self._report(decision)
+
+    def _report(self, decision: Decision) -> None:
+        """Tell users what a decision commits. Without its details, this participant knows only its own part."""
+        context, record, own = self._context, decision.record, self._context.plan.reported
+        if record is None:
+            return
+        if decision.details is not None and len(decision.members) > context.setup.few:
+            context.kept_details.keep(decision.slot, decision.details)
+        is_own = own is not None and own.slot == decision.slot and context.me.peer_id in decision.holders
+        if own is not None and is_own and not decision.has_details:
+            record = with_own_part(record, context.me, own)
+        context.out += [Committed(one, decision.omitted_details) for one in record.single_steps()]
+
+    def _as_kept(self, proven: ProvenDecision) -> ProvenDecision:
+        """Members that have missed a decision of a large run get no details."""
+        is_large = len(proven.decision.members) > self._context.setup.few
+        return ProvenDecision(proven.decision.without_details(), proven.proof) if is_large else proven
 
     def _note_change(self, known: Decision, decision: Decision) -> None:
         """Note when members or their stages change."""
         context = self._context
-        if decision.members != known.members or decision.assignments != known.assignments:
+        is_same = decision.roster is known.roster
+        if not is_same and (decision.members != known.members or decision.assignments != known.assignments):
             context.times.changed_step, context.times.changed_at = decision.step, context.now
         if decision.view_number != known.view_number and known.view_number > 0:
-            left = tuple(one.name for one in known.members if decision.view.member(one.peer_id) != one)
-            new = [one for one in decision.members if known.view.member(one.peer_id) != one]
+            before, after = ({one.canonical for one in both.members} for both in (known, decision))
+            left = tuple(one.name for one in known.members if one.canonical not in after)
+            new = [one for one in decision.members if one.canonical not in before]
             joined, stages = tuple(one.name for one in new), tuple(one.stage for one in new)
             context.notify(ViewChanged(decision.view_number, len(decision.members), left, joined, stages))
 

@@ -204,7 +204,7 @@ class PlanFollower(Part):
     ) -> None:
         """Tell the leader that the average is here and can be applied."""
         context, worker = self._context, self._worker
-        confirmed = digest and worker.confirms(order.work)
+        seen = worker.seen_work() if digest else None
         signed = None
         if digest and context.view.tolerated:
             group = order.groups[context.me.stage]
@@ -220,11 +220,11 @@ class PlanFollower(Part):
             tokens_per_s=worker.measure(),
             traffic=self._traffic(),
             profile=self._profile(),
-            receipt=context.proofs.confirm(order.slot, order.work) if confirmed else b"",
+            receipt=context.proofs.confirm(order.slot, seen) if seen is not None else b"",
             signed=signed,
             sums=sums,
             passes=worker.passes,
             snapshots=context.rollback_candidates if order.signed else (),
         )
-        self._ready, self._heartbeats = report, 0
+        self._ready, self._heartbeats, context.plan.reported = report, 0, report
         context.send(context.leader.peer_id, report)

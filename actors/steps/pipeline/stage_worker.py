@@ -16,13 +16,13 @@ from __future__ import annotations
 
 import math
 import zlib
-from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from actors.run_events.planning import MicrobatchOverdue
 from actors.steps.consensus.committed_view import Route
 from actors.steps.consensus.leader_messages import SpeedChanged
 from actors.steps.consensus.planned_route import PlanNumber
+from actors.steps.consensus.receipts import Work, seen_work
 from actors.steps.core.effects import Discard
 from actors.steps.core.events import Computed
 from actors.steps.core.hooks import DecisionChange
@@ -344,14 +344,12 @@ class StageWorker(Part):
             self.tokens_per_s, self._tokens = tokens_per_s, self._context.setup.tokens_per_microbatch
             self._busy, self._uploading, self._downloading = self._tokens / tokens_per_s, 0.0, 0.0
 
-    def confirms(self, counted: Mapping[str, Iterable[int]]) -> bool:
-        """Whether what was counted here has come from, and gone to, those who have counted it in the stages beside."""
-        stage, theirs = self._context.me.stage, {peer: set(indices) for peer, indices in counted.items()}
-        beside = [other for other in (stage - 1, stage + 1) if 0 <= other <= self._context.last_stage]
-        return all(
-            index in self._passed and all(index in theirs.get(self._passed[index][other], ()) for other in beside)
-            for index in self.counted
-        )
+    def seen_work(self) -> Work | None:
+        """Return what its receipt is about; None if it does not know the route of all that it has counted."""
+        if not self.counted.keys() <= self._passed.keys():
+            return None
+        me = self._context.me
+        return seen_work(me.peer_id, me.stage, {index: self._passed[index] for index in self.counted})
 
     def measure(self) -> float:
         """Return the measured tokens/s, and let older measurements fade."""

@@ -9,6 +9,7 @@ from dataclasses import replace
 from heapq import nlargest
 
 from actors.steps.consensus.commit_record import CommitRecord, LocalSteps, StepProfile
+from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
 from actors.steps.consensus.room import MAX_PROFILES as MAX_PROFILES
@@ -72,14 +73,10 @@ def step_decision(
 
 def _receipts(context: StepContext, order: StartAveraging, prepared: Mapping[str, ReadyToCommit]) -> dict[int, bytes]:
     """Return the valid receipts, by number of the member that has signed."""
-    given = {number: prepared.get(member.peer_id) for number, member in enumerate(context.view.members)}
-    return {
-        number: report.receipt
-        for number, report in given.items()
-        if report is not None
-        and report.receipt
-        and context.proofs.is_receipt(order.slot, order.work, context.view.members[number].peer_id, report.receipt)
-    }
+    given = {peer: report.receipt for peer, report in prepared.items() if report.receipt}
+    stages = {member.peer_id: member.stage for member in context.view.members}
+    signers = context.proofs.signers(order.slot, order.work, stages, given)
+    return {number: given[peer] for number, peer in enumerate(stages) if peer in signers}
 
 
 def dissenters(order: StartAveraging, prepared: Mapping[str, ReadyToCommit]) -> set[str]:
@@ -201,6 +198,20 @@ def round_record(context: StepContext, record: CommitRecord, losses: Sequence[fl
     counted = {name: to_bitmap(indices) for name, indices in record.counted.items()}
     local = LocalSteps(tuple(losses), tuple(map(setup.learning_rate, steps)), setup.num_microbatches, counted)
     return replace(record, commit=steps.stop, tokens=record.tokens * len(steps), counted={}, local_steps=local)
+
+
+def with_own_part(record: CommitRecord, me: Voter, report: ReadyToCommit) -> CommitRecord:
+    """Return the summary of a record with what one participant has reported for it."""
+    name, local = me.name, record.local_steps
+    return replace(
+        record,
+        counted={name: list(report.counted)} if local is None else {},
+        local_steps=local and replace(local, counted={name: to_bitmap(report.counted)}),
+        hashes={name: report.parameter_hash},
+        throughput={name: report.tokens_per_s},
+        stages={name: me.stage},
+        profiles=_highest_loads({name: report.profile}),
+    )
 
 
 def _highest_loads(profiles: Mapping[str, StepProfile]) -> dict[str, StepProfile]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 import numpy as np
 
@@ -17,6 +17,16 @@ def to_bitmap(indices: Collection[int]) -> bytes:
 def from_bitmap(bitmap: bytes) -> tuple[int, ...]:
     """Return the indices in ascending order."""
     return tuple(np.flatnonzero(np.unpackbits(np.frombuffer(bitmap, np.uint8), bitorder="little")).tolist())
+
+
+def to_marks(marks: Sequence[bool]) -> bytes:
+    """Return bytes in which bit i is set if mark i is."""
+    return np.packbits(np.frombuffer(bytes(marks), np.uint8), bitorder="little").tobytes()
+
+
+def from_marks(bitmap: bytes) -> bytes:
+    """Return a byte for each bit, 0 or 1."""
+    return np.unpackbits(np.frombuffer(bitmap, np.uint8), bitorder="little").tobytes()
 
 
 def is_below(bitmap: bytes, end: int) -> bool:

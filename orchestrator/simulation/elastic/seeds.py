@@ -18,7 +18,7 @@ from orchestrator.simulation.faults import WorldFault
 from orchestrator.simulation.network import Quality
 from orchestrator.simulation.seeds import parser, run_seeds
 from orchestrator.simulation.steps.seeds import names_of, play, random_faults
-from orchestrator.simulation.steps.world import StepWorld
+from orchestrator.simulation.steps.world import StepWorld, few_for
 from orchestrator.simulation.trace import Trace
 
 LAYOUTS = ((1, 1), (2, 1), (1, 3), (2, 2), (4, 1), (1, 1, 1), (2, 1, 2), (3, 3), (2, 2, 2))
@@ -45,6 +45,7 @@ def build(seed: int, make: type[StepProtocol] = StepProtocol) -> tuple[StepWorld
     changes["durable"] = disk.random() < 0.7
     changes["checkpoint_interval"] = disk.choice([0, 2, 5])
     changes["on_stage_lost"] = disk.choice([LostStagePolicy.WAIT, LostStagePolicy.ROLLBACK])
+    changes["few"] = few_for(seed)
     world = StepWorld(seed, layout, quality, Trace(), make, None, rng.choice([0.1, 0.3]), **changes)
     names = names_of(layout)
     faults = []

@@ -19,7 +19,7 @@ from orchestrator.simulation.lies.liar import DoubleVoter, RandomLiar, Tampering
 from orchestrator.simulation.network import Quality
 from orchestrator.simulation.seeds import parser, run_seeds
 from orchestrator.simulation.steps.seeds import SETTLE_S, names_of, with_rounds
-from orchestrator.simulation.steps.world import StepWorld
+from orchestrator.simulation.steps.world import StepWorld, few_for
 from orchestrator.simulation.trace import Trace
 from orchestrator.simulation.world import Node
 
@@ -59,7 +59,7 @@ def build(
         liar.watch(effect)
         return list(liar.instead(effect)) if who == name else [effect]
 
-    world = StepWorld(seed, layout, quality, Trace(), meddle=meddle, liar=name, **setup)
+    world = StepWorld(seed, layout, quality, Trace(), meddle=meddle, liar=name, **{"few": few_for(seed)} | setup)
     peers, names = [member.peer_id for member in world.members], [member.name for member in world.members]
     liar = RandomLiar(rng, peers, names, kinds, rng.choice([0.02, 0.1, 0.3]), partial(_signed, world.named(name)))
     honest = [one for one in names if one != name]

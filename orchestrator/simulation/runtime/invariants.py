@@ -33,6 +33,7 @@ from actors.steps.protocol import StepProtocol
 from orchestrator.simulation.runtime.home import Home
 from orchestrator.simulation.runtime.numpy_engine import NumpyEngine
 from orchestrator.simulation.runtime.numpy_model import CountingTokens, Reference, Values, held_out, initial_values
+from orchestrator.simulation.steps.invariants import same_summary
 from orchestrator.simulation.world import Condition
 from sharding.plan.partition import whole_stage
 from sharding.plan.rounds import outer_rule
@@ -178,8 +179,8 @@ class RunInvariants:
                     self._broken(f"{self._name(participant)} sends a vote, {slot}/{ballot}, that is not on disk")
             case effects.ApplyUpdate(step, average, clip_factor):
                 self._applies(participant, step, average.tobytes(), clip_factor)
-            case effects.Committed(record):
-                self._committed(participant, record)
+            case effects.Committed(record, omitted_details):
+                self._committed(participant, record, whole=not omitted_details)
             case effects.Notify(event):
                 self.notes[event.kind] += 1
 
@@ -212,7 +213,7 @@ class RunInvariants:
         name, slot = self._name(participant), decision.slot
         known = self.decisions.get(slot)
         if known is not None:
-            if known != decision and slot > 0:  # slot 0 is not decided: each process begins with its own
+            if known.digest != decision.digest and slot > 0:  # slot 0 is not decided: each process begins with its own
                 self._broken(f"{name} has another decision for slot {slot} than others have")
             return
         self.decisions[slot] = decision
@@ -227,7 +228,7 @@ class RunInvariants:
             return
         voters: set[tuple[str, int]] = set()
         for proposal, accepted_by in self._accepted.get(slot, ()):
-            if proposal == decision:
+            if proposal.digest == decision.digest:
                 voters = {
                     (peer, generation) for peer, generation in accepted_by if before.view.is_voter(peer, generation)
                 }
@@ -245,7 +246,7 @@ class RunInvariants:
         if self._averages.setdefault(key, (average, clip_factor)) != (average, clip_factor):
             self._broken(f"{name} applies another average in step {step} than its replicas")
 
-    def _committed(self, participant: StepProtocol, record: CommitRecord) -> None:
+    def _committed(self, participant: StepProtocol, record: CommitRecord, *, whole: bool = True) -> None:
         """Each stage counts each microbatch once; loss and norm are those of the reference."""
         told = max(self._told[participant], self._newest_process_at)
         self._told[participant] = record.slot
@@ -256,8 +257,10 @@ class RunInvariants:
         if known is not None and record.era < known.era:
             return
         if known is not None and record.era == known.era:
-            if known != record:
+            if known != record if whole else not same_summary(known, record):
                 self._broken(f"{self._name(participant)} commits another step {record.step} than others did")
+            return
+        if not whole:
             return
         self.steps[record.step] = record
         if record.validation_loss is not None and self._checks_values:

@@ -25,7 +25,7 @@ from orchestrator.simulation.lies import seeds as lies
 from orchestrator.simulation.network import Quality
 from orchestrator.simulation.seeds import parser, run_seeds
 from orchestrator.simulation.steps.seeds import FAULTS_S, SETTLE_S, random_faults
-from orchestrator.simulation.steps.world import StepWorld
+from orchestrator.simulation.steps.world import StepWorld, few_for
 from orchestrator.simulation.trace import Trace
 from orchestrator.simulation.world import Node
 
@@ -108,6 +108,7 @@ def build(seed: int, steps: int, **changes: Any) -> tuple[CommitteeWorld, random
     setup = {
         "steps": steps,
         "committee_size": size,
+        "few": few_for(seed),
         "liars": int(size > 3 and rng.random() < 0.4),
         "heartbeat_s": rng.choice([0.5, 1.0, 2.0]),
         "snapshot_interval": rng.choice([0, 1, 2]),

@@ -15,9 +15,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.details import summary
 from actors.steps.consensus.messages import Accepted, Endorsed, Promise
 from actors.steps.consensus.timeline import Returns, timeline_of
 from actors.steps.core.setup import LostStagePolicy, StepSetup
@@ -61,6 +63,10 @@ class Invariants:
         """Replicas that were moved to another stage."""
         self._records: dict[int, CommitRecord] = {}
         """Slot -> its record."""
+        self._summaries: set[tuple[int, int]] = set()
+        """Era and step of the records in `decided` that only participants without their details have committed."""
+        self._rosters: dict[int, bytes] = {}
+        """Slot -> digest of its members, assignments and tickets."""
         self._newest_slot = -1
         self._assignments: Mapping[str, tuple[int, ...]] = {}
         self._received: dict[str, set[int]] = {}
@@ -87,8 +93,8 @@ class Invariants:
                 return
         raise self._violation(f"{node.name} sends {type(message).__name__} {message.ballot} before it is on disk")
 
-    def check_committed(self, node: Node[StepProtocol], record: CommitRecord) -> None:
-        """All participants commit the same step, in the same slot."""
+    def check_committed(self, node: Node[StepProtocol], record: CommitRecord, *, whole: bool = True) -> None:
+        """All participants commit the same step, in the same slot. `whole`: with the details."""
         rollbacks = node.core.context.decision.rollbacks
         if node.name == self._liar:
             return
@@ -99,9 +105,16 @@ class Invariants:
             return
         if record.era > known.era:
             known = record  # a rollback abandoned the step, and it was trained again
-        self.decided[record.step] = known
-        if known != record:
+        key = (record.era, record.step)
+        if known is record and not whole:
+            self._summaries.add(key)
+        both_whole = whole and key not in self._summaries
+        if known != record if both_whole else not same_summary(known, record):
             raise self._violation(f"{node.name} commits another step {record.step} than others did")
+        self.decided[record.step] = record if whole and not both_whole else known
+        if not whole:
+            return
+        self._summaries.discard(key)
         begins = record.round is None or record.round[0] == record.step
         if begins and self._records.setdefault(record.slot, record) != record:
             raise self._violation(f"{node.name} has another decision for slot {record.slot} than others have")
@@ -113,6 +126,7 @@ class Invariants:
         self._records = {slot: record for slot, record in self._records.items() if slot <= known.slot}
         for step in [step for step, record in self.decided.items() if record.slot > known.slot]:
             del self.decided[step]
+        self._rosters = {slot: roster for slot, roster in self._rosters.items() if slot <= known.slot}
         self._newest_slot, self._assignments = known.slot, known.assignments
 
     def _check_record(self, record: CommitRecord) -> None:
@@ -170,6 +184,18 @@ class Invariants:
             name = self._nodes[peer].name
             raise self._violation(f"{name} has received stages {sorted(stages)}, more than its share")
 
+    def check_provided(self, provider: Node[StepProtocol], peer: str) -> None:
+        """A state is sent only to a participant to which the provider's own decision gives that stage."""
+        held = provider.core.context.decision.assignments.get(peer, ())
+        if provider.name != self._liar and provider.core.stage not in held:
+            raise self._violation(f"{provider.name} gives its state to {self._nodes[peer].name} without an assignment")
+
+    def check_roster(self, node: Node[StepProtocol], decision: Decision) -> None:
+        """All take a decision with the same members, assignments and tickets."""
+        roster = decision.roster.digest
+        if node.name != self._liar and self._rosters.setdefault(decision.slot, roster) != roster:
+            raise self._violation(f"{node.name} takes decision {decision.slot} with other assignments than others")
+
     def check_assignments(self, node: Node[StepProtocol]) -> None:
         """A decision forgets no assignment, and moves one replica at most."""
         decision = node.core.context.decision
@@ -194,6 +220,12 @@ class Invariants:
         for stage in range(self._setup.stages):
             if moved and not any(member.stage == stage for member in decision.members):
                 raise self._violation(f"slot {decision.slot}: a move empties stage {stage}")
+
+
+def same_summary(one: CommitRecord, other: CommitRecord) -> bool:
+    """Whether two records are equal in all that participants without the details know."""
+    first, second = (replace(summary(record), sources=sorted(record.sources)) for record in (one, other))
+    return first == second
 
 
 def why_unrecoverable(

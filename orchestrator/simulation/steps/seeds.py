@@ -25,7 +25,7 @@ from orchestrator.simulation.faults import EFFECTS_BEFORE_DEATH, WorldFault
 from orchestrator.simulation.network import Quality
 from orchestrator.simulation.seeds import TOTAL, parser, run_seeds
 from orchestrator.simulation.steps.shards import MAX_BUILD_S
-from orchestrator.simulation.steps.world import StepWorld
+from orchestrator.simulation.steps.world import StepWorld, few_for
 from orchestrator.simulation.trace import Trace
 from sharding.config import AveragingConfig
 
@@ -114,6 +114,7 @@ def build(
     changes["durable"] = disk.random() < 0.7
     changes["checkpoint_interval"] = disk.choice([0, 1, 2])
     changes["on_stage_lost"] = disk.choice([LostStagePolicy.WAIT, LostStagePolicy.WAIT, LostStagePolicy.ROLLBACK])
+    changes["few"] = few_for(seed)
     compute = rng.choice([0.1, 0.3, 0.8])
     world = StepWorld(seed, layout, quality, Trace(), make, None, compute, poor, **changes | setup)
     faults = random_faults(rng, names, FAULTS_S, rng.choice([2, 4, 4, 8]))

@@ -15,6 +15,7 @@ from actors.interface.fault_schedule import Fault
 from actors.steps.averaging.messages import GradientSlice
 from actors.steps.consensus.commit_record import CommitRecord, Traffic
 from actors.steps.consensus.committed_view import Voter
+from actors.steps.consensus.decision import FEW
 from actors.steps.consensus.membership_messages import RemoveVoters
 from actors.steps.core import effects, events
 from actors.steps.core.setup import StepSetup
@@ -60,6 +61,11 @@ def step_setup(stages: int, **changes: Any) -> StepSetup:
         "gradient_layouts": (LAYOUT,) * stages,
     }
     return StepSetup(**{**values, **changes})
+
+
+def few_for(seed: int) -> int:
+    """Return `StepSetup.few`: in a third of the worlds, decisions travel as in a large run."""
+    return random.Random(f"thin {seed}").choice([0, FEW, FEW])
 
 
 def _owner_signed(message: RemoveVoters) -> bool:
@@ -282,8 +288,13 @@ class StepWorld(World[StepProtocol]):
                 self.kernel.after(0.0, self.deliver, node, node.generation, events.Resumed())
             case effects.ServeStage():
                 self.shards.build(node)
-            case effects.Committed(record):
+            case effects.Committed(record, b""):
                 self._committed(node, record)
+            case effects.Committed(record):
+                self.invariants.check_committed(node, record, whole=False)
+                self.committed_at.setdefault(record.step, self.now)
+            case effects.DecisionTaken(proven):
+                self.invariants.check_roster(node, proven.decision)
             case _:
                 self._report(node, effect)
 
@@ -310,6 +321,8 @@ class StepWorld(World[StepProtocol]):
             isinstance(message, StateChunk) and message.part is TransferKind.STATE
         ):  # whoever has all averages has the parameters
             self.invariants.check_share(effect.to, node.core.stage, node)
+        if isinstance(message, StateChunk):
+            self.invariants.check_provided(node, effect.to)
         target = self.nodes.get(effect.to)
         if target is None or not self.peers.is_up(node.peer, effect.to):
             return

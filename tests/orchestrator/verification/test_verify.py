@@ -115,7 +115,7 @@ def test_work_that_nobody_else_confirms(tmp_path: Path, capsys: pytest.CaptureFi
 
 def test_the_ledger_of_another_version(run: SignedRun, capsys: pytest.CaptureFixture[str]) -> None:
     path = run.folder / "report" / "decisions.jsonl"
-    path.write_text(path.read_text().replace('{"format": 2', '{"format": 1'))
+    path.write_text(path.read_text().replace('{"format": 5', '{"format": 1'))
     assert main(["verify", str(run.folder / "report")]) == 2
     assert "has format 1, and this Tessera reads format 2" in capsys.readouterr().err
 

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import hashlib
 from dataclasses import replace
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
 
+from actors.participant.storage import acceptor_file
 from actors.participant.storage.acceptor_file import FORMAT, AcceptorFile, AcceptorLostError, AcceptorStaleError
 from actors.steps.consensus.acceptor_state import AcceptorState, Proposal
 from actors.steps.consensus.committed_view import Voter
@@ -15,6 +17,7 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.proof import Proof, ProvenDecision
 from actors.transport.wire.schema import pack
 from checkpoint.storage import atomic_file
+from tests.actors.steps.support.large import history
 
 MEMBERS = (Voter("aa", 3, "one", 0), Voter("bb", 4, "other", 1))
 DECISION = Decision(4, 2, MEMBERS, 7, assignments={"aa": (0,), "bb": (0, 1)}, spares=("bb",), rollbacks=((5, 3),))
@@ -122,3 +125,22 @@ def test_a_participant_can_vote_where_the_disk_has_no_fsync(tmp_path: Path, monk
     assert file.read() == VOTE
     file.delete()
     assert file.read() is None
+
+
+def test_a_large_roster_is_written_only_as_far_as_it_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(acceptor_file, "MAX_CHAIN", 2)
+    file, views, made = AcceptorFile(tmp_path / "vote", "run"), tmp_path / "vote.views", history(200, 10)
+    sizes: dict[str, int] = {}
+    for known, proposed in pairwise(made):
+        changes = [ProvenDecision(one, Proof()) for one in made[: known.slot] if one.record is None][-1:]
+        vote = AcceptorState(1, 0, proposed.slot, 0, Proposal(0, proposed), known, view_changes=tuple(changes))
+        file.write(vote)
+        sizes |= {path.name: path.stat().st_size for path in views.glob("roster-*")}
+        assert (tmp_path / "vote").stat().st_size < known.roster.nbytes / 4
+    assert AcceptorFile(tmp_path / "vote", "run").read() == vote
+    assert [size > 1000 for size in sizes.values()] == [True, False, False] * 2
+    kept = list(views.glob("roster-*"))
+    assert len(kept) == 3
+    kept[0].unlink()
+    with pytest.raises(AcceptorLostError, match="is missing"):
+        AcceptorFile(tmp_path / "vote", "run").read()

@@ -18,7 +18,8 @@ from tests.actors.steps.support.signatures import proof_by
 REGISTRY = build_registry()
 ABC = voters(a=0, b=0, c=1)
 KNOWN = decision_of(ABC)
-LEFT = {f"{key:064}": (0,) for key in range(1500)}
+LEFT = tuple(f"{key:064}" for key in range(1500))
+"""Holders that are no members any more make a decision large, although its roster is small."""
 
 
 def ahead(kinds: str, me: str = "a") -> Desk:
@@ -30,7 +31,7 @@ def ahead(kinds: str, me: str = "a") -> Desk:
             one = decision_of(ABC, slot=slot, step=known.step, view=view + 1)
         else:
             one = replace(commit_of(ABC, slot=slot, step=known.step + 1), view_number=view)
-        one = replace(one, assignments={**one.assignments, **LEFT})
+        one = replace(one, holders=(*LEFT, *one.holders))
         desk.hear("b", Decided(one, proof_by(known.view, one)))
         known = one
     return desk

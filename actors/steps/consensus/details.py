@@ -1,0 +1,85 @@
+"""The details of a commit: what each participant has counted, measured and signed. They grow with the mesh."""
+
+from __future__ import annotations
+
+import zlib
+from dataclasses import dataclass, replace
+from functools import cached_property
+
+import msgpack
+
+from actors.steps.consensus.commit_record import CommitRecord
+from actors.steps.consensus.roster import UNREADABLE
+from actors.steps.schema.digest import digest
+from actors.steps.schema.size import MAX_BYTES
+from actors.transport.wire.fields import Budget, converter_for
+
+MAX_KEPT, MAX_KEPT_BYTES = 1024, 32 << 20
+"""Commits whose details a voter keeps: about 200 with 1,000 members."""
+
+
+class DetailsError(ValueError):
+    """Bytes do not stand for the details of a commit."""
+
+
+@dataclass(frozen=True)
+class Details:
+    """The whole record, and the receipts."""
+
+    record: CommitRecord
+    receipts: dict[int, bytes]
+
+    @cached_property
+    def digest(self) -> bytes:
+        """Stands for them in the head of a decision."""
+        return digest(self)
+
+    @cached_property
+    def packed(self) -> bytes:
+        """As they travel. Names and hashes repeat, so compression halves them."""
+        return zlib.compress(msgpack.packb(_CONVERTER.pack(self, Budget())), 1)
+
+
+_CONVERTER = converter_for(Details)
+
+
+class DetailsReader:
+    """Reads the `packed` details of one message, which inflate to no more than a message may have."""
+
+    def __init__(self) -> None:
+        self._bytes_left, self._entries = MAX_BYTES, Budget()
+
+    def read(self, packed: bytes) -> Details:
+        """Return the details. Raises DetailsError."""
+        try:
+            data = zlib.decompressobj().decompress(packed, max(1, self._bytes_left))
+            self._bytes_left -= len(data)
+            details: Details = _CONVERTER.unpack(msgpack.unpackb(data, strict_map_key=False), self._entries)
+        except (*UNREADABLE, zlib.error) as error:
+            raise DetailsError(f"the details of a commit cannot be read: {error!r}") from None
+        return details
+
+
+def summary(record: CommitRecord) -> CommitRecord:
+    """Return a record without what it says about single participants. It keeps `sources`."""
+    local = record.local_steps and replace(record.local_steps, counted={})
+    return replace(record, counted={}, hashes={}, throughput={}, stages={}, profiles={}, local_steps=local)
+
+
+class KeptDetails:
+    """Those of the last commits of a large run, for participants that keep the report."""
+
+    def __init__(self) -> None:
+        self._packed: dict[int, bytes] = {}
+        self._nbytes = 0
+
+    def keep(self, slot: int, details: Details) -> None:
+        """Keep those of the newest commit, and drop the oldest ones beyond the bounds."""
+        self._nbytes += len(details.packed) - len(self.of(slot))
+        self._packed[slot] = details.packed
+        while len(self._packed) > MAX_KEPT or self._nbytes > MAX_KEPT_BYTES:
+            self._nbytes -= len(self._packed.pop(next(iter(self._packed))))
+
+    def of(self, slot: int) -> bytes:
+        """Return `Details.packed`; empty if they are not kept."""
+        return self._packed.get(slot, b"")

@@ -1,0 +1,30 @@
+"""Bounds what small requests can make a participant send."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+
+from actors.steps.core.step_state import StepContext
+
+BYTES = 4 << 20
+"""For one peer within one heartbeat."""
+
+
+class Allowance:
+    """Counts the bytes of answers. A peer that has had too many gets none, and asks again later."""
+
+    def __init__(self, context: StepContext) -> None:
+        self._context, self._since = context, -math.inf
+        self._sent: Counter[str] = Counter()
+
+    def take(self, peer: str, nbytes: int) -> bool:
+        """Return whether an answer may be sent."""
+        context = self._context
+        if context.now >= self._since + context.setup.heartbeat_s:
+            self._since, self._sent = context.now, Counter()
+        if self._sent[peer] >= BYTES:
+            context.ignore("a request of a peer that has asked for too much")
+            return False
+        self._sent[peer] += nbytes
+        return True

@@ -1,0 +1,136 @@
+"""Decisions leave as heads, and are made whole before any other part sees them. So no part acts on a decision whose
+members and assignments it lacks."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.details import DetailsReader
+from actors.steps.consensus.messages import Accept, Decided, DecisionRequest, Promise
+from actors.steps.consensus.proof import MAX_RECENT, MAX_VIEW_CHANGES, ProvenDecision
+from actors.steps.consensus.roster import Roster
+from actors.steps.consensus.thinning import RosterUnknownError, restored, roster_for, thinned
+from actors.steps.core.effects import Effect, Send
+from actors.steps.core.step_state import StepContext
+from actors.steps.member.roster_transfer import RosterTransfer
+from actors.steps.schema.size import MAX_BYTES
+
+CHANGE_BYTES = MAX_BYTES // 2
+"""Of all changes of rosters in one message. Where one does not fit, the receiver fetches the roster."""
+Carrier = Accept | Decided | Promise
+CARRIERS = frozenset((Accept, Decided, Promise))
+"""Messages with decisions."""
+
+
+class ThinMessages:
+    """Converts messages at the edge of the protocol.
+
+    Args:
+        context: shared state.
+        rosters: has them, or fetches them.
+    """
+
+    def __init__(self, context: StepContext, rosters: RosterTransfer) -> None:
+        self._context, self.rosters = context, rosters
+
+    # Sending
+
+    def thin(self, effects: list[Effect]) -> None:
+        """Replace the decisions in the messages that are to be sent."""
+        whole = thin = None
+        for place, effect in enumerate(effects):
+            if type(effect) is Send and type(effect.message) in CARRIERS:
+                if effect.message is not whole:
+                    whole, thin = effect.message, self._thinned(effect.message)  # type: ignore[arg-type]
+                if thin is not whole:
+                    effects[place] = Send(effect.to, thin)
+
+    def _thinned(self, message: Carrier) -> Carrier:
+        few, decisions = self._context.setup.few, _decisions(message)
+        if isinstance(message, Accept):
+            self.rosters.proposed = message.decision
+        if all(one.travels_whole(few) for one in decisions):
+            return message
+        heads, room, base = [], CHANGE_BYTES, self.rosters.before(decisions[0].slot)
+        for one in decisions:
+            change = one.roster.change_from(base) if base is not None and base.digest != one.roster.digest else None
+            if change is not None and (room := room - change.weight) < 0:
+                change = None
+            details = not isinstance(message, Decided) or len(one.members) <= few
+            heads.append(one if one.travels_whole(few) else thinned(one, change, details=details))
+            base = one.roster
+        return _with_decisions(message, heads)
+
+    # Receiving
+
+    def whole(self, peer: str, message: Carrier) -> Carrier | None:
+        """Return a message with whole decisions; None if it is of no use, or waits for a roster."""
+        context, heads = self._context, _decisions(message)
+        if any(one.thin is not None for one in heads):
+            found = self._restored(peer, message, heads)
+            if found is None:
+                return None
+            message = found
+        else:
+            for one in heads[-1:]:
+                one.follow(context.decision)
+        if not isinstance(message, Decided) and not all(one.has_details for one in _decisions(message)):
+            context.ignore("a proposal without its details")
+            return None
+        if isinstance(message, Accept):
+            self.rosters.proposed = message.decision
+        return message
+
+    def _restored(self, peer: str, message: Carrier, heads: list[Decision]) -> Carrier | None:
+        context, known = self._context, self._context.decision
+        if isinstance(message, Decided) and message.decision.slot <= known.slot:  # it only says how far its sender is
+            return context.decided if message.decision.slot == known.slot else None
+        try:
+            return _with_decisions(message, self._follow(heads, signed=isinstance(message, Decided)))
+        except RosterUnknownError as lacking:
+            if isinstance(message, Decided) and message.earlier is None:
+                context.send(peer, DecisionRequest(known.slot))  # the answer has the changes that were missed
+            else:
+                self.rosters.fetch(peer, message, lacking.digest, lacking.nbytes)
+        except ValueError:
+            context.ignore("a decision whose parts do not fit its head")
+        return None
+
+    def _follow(self, heads: list[Decision], *, signed: bool) -> list[Decision]:
+        """Return the decisions of one message, of which each may change the roster of the one before."""
+        if len(heads) > MAX_VIEW_CHANGES + MAX_RECENT + 1:
+            raise ValueError("more decisions than anyone keeps")
+        found: list[Decision] = []
+        reader, proposed = DetailsReader(), self.rosters.proposed
+
+        def known(digest: bytes) -> Roster | None:
+            return found[-1].roster if found and found[-1].roster.digest == digest else self.rosters.known(digest)
+
+        for head in heads:
+            if head.thin is None:
+                found.append(head)
+            elif proposed is not None and proposed.slot == head.slot and proposed.digest == head.digest:
+                found.append(proposed)
+            else:
+                found.append(restored(head, roster_for(head, known), reader, check=not signed))
+        return found
+
+
+def _decisions(message: Carrier) -> list[Decision]:
+    """Return the decisions in a message, the newest last."""
+    if isinstance(message, Promise):
+        return [message.accepted.decision] if message.accepted is not None else []
+    earlier = message.earlier or () if isinstance(message, Decided) else ()
+    return [*(one.decision for one in earlier), message.decision]
+
+
+def _with_decisions(message: Carrier, decisions: list[Decision]) -> Carrier:
+    if isinstance(message, Promise):
+        assert message.accepted is not None
+        return replace(message, accepted=replace(message.accepted, decision=decisions[-1]))
+    if isinstance(message, Decided) and message.earlier:
+        pairs = zip(decisions, message.earlier, strict=False)
+        earlier = tuple(ProvenDecision(decision, one.proof) for decision, one in pairs)
+        return replace(message, decision=decisions[-1], earlier=earlier)
+    return replace(message, decision=decisions[-1])
