@@ -81,7 +81,9 @@ def lineage_of(runs: StoredRuns, last: StoredRun, checkpoint: CheckpointId | Non
     present.add(0)
     present.add(max(end or 0, present.ranges()[-1][1]) + 1)
     if gaps := present.gaps():
-        lineage.missing.insert(0, f"Nobody is credited for steps without a proven decision: {ranges_text(gaps)}.")
+        lineage.missing.insert(
+            0, f"Nobody is credited for steps whose work no decision here proves: {ranges_text(gaps)}."
+        )
     lineage.runs.reverse()
     for other in sorted(runs, key=lambda one: one.order):
         if other not in chain and (runs.parent(other) in chain or _serves_same_pretrained(other, last)):
@@ -114,7 +116,8 @@ def _count(run: StoredRun, lineage: Lineage, timeline: int | None, limit: int | 
     if timeline is not None and proven.rollbacks:
         proven = follow(genesis, _Timeline(run, timeline - run.first_timeline))
     steps = Ranges()
-    for record in (decision.record for decision in proven.commits.values()):
+    for decision in proven.commits.values():
+        record = decision.record if decision.has_details else None  # a guest of a large run does not learn who counted
         if record is not None and record.tokens and (limit is None or record.commit <= limit):
             for step in range(record.step, record.commit):
                 steps.add(step + 1)

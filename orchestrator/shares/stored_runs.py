@@ -48,11 +48,12 @@ class StoredRun:
         return list(dict.fromkeys(path.parent for path in self.ledgers))
 
     def __iter__(self) -> Iterator[ProvenDecision]:
-        """Of a slot that several ledgers have, yield what the first one has."""
+        """Of a slot that several ledgers have, yield what the first one with the details has."""
         numbered = [zip(repeat(number), ledger) for number, ledger in enumerate(self.ledgers.values())]
         for _, same in groupby(heapq.merge(*numbered, key=_slot), key=_slot):
             found = list(same)
-            yield from (proven for number, proven in found if number == found[0][0])
+            best = max(found, key=lambda one: one[1].decision.has_details)[0]
+            yield from (proven for number, proven in found if number == best)
 
     def setting(self, section: str, name: str, default: Any = None) -> Any:
         """Return one of those that its participants have signed."""

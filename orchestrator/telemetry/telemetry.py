@@ -25,6 +25,7 @@ from orchestrator.telemetry.profile.bottleneck import codec_of
 from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.sinks.base import OutputDelayedError, Sink
 from orchestrator.telemetry.sinks.live_page import LivePage
+from orchestrator.telemetry.sinks.page_proxy import PageProxy
 from orchestrator.telemetry.sinks.ray_metrics import RayMetrics
 from orchestrator.telemetry.sinks.recorder import Recorder
 from orchestrator.telemetry.sinks.wandb_sink import WandbSink
@@ -137,6 +138,10 @@ class Telemetry:
     def begin(self, genesis: Genesis) -> None:
         """The run has begun with these participants."""
         self._each(lambda sink: sink.begin(genesis) if isinstance(sink, Recorder) else None)
+
+    def talk_to(self, proxy: PageProxy) -> None:
+        """Let the live page talk to the model behind this gateway."""
+        self._each(lambda sink: sink.talk_to(proxy) if isinstance(sink, LivePage) else None)
 
     def decided(self, proven: ProvenDecision) -> None:
         """Take a decision with its signatures, for the run's ledger."""

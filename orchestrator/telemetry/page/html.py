@@ -13,7 +13,7 @@ from orchestrator.telemetry.page.charts import Series, line_chart, samples, stac
 from orchestrator.telemetry.page.markup import Markup, join, svg, tag
 from orchestrator.telemetry.page.mesh_picture import mesh_picture, stage_class
 from orchestrator.telemetry.page.page_style import SCRIPT, STYLE
-from orchestrator.telemetry.page.tiles import microbatches, tiles
+from orchestrator.telemetry.page.tiles import microbatches, tiles, trains
 from orchestrator.telemetry.page.timeline import ACTIVITIES, GLYPHS, LEGEND, step_timeline, time_bars, timeline, tone
 
 TONES = {"finished": "good", "failed": "bad", "stopped": "note"}
@@ -43,9 +43,10 @@ def _sections(report: Mapping[str, Any], box: Markup | None) -> list[Markup]:
     parts += [tag("p", text, class_="hint") for text in _coverage(report)]
     if report["participants"]:
         parts.append(_mesh(report))
-    parts.append(tag("div", _loss(report), _throughput(report), class_="pair"))
-    if report["participants"] or any(report["totals"]["boundary_bytes_by_boundary"].values()):
-        parts.append(tag("div", _bytes(report), _counted(report), class_="pair"))
+    if trains(report):
+        parts.append(tag("div", _loss(report), _throughput(report), class_="pair"))
+        if report["participants"] or any(report["totals"]["boundary_bytes_by_boundary"].values()):
+            parts.append(tag("div", _bytes(report), _counted(report), class_="pair"))
     if any(participant["profile"] for participant in report["participants"]):
         parts.append(_time(report))
     if report["timeline"] is not None:

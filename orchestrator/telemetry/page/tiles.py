@@ -15,8 +15,14 @@ MAX_TILES = 6
 
 def tiles(report: Mapping[str, Any]) -> Markup:
     """Return tiles with loss, speed and size of a run."""
-    found = [tile(report) for tile in (_own_work, _loss, _speed, _tokens, _participants, _share, _bytes)]
+    usual = (_own_work, _loss, _speed, _tokens, _participants, _share, _bytes)
+    found = [tile(report) for tile in (usual if trains(report) else (_participants, _share))]
     return tag("div", *[tile for tile in found if tile][:MAX_TILES], class_="tiles")
+
+
+def trains(report: Mapping[str, Any]) -> bool:
+    """False for a run of `tessera serve`, which has neither losses nor steps to show."""
+    return not report["config"].get("serve", {}).get("only")
 
 
 def microbatches(report: Mapping[str, Any]) -> dict[str, int]:
