@@ -23,6 +23,7 @@ from sharding.zero.heap import keep_heap
 if TYPE_CHECKING:
     from actors.interface.spec import ParticipantSpec
     from actors.interface.status import MeshStatus, PollAnswer
+    from actors.participant.gateway_socket import GatewayAccess
 
 MAX_CALLS = 64
 """Ray calls that are answered at the same time; others wait."""
@@ -138,6 +139,11 @@ class MeshActor:
         """Return what `tessera status` prints."""
         status: MeshStatus = self._call(self._process.status)
         return status
+
+    def gateway_access(self, node: str) -> GatewayAccess | None:
+        """Return how a gateway on this node of the Ray cluster asks for tokens; None if it cannot, or not yet."""
+        access: GatewayAccess | None = self._wait(self._process.gateway_access(node))
+        return access
 
     def processor_wait(self) -> float:
         """Return the share of the time that it waits for a processor; 0 unless its machine is short of them."""

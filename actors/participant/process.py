@@ -32,6 +32,7 @@ from actors.messaging.tensor_admission import most_kept
 from actors.participant.checkpoints import keep_claim
 from actors.participant.event_log import EventLog
 from actors.participant.fallback_reporter import FallbackReporter
+from actors.participant.gateway_socket import GatewayAccess, GatewaySocket
 from actors.participant.preemption import PreemptionNotice
 from actors.participant.process_lifetime import CHECK_INTERVAL_S, ProcessLifetime
 from actors.participant.processor_watch import INTERVAL_S, ProcessorWatch, read_times
@@ -40,6 +41,7 @@ from actors.participant.storage.participant_folder import ParticipantFolder
 from actors.run_events.participant import AddressChanged, RoomAwaited, StateInDoubt
 from actors.run_events.storage import ReportNotWritten
 from actors.shards.memory_fit import free_memory, stage_capacity
+from actors.shards.processors import shared_device
 from actors.shards.ray_group import RayShardGroup, ShardRoom
 from actors.steps.consensus.membership_messages import RemoveVoters
 from actors.transport.connections.address import is_loopback, is_wildcard, join_address, on_loopback, split_address
@@ -106,6 +108,7 @@ class ParticipantProcess:
         self._own_mbps, relay_mbps = spec.limits.divide_uplink(relay_mbps)
         self._relay_budget = RelayBudget(relay_mbps * 125e3, spec.relay_gb_per_day * 1e9)
         self._runtime: ParticipantRuntime | None = None
+        self._gateways: GatewaySocket | None = None
         self._polled_at = time.monotonic()
         self._tasks: list[asyncio.Task[None]] = []
         self._report_problem = ""
@@ -238,7 +241,14 @@ class ParticipantProcess:
 
         crypto, capacity = RunCrypto(identity, spec.run_id), stage_capacity(spec, free_memory())
         runtime = self._runtime = ParticipantRuntime(
-            self._spec, endpoint, crypto, self._log, make_shards, broken=self._restart, capacity=capacity
+            self._spec,
+            endpoint,
+            crypto,
+            self._log,
+            make_shards,
+            broken=self._restart,
+            capacity=capacity,
+            device=shared_device(spec),
         )
         if not self._waits_for_ticket:  # otherwise it listens at single addresses, and could not follow to another one
             _opened(self._tcp).gossip.outside = follow_address(endpoint.address, runtime.gossip, self._log.add)
@@ -350,6 +360,14 @@ class ParticipantProcess:
         """Return host:port; empty before it listens."""
         return self._endpoint.address if self._endpoint is not None else ""
 
+    async def gateway_access(self, node: str) -> GatewayAccess | None:
+        """Return how a gateway on a node of this Ray cluster asks for tokens; None if it cannot, or not yet."""
+        if self._runtime is None or self._runtime.serving is None:
+            return None
+        self._gateways = self._gateways or GatewaySocket(self._runtime.serving)
+        is_here = node == ray.get_runtime_context().get_node_id()
+        return await self._gateways.access("127.0.0.1" if is_here else ray.util.get_node_ip_address())
+
     def status(self) -> MeshStatus:
         """Return what `tessera status` prints."""
         return _opened(self._runtime).status()
@@ -409,6 +427,8 @@ class ParticipantProcess:
         """Release everything; the caller kills the actor afterwards."""
         for task in self._tasks:
             task.cancel()
+        if self._gateways is not None:
+            self._gateways.close()
         if self._runtime is not None:
             await self._runtime.close()
         elif self._endpoint is not None:

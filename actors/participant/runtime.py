@@ -14,7 +14,7 @@ from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 from actors.faults.inject import FaultHook, FaultVictim, injector_for
 from actors.interface.clock import SYSTEM_CLOCK, Clock
@@ -34,10 +34,12 @@ from actors.participant.checkpoints import RunCheckpoints
 from actors.participant.effect_executor import EffectExecutor
 from actors.participant.event_log import EventLog
 from actors.participant.sealed_store import SealedStore
+from actors.participant.serving_driver import ServingDriver, ServingParts
 from actors.participant.status_snapshot import describe_run
 from actors.participant.step_driver import StepDriver
 from actors.participant.storage.stable_storage import StableStorage
 from actors.run_events.participant import ProcessRestarted, StageRequested, StageServed, StateInDoubt
+from actors.serving.messages import ServingMessage
 from actors.shards.profiler import StepProfiler
 from actors.shards.supervisor import MakeShards, ShardSupervisor, describe_failure
 from actors.steps.consensus.committed_view import Voter
@@ -89,6 +91,7 @@ class ParticipantRuntime:
         broken: called with an event for the user if an error has left the state of this participant half changed. The
             process then has to restart. None: such errors are only raised.
         capacity: the `StepSetup.stage_bytes` up to which it can serve a stage; 0 for any.
+        device: the same for participants that share their processors; empty if it shares none.
     """
 
     def __init__(
@@ -103,6 +106,7 @@ class ParticipantRuntime:
         make_faults: Callable[[ParticipantSpec, FaultVictim], FaultHook] = injector_for,
         broken: Callable[[StateInDoubt], None] | None = None,
         capacity: int = 0,
+        device: str = "",
     ) -> None:
         self._on_broken, self._in_doubt = broken, False
         self.log, self.transport = event_log, endpoint.transport
@@ -157,6 +161,9 @@ class ParticipantRuntime:
             self.gossip, self.transport, self.shards.resolve, self._spawn, self.handle, event_log.add, send_limits(spec)
         )
         self._admission = TensorAdmission(spec, self._peers.stage_of)
+        parts = ServingParts(self.transport, self._peers, self.shards, event_log)
+        self.serving = ServingDriver(spec, parts, clock, self._broken, device) if spec.serve.answers else None
+        """None in a run that answers no requests."""
         self._faults = make_faults(spec, self)
         endpoint.receiver.connect(
             Destinations(self.gossip, self._peers, self._admission, self._current_step_id, self.handle)
@@ -176,6 +183,8 @@ class ParticipantRuntime:
         own = self.gossip.core.record.addresses
         self.gossip.join(tuple(f"tcp:{address}" for address in bootstrap if f"tcp:{address}" not in own))
         self._spawn(self.shards.open())
+        if self.serving is not None:
+            self._spawn(self.serving.keep_time())
         if self._storage.began:
             self.log.add(ProcessRestarted(self.spec.name))
             self._begin(())
@@ -233,7 +242,9 @@ class ParticipantRuntime:
             self._spawn,
             self.handle,
         )
-        steps = self._steps = StepDriver(protocol, executor, self._storage, self._clock, self._faults, self._broken)
+        steps = self._steps = StepDriver(
+            protocol, executor, self._storage, self._clock, self._faults, self._broken, self._steps_settled
+        )
         self._peers.begin()
         waiting, self._waiting = self._waiting, []
         for event in (*waiting, events.Tick()):
@@ -242,10 +253,19 @@ class ParticipantRuntime:
 
     def handle(self, event: events.Event) -> None:
         """Give an event to the protocol, or keep it until the run has begun."""
+        is_serving = isinstance(event, events.Received) and isinstance(event.message, ServingMessage)
+        if self.serving is not None and (is_serving or isinstance(event, events.PeerUp | events.PeerLost)):
+            self.serving.handle(cast("events.Received | events.PeerUp | events.PeerLost", event))
+        if is_serving:
+            return
         if self._steps is not None:
             self._steps.handle(event)
         else:
             self._waiting.append(event)
+
+    def _steps_settled(self) -> None:
+        if self.serving is not None and self._steps is not None:
+            self.serving.follow(self._steps.protocol.context)
 
     def _from_shards(self, event: events.Event) -> None:
         if isinstance(event, events.ShardsReady):
@@ -371,7 +391,8 @@ class ParticipantRuntime:
 
     def phase(self) -> RunPhase:
         """Return how far the run is here; see `EventLog.phase`."""
-        return self.log.phase(self.protocol)
+        phase = self.log.phase(self.protocol)
+        return RunPhase.SERVING if phase is RunPhase.TRAINING and self.spec.serve.only else phase
 
     @property
     def alone(self) -> bool:

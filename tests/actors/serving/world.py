@@ -1,0 +1,179 @@
+"""The serving protocol of several participants in virtual time. A token depends on all that has led to it."""
+
+from __future__ import annotations
+
+import heapq
+import zlib
+from collections import defaultdict
+from dataclasses import dataclass, field, replace
+from itertools import count
+
+import numpy as np
+
+from actors.messaging.registry import build_registry
+from actors.serving import events as serving
+from actors.serving.context import ServingSetup
+from actors.serving.protocol import ServingProtocol
+from actors.serving.requests import RouteEnded
+from actors.steps.consensus.committed_view import CommittedView, Voter
+from actors.steps.core import effects, events
+from sharding.generation.batch import NO_TOKEN
+
+REGISTRY, VOCAB, BATCH_S, NOTICE_S = build_registry(), 1000, 0.02, 0.2
+
+
+def mixed(ids, before, version):
+    """What a stage makes of the last token of a sequence."""
+    return zlib.crc32(f"{sum(ids)} {len(ids)} {before} {version}".encode()) % VOCAB
+
+
+def expected(prompt, tokens, stages, version=0):
+    ids = list(prompt)
+    for _ in range(tokens):
+        value = 0
+        for _ in range(stages):
+            value = mixed(ids, value, version)
+        ids.append(value)
+    return ids[len(prompt) :]
+
+
+@dataclass
+class Stream:
+    """What a gateway has got of one answer."""
+
+    replies: list = field(default_factory=list)
+
+    @property
+    def updates(self):
+        return [reply.update for reply in self.replies if isinstance(reply, serving.Answered)]
+
+    @property
+    def ids(self):
+        return [token for update in self.updates for token in update.ids]
+
+    @property
+    def refusal(self):
+        return next((reply for reply in self.replies if isinstance(reply, serving.Refused)), None)
+
+    @property
+    def has_ended(self):
+        return self.refusal is not None or any(update.finish for update in self.updates)
+
+
+@dataclass
+class Node:
+    protocol: ServingProtocol
+    stage: int
+    caches: dict = field(default_factory=dict)
+    copies: tuple = ()
+    batches: list = field(default_factory=list)
+    """(When it began, its pieces) of each."""
+    ended: list = field(default_factory=list)
+    notices: list = field(default_factory=list)
+    is_running: bool = True
+    computes: bool = True
+
+
+class World:
+    """Participants are named `s1r0`. `delays`: of all that a participant sends or gets."""
+
+    def __init__(self, layout, *, delays=None, device="", **settings):
+        values = {"max_context": 2000, "cache_bytes": 10_000, "max_requests": 16} | settings
+        self.setup = ServingSetup(len(layout), VOCAB, bytes_per_token=(1,) * len(layout), **values)
+        self.now, self._due, self._numbers, self._delays = 0.0, [], count(), delays or {}
+        self.streams, self.cut, self.sent = defaultdict(Stream), set(), []
+        places = {f"s{stage}r{one}": stage for stage, replicas in enumerate(layout) for one in range(replicas)}
+        view = CommittedView(1, tuple(Voter(name, 0, name, stage) for name, stage in places.items()))
+        self.nodes = {}
+        for name, stage in places.items():
+            protocol = ServingProtocol(self.setup, name, lambda peer, name=name: 2 * self._delay(name, peer), 0, device)
+            self.nodes[name] = Node(protocol, stage)
+            self.handle(name, serving.Situation(view, stage, 0, is_built=True, held=0))
+            for peer in places:
+                self.handle(name, events.PeerUp(peer))
+            self.after(self.setup.tick_s, self._tick, name)
+
+    def _delay(self, one, other):
+        return 0.0 if one == other else 0.001 + self._delays.get(one, 0.0) + self._delays.get(other, 0.0)
+
+    def after(self, seconds, call, *arguments):
+        heapq.heappush(self._due, (self.now + seconds, next(self._numbers), call, arguments))
+
+    def run(self, seconds, until=lambda: False):
+        end = self.now + seconds
+        while self._due[0][0] <= end and not until():
+            self.now, _, call, arguments = heapq.heappop(self._due)
+            call(*arguments)
+
+    def finish(self, *streams, seconds=300):
+        self.run(seconds, lambda: all(stream.has_ended for stream in streams))
+        assert all(stream.has_ended for stream in streams)
+
+    def ask(self, name, request, key=None):
+        key = len(self.streams) if key is None else key
+        stream = self.streams[key]
+        self.handle(name, serving.Requested(key, request))
+        return stream
+
+    def change(self, name, **values):
+        self.handle(name, replace(self.nodes[name].protocol.context.situation, **values))
+
+    def kill(self, name):
+        self.nodes[name].is_running = False
+        for other in self.nodes:
+            self.after(NOTICE_S, self.handle, other, events.PeerLost(name, "killed"))
+
+    def break_link(self, one, other, seconds):
+        self.cut.add(frozenset((one, other)))
+        self.after(seconds, self.cut.discard, frozenset((one, other)))
+        for name, peer in ((one, other), (other, one)):
+            self.after(NOTICE_S, self.handle, name, events.PeerLost(peer, "broken"))
+            self.after(max(NOTICE_S, seconds), self.handle, name, events.PeerUp(peer))
+
+    def _tick(self, name):
+        self.handle(name, events.Tick())
+        self.after(self.setup.tick_s, self._tick, name)
+
+    def handle(self, name, event):
+        node = self.nodes[name]
+        for effect in node.protocol.handle(self.now, event) if node.is_running else ():
+            match effect:
+                case effects.Send(to, message, tensors) if frozenset((name, to)) not in self.cut:
+                    self.sent.append((name, to, message))
+                    received = events.Received(name, REGISTRY.decode(REGISTRY.encode(message)), tensors)
+                    self.after(self._delay(name, to), self.handle, to, received)
+                case serving.ComputeBatch(number, batch) if node.computes:
+                    self.after(BATCH_S, self.handle, name, serving.BatchComputed(number, self._compute(node, batch)))
+                case serving.KeepVersions(versions):
+                    assert set(versions) - set(node.copies) <= {node.protocol.context.situation.held}
+                    assert len(versions) <= 2
+                    node.copies = versions
+                case serving.Answered() | serving.Refused() | serving.StateKnown():
+                    assert not self.streams[effect.key].has_ended
+                    self.streams[effect.key].replies.append(effect)
+                case RouteEnded():
+                    node.ended.append(effect)
+                case effects.Notify() | effects.RestartShards():
+                    node.notices.append(effect)
+
+    def _compute(self, node, batch):
+        for slot in batch.freed:
+            del node.caches[slot]
+        node.caches |= {new.slot: (new, []) for new in batch.opened}
+        assert sum(new.capacity for new, _ in node.caches.values()) <= self.setup.cache_bytes
+        assert not batch.pieces or not self.setup.trains or batch.version in node.copies
+        node.batches += [(self.now, batch.pieces)] if batch.pieces else []
+        rows, tokens = [], []
+        for slot, size in batch.pieces:
+            new, ids = node.caches[slot]
+            for row in range(len(rows), len(rows) + size):
+                ids.append(int(batch.ids[row]))
+                rows.append(mixed(ids, 0 if batch.inputs is None else int(batch.inputs[row]), batch.version))
+            assert len(ids) <= new.capacity
+            tokens.append(rows[-1] if len(ids) >= new.prompt_tokens else NO_TOKEN)
+        return np.array(tokens if node.stage == self.setup.stages - 1 else rows)
+
+    @property
+    def cached(self):
+        """Caches and reservations of all that run."""
+        return sum(len(one.caches) + len(one.protocol.replica.routes) for one in self.nodes.values() if one.is_running)
