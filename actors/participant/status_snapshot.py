@@ -66,7 +66,7 @@ def describe_run(runtime: DescribedRuntime, protocol: StepProtocol | None) -> Me
         run_id=spec.run_id,
         phase=runtime.phase(),
         step=protocol.step if protocol else 0,
-        total_steps=spec.codec_steps.total(spec.train.steps),
+        total_steps=0 if spec.serve.only else spec.codec_steps.total(spec.train.steps),
         commit=max(0, protocol.commit) if protocol else 0,
         observer=spec.name,
         failure=runtime.failure,

@@ -124,7 +124,8 @@ def _without_corpus(config: RunConfig) -> RunData:
     data = config.data
     tokenizer = data.tokenizer_hash or (data.tokenizer if data.tokenizer in ("bytes", "bpe") else "")
     tokenizer = tokenizer or read_tokenizer(data.tokenizer, data.tokenizer_revision).parse().fingerprint
-    return RunData(data.fingerprint, config.model.vocab_size or ByteTokenizer.vocab_size, tokenizer)
+    fingerprint = data.fingerprint or tokenizer  # with one, sites may have their tokenizer anywhere
+    return RunData(fingerprint, config.model.vocab_size or ByteTokenizer.vocab_size, tokenizer)
 
 
 def _is_old_fingerprint(config: RunConfig, expected: str) -> bool:

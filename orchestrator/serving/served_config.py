@@ -102,7 +102,7 @@ def _of_checkpoint(found: Found, given_base: str, given: Collection[str]) -> dic
     kept = [boundaries[layer].kept if layer in boundaries else 0 for layer in range(max(boundaries, default=-1) + 1)]
     return {
         "model": served,
-        "data": data | {"fingerprint": str(manifest.data_position.get("fingerprint") or "")},
+        "data": data | {"fingerprint": str(manifest.data_position.get("fingerprint") or data.get("fingerprint", ""))},
         "layout": stages,
         "train": {"seq_len": seq_len, "steps": manifest.id.commit + 1},  # a resume needs a step that is still to come
         "checkpoint": {

@@ -121,7 +121,8 @@ def status_json(status: MeshStatus) -> dict[str, Any]:
 def _headline(status: MeshStatus) -> Text:
     colour = {"failed": "red", "finished": "green"}.get(status.phase, "cyan")
     line = Text(shorten(status.run_id, 40), "bold").append("  ").append(status.phase, f"bold {colour}")
-    line.append(f"  step {status.step}/{status.total_steps}  commit {status.commit}")
+    line.append(f"  step {status.step}/{status.total_steps}" if status.total_steps else "")  # none if it only serves
+    line.append(f"  commit {status.commit}")
     return line.append(f"  reported by {shorten(status.observer, 30)}", "dim")
 
 

@@ -12,7 +12,7 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from actors.interface.status import Event, MeshStatus
+from actors.interface.status import Event, MeshStatus, RunPhase
 from actors.run_events.base import Severity
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.telemetry.format.text import count, duration, loss, shorten, size, sparkline
@@ -200,6 +200,10 @@ class LiveProgress:
             return Text(f"display: {type(error).__name__}", "red")
 
     def _picture(self) -> RenderableType:
+        if (status := self._status) is not None and status.phase == RunPhase.SERVING:
+            title = Text(f"tessera {shorten(self._run_id, 26)}", "bold")
+            title.append(f"  serving commit {status.commit}  {duration(self._clock() - self._began)}", "not bold")
+            return Group(title, stage_map(status))
         lines: list[RenderableType] = [self._bar()]
         last = self._stats.last
         if last is None and not self._stats.uncommitted:
