@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
+from actors.accounting.tallies import Tally
 from actors.interface.status import Event, MeshStatus
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.proof import ProvenDecision
@@ -40,3 +41,6 @@ class ReportSinkOpener(Protocol):
 
     def leave_events(self, events: Sequence[Event]) -> None:
         """Leave events for the process that writes the report."""
+
+    def add_tallies(self, tallies: Sequence[Tally]) -> None:
+        """Add serving records to those that the driver has written. Raises OSError."""

@@ -21,6 +21,8 @@ from actors.shards.memory_fit import FreeMemory, free_memory
 from sharding.zero.heap import keep_heap
 
 if TYPE_CHECKING:
+    from actors.accounting.accounts import AccountsNews
+    from actors.accounting.key_list import KeyList
     from actors.interface.spec import ParticipantSpec
     from actors.interface.status import MeshStatus, PollAnswer
     from actors.participant.gateway_socket import GatewayAccess
@@ -144,6 +146,20 @@ class MeshActor:
         """Return how a gateway on this node of the Ray cluster asks for tokens; None if it cannot, or not yet."""
         access: GatewayAccess | None = self._wait(self._process.gateway_access(node))
         return access
+
+    def accounts(self, cursor: tuple[str, int], keys: KeyList | None, vocabulary: bytes) -> AccountsNews | None:
+        """Take API keys and tokenizer, and return new serving records; see `AccountsDriver.exchange`."""
+        news: AccountsNews | None = self._call(lambda: self._process.accounts(cursor, keys, vocabulary))
+        return news
+
+    def api_keys(self, known: int) -> KeyList | None:
+        """Return the owner's list of API keys; see `AccountsDriver.api_keys`."""
+        keys: KeyList | None = self._call(lambda: self._process.api_keys(known))
+        return keys
+
+    def vocabulary(self) -> bytes:
+        """Return the packed tokenizer and chat template; nothing while they are still fetched."""
+        return bytes(self._call(self._process.vocabulary))
 
     def processor_wait(self) -> float:
         """Return the share of the time that it waits for a processor; 0 unless its machine is short of them."""

@@ -16,6 +16,8 @@ from typing import Any, TypeVar
 
 import ray
 
+from actors.accounting.accounts import AccountsNews
+from actors.accounting.key_list import KeyList
 from actors.discovery.lan import keep_announced
 from actors.discovery.own_address import follow_address
 from actors.discovery.rendezvous import Rendezvous, keep_rendezvous
@@ -335,6 +337,8 @@ class ParticipantProcess:
         try:
             if (news := reporter.snapshot(runtime)) is not None:
                 await asyncio.to_thread(reporter.write, news)
+                if news.keeps_report and runtime.serving is not None:
+                    await asyncio.to_thread(reporter.write_tallies, runtime.accounts.exchange(reporter.tallies_cursor))
                 self._report_problem = ""
         except Exception as error:
             problem, reported = f"{type(error).__name__}: {error}", self._report_problem
@@ -367,6 +371,20 @@ class ParticipantProcess:
         self._gateways = self._gateways or GatewaySocket(self._runtime.serving)
         is_here = node == ray.get_runtime_context().get_node_id()
         return await self._gateways.access("127.0.0.1" if is_here else ray.util.get_node_ip_address())
+
+    def accounts(self, cursor: tuple[str, int], keys: KeyList | None, vocabulary: bytes) -> AccountsNews | None:
+        """See `AccountsDriver.exchange`. None before it takes part, and in a run that answers no requests."""
+        if self._runtime is None or self._runtime.serving is None:
+            return None
+        return self._runtime.accounts.exchange(cursor, keys, vocabulary)
+
+    def api_keys(self, known: int) -> KeyList | None:
+        """See `AccountsDriver.api_keys`. None before it takes part."""
+        return None if self._runtime is None else self._runtime.accounts.api_keys(known)
+
+    def vocabulary(self) -> bytes:
+        """See `AccountsDriver.vocabulary`."""
+        return b"" if self._runtime is None else self._runtime.accounts.vocabulary()
 
     def status(self) -> MeshStatus:
         """Return what `tessera status` prints."""

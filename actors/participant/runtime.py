@@ -16,6 +16,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, Protocol, cast
 
+from actors.accounting.messages import AccountingMessage
 from actors.faults.inject import FaultHook, FaultVictim, injector_for
 from actors.interface.clock import SYSTEM_CLOCK, Clock
 from actors.interface.errors import reason as reason_of
@@ -30,6 +31,7 @@ from actors.messaging.peer_links import MeshTransport, PeerLinks
 from actors.messaging.receiver import Destinations, Receiver
 from actors.messaging.send_queues import send_limits
 from actors.messaging.tensor_admission import TensorAdmission
+from actors.participant.accounts_driver import AccountsDriver
 from actors.participant.checkpoints import RunCheckpoints
 from actors.participant.effect_executor import EffectExecutor
 from actors.participant.event_log import EventLog
@@ -161,7 +163,8 @@ class ParticipantRuntime:
             self.gossip, self.transport, self.shards.resolve, self._spawn, self.handle, event_log.add, send_limits(spec)
         )
         self._admission = TensorAdmission(spec, self._peers.stage_of)
-        parts = ServingParts(self.transport, self._peers, self.shards, event_log)
+        self.accounts = AccountsDriver(spec, self.transport.peer_id, crypto, self._peers, clock, self._is_member)
+        parts = ServingParts(self.transport, self._peers, self.shards, event_log, self.accounts.handle)
         self.serving = ServingDriver(spec, parts, clock, self._broken, device) if spec.serve.answers else None
         """None in a run that answers no requests."""
         self._faults = make_faults(spec, self)
@@ -185,6 +188,7 @@ class ParticipantRuntime:
         self._spawn(self.shards.open())
         if self.serving is not None:
             self._spawn(self.serving.keep_time())
+            self._spawn(self.accounts.keep_time())
         if self._storage.began:
             self.log.add(ProcessRestarted(self.spec.name))
             self._begin(())
@@ -256,12 +260,18 @@ class ParticipantRuntime:
         is_serving = isinstance(event, events.Received) and isinstance(event.message, ServingMessage)
         if self.serving is not None and (is_serving or isinstance(event, events.PeerUp | events.PeerLost)):
             self.serving.handle(cast("events.Received | events.PeerUp | events.PeerLost", event))
-        if is_serving:
+        is_accounting = isinstance(event, events.Received) and isinstance(event.message, AccountingMessage)
+        if self.serving is not None and (is_accounting or isinstance(event, events.PeerUp | events.PeerLost)):
+            self.accounts.handle(event)
+        if is_serving or is_accounting:
             return
         if self._steps is not None:
             self._steps.handle(event)
         else:
             self._waiting.append(event)
+
+    def _is_member(self, peer_id: str) -> bool:
+        return self.protocol is not None and self.protocol.context.view.member(peer_id) is not None
 
     def _steps_settled(self) -> None:
         if self.serving is not None and self._steps is not None:

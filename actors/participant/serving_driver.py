@@ -40,6 +40,8 @@ class ServingParts:
     peers: PeerLinks
     shards: ShardSupervisor
     log: EventLog
+    count: Callable[[RouteEnded], None]
+    """Takes what this participant has done for a route."""
 
 
 class ServingDriver:
@@ -157,7 +159,7 @@ class ServingDriver:
             case serving.KeepVersions(versions):
                 parts.shards.keep_versions(versions)
             case RouteEnded():
-                self._route_ended(effect)
+                parts.count(effect)
             case effects.Notify(event):
                 parts.log.add(event)
             case effects.RestartShards(reason):
@@ -165,6 +167,3 @@ class ServingDriver:
 
     def _computed(self, number: int, result: Array) -> None:
         self.handle(serving.BatchComputed(number, result))
-
-    def _route_ended(self, ended: RouteEnded) -> None:
-        """This participant has done its part of a route."""

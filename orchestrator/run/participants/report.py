@@ -12,10 +12,12 @@ from pathlib import Path
 from rich.console import Console
 from rich.markup import escape
 
+from actors.accounting.tallies import Tally
 from actors.interface.report_sink import ReportSink
 from actors.interface.status import Event
 from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.ledger.serving_file import add_tallies
 from orchestrator.run.participants.invitations import first_participants
 from orchestrator.telemetry.format.files import Journal
 from orchestrator.telemetry.telemetry import Telemetry
@@ -132,3 +134,7 @@ class ReportOpener:
         for event in events:
             journal.append(dataclasses.asdict(event))
         journal.close()
+
+    def add_tallies(self, tallies: Sequence[Tally]) -> None:
+        """Add serving records to those that the driver has written. Raises OSError."""
+        add_tallies(Path(self.folder), tallies)
