@@ -42,6 +42,11 @@ def options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--kills", type=float, default=0, metavar="MINUTES", help="kill random processes for this long")
     parser.add_argument("--trace", metavar="FILE", help="replay a trace, `milliseconds,add|remove,node`")
     parser.add_argument("--simulate", action="store_true", help="with --trace: in virtual time (required)")
+    parser.add_argument(
+        "--unattended",
+        action="store_true",
+        help="with --trace: a store, rollback, and removal of lost voters after two minutes",
+    )
     parser.add_argument("--hours", type=float, default=0.0, help="with --trace: replay only this many hours")
     parser.add_argument("--join", action="store_true", help="a participant joins, with a large state and slow links")
     parser.add_argument("--imbalance", action="store_true", help="rebalance stages of five replicas and one")

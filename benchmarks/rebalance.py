@@ -1,6 +1,6 @@
 """Benchmarks of rebalancing: a trace of real machines, and stages with unequal numbers of replicas.
 
-scripts/bench elastic --trace FILE --simulate, --imbalance
+scripts/bench elastic --trace FILE --simulate [--unattended], --imbalance
 """
 
 from __future__ import annotations
@@ -26,7 +26,10 @@ def trace(given: argparse.Namespace) -> dict[str, float]:
     if not given.simulate:
         raise ValueError("--trace needs --simulate: traces are only replayed in virtual time.")
     lines = read_trace(Path(given.trace))
-    result = Replay(lines, TraceSetting(seed=given.seed or 1), given.hours).run(_say)
+    setting = TraceSetting(seed=given.seed or 1, unattended=getattr(given, "unattended", False))
+    result = Replay(lines, setting, given.hours).run(_say)
+    if result.outcome:
+        _say(f"At the end of the trace, the run is paused: {result.outcome}.")
     return {
         "hours": result.seconds / 3600,
         "mean_participants": result.mean_machines,
@@ -36,6 +39,13 @@ def trace(given: argparse.Namespace) -> dict[str, float]:
         "stalls_over_60s": float(result.stalls),
         "moves": float(result.moves),
         "stage_empty_s": result.empty_s,
+        "longest_commit_gap_s": result.longest_gap_s,
+        "longest_stall_s": result.longest_stall_s,
+        "stalls_over_300s": float(result.long_stalls),
+        "too_few_machines_s": result.too_few_s,
+        "removals": float(result.removals),
+        "rollbacks": float(result.rollbacks),
+        "repeated_steps": float(result.repeated_steps),
     }
 
 

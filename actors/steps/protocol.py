@@ -48,6 +48,7 @@ from actors.steps.pipeline.stage_worker import StageWorker
 from actors.steps.state_transfer.fetcher import StateFetcher
 from actors.steps.state_transfer.provider import StateProvider
 from actors.steps.state_transfer.weight_transfer import WeightFetcher, WeightProvider
+from actors.steps.view_change.empty_stages import EmptyStages
 
 NO_DECISION = Decision(-1, -1, (), -1)
 """What a process starts with that does not know the run's state: any decision is newer."""
@@ -108,7 +109,13 @@ class StepProtocol:
         joiner_check = JoinerCheck(context, leader, election)
         parts = (quorum, saver, decisions, leader, election, report, worker, origin, follower, stage_state, averaging)
         others = (LocalSnapshots(context), fetcher, provider, departure, acceptor, joiner_check, AbsentVoters(context))
-        more = (RunStop(context, saver, leader), weights, WeightProvider(context), HoldingRecord(context))
+        more = (
+            RunStop(context, saver, leader),
+            weights,
+            WeightProvider(context),
+            HoldingRecord(context),
+            EmptyStages(context),
+        )
         transfers = (RosterTransfer(context), DetailsTransfer(context))
         self._dispatcher = Dispatcher(context, (*transfers, *parts, *others, *more), arrange)
         decisions.begin()

@@ -358,9 +358,15 @@ def _add_remove_voters(commands: Subcommands) -> None:
         "remove-voters",
         "Remove permanently lost voters so that a run without a quorum can continue (run owner only).",
         "tessera remove-voters 1217-093000-otter amber-bear calm-crane",
+        "tessera remove-voters 1217-093000-otter --after 2m",
     )
     complete_with(remove.add_argument("run", help="run id"), complete_run)
     remove.add_argument("names", nargs="*", metavar="NAME", help="lost voter (default: only list the lost voters)")
+    remove.add_argument(
+        "--after",
+        metavar="2m",
+        help="keep watching, and remove all lost voters whenever the run has had no quorum for this long",
+    )
     remove.add_argument("--owner", default="", metavar="FOLDER", help=OWNER_HELP)
     remove.add_argument("--yes", action="store_true", help="do not ask for confirmation")
     remove.add_argument("--address", default="", help=ADDRESS_HELP)

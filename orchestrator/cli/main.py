@@ -86,6 +86,18 @@ def _run(options: argparse.Namespace, command_line: str, console: Console) -> in
             from orchestrator.cli.joining.command import run_joining_command
 
             return run_joining_command(options, command_line, console)
+        case "remove-voters" if options.after is not None:
+            from orchestrator.cli.remove_voters import watch_voters
+
+            return watch_voters(
+                options.run,
+                options.address,
+                options.names,
+                options.after,
+                options.owner,
+                assume_yes=options.yes,
+                console=console,
+            )
         case "remove-voters":
             from orchestrator.cli.remove_voters import remove_voters
 

@@ -1,26 +1,33 @@
 """Replays a trace of real spot instances: machines join a simulated run and disappear as they did.
 
 A backward pass takes twice as long as a forward pass, and a newcomer takes minutes to build its stage and to fetch its
-state. Machines disappear without a warning.
+state. Machines disappear without a warning. One whose name returns has a new key and an empty disk.
+
+An unattended run has a checkpoint store, returns to it when a stage is lost, and has its lost voters removed.
 """
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
+from actors.steps.core.setup import LostStagePolicy
 from actors.steps.core.shard_jobs import Job
 from actors.steps.pipeline.schedules import ONE_F_ONE_B
 from orchestrator.scenarios.trace import TraceLine
+from orchestrator.simulation.elastic.owner_watch import OwnerWatch
 from orchestrator.simulation.network import Quality
 from orchestrator.simulation.steps.world import StepWorld
 from orchestrator.simulation.world import Condition
 
-STALL_S = 60.0
+STALL_S, LONG_STALL_S = 60.0, 300.0
 LOOK_S = 10.0
 """Virtual time between two counts of the machines."""
+FIRST_S = 1.0
+"""Machines that come within this time begin the run together."""
 ENDLESS = 1_000_000
 """Steps; the trace ends before."""
 
@@ -38,6 +45,10 @@ class TraceSetting:
     delay_s: float = 0.05
     max_share: float = 0.5
     seed: int = 1
+    unattended: bool = False
+    checkpoint_interval: int = 5
+    """Of an unattended run. A stage takes `load_s` to read, and its replicas share that time to write it."""
+    remove_after_s: float = 120.0
 
 
 def trace_world(setting: TraceSetting, first: int) -> StepWorld:
@@ -53,7 +64,10 @@ def trace_world(setting: TraceSetting, first: int) -> StepWorld:
         min_timeout_s=40.0,
         heartbeat_s=2.0,
         max_share=setting.max_share,
+        checkpoint_interval=setting.checkpoint_interval if setting.unattended else 0,
+        on_stage_lost=LostStagePolicy.ROLLBACK if setting.unattended else LostStagePolicy.WAIT,
     )
+    world.storage.stage_s = setting.load_s
 
     def job_seconds(job: Job) -> float:
         return setting.compute_s * ONE_F_ONE_B.cost(job.kind) * world.kernel.rng.uniform(0.9, 1.1)
@@ -79,6 +93,18 @@ class TraceResult:
     mean_machines: float = 0.0
     seconds: float = 0.0
     outcome: str = ""
+    longest_gap_s: float = 0.0
+    """Between two commits, repeated ones included, or from the last one to the end."""
+    longest_stall_s: float = 0.0
+    """The same, without a failure-free step and without the time in which there were fewer machines than stages."""
+    long_stalls: int = 0
+    """Such stalls above `LONG_STALL_S`."""
+    too_few_s: float = 0.0
+    """Seconds with fewer machines than stages."""
+    removals: int = 0
+    rollbacks: int = 0
+    repeated_steps: int = 0
+    """That rollbacks have given up. They do not count as commits."""
 
 
 def failure_free_step(setting: TraceSetting, machines: int) -> float:
@@ -97,18 +123,22 @@ class Replay:
         lines: the trace.
         setting: the run.
         hours: length of the replayed part; 0 for the whole trace.
+
+    Raises ValueError if the trace never has a machine for each stage.
     """
 
     def __init__(self, lines: Sequence[TraceLine], setting: TraceSetting, hours: float = 0.0) -> None:
-        self._setting, begin = setting, lines[0].second
-        first = [line for line in lines if line.add and line.second - begin < 1.0]
-        rest = [line for line in lines if line not in first]
+        self._setting = setting
+        begin, first = _beginning(lines, setting.stages)
+        rest = [line for line in lines if line.second >= begin + FIRST_S]
         whole = (rest[-1].second if rest else begin) - begin
         self.end = min(whole, 3600 * hours) if hours else whole
         self.world = trace_world(setting, len(first))
-        names = {line.node: node.name for line, node in zip(first, list(self.world.nodes.values()), strict=True)}
-        for line in rest:
-            names.setdefault(line.node, line.node)
+        self._owner = OwnerWatch(self.world, setting.remove_after_s) if setting.unattended else None
+        names = dict(zip(first, (node.name for node in self.world.nodes.values()), strict=True))
+        for number, line in enumerate(rest):
+            if line.add:
+                names[line.node] = f"{line.node}#{number}"
             act = _arrive if line.add else _remove
             self.world.kernel.at(line.second - begin, act, self.world, names[line.node])
         self._steps: dict[int, float] = {}
@@ -152,23 +182,56 @@ class Replay:
         there = [machines for at, machines in self._looks if begin - LOOK_S <= at <= end]
         return self._step_of(max(self._setting.stages, min(there, default=self._setting.stages)))
 
+    def _too_few_s(self, begin: float, end: float) -> float:
+        return LOOK_S * sum(begin <= at < end and machines < self._setting.stages for at, machines in self._looks)
+
     def _result(self) -> TraceResult:
         world, setting = self.world, self._setting
-        times = [world.committed_at[step] for step in sorted(world.committed_at)]
+        times = sorted(world.commit_times.values())
         gaps = list(pairwise([*times, world.now]))
         late = [gap for gap in gaps if gap[1] - gap[0] > self._usual(*gap) + STALL_S]
-        work = len(times) * setting.microbatches * setting.stages * setting.compute_s
+        stalls = [end - begin - self._usual(begin, end) - self._too_few_s(begin, end) for begin, end in late]
+        newest = max((node.core.context.decision for node in world.nodes.values()), key=lambda one: one.slot)
+        commits = newest.step
+        work = commits * setting.microbatches * setting.stages * setting.compute_s
         return TraceResult(
-            commits=len(times),
+            commits=commits,
             moves=world.invariants.moves,
             stalls=sum(not any(begin < gap[1] and end > gap[0] for begin, end in self._empty) for gap in late),
             empty_s=sum(end - begin for begin, end in self._empty),
-            goodput=len(times) / self._possible if self._possible else 0.0,
+            goodput=commits / self._possible if self._possible else 0.0,
             utilisation=work / self._machine_s if self._machine_s else 0.0,
             mean_machines=self._machine_s / self.end if self.end else 0.0,
             seconds=self.end,
             outcome=world.why_unrecoverable(),
+            longest_gap_s=max((end - begin for begin, end in gaps), default=world.now),
+            longest_stall_s=max([0.0, *stalls]) if times else world.now,
+            long_stalls=sum(stall > LONG_STALL_S for stall in stalls),
+            too_few_s=self._too_few_s(0.0, world.now),
+            removals=self._owner.removals if self._owner is not None else 0,
+            rollbacks=len(newest.rollbacks),
+            repeated_steps=sum(step - commit for step, commit in newest.rollbacks),
         )
+
+
+def _beginning(lines: Sequence[TraceLine], stages: int) -> tuple[float, list[str]]:
+    """Return when the trace first has a machine for each stage, and its machines then. Raises ValueError."""
+    present: dict[str, None] = {}
+    begin = math.inf
+    for line in lines:
+        if line.second >= begin + FIRST_S:
+            if len(present) >= stages:
+                break
+            begin = math.inf
+        if line.add:
+            present[line.node] = None
+        else:
+            present.pop(line.node, None)
+        if len(present) >= stages:
+            begin = min(begin, line.second)
+    if len(present) < stages:
+        raise ValueError(f"The trace never has {stages} machines at once, one for each stage.")
+    return begin, list(present)
 
 
 def _arrive(world: StepWorld, name: str) -> None:

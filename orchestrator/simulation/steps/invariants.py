@@ -180,7 +180,7 @@ class Invariants:
             return
         stages = self._received.setdefault(peer, set())
         stages.add(stage)
-        if self._setup.stages > 1 and len(stages) / self._setup.stages > self._setup.max_share + 1e-9:
+        if self._setup.stages > 1 and sum(map(self._setup.share, stages)) > self._setup.max_share + 1e-9:
             name = self._nodes[peer].name
             raise self._violation(f"{name} has received stages {sorted(stages)}, more than its share")
 
@@ -217,8 +217,8 @@ class Invariants:
         if len(moved) > 1 or (moved and set(under_way) - set(moved)):
             names = ", ".join(self._nodes[peer].name for peer in {*moved, *under_way})
             raise self._violation(f"slot {decision.slot}: {names} move at the same time")
-        for stage in range(self._setup.stages):
-            if moved and not any(member.stage == stage for member in decision.members):
+        for stage in {before[peer][-1] for peer in moved}:
+            if not any(member.stage == stage for member in decision.members):
                 raise self._violation(f"slot {decision.slot}: a move empties stage {stage}")
 
 

@@ -126,7 +126,7 @@ class StepWorld(World[StepProtocol]):
         self.store = CheckpointStore(self.setup.stages, self.violation)
         self.invariants = Invariants(self.nodes, self.setup, self.disks, self.violation, liar)
         self.shards = Shards(self, self.disks, self.invariants, compute_s, without_corpus)
-        self._storage = Storage(self, self.shards, self.disks, self.store, self.invariants)
+        self.storage = Storage(self, self.shards, self.disks, self.store, self.invariants)
         self.peers = PeerOracle(self, self._generations)
         self.faults = FaultInjector(self, self.shards, self.peers, self.arrive)
         self._schedule: ScheduleInjector | None = None
@@ -137,6 +137,8 @@ class StepWorld(World[StepProtocol]):
         """Step -> its record."""
         self.committed_at: dict[int, float] = {}
         """Step -> when the first participant committed it."""
+        self.commit_times: dict[tuple[int, int], float] = {}
+        """The same by rollbacks before it and step, so with the steps that were repeated."""
         self.finished: set[str] = set()
         """Names of participants that know that the run is complete."""
         self.failures: dict[str, str] = {}
@@ -273,7 +275,7 @@ class StepWorld(World[StepProtocol]):
             case effects.SaveAcceptorState(state):
                 self.disks.acceptor_states[node.peer] = state
             case effects.SaveSnapshot() | effects.LoadSnapshot() | effects.DeleteSnapshot():
-                self._storage.perform_snapshot(node, effect)
+                self.storage.perform_snapshot(node, effect)
             case (
                 effects.SavePart()
                 | effects.FinalizeStage()
@@ -281,7 +283,7 @@ class StepWorld(World[StepProtocol]):
                 | effects.ListCheckpoints()
                 | effects.FetchCheckpoint()
             ):
-                self._storage.perform_checkpoint(node, effect)
+                self.storage.perform_checkpoint(node, effect)
             case effects.RestartShards(reason):
                 self.shards.lose(node, reason)
             case effects.GiveWay():
@@ -293,6 +295,7 @@ class StepWorld(World[StepProtocol]):
             case effects.Committed(record):
                 self.invariants.check_committed(node, record, whole=False)
                 self.committed_at.setdefault(record.step, self.now)
+                self.commit_times.setdefault((record.era, record.step), self.now)
             case effects.DecisionTaken(proven):
                 self.invariants.check_roster(node, proven.decision)
             case _:
@@ -338,6 +341,7 @@ class StepWorld(World[StepProtocol]):
         self.peers.repeat(node)
         self.invariants.check_committed(node, record)
         self.committed_at.setdefault(record.step, self.now)
+        self.commit_times.setdefault((record.era, record.step), self.now)
 
     def stage(self, node: Node[StepProtocol]) -> int:
         """The stage that a participant serves; -1 for none."""

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from orchestrator.scenarios.trace import TraceLine
-from orchestrator.simulation.elastic.trace_replay import Replay, TraceSetting
+from orchestrator.simulation.elastic.trace_replay import Replay, TraceSetting, trace_world
 
 
 @pytest.mark.slow
@@ -24,3 +26,21 @@ def test_training_continues_through_a_trace_without_stalls() -> None:
     assert 0.6 < result.goodput <= 1.05
     assert 0.3 < result.utilisation < 1.0
     assert 6 < result.mean_machines < 10
+
+
+def test_an_unattended_run_survives_losses_of_its_quorum_and_of_stages() -> None:
+    """A stage goes with most voters. More go during the removal, and then all but one; their names return later."""
+    setting = TraceSetting(stages=2, microbatches=4, compute_s=12.0, load_s=10.0, max_share=1.0, unattended=True)
+    setting = replace(setting, checkpoint_interval=3)
+    stages = [member.stage for member in trace_world(setting, 12).members]
+    order = [f"node{number}" for number in sorted(range(12), key=stages.__getitem__)]
+    lines = [TraceLine(0.0, True, f"node{number}") for number in range(12)]
+    for second, add, names in ((250, False, order[:8]), (700, False, order[9:]), (1000, True, order[:3])):
+        lines += [TraceLine(second, add, name) for name in names]
+    lines.append(TraceLine(1300.0, True, "last"))
+    replay = Replay(lines, setting)
+    result = replay.run()
+    assert (result.outcome, result.removals, result.rollbacks, result.long_stalls) == ("", 2, 2, 0)
+    assert result.moves >= 1, "no newcomer comes for the first lost stage"
+    assert 0 < result.repeated_steps <= 6 and result.too_few_s == 300
+    assert max(replay.world.commit_times.values()) > 1200

@@ -1,0 +1,122 @@
+"""Removing lost voters without a person: the rule, the driver's setting, and the command."""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from actors.interface.removal_watch import RemovalWatch
+from actors.interface.status import RunPhase, VoteStatus
+from actors.steps.consensus.membership_messages import removal_text
+from actors.transport.security.identity import Owner
+from orchestrator.cli import remove_voters
+from orchestrator.cli.main import main
+from orchestrator.config.loading import load
+from orchestrator.config.run_config import ConfigError
+from orchestrator.run.participants.voter_removal import removal_by_setting
+from tests.orchestrator.telemetry.runs import participants, status
+
+
+def votes(here: str, lost: str) -> tuple[VoteStatus, ...]:
+    return tuple(VoteStatus(name, name, 3, "cannot be reached" * (name in lost)) for name in here + lost)
+
+
+def removals(*periods: tuple[int, int, str, str]) -> list[tuple[int, str]]:
+    """Look every ten seconds, in periods of (seconds, view, voters here, lost ones); return when who is named."""
+    watch, now, found = RemovalWatch(120.0), 0, []
+    for seconds, view, here, lost in periods:
+        for at in range(now, now + seconds, 10) if view else ():
+            due = watch.look(at, view, len(here + lost) // 2 + 1, votes(here, lost), votes("x", "y"))
+            found += [(at, "".join(due.voters))] if due else []
+        now += seconds
+    return found
+
+
+@pytest.mark.parametrize(
+    ("periods", "expected"),
+    [
+        ([(900, 1, "ab", "cd")], [(120, "cdy")]),
+        ([(900, 1, "abc", "de")], []),
+        ([(110, 1, "ab", "cd"), (10, 1, "abc", "d"), (110, 1, "ab", "cd")], []),
+        ([(200, 1, "ab", "cd"), (200, 2, "a", "b")], [(120, "cdy"), (320, "by")]),
+        ([(130, 1, "ab", "cd"), (900, 1, "a", "b")], [(120, "cdy"), (240, "by")]),
+        ([(130, 1, "a", "bcd"), (900, 1, "ab", "cd")], [(120, "bcdy"), (240, "cdy")]),
+        ([(10, 2, "ab", ""), (900, 1, "ab", "cd")], []),
+        ([(10, 1, "ab", "cd"), (500, 0, "", ""), (100, 1, "ab", "cd")], []),
+        ([(900, 1, "", "abcd")], [(120, "abcdy")]),
+    ],
+    ids=[
+        "once",
+        "a quorum",
+        "back in time",
+        "each view",
+        "more lost",
+        "one returns",
+        "lags",
+        "slept",
+        "committee lost",
+    ],
+)
+def test_a_removal_is_due_when_the_quorum_has_been_missing_for_long(periods, expected) -> None:
+    assert removals(*periods) == expected
+
+
+PAUSED = replace(status(participants(2, 2), 3, 9), committed_view=5, votes=votes("a", "b"), quorum=2)
+
+
+def actor_and_calls():
+    calls = []
+    return SimpleNamespace(remove_voters=SimpleNamespace(remote=lambda *given: calls.append(given))), calls
+
+
+def signed(owner: Owner) -> tuple[int, dict[str, int], str]:
+    return 5, {"b": 3}, owner.sign(removal_text(PAUSED.run_id, 5, {"b": 3})).hex()
+
+
+def test_a_driver_removes_only_by_its_setting_and_with_the_owners_key(tmp_path: Path) -> None:
+    (actor, calls), told = actor_and_calls(), []
+
+    def drive(*settings: str) -> None:
+        look = removal_by_setting(
+            load(None, [f"mesh.invitation_dir={tmp_path}", *settings]), lambda: [actor], told.append
+        )
+        for _ in range(3):
+            look(PAUSED)
+
+    drive("mesh.remove_voters_after_s=1e-9")
+    assert "no effect without the owner's key" in told.pop().sentence
+    owner = Owner.create(tmp_path / "owner")
+    drive()
+    assert calls == told == []
+    drive("mesh.remove_voters_after_s=1e-9")
+    assert calls == [signed(owner)]
+    assert "two models" in told[0].sentence and "without b" in told[1].sentence
+
+
+def test_the_command_states_the_risk_and_watches_until_the_end(tmp_path: Path, monkeypatch, capsys) -> None:
+    (actor, calls), owner = actor_and_calls(), Owner.create(tmp_path)
+    answers = [PAUSED, PAUSED, None, *[PAUSED] * 200, replace(PAUSED, phase=RunPhase.FINISHED)]
+
+    def answer():
+        if (found := answers.pop(0)) is None:
+            raise ConfigError("nobody answers")
+        return found
+
+    connection = SimpleNamespace(run_id=PAUSED.run_id, status=answer, actors=lambda: {"a": actor})
+    monkeypatch.setattr(remove_voters, "connect", lambda *given, **named: contextlib.nullcontext(connection))
+    monkeypatch.setattr(remove_voters, "LOOK_INTERVAL_S", 0.0)
+    assert main(["remove-voters", "run", "--after", "0.000001s", "--owner", str(tmp_path), "--yes"]) == 0
+    assert calls == [signed(owner)]
+    printed = capsys.readouterr().out
+    assert "two models" in printed and "without b" in printed and "has finished" in printed
+
+
+def test_times_are_read_with_their_unit() -> None:
+    assert list(map(remove_voters.parse_after, ["2m", "90", "1.5h", "30 s"])) == [120, 90, 5400, 30]
+    for text in ("", "0", "-1m", "2d", "nan", "1e9"):
+        with pytest.raises(ConfigError, match="not a time"):
+            remove_voters.parse_after(text)
