@@ -71,6 +71,10 @@ def parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
         rest = [argument for argument in rest if argument.startswith("-")]
         if any("=" in argument for argument in rest):
             parser.error(f"{rest[0]} is no option. Write settings without hyphens: {rest[0].lstrip('-')}")
+    if options.command == "keys" and not options.name and len(rest) == 1 and not rest[0].startswith("-"):
+        options.name = rest.pop()  # it has come after an option
+    if options.command == "generate" and options.run is None and (options.checkpoints is None or options.address):
+        parser.error("generate needs CHECKPOINTS, or --run with its --address")
     if rest:
         parser.error(f"unrecognized arguments: {' '.join(rest)}")
     return options
@@ -384,9 +388,12 @@ def _add_checkpoints(commands: Subcommands) -> None:
     checkpoints.add_argument("--json", action="store_true", help="print JSON")
 
 
-def _add_checkpoint_choice(command: argparse.ArgumentParser, more: str = "") -> None:
+def _add_checkpoint_choice(command: argparse.ArgumentParser, more: str = "", *, optional: bool = False) -> None:
     command.add_argument(
-        "checkpoints", metavar="CHECKPOINTS", help=f"their folder or URL, one of them, or a run's output folder{more}"
+        "checkpoints",
+        nargs="?" if optional else None,
+        metavar="CHECKPOINTS",
+        help=f"their folder or URL, one of them, or a run's output folder{more}",
     )
     command.add_argument(
         "--commit", "--step", type=int, metavar="N", help="the checkpoint of this step (default: the newest good one)"
@@ -430,8 +437,14 @@ def _add_generate(commands: Subcommands) -> None:
         "tessera generate outputs/checkpoints --prompt 'Once upon a time'",
         "tessera generate outputs/checkpoints --prompt 'Who are you?' --temperature 0 --before",
         "tessera generate HuggingFaceTB/SmolLM2-135M-Instruct --prompt 'Who are you?' --system 'Answer briefly.'",
+        "tessera generate --run 1217-093000-otter --prompt 'Who are you?'",
     )
-    _add_checkpoint_choice(generate, "; or a model's folder or name on the Hub")
+    _add_checkpoint_choice(generate, "; or a model's folder or name on the Hub", optional=True)
+    run = generate.add_argument(
+        "--run", nargs="?", const="", metavar="RUN", help="ask the stages of a run that answers (default: the newest)"
+    )
+    complete_with(run, complete_run)
+    generate.add_argument("--address", default="", help=ADDRESS_HELP)
     generate.add_argument("--prompt", default="", metavar="TEXT", help="text to continue, or a question; - reads stdin")
     generate.add_argument("--max-tokens", type=_above_zero(int), metavar="N", help="default: 256, within the context")
     generate.add_argument("--temperature", type=float, default=0.7, metavar="T", help="0 is greedy (default: 0.7)")

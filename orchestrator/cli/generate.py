@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import argparse
-import os
 import sys
 from collections.abc import Iterator
 
 from rich.console import Console
 
-from orchestrator.data.config import is_hub_name
 from orchestrator.export.generation import TextModel, load_model, load_pretrained
 from orchestrator.export.saved_model import SavedModel, with_saved_model
 from orchestrator.export.text_stream import text_pieces, without_control_codes
 from orchestrator.output.standard_streams import has_reader, standard_input
+from orchestrator.serving.served_config import is_model
 from sharding.model.sampling import Sampling
-from sharding.pretrained.hub import CONFIG
 
 
 def generate_command(options: argparse.Namespace, console: Console) -> int:
@@ -70,10 +68,8 @@ def _say(line: str) -> None:
 
 
 def _load(options: argparse.Namespace) -> TextModel:
-    source, folder = options.checkpoints, os.path.expanduser(options.checkpoints)
-    has_config = any(os.path.isfile(os.path.join(folder, name)) for name in (CONFIG, f"adapter_{CONFIG}"))
-    is_mistyped_path = os.path.isdir(os.path.dirname(folder) or ".")
-    if has_config or (is_hub_name(source) and not is_mistyped_path):
+    source = options.checkpoints
+    if is_model(source):
         if options.commit is not None or options.base or options.before:
             raise ValueError(
                 f"{source} is a model, and no folder of checkpoints. Leave --commit, --base, --before out."

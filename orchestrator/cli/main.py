@@ -121,6 +121,10 @@ def _run(options: argparse.Namespace, command_line: str, console: Console) -> in
             from orchestrator.cli.export import export_command
 
             return export_command(options, console)
+        case "generate" if options.run is not None:
+            from orchestrator.cli.generate_run import generate_with_run
+
+            return generate_with_run(options, console)
         case "generate":
             from orchestrator.cli.generate import generate_command
 
