@@ -116,6 +116,8 @@ class EventLog:
         """Newest last."""
         self.decisions = RecentDecisions()
         """Newest last."""
+        self.gets_summaries = False
+        """Whether the newest record came without its details."""
         self._abridged: dict[int, _Abridged] = {}
         """By slot, the newest last. A report takes them only when their details have come, or are given up."""
         self.events: deque[tuple[int, Event]] = deque(maxlen=MAX_EVENTS)
@@ -153,6 +155,7 @@ class EventLog:
     def committed(self, record: CommitRecord, omitted_details: bytes = b"") -> None:
         """Keep a record; see `Committed`."""
         self.records.append(record)
+        self.gets_summaries = bool(omitted_details)
         if omitted_details:
             self._abridged[record.slot] = _Abridged(omitted_details, (record.era, record.step), self._clock.monotonic())
         while self._abridged and (oldest := next(iter(self._abridged))) < self.records[0].slot:

@@ -129,7 +129,8 @@ def _describe(runtime: DescribedRuntime, core: Membership, record: MemberRecord)
     spec, peer = runtime.spec, record.peer_id
     stage = partition(spec.model, spec.layout.stages, spec.layout.layers_per_stage)[record.stage]
     newest = runtime.log.records[-1] if runtime.log.records else None
-    measured = newest.throughput.get(record.name, 0.0) if newest is not None else record.throughput
+    by_gossip = record.throughput if newest is None or runtime.log.gets_summaries else 0.0
+    measured = newest.throughput.get(record.name, by_gossip) if newest is not None else by_gossip
     own = peer == core.record.peer_id
     view = core.view_hash if own else core.views.get(peer)
     round_trip = core.round_trips.get(peer)

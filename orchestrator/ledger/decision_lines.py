@@ -41,7 +41,7 @@ class LineWriter:
     """Makes lines, of which each may build on those before it."""
 
     def __init__(self) -> None:
-        self._roster: Roster | None = None
+        self._last: Decision | None = None
         self._changed = 0
         """Bytes of the changes since a whole roster. They stay fewer than its own, so a reader never goes far back."""
 
@@ -50,11 +50,14 @@ class LineWriter:
         decision = proven.decision
         if decision.signed_whole:
             return {"slot": decision.slot, "decided": _proven(proven, replace(decision, signed_whole=False))}
+        last, self._last = self._last, decision
+        if last is not None:
+            decision.follow(last)
         line = {"slot": decision.slot, "head": _proven(proven, thinned(decision, details=True))}
-        base, roster = self._roster, decision.roster
+        base, roster = last.roster if last is not None else None, decision.roster
         if base is not None and base.digest == roster.digest:
             return line
-        self._roster, change = roster, roster.change_from(base) if base is not None else None
+        change = roster.change_from(base) if base is not None else None
         line["roster"] = roster.digest.hex()
         if change is not None and self._changed + change.weight < roster.nbytes:
             self._changed += change.weight

@@ -4,7 +4,7 @@ changes it."""
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 
@@ -64,8 +64,8 @@ class CommittedView:
     """Peer ids of the members that vote, in their order; empty if all do."""
     leader: str = ""
     """The voter that owns ballot 0; empty if the voters take turns."""
-    groups: Mapping[str, str] = field(default_factory=dict, compare=False, repr=False)
-    """With a committee: peer id -> its group, unless it is alone."""
+    groups: Callable[[], Mapping[str, str]] = field(default=dict, compare=False, repr=False)
+    """Returns peer id -> its group, unless it is alone. Only a removal needs that."""
 
     @staticmethod
     def first(voters: Iterable[Voter]) -> CommittedView:
@@ -101,9 +101,9 @@ class CommittedView:
         A further removal moves nobody back, so a substitute that has voted stays one.
         """
         out, before = self.removed.union(self.committee), Counter[str]()
-        ranked = []
+        ranked, groups = [], self.groups()
         for member in sorted((one for one in self.members if one.peer_id not in out), key=lambda one: one.since):
-            group = self.groups.get(member.peer_id, member.peer_id)
+            group = groups.get(member.peer_id, member.peer_id)
             ranked.append((before[group], member.since, member))
             before[group] += 1
         return [member for _, _, member in sorted(ranked)]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import compress
 from operator import lt
 
@@ -157,16 +157,16 @@ class Decision:
 
     def is_plausible(self, stages: int) -> bool:
         """Whether this can be a decision of a run with this many stages."""
-        peers = [member.peer_id for member in self.members]
+        peers = self.roster.each("members", "peer_id")
         ordered = all(map(lt, peers, peers[1:]))
-        placed = all(0 <= stage < stages for stage in {member.stage for member in self.members})
+        placed = all(0 <= stage < stages for stage in set(self.roster.each("members", "stage")))
         seated = list(self.committee) == sorted(self.view.peers.intersection(self.committee))
         return bool(self.members) and ordered and placed and seated and plausible_rollbacks(self.rollbacks)
 
     @cached_property
     def view(self) -> CommittedView:
         """The view that decides the next slot."""
-        groups = self.group_by_peer if self.committee else {}
+        groups = partial(_group_by_peer, self.tickets, self.groups)
         return CommittedView(
             self.view_number, self.members, frozenset(), self.liars, self.committee, self.leader, groups
         )
@@ -174,7 +174,7 @@ class Decision:
     @cached_property
     def group_by_peer(self) -> dict[str, str]:
         """Peer id -> group, of those that are in one. A ticket of a group is written `group/voucher`."""
-        return {peer: ticket.partition("/")[0] for ticket, peer in self.tickets.items()} | dict(self.groups)
+        return _group_by_peer(self.tickets, self.groups)
 
     @cached_property
     def stages_by_group(self) -> dict[str, set[int]]:
@@ -223,7 +223,7 @@ class Decision:
             return replace(self, thin=replace(self.thin, change=None, details=b""))
         short, holders, held = self.without_details(), self.holders, b""
         if all(map(lt, holders, holders[1:])):  # else bits would not restore their order
-            peers, holding = [member.peer_id for member in self.members], set(holders)
+            peers, holding = self.roster.each("members", "peer_id"), set(holders)
             held, holders = to_marks([peer in holding for peer in peers]), tuple(sorted(holding.difference(peers)))
         record, reading = short.record, set(short.record.sources if short.record is not None else ())
         sources = to_marks([member.name in reading for member in self.members]) if reading else b""
@@ -237,11 +237,11 @@ class Decision:
         assert self.thin is not None
         values, holders, record = roster.values, self.holders, self.record
         if self.thin.holders:
-            held = [member.peer_id for member in compress(values["members"], from_marks(self.thin.holders))]
+            held = compress(roster.each("members", "peer_id"), from_marks(self.thin.holders))
             holders = tuple(sorted((*held, *holders)) if holders else held)
         if record is not None:
-            sources = compress(values["members"], from_marks(self.thin.sources))
-            record = replace(record, sources=[member.name for member in sources])
+            sources = compress(roster.each("members", "name"), from_marks(self.thin.sources))
+            record = replace(record, sources=list(sources))
         return replace(self, record=record, holders=holders, thin=None, **values).remember(roster=roster)
 
     def with_details(self, details: Details) -> Decision:
@@ -262,6 +262,10 @@ class Decision:
             self.remember(roster=before.roster.with_values(vars(self)))
         if self.view == before.view:
             self.remember(view=before.view)
+
+    def __getstate__(self) -> dict[str, object]:
+        """A driver gets the fields, without all that was computed from them."""
+        return {name: vars(self)[name] for name in self.__dataclass_fields__}
 
     def remember(self, **properties: object) -> Decision:
         """Set cached properties to the values that they would get; returns this decision."""
@@ -290,6 +294,10 @@ class Decision:
     def reference(self) -> str:
         """Stands for the decision in tickets: `slot:digest`."""
         return f"{self.slot}:{self.digest.hex()}"
+
+
+def _group_by_peer(tickets: dict[str, str], groups: tuple[tuple[str, str], ...]) -> dict[str, str]:
+    return {peer: ticket.partition("/")[0] for ticket, peer in tickets.items()} | dict(groups)
 
 
 NO_ROSTER = Roster.empty(Decision, ROSTER)

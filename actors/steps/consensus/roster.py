@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
+from operator import attrgetter
 from typing import Any, get_args, get_origin, get_type_hints
 
 import msgpack
@@ -80,6 +81,7 @@ class _Column:
 
     def __init__(self, name: str, form: _Entries, value: Any, entries: tuple[bytes, ...]) -> None:
         self.name, self.form, self.value, self.entries = name, form, value, entries
+        self.attributes: dict[str, tuple[Any, ...]] = {}
         data = self.data()
         self.nbytes, self.digest = len(data), blake3(data).digest() if data else b""
 
@@ -149,6 +151,13 @@ class Roster:
     def values(self) -> dict[str, Any]:
         """Name of a field -> its value."""
         return {name: column.value for name, column in self._columns.items()}
+
+    def each(self, name: str, attribute: str) -> tuple[Any, ...]:
+        """Return an attribute of each item of a field. It is kept for as long as the field stays."""
+        column = self._columns[name]
+        if attribute not in column.attributes:
+            column.attributes[attribute] = tuple(map(attrgetter(attribute), column.value))
+        return column.attributes[attribute]
 
     def with_values(self, values: Mapping[str, Any]) -> Roster:
         """Return the roster with these values; this one if they are equal."""

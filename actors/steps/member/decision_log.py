@@ -98,7 +98,9 @@ class DecisionLog(Part):
         context, known, view = self._context, self._context.decision, self._context.view
         decision = message.decision
         earlier = (len(decision.rollbacks), decision.step) < (len(known.rollbacks), known.step)
-        if not decision.is_plausible(context.setup.stages) or earlier:
+        decision.follow(known)
+        is_checked = decision.view is known.view and decision.roster is known.roster and known.slot > 0
+        if not (is_checked or decision.is_plausible(context.setup.stages)) or earlier:
             context.ignore("an impossible decision")
             return
         if context.finished or not context.paxos.on_decided(decision):
@@ -168,9 +170,12 @@ class DecisionLog(Part):
         if not is_same and (decision.members != known.members or decision.assignments != known.assignments):
             context.times.changed_step, context.times.changed_at = decision.step, context.now
         if decision.view_number != known.view_number and known.view_number > 0:
-            before, after = ({one.canonical for one in both.members} for both in (known, decision))
-            left = tuple(one.name for one in known.members if one.canonical not in after)
-            new = [one for one in decision.members if one.canonical not in before]
+            before, after = (
+                dict(zip(one.roster.each("members", "canonical"), one.members, strict=True))
+                for one in (known, decision)
+            )
+            left = tuple(one.name for one in sorted(before[key] for key in before.keys() - after.keys()))
+            new = sorted(after[key] for key in after.keys() - before.keys())
             joined, stages = tuple(one.name for one in new), tuple(one.stage for one in new)
             context.notify(ViewChanged(decision.view_number, len(decision.members), left, joined, stages))
 

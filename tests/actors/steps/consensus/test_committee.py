@@ -72,7 +72,7 @@ def test_few_founders_of_all_stages_sign_the_first_decision():
 @given(st.permutations(range(18)), st.integers(0, 1))
 def test_a_removal_leaves_voters_and_changes_no_owner_of_a_ballot(order, liars):
     members, groups = mesh(a=6, g=8, x=4)
-    view = before = CommittedView(5, members, frozenset(), liars, chosen(members, groups, liars=liars), "", groups)
+    view = before = CommittedView(5, members, frozenset(), liars, chosen(members, groups, liars=liars), "", groups.copy)
     for count in range(1, 15):
         after = replace(view, removed=frozenset(members[number].peer_id for number in order[:count]))
         assert after.voters > 3 * liars and after.tolerated == liars

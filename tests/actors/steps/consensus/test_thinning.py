@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 import zlib
 from dataclasses import replace
 
@@ -43,6 +44,13 @@ def test_a_thousand_members_get_hardly_more_than_ten() -> None:
         assert set(short.record.sources) == set(commit.record.sources) and not short.has_details
         assert short.members is first.members and short.with_details(commit.details) == commit
     assert all(large - small < 270 and large < 1500 for small, large in zip(*sizes, strict=True))
+
+
+def test_a_driver_gets_a_decision_without_what_was_computed_from_it() -> None:
+    commit = commit_after(large_view(4))
+    plain, digest = pickle.dumps(commit), commit.digest
+    assert commit.view.digest and len(pickle.dumps(commit)) < 1.5 * len(plain)
+    assert pickle.loads(pickle.dumps(commit)).digest == digest
 
 
 def test_the_digest_covers_every_part() -> None:
