@@ -6,7 +6,7 @@ import asyncio
 import bisect
 import random
 import time
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass, replace
 
 import msgpack
@@ -21,6 +21,8 @@ from actors.transport.wire.errors import WireError
 from actors.transport.wire.values import Peer
 
 MAX_CONTENT = 65 << 10
+MIN_GOSSIP = 2
+"""Gossip connections that stay open however many links are in use."""
 WINDOW = 64
 """Later messages of a sender that may overtake one."""
 WORK, BYTES_PER_WORK = 10.0, 50
@@ -105,11 +107,21 @@ class AsideRouter:
 
     def tell_gossip(self, peer_id: str, data: bytes, *, has_address: bool) -> bool:
         """Send gossip to a member, unless a connection to its address is the better way; return whether it was sent."""
+        if self.table.is_crowded and self.table.is_linked(peer_id):
+            return self.tell(peer_id, LinkGossip(data))
         if has_address and (not self.table.is_large or self.table.own_id in self.table.overlay.public):
             return False
         if has_address and not self.table.overlay.answering_relays(self.table.own_id, self.table.quiet_s):
             return False  # others may not know this participant, and then take no envelope from it
         return self.tell(peer_id, LinkGossip(data))
+
+    def surplus(self, connected: Sequence[str], most: int) -> list[str]:
+        """Return the first of the members with a gossip connection, so that `most` peers remain with any connection."""
+        table = self.table
+        if not table.is_crowded:
+            return []
+        unlinked = [peer for peer in connected if peer in table.links and table.links[peer].on_standby]
+        return unlinked[: -max(MIN_GOSSIP, most - len(table.active))]
 
     def on_envelope(self, source: str, envelope: Envelope) -> None:
         """Open an envelope that `source` has passed on, or pass it on."""

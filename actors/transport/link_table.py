@@ -17,6 +17,8 @@ from actors.transport.wire.values import Peer
 
 MAX_WITHOUT_HELLO = 4
 """Connections of one peer whose hello has not arrived: both lanes, and both again after a break."""
+GOSSIP_SHARE = 3 / 16
+"""Of `max_links`, which links leave to gossip and to those that are about to form."""
 
 
 def keeps_link(before: Peer | None, now: Peer) -> bool:
@@ -43,6 +45,9 @@ class LinkTable:
         """None until they are known."""
         self.links: dict[str, PeerLink] = {}
         self.overlay = Overlay(frozenset())
+        self.active: list[PeerLink] = []
+        """Links that were not on standby a moment ago."""
+        self.on_tick: Callable[[], None] = lambda: None
         self._silent: set[str] = set()
         self._loop = asyncio.get_running_loop()
         self._closing: set[asyncio.Task[None]] = set()
@@ -52,6 +57,11 @@ class LinkTable:
     def is_large(self) -> bool:
         """Whether there are too many members for a link between each two."""
         return len(self.links) >= self._profile.full_mesh
+
+    @property
+    def is_crowded(self) -> bool:
+        """Whether a connection to each member, for gossip or anything else, would be too many."""
+        return len(self.links) > self._profile.max_links
 
     def is_linked(self, peer_id: str) -> bool:
         """Whether the link to a member is up."""
@@ -109,7 +119,12 @@ class LinkTable:
             due = self._loop.time() + interval
             await asyncio.sleep(interval)
             late = self._loop.time() - due
-            active = [link for link in self.links.values() if not link.on_standby]
+            active = self.active = [link for link in self.links.values() if not link.on_standby]
+            if self.is_crowded:
+                kept = round(self._profile.max_links * (1 - GOSSIP_SHARE))
+                for link in sorted(active, key=lambda link: -link.used_at)[kept:]:
+                    link.give_up_place()
+                self.on_tick()
             for link in active:
                 if late > interval:
                     link.extend_after_stall(late)

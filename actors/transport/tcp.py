@@ -98,6 +98,7 @@ class TcpTransport:
             self._gossip = GossipLinks(
                 self._peer_id, self._hello, context, profile, gossip, self._refusals, self._usages, shape, self.asides
             )
+            self._table.on_tick = self._gossip.make_room
         self._acceptor: Acceptor | None = None
         self._connections = OpenConnections(self._refusals)
         self.relayed = RelayedConnections(

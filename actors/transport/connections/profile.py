@@ -43,6 +43,9 @@ class LinkProfile:
     standby_s: float = 120.0
     """In a larger mesh, a link without messages for this long closes its connections."""
 
+    max_links: int = 64
+    """Peers with a connection, gossip's included. Near this number, the links that were used longest ago close."""
+
 
 _LAN = LinkProfile(
     name="lan", ping_s=1.0, idle_ping_s=5.0, silence_s=15.0, redial_s=3.0, connect_s=60.0, handshake_s=10.0

@@ -11,6 +11,7 @@ import logging
 import random
 import ssl
 from collections import deque
+from collections.abc import Sequence
 from typing import Protocol
 
 from actors.transport.connections.handshake import check_compatible
@@ -63,6 +64,9 @@ class GossipDetour(Protocol):
 
     def tell_gossip(self, peer_id: str, data: bytes, *, has_address: bool) -> bool:
         """Send gossip, unless a connection to the member's address is the better way; return whether it was sent."""
+
+    def surplus(self, connected: Sequence[str], most: int) -> list[str]:
+        """Return the first of the members with a gossip connection, so that `most` peers remain with any connection."""
 
     def on_envelope(self, source: str, envelope: Envelope) -> None:
         """Take an envelope that a peer has passed on."""
@@ -118,7 +122,7 @@ class GossipLinks:
                 self._loop.call_later(self._profile.dial_s, self._unreachable, peer_id, "", False)
             return
         connections = self._links.get(peer_id)
-        if connections:
+        if connections and not connections[0].closed_orderly:
             self._write(connections[0], FrameKind.DATA, data)
         elif len(data) > MAX_OVER_LINK or not self._detour.tell_gossip(peer_id, data, has_address=bool(addresses)):
             self._dial(peer_id, peer_id, addresses, FrameKind.DATA, data)
@@ -126,7 +130,7 @@ class GossipLinks:
     def pass_on(self, peer: Peer, envelope: Envelope) -> None:
         """Send an envelope to a member with an address."""
         data = LINK_MESSAGES.encode(envelope)
-        if connections := self._links.get(peer.peer_id):
+        if (connections := self._links.get(peer.peer_id)) and not connections[0].closed_orderly:
             self._write(connections[0], FrameKind.ENVELOPE, data)
         elif peer.peer_id not in self._blocked:
             self._dial(peer.peer_id, peer.peer_id, (_PREFIX + peer.address,), FrameKind.ENVELOPE, data)
@@ -297,11 +301,23 @@ class GossipLinks:
         connection.used_at = self._loop.time()
         links = self._links.setdefault(peer_id, [])
         links.insert(0, connection)
-        links.sort(key=self._preference)
+        links.sort(key=lambda one: (one.closed_orderly, self._preference(one)))
         if len(links) > 1:
             self._loop.call_later(_DUPLICATE_CLOSE_S, self._close_duplicates, peer_id)
         if len(self._links) > MANY_CONNECTIONS:
             self._close_idle()
+        self.make_room()
+
+    def make_room(self) -> None:
+        """In a large mesh, close the connections that were used longest ago, as far as links need their places."""
+        used_at = {
+            peer: max(first.used_at, first.heard_at)
+            for peer, (first, *_) in self._links.items()
+            if not first.closed_orderly
+        }
+        for peer in self._detour.surplus(sorted(used_at, key=used_at.__getitem__), self._profile.max_links):
+            for connection in self._links[peer]:
+                connection.close()
 
     def _preference(self, connection: GossipConnection) -> bool:
         """Both sides keep the connection that the smaller id dialled, and of two such the later (the sort is

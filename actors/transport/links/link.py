@@ -40,6 +40,8 @@ from actors.transport.wire.values import Array, LinkInfo, Path, Peer
 
 _IN_USE_S = 10.0
 """Seconds after a message for which a link counts as in use, and is pinged often."""
+_SURPLUS_S = 2.0
+"""A link that one side does not need closes after this many seconds without a message."""
 _SILENT = 0.2
 """Other connections are tried after this share of `silence_s` without an answer. With less, a busy peer has to accept
 more of them; with more, messages wait for longer when a relay dies or an address changes."""
@@ -101,6 +103,8 @@ class PeerLink:
         self._reported_up = False
         """The last report to the owner was that the peer is up."""
         self._permanent = True
+        self._surplus = False
+        """This participant has too many links, and has used the others since this one."""
         self._redial = Redial(self.lanes.values(), lambda lane: host.dial(self, lane), peer.name, first=dials)
 
     # Connections
@@ -218,8 +222,19 @@ class PeerLink:
             self._stand_by_if_unused()
 
     @property
+    def used_at(self) -> float:
+        """When a message was last sent or received; infinite if the link is kept anyway."""
+        return math.inf if self._permanent else self._used_at
+
+    def give_up_place(self) -> None:
+        """Close the connections soon, unless either side uses them."""
+        if not self._surplus and self._loop.time() - self.used_at >= _SURPLUS_S:
+            self._surplus, self._pinged_at = True, -math.inf
+
+    @property
     def _unused(self) -> bool:
-        recent = self._loop.time() - self._used_at < self._host.profile.standby_s
+        standby_s = self._host.profile.standby_s
+        recent = self._loop.time() - self._used_at < (min(standby_s, _SURPLUS_S) if self._surplus else standby_s)
         return not (self._permanent or recent or any(lane.outbox.queued_bytes for lane in self.lanes.values()))
 
     def _stand_by_if_unused(self) -> None:
@@ -231,7 +246,7 @@ class PeerLink:
 
     def use(self) -> None:
         """One side has messages for the other."""
-        self._used_at = self._loop.time()
+        self._used_at, self._surplus = self._loop.time(), False
         self._wake()
 
     def _wake(self) -> None:
@@ -307,6 +322,7 @@ class PeerLink:
             if isinstance(message, LinkPing):
                 self._send_unsequenced(LinkPong(message.sent_at, *self._received()))
                 if message.unused:
+                    self._surplus = True
                     self._stand_by_if_unused()
             elif isinstance(message, LinkPong):
                 self._update_rtt(message.sent_at)
@@ -322,7 +338,7 @@ class PeerLink:
         """Count a received message, also a refused or malformed one, so that the peer does not send it again."""
         if connection.hello is None or not connection.live:
             return
-        self._used_at = self._loop.time()
+        self._used_at, self._surplus = self._loop.time(), False
         self.lanes[connection.hello.lane].received += 1
         self._acks.add(nbytes)
 

@@ -11,6 +11,7 @@ from unittest import mock
 
 import pytest
 
+from actors.transport.connections.profile import LinkProfile
 from actors.transport.wire.values import LinkState, Peer
 from tests.actors.transport.gossip.gossiping import GossipNode, in_loop, talkers
 from tests.actors.transport.helpers import QUICK, Note, soon
@@ -20,9 +21,9 @@ LARGE = replace(QUICK, full_mesh=2, standby_s=1.0, ping_s=0.5)
 
 
 @contextlib.asynccontextmanager
-async def mesh(folder: Path, homes: int, public: int) -> AsyncIterator[list[GossipNode]]:
+async def mesh(folder: Path, homes: int, public: int, profile: LinkProfile = LARGE) -> AsyncIterator[list[GossipNode]]:
     """Homes come first."""
-    async with talkers(folder, *(f"n{number}" for number in range(homes + public)), profile=LARGE) as nodes:
+    async with talkers(folder, *(f"n{number}" for number in range(homes + public)), profile=profile) as nodes:
         for home in nodes[:homes]:
             home.transport.relayed.hidden, home.address = True, ""
         members = {one.peer: Peer(one.peer, one.peer[:8], one.address.removeprefix("tcp:")) for one in nodes}
@@ -108,3 +109,31 @@ async def test_a_home_links_to_the_next_relay_while_one_is_silent(tmp_path: Path
         first.transport.block(set())
         await passes(12.0)
         assert (state(ann, first), state(ann, following)) == (LinkState.DIRECT, LinkState.STANDBY)
+
+
+@pytest.mark.slow
+@in_loop
+async def test_a_member_that_meets_all_others_keeps_few_connections(tmp_path: Path) -> None:
+    profile = replace(LARGE, standby_s=600.0, max_links=8)
+    async with mesh(tmp_path, 11, 1, profile) as (*homes, _):
+        ann, *others = homes
+        for other in others:
+            await ann.transport.send(other.peer, Note("hello"), deadline=soon())
+            await other.heard.message_count(1)
+        await passes(4.0)
+        assert [state(ann, other) is LinkState.STANDBY for other in others] == [True] * 5 + [False] * 5
+        await others[0].transport.send(ann.peer, Note("again"), deadline=soon())
+        await ann.heard.message_count(1)
+        assert not any(home.heard.downs for home in homes)
+
+
+@pytest.mark.slow
+@in_loop
+async def test_gossip_with_all_takes_only_the_places_that_links_leave(tmp_path: Path) -> None:
+    async with mesh(tmp_path, 0, 14, replace(LARGE, max_links=10)) as nodes:
+        ann = min(nodes, key=lambda one: sum(link.up for link in one.transport.links()))
+        for number, other in enumerate(one for one in nodes if one is not ann):
+            ann.links.send(other.peer, (other.address,), b"%d" % number)
+            assert await other.hears(b"%d" % number) == ann.peer
+        await passes(1.0)
+        assert len({link.peer_id for link in ann.transport.links() if link.up} | ann.links._links.keys()) == 10
