@@ -12,6 +12,7 @@ from actors.interface.clock import Clock
 from actors.participant.effect_executor import EffectExecutor
 from actors.participant.storage.stable_storage import StableStorage
 from actors.steps.core import events
+from actors.steps.core.effects import Effect
 from actors.steps.protocol import StepProtocol
 
 MAX_TICK_S = 0.5
@@ -50,6 +51,7 @@ class StepDriver:
         self._executor, self._storage, self._clock, self._faults = executor, storage, clock, faults
         self._events: deque[events.Event] = deque()
         """They wait until the effects under way are carried out."""
+        protocol.forwarder.intercept = self._with_faults
         self._busy = False
         self._on_broken, self._settled = broken, settled
         self._broken = False
@@ -79,13 +81,17 @@ class StepDriver:
         following = protocol.handle(self._clock.monotonic(), event)
         self._broken = False
         for effect in following:
-            faults.before(effect, step_of(effect, protocol.step), leads=leads)
-            for one in faults.instead(effect, protocol.context):
+            for one in self._with_faults(effect, leads=leads):
                 self._executor.execute(one)
         if protocol.started:
             self._storage.begin()
         if protocol.context.plan.workers and not protocol.finished:
             faults.in_step(protocol.step, leads=protocol.is_leader)
+
+    def _with_faults(self, effect: Effect, *, leads: bool = False) -> list[Effect]:
+        """Let the faults happen that are due before an effect; return what is carried out in its place."""
+        self._faults.before(effect, step_of(effect, self.protocol.step), leads=leads)
+        return self._faults.instead(effect, self.protocol.context)
 
     async def keep_time(self) -> None:
         """Send a `Tick` when the protocol's next deadline is due; ends when the run has failed."""

@@ -148,8 +148,17 @@ class Dispatcher:
 
     def handle(self, event: Event) -> None:
         """Handle an event, and all messages that this participant sends to itself because of it."""
-        context, released = self._context, self.thin_messages.rosters.released
+        context = self._context
         self._dispatch(event)
+        while context.unwrapped and not context.failed:
+            self._receive(*context.unwrapped.popleft(), ())
+            self._settle()
+        context.unwrapped.clear()
+        self._settle()
+
+    def _settle(self) -> None:
+        """Handle what follows at this participant from the last event or message."""
+        context, released = self._context, self.thin_messages.rosters.released
         while released and not context.failed:
             self._receive(*released.pop(0), ())
         rounds = 0
@@ -198,6 +207,8 @@ class Dispatcher:
         (known.presumed.add if presumed else known.presumed.discard)(peer)
         known.reachable.add(peer)
         known.gone.pop(peer, None)
+        if known.presumed and not presumed and self._context.is_large:  # links form on demand, and this one has
+            known.contacts[peer] = self._context.now
         if not self._context.finished:
             self._everyone.peer_up(peer)
 

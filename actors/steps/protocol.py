@@ -18,7 +18,7 @@ from actors.steps.consensus.membership_messages import RemoveVoters
 from actors.steps.consensus.paxos import PaxosInstance
 from actors.steps.consensus.proof import DecisionProofs, Signatures
 from actors.steps.core.effects import Effect, Failed, SaveAcceptorState
-from actors.steps.core.events import Event
+from actors.steps.core.events import Event, Received
 from actors.steps.core.setup import StepSetup
 from actors.steps.core.stage_assignment import first_assignments
 from actors.steps.core.step_state import FollowedPlan, StepContext, ThisProcess
@@ -27,6 +27,7 @@ from actors.steps.dispatcher import Arrange, Dispatcher
 from actors.steps.durability.checkpoint_saver import CheckpointSaver
 from actors.steps.durability.holding_record import HoldingRecord
 from actors.steps.durability.local_snapshots import LocalSnapshots
+from actors.steps.forwarding.forwarder import Forwarder
 from actors.steps.leadership.leader import Leader
 from actors.steps.leadership.leader_election import LeaderElection
 from actors.steps.leadership.leader_phase import LeaderPhase
@@ -45,6 +46,7 @@ from actors.steps.member.self_report import SelfReport
 from actors.steps.member.stage_state import StageState
 from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin
 from actors.steps.pipeline.stage_worker import StageWorker
+from actors.steps.sender_rules import RULES
 from actors.steps.state_transfer.fetcher import StateFetcher
 from actors.steps.state_transfer.provider import StateProvider
 from actors.steps.state_transfer.weight_transfer import WeightFetcher, WeightProvider
@@ -117,7 +119,8 @@ class StepProtocol:
             EmptyStages(context),
         )
         transfers = (RosterTransfer(context), DetailsTransfer(context))
-        self._dispatcher = Dispatcher(context, (*transfers, *parts, *others, *more), arrange)
+        self.forwarder = Forwarder(context, signatures, RULES)
+        self._dispatcher = Dispatcher(context, (self.forwarder, *transfers, *parts, *others, *more), arrange)
         decisions.begin()
 
     # What other packages read
@@ -204,6 +207,8 @@ class StepProtocol:
         """Handle an event; return the effects in the order in which they must be carried out."""
         context = self._context
         context.now = now
+        if type(event) is Received:
+            self.forwarder.note_contact(event.peer, event.message)
         if context.failed and is_about_details(event):  # the report of a stopped run is completed, too
             context.out = []
             self._dispatcher.handle(event)
@@ -216,7 +221,7 @@ class StepProtocol:
             context.timeouts.clear()
         effects[:0] = self._acceptor_state_to_save()
         self._dispatcher.thin_messages.thin(effects)
-        return effects
+        return self.forwarder.wrap(effects)
 
     def _acceptor_state_to_save(self) -> list[Effect]:
         """If this event led to a promise or a vote, save it before its message is sent.

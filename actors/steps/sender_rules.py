@@ -20,6 +20,7 @@ from actors.steps.core.round_bounds import has_local_steps
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.durability import messages as durability
+from actors.steps.forwarding import messages as forwarding
 from actors.steps.pipeline import messages as pipeline
 from actors.steps.planning.record_bounds import MAX_TEXT, are_counts, is_profile
 from actors.steps.schema.bitmap import is_below
@@ -80,6 +81,8 @@ def _is_round(context: StepContext, order: leading.StartAveraging) -> bool:
         is_below(one, count) for one in order.bitmaps.values()
     ):
         return False
+    if order.absent is not None:  # it sees only its own microbatches, and signs the length instead
+        return context.cuts_orders
     return all(sum(len(order.work.get(peer, ())) for peer in group) == count for group in order.groups.values())
 
 
@@ -181,6 +184,9 @@ RULES: dict[type[Message], Rule | None] = {
     pipeline.MicrobatchDone: _microbatch_done,
     pipeline.MicrobatchLate: _microbatch_late,
     GradientSlice: None,
+    forwarding.Relayed: None,
+    forwarding.Spread: None,
+    forwarding.Arrived: None,
     transfer.StateRequest: None,
     transfer.StateOffer: None,
     transfer.ChunkRequest: None,

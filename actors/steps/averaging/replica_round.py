@@ -142,9 +142,11 @@ class ReplicaRound(Part):
     def _has_all_replicas(self, group: Sequence[str]) -> bool:
         """Whether no participant outside the round could ask for an average, to apply it later."""
         context = self._context
-        return not any(
-            may_hold(context, peer, context.me.stage) for peer in context.peers.reachable if peer not in group
+        others = context.peers.reachable - context.view.peers  # members serve the stage that they are assigned to
+        others.update(
+            context.peers.reachable.intersection(one.peer_id for one in context.view.replicas(context.me.stage))
         )
+        return not any(may_hold(context, peer, context.me.stage) for peer in others.difference(group))
 
     def awaits(self, number: int) -> bool:
         """Whether the round under way needs this export. Earlier exports may hold something else."""

@@ -55,6 +55,8 @@ class Plan(SlotMessage):
     """Links that routes avoid. Later leaders do the same."""
     slow_workers: dict[str, float] = field(default_factory=dict)
     """Workers that have held up this step -> their estimated tokens/s."""
+    idle: bytes | None = field(default=None, metadata=ADDED)
+    """In a member's part of a plan (`cut_orders.py`), in place of `workers`: a bitmap of the other members."""
 
 
 @dataclass(frozen=True)
@@ -79,6 +81,8 @@ class StartAveraging(SlotMessage):
     """With local steps, these take the place of `counted`."""
     weights: dict[int, tuple[int, ...]] | None = field(default=None, metadata=ADDED)
     """Stage -> how much of the average each replica of its group adds, where their uplinks differ."""
+    absent: bytes | None = field(default=None, metadata=ADDED)
+    """In a member's part (`cut_orders.py`), in place of `groups`: a bitmap of the other replicas of its stage."""
 
     def weights_of(self, stage: int) -> tuple[int, ...]:
         """Return the weights of a stage; none for equal ones."""

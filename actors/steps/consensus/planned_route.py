@@ -7,6 +7,8 @@ from dataclasses import dataclass, field
 from actors.steps.consensus.committed_view import Route
 from actors.steps.schema.message import ADDED
 
+ORIGIN = 3
+"""Place of the origin in a row of a `RouteTable`; the replicas follow."""
 PlanNumber = tuple[int, int, int]
 """Slot, ballot and number of a plan. Later plans have higher ones, also those of other leaders."""
 
@@ -45,3 +47,7 @@ class RouteTable:
     """With local steps: of the round's steps that were complete when the plan was made."""
     validated: tuple[float, ...] = field(default=(), metadata=ADDED)
     """The same of the round's validation. It cannot be repeated later, when replicas have other weights."""
+    first: int = field(default=-1, metadata=ADDED)
+    """If these are only a member's rows: a training microbatch of the whole plan, which tells its step."""
+    validates: bool = field(default=False, metadata=ADDED)
+    """If these are only a member's rows: whether the whole plan has validation microbatches."""

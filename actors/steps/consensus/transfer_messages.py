@@ -11,7 +11,7 @@ from actors.steps.schema.message import Message
 class RosterRequest(Message):
     """Asks for the page of a roster that begins at this byte."""
 
-    after_end = True
+    after_end = is_direct = True
 
     digest: bytes
     offset: int
@@ -32,7 +32,7 @@ class RosterPage(Message):
 class DetailsRequest(Message):
     """From a participant that keeps the report, to a voter: asks for the details of a commit."""
 
-    after_end = True
+    after_end = is_direct = True
 
     slot: int
 

@@ -13,6 +13,9 @@ from actors.steps.core.arrays import Float32, KeptGradient
 from actors.steps.core.shard_jobs import Job, Payload, TokensOf
 from checkpoint.format.holdings import Holding
 
+EVERYONE = "*"
+"""In place of a receiver: all other members of a large mesh. `Forwarder` turns it into messages to some."""
+
 
 @dataclass(frozen=True)
 class Send:

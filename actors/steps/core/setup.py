@@ -141,6 +141,11 @@ class StepSetup(StepSections):
         single = tuple(range(stage, stage + 1) for stage in stages)
         return self.layer_shares or LayerShares(tuple(map(self.share, stages)), single, self.max_share)
 
+    @property
+    def fanout(self) -> int:
+        """Children of a forwarder in the tree of a large mesh."""
+        return max(2, self.max_links // 6)
+
     def share(self, stage: int) -> float:
         """Share of the model in a stage."""
         return self.shares[stage] if self.shares else 1.0 / self.stages

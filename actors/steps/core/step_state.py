@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections import Counter
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+import zlib
+from collections import Counter, deque
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
 from actors.run_events.base import RunEvent
 from actors.steps.consensus.catch_up import answer
@@ -21,7 +22,7 @@ from actors.steps.consensus.proof import DecisionProofs, ProvenDecision
 from actors.steps.consensus.room import RunShape
 from actors.steps.consensus.timeline import step_id, timeline_of
 from actors.steps.core.arrays import Chunk, Float32, KeptGradient
-from actors.steps.core.effects import Effect, Failed, Notify, Send
+from actors.steps.core.effects import EVERYONE, Effect, Failed, Notify, Send
 from actors.steps.core.hooks import Hooks
 from actors.steps.core.measured_speeds import MeasuredSpeeds
 from actors.steps.core.setup import StepSetup
@@ -95,6 +96,8 @@ class KnownPeers:
     """See `PeerUp`."""
     presumed: set[str] = field(default_factory=set)
     """Reachable ones whose link has not formed yet; see `PeerUp`."""
+    contacts: dict[str, float] = field(default_factory=dict)
+    """In a large mesh: peer -> when its link has formed or brought a message of its own, if that was lately."""
     gone: dict[str, str] = field(default_factory=dict)
     """Peers that the mesh holds dead, or that left -> why."""
     names: dict[str, str] = field(default_factory=dict)
@@ -132,7 +135,7 @@ class FollowedPlan:
     last_plan: tuple[int, int, int] = (0, 0, 0)
     """The same of the newest plan of the step."""
     routes: dict[tuple[Purpose, int], PlannedRoute] = field(default_factory=dict)
-    """Microbatches that were not done when that plan was made -> their route."""
+    """Microbatches that were not done when that plan was made -> their route. If cut, only the leader has all."""
     workers: frozenset[str] = frozenset()
     """Members that serve their stage in this step."""
     interrupted: set[str] = field(default_factory=set)
@@ -140,13 +143,17 @@ class FollowedPlan:
     losses: tuple[float, ...] = ()
     """See `RouteTable`, also for the next field."""
     validated: tuple[float, ...] = ()
+    first: int = -1
+    """See `RouteTable`, also for the next field."""
+    validates: bool = False
     reported: ReadyToCommit | None = None
     """The last one that this participant has sent."""
 
     @property
     def first_index(self) -> int | None:
         """A training microbatch of the plan, which tells its step; None if it has none."""
-        return next((index for purpose, index in self.routes if purpose is Purpose.TRAIN), None)
+        own = (index for purpose, index in self.routes if purpose is Purpose.TRAIN)
+        return next(own, self.first if self.first >= 0 else None)
 
     def is_current(self, key: tuple[Purpose, int], route: PlannedRoute) -> bool:
         """Whether a microbatch has this route by the newest plan, or by a later one that is not known here yet."""
@@ -235,6 +242,8 @@ class StepContext:
     """Effects of the event that is being handled."""
     inbox: list[tuple[object, Payload]] = field(default_factory=list)
     """Messages to this participant itself, handled within the same event."""
+    unwrapped: deque[tuple[str, object]] = field(default_factory=deque)
+    """Messages that an envelope has brought, with their authors; handled within the same event."""
     ignored: Counter[str] = field(default_factory=Counter)
     """Messages that changed nothing, by reason."""
 
@@ -247,6 +256,16 @@ class StepContext:
     def view(self) -> CommittedView:
         """The members that decide."""
         return self.paxos.view
+
+    @property
+    def is_large(self) -> bool:
+        """Whether there are too many members for a link between each two."""
+        return len(self.paxos.view.members) > self.setup.max_links
+
+    @property
+    def cuts_orders(self) -> bool:
+        """Whether each member gets only its part of an order."""
+        return bool(self.view.committee) or self.is_large
 
     @property
     def step(self) -> int:
@@ -375,9 +394,16 @@ class StepContext:
         """Return names in a sentence."""
         return ", ".join(sorted(self.name(peer) for peer in peers))
 
+    def some_of(self, peers: Sequence[str], count: int, turn: int) -> list[str]:
+        """Return `count` peers: others for each participant, and the following ones in the next turn."""
+        first = zlib.crc32(self.me.peer_id.encode()) + turn * count
+        return [peers[place % len(peers)] for place in range(first, first + min(count, len(peers)))]
+
     def without_idle_spares(self, peers: Iterable[str]) -> list[str]:
         """Return those of the given members that should work: spares only if no other replica serves their stage."""
         able, spares = list(peers), set(self.decision.spares)
+        if not spares:
+            return able
         stages = {peer: member.stage for peer in able if (member := self.view.member(peer)) is not None}
         served = {stage for peer, stage in stages.items() if peer not in spares}
         return [peer for peer in able if peer not in spares or stages.get(peer) not in served]
@@ -393,6 +419,7 @@ class StepContext:
             table.losses[: most // self.setup.num_microbatches] if self.setup.averaging.has_local_steps else ()
         )
         plan.validated = table.validated[:validations] if self.setup.averaging.has_local_steps else ()
+        plan.first, plan.validates = table.first if table.first < most else -1, table.validates
         for purpose, rows in ((Purpose.VALIDATE, table.validate), (Purpose.TRAIN, table.train)):
             count = most if purpose is Purpose.TRAIN else validations
             for index, row in rows.items():
@@ -406,6 +433,14 @@ class StepContext:
         for (purpose, index), route in routes.items():
             rows[purpose][index] = (*route.plan, *self.view.route_indices((route.origin, *route.replicas)))
         return RouteTable(rows[Purpose.TRAIN], rows[Purpose.VALIDATE], self.plan.losses, self.plan.validated)
+
+    def own_routes(self) -> RouteTable:
+        """Return what this participant reports of the newest plan."""
+        plan, me = self.plan, self.me.peer_id
+        if not self.cuts_orders:
+            return self.route_table(plan.routes)
+        own = {key: route for key, route in plan.routes.items() if me == route.origin or me in route.replicas}
+        return replace(self.route_table(own), first=-1 if (first := plan.first_index) is None else first)
 
     def notify(self, event: RunEvent) -> None:
         """Report an event to the user."""
@@ -422,6 +457,7 @@ class StepContext:
         self.peers.reachable.discard(peer)
         self.peers.presumed.discard(peer)
         self.peers.answered.pop(peer, None)
+        self.peers.contacts.pop(peer, None)
         self.plan.interrupted.add(peer)
         if not self.finished:
             self.everyone.peer_lost(peer)
@@ -445,7 +481,8 @@ class StepContext:
 
     def greet(self, peer: str, message: object) -> None:
         """Send to a peer unless its link has never formed. For what all send to all, which would link each two."""
-        if peer not in self.peers.presumed:
+        are_voters = self.view.has_vote(peer) and self.view.has_vote(self.me.peer_id)
+        if peer not in self.peers.presumed and (not self.is_large or are_voters or peer in self.peers.contacts):
             self.send(peer, message)
 
     def send_newer_decision(self, peer: str, slot: int, view_number: int | None = None) -> None:
@@ -476,6 +513,11 @@ class StepContext:
 
     def send_members(self, message: object) -> None:
         """Send to all members that can be reached, this one included."""
+        if self.is_large:
+            self.out.append(Send(EVERYONE, message))
+            if self.me.peer_id in self.view.peers:
+                self.send(self.me.peer_id, message)
+            return
         for member in self.view.members:
             if member.peer_id in self.peers.reachable:
                 self.send(member.peer_id, message)
@@ -488,6 +530,13 @@ class StepContext:
         for voter in self.view.voting:
             if voter.peer_id in self.peers.reachable:
                 self.send(voter.peer_id, message)
+
+    def _all_participants(self) -> list[str]:
+        """Return whom to tell of the end. In a large mesh, voters tell those that are no members."""
+        reachable, members = self.peers.reachable, self.view.peers
+        if self.is_large:
+            return [EVERYONE, *sorted(reachable - members if self.view.has_vote(self.me.peer_id) else ())]
+        return sorted(reachable | members) if len(reachable) <= self.setup.max_links or members else []
 
     def fail(
         self,
@@ -505,7 +554,7 @@ class StepContext:
         self.timeouts.clear()
         self.inbox.clear()
         if tell:
-            for peer in sorted(self.peers.reachable | {member.peer_id for member in self.view.members}):
+            for peer in self._all_participants():
                 if peer != self.me.peer_id:
                     self.out.append(Send(peer, Abort(reason[:MAX_REASON], stopped, damaged_checkpoint, alone)))
         self.out.append(Failed(reason, stopped, damaged_checkpoint))

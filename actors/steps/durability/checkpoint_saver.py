@@ -44,6 +44,8 @@ suffices for one replica with an uplink of 5 Mbit/s."""
 MAX_EARLY = 256
 MAX_REASON = 400
 """Characters of a reason that is sent to others."""
+COLLECTORS = 3
+"""In a large mesh, only the first writers of a stage hear of its parts, and complete it."""
 MAX_NAMED = 3
 """Replicas that a warning names."""
 
@@ -68,6 +70,8 @@ class CheckpointProgress:
     """Complete stages -> receipt."""
     unable: set[str] = field(default_factory=set)
     """Holders that have lost the commit."""
+    told: dict[int, set[str]] = field(default_factory=dict)
+    """In a large mesh: part -> those that have been told of it."""
     turn: int = 0
     """How often a holder whose turn it was has not acted in time."""
     sealing: bool = False
@@ -226,6 +230,9 @@ class CheckpointSaver(Part):
         now = self._now
         if now is None:
             return
+        if self._context.is_large and self._context.me.peer_id not in self._collectors(now.writers):
+            self._await("parts")
+            return
         self._context.notify(CheckpointDelayed(now.place[1], text))
         if not now.written:
             self._take_over(late=True)
@@ -246,9 +253,13 @@ class CheckpointSaver(Part):
             return
         self._due = lost
         word = PartWritten(*lost.place, lost.stage, lost.writers.index(me), b"")
-        for peer in lost.holders:
+        for peer in self._first_of(lost) if context.is_large else lost.holders:
             if peer in context.peers.reachable and peer != me:
                 context.send(peer, word)
+
+    def _first_of(self, progress: CheckpointProgress) -> list[str]:
+        """Return the holders that may complete this stage, or the checkpoint, also after a few more have failed."""
+        return sorted({*progress.writers[: 2 * COLLECTORS], *list(progress.holders)[: 2 * COLLECTORS]})
 
     def _give_up(self) -> None:
         """Abandon an incomplete checkpoint."""
@@ -290,11 +301,10 @@ class CheckpointSaver(Part):
         context, now = self._context, self._now
         if now is None:
             return []
-        serving = {
-            member.peer_id: member.stage for member in context.view.members if member.peer_id in context.peers.reachable
-        }
+        members = (context.view.member(peer) for peer in peers if peer in context.peers.reachable)
+        serving = {member.peer_id: member.stage for member in members if member is not None}
         lost = {*context.peers.gone, *now.unable}
-        here = [peer for peer in peers if peer not in lost and serving.get(peer) == now.holders[peer]]
+        here = [peer for peer, stage in serving.items() if peer not in lost and stage == now.holders[peer]]
         able = [peer for peer in here if has_store(context, peer)]
         return [peer for peer in able if not self._is_failing(now, peer)] or able
 
@@ -303,9 +313,12 @@ class CheckpointSaver(Part):
         since = now.place[1] - 2 * self._context.setup.checkpoint_interval
         return peer in self._failed_at and self._failed_at[peer] >= since
 
+    def _collectors(self, peers: Iterable[str]) -> list[str]:
+        return self._able(peers)[: COLLECTORS if self._context.is_large else None]
+
     def _is_our_turn(self, peers: Iterable[str]) -> bool:
         """Whether it is this participant's turn: it is the first able holder, or those before it did not act."""
-        able, now = self._able(peers), self._now
+        able, now = self._collectors(peers), self._now
         return bool(able) and now is not None and able[now.turn % len(able)] == self._context.me.peer_id
 
     def _advance(self) -> None:
@@ -331,7 +344,11 @@ class CheckpointSaver(Part):
             self._report_part(self._now, event.part)
 
     def _report_part(self, now: CheckpointProgress, part: int) -> None:
-        for peer in now.writers:
+        receivers = now.writers
+        if self._context.is_large:  # envelopes are repeated until they arrive
+            collectors = {*self._collectors(now.writers), self._context.me.peer_id}
+            receivers, now.told[part] = sorted(collectors - now.told.get(part, set())), collectors
+        for peer in receivers:
             if peer in self._context.peers.reachable:
                 self._context.send(peer, PartWritten(*now.place, now.stage, part, now.mine[part]))
 

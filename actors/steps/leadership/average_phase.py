@@ -41,8 +41,10 @@ class AveragePhase(Phase):
     def report(self, sender: str, report: MemberReport) -> LeaderPhase:
         """Break off if a member of the round holds something else than it should average."""
         context, slot = self._context, self._slot
+        known, averaging = slot.member_reports.known_of(sender), slot.averaging
         slot.member_reports.update(sender, report)
-        excluded, averaging = slot.exclude_unreachable(), slot.averaging
+        is_same = context.is_large and known == slot.member_reports.known_of(sender)
+        excluded = set() if is_same else slot.exclude_unreachable()
         if excluded & averaging.members:
             slot.disruptions.count(sender)
             return self._break_off(f"{context.names(excluded)} cannot take part")

@@ -7,6 +7,7 @@ from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.messages import Promise
 from actors.steps.leadership.leader_phase import LeaderPhase, Phase
 from actors.steps.leadership.led_slot import LedSlot, PauseReason
+from actors.steps.planning.merged_plan import merge_plans
 
 WAIT_HEARTBEATS = 2
 """After this many heartbeats a quorum is enough; before, every reachable member is awaited."""
@@ -95,9 +96,7 @@ class GatherPhase(Phase):
             return LeaderPhase.VOTE
         for peer, report in reports.reports.items():
             reports.take(peer, report)
-            if report.last_plan[:2] < (context.paxos.slot, context.paxos.promised):  # else no plan could replace it
-                context.adopt_plan(report.last_plan, report.routes)
-        self._slot.planner.take_over()
+        self._slot.planner.take_over(merge_plans(context, reports.reports))
         self._slot.exclude_unreachable()
         self._slot.broadcast.order = None
         return LeaderPhase.WORK

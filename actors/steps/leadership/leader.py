@@ -35,9 +35,10 @@ from actors.steps.leadership.led_slot import LedSlot
 from actors.steps.leadership.signed_proposals import see
 from actors.steps.leadership.work_phase import WorkPhase
 from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
+from actors.steps.planning.member_reports import MemberReports
 from actors.steps.view_change.admission_queue import AdmissionQueue
 
-TIMERS = ("gather", "done", "straggler", "prepared", "heartbeat", "start", "lost", "saving", "absence")
+TIMERS = ("gather", "done", "straggler", "prepared", "heartbeat", "start", "lost", "saving", "absence", "changes")
 
 
 class Leader(Part):
@@ -56,6 +57,8 @@ class Leader(Part):
         self._phase: Phase = Idle(self._slot)
         self._restarted = context.process.restart_count > 0
         """Whether an earlier process may have led the slot already: then a higher ballot is needed."""
+        self._carried: MemberReports | None = None
+        """What it knew in the slot before, if that has only changed members or assignments."""
         self.stepped_down_at = -math.inf
         """When it gave up leading, so that another one has the time to begin."""
 
@@ -74,6 +77,11 @@ class Leader(Part):
 
     def decided(self, change: DecisionChange) -> None:
         """The slot is over, also for a participant that leaves and begins no other one."""
+        reports, before, after = self._slot.member_reports, change.before, change.decision
+        is_own = after is self._slot.proposal and after.slot == before.slot + 1 and before.view_number > 0
+        continues = not (change.next_step or change.rolled_back) and after.convicted == before.convicted
+        knows = is_own and self._slot.has_worked and not reports.resetting
+        self._carried = reports if self._context.is_large and continues and knows else None
         self.stop()
 
     def slot_begun(self) -> None:
@@ -89,6 +97,8 @@ class Leader(Part):
         """Begin a slot, and lead it if `ballot` is given."""
         context = self._context
         self.stop()
+        carried, self._carried = self._carried, None
+        asked = {peer: join.report for peer, join in self.admission_queue.joiners.items()}
         self.admission_queue.begin_slot()
         if ballot is None or not context.paxos.is_voter:
             return
@@ -96,6 +106,12 @@ class Leader(Part):
         self._schedule_heartbeat()
         if ballot == 0 and context.decision.details is not None:
             self._slot.member_reports.assume()
+            self._continue(LeaderPhase.WORK)
+            return
+        if ballot == 0 and carried is not None:
+            self._slot.member_reports.carry_over(carried, asked)
+            self._slot.planner.take_over()
+            self._slot.exclude_unreachable()
             self._continue(LeaderPhase.WORK)
             return
         if ballot > 0:
@@ -121,6 +137,7 @@ class Leader(Part):
             case LeaderPhase.GATHER:
                 return GatherPhase(self._slot)
             case LeaderPhase.WORK:
+                self._slot.has_worked = True
                 return WorkPhase(self._slot, self._checkpoint_saver)
             case LeaderPhase.AVERAGE:
                 return AveragePhase(self._slot)
@@ -138,6 +155,10 @@ class Leader(Part):
     def consider(self) -> None:
         """Something outside of the slot's messages has changed: look again at what is due."""
         self._continue(self._phase.consider())
+
+    def consider_soon(self) -> None:
+        """The same, for changes of which there may be many."""
+        self._continue(self._phase.consider_soon())
 
     @on_message(Promise)
     def promise(self, sender: str, message: Promise) -> None:
@@ -199,7 +220,7 @@ class Leader(Part):
     def request(self, sender: str, message: AdmissionRequest | StageRequest | LeaveRequest | StateAttestation) -> None:
         """A participant asks for a vote, for a stage, or to leave; or a replica confirms the state of a joiner."""
         if self.admission_queue.receive(sender, message) and self.phase is LeaderPhase.WORK:
-            self.consider()
+            self.consider_soon()
 
     @on_message(MicrobatchDone)
     def microbatch_done(self, sender: str, message: MicrobatchDone) -> None:

@@ -47,6 +47,10 @@ class Phase:
         """Something outside of the slot's messages has changed: look again at what is due."""
         return self.name
 
+    def consider_soon(self) -> LeaderPhase:
+        """The same, for changes of which there may be many."""
+        return self.consider()
+
     def promise(self, sender: str, message: Promise) -> LeaderPhase:
         """A member has promised to follow this leader, and reports what it holds."""
         return self.name

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import enum
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from actors.run_events.leadership import StepPaused, StepResumed
 from actors.run_events.planning import MemberExcluded
+from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.leader_messages import Heartbeat, Plan, StartAveraging
 from actors.steps.consensus.messages import Accept, Decided, Prepare
+from actors.steps.core.effects import EVERYONE, Send
 from actors.steps.core.step_state import StepContext
+from actors.steps.leadership.cut_orders import cut_averaging, cut_plan
 from actors.steps.planning.averaging_rounds import AveragingRounds
 from actors.steps.planning.disruptions import Disruptions
 from actors.steps.planning.member_reports import MemberReports
@@ -36,6 +40,8 @@ class LeaderBroadcast:
         self.number = self._first
         """Number of the last order."""
         self.order: Plan | StartAveraging | Accept | Prepare | None = None
+        self._part: Callable[[Voter], Plan | StartAveraging] | None = None
+        """Cuts the last order for a member."""
         self.averages: dict[str, SignedSum] = {}
         """If voters may lie: what the holders of the proposed commit have signed."""
         self.elected: Prepare | None = None
@@ -51,10 +57,23 @@ class LeaderBroadcast:
     def send_order(self, order: Plan | StartAveraging | Accept | Prepare) -> None:
         """Send an order to all members that it concerns."""
         self.order = order
+        context, self._part = self._context, None
         if self._is_for_voters(order):
-            self._context.send_voters(order)
+            context.send_voters(order)
+        elif context.cuts_orders and isinstance(order, Plan | StartAveraging):
+            self._part = (
+                cut_plan(context.view, order) if isinstance(order, Plan) else cut_averaging(context.view, order)
+            )
+            for member in context.view.members:
+                if member.peer_id in context.peers.reachable:
+                    self._send_to(member)
         else:
-            self._context.send_members(order)
+            context.send_members(order)
+
+    def _send_to(self, member: Voter) -> None:
+        """Send a member its part of the last order. The leader keeps the whole."""
+        is_own = member.peer_id == self._context.me.peer_id
+        self._context.send(member.peer_id, self.order if self._part is None or is_own else self._part(member))
 
     def _is_for_voters(self, order: object) -> bool:
         paxos = self._context.paxos
@@ -81,16 +100,16 @@ class LeaderBroadcast:
 
     def resend(self, peer: str) -> None:
         """Send the last order again to a member that has missed it."""
-        if isinstance(self.order, Plan | StartAveraging):
-            self._context.send(peer, self.order)
+        if isinstance(self.order, Plan | StartAveraging) and (member := self._context.view.member(peer)) is not None:
+            self._send_to(member)
 
     def welcome(self, peer: str) -> None:
         """Send the last order to a member that can be reached again."""
         view = self._context.view
-        if self.order is None or view.member(peer) is None:
+        if self.order is None or (member := view.member(peer)) is None:
             return
         if view.has_vote(peer) or not self._is_for_voters(self.order):
-            self._context.send(peer, self.order)
+            self._send_to(member)
 
     def repeat(self) -> bool:
         """Repeat `Prepare` or `Accept`, which need answers; returns whether the last order was one of them."""
@@ -116,10 +135,12 @@ class LeaderBroadcast:
     def announce(self, decided: Decided) -> None:
         """Send a decision to all members, and to those that it adds."""
         context = self._context
-        peers = {
-            member.peer_id for member in (*context.view.members, *decided.decision.members)
-        } & context.peers.reachable
-        for peer in sorted(peers - {context.me.peer_id}):
+        before, after = context.view.peers, decided.decision.view.peers
+        peers = before | after
+        if context.is_large:  # forwarders pass it on by the view before it, and this leader by the one after it
+            context.out.append(Send(EVERYONE, decided))
+            peers = before ^ after
+        for peer in sorted(peers & context.peers.reachable - {context.me.peer_id}):
             context.send(peer, decided)
 
 
@@ -170,6 +191,8 @@ class LedSlot:
         self.paused: Pause | None = None
         self.proposal: Decision | None = None
         """The decision to vote on."""
+        self.has_worked = False
+        """Whether the leader has got as far as to know what members hold."""
         self._stuck_heartbeats = self._unendorsed_heartbeats = 0
         self.disruptions = Disruptions(context, self.member_reports, self._exclude_disruptor)
 
@@ -216,6 +239,12 @@ class LedSlot:
         for peer in sorted(excluded):
             self._notify_excluded(peer, "it cannot reach others that it needs")
         return excluded
+
+    def review_exclusions(self) -> None:
+        """Leave out those that others cannot reach, and plan again if that changes who works."""
+        before = set(self.member_reports.disconnected)
+        self.exclude_unreachable()
+        self.planner.planned &= before == self.member_reports.disconnected
 
     def _notify_excluded(self, peer: str, why: str) -> None:
         context = self.context

@@ -15,6 +15,8 @@ from actors.steps.view_change.view_change import lets_leave
 
 START_TIMEOUTS = 6.0
 """The first step waits for members that build their stage for this many minimum timeouts."""
+CHANGES_HEARTBEATS = 0.1
+"""Changes within this share of a heartbeat lead to one plan. With less, a leader of many falls behind their reports."""
 
 
 class WorkPhase(Phase):
@@ -33,6 +35,9 @@ class WorkPhase(Phase):
     def consider(self) -> LeaderPhase:
         """Propose a view change if one is due; else pause if a stage cannot be served; else plan or average."""
         context, slot = self._context, self._slot
+        if context.timeouts.is_running(("changes",)):
+            context.timeouts.cancel(("changes",))
+            slot.review_exclusions()
         if not context.has_quorum:
             slot.pause(PauseReason.NO_QUORUM, context.why_no_quorum())
             return self.name
@@ -143,22 +148,37 @@ class WorkPhase(Phase):
     def report(self, sender: str, report: MemberReport) -> LeaderPhase:
         """Plan again if the member holds something else than the leader knew."""
         slot = self._slot
-        before = slot.member_reports.known_of(sender)
-        slot.member_reports.update(sender, report)
-        slot.exclude_unreachable()
-        if before != slot.member_reports.known_of(sender):
+        reports, is_large = slot.member_reports, self._context.is_large
+        known, counted = reports.known_of(sender), reports.counted.counted.get(sender)
+        reports.update(sender, report)
+        if not is_large:
+            slot.exclude_unreachable()
+        counts = reports.counted.counted.get(sender)
+        is_ahead = is_large and (counted or {}).keys() <= (counts or {}).keys()  # of the microbatches that are done
+        as_planned = slot.planner.follows_plan(sender, (counts or {}).keys() - (counted or {})) if is_ahead else False
+        if known != reports.known_of(sender) or not (counted == counts or as_planned):
             slot.disruptions.count(sender)
         elif slot.paused is None:
-            return self.name
+            return self.name if slot.planner.is_under_way or not is_large else self.consider_soon()
         slot.planner.planned = False
-        return self.consider()
+        return self.consider_soon()
 
     def peers_changed(self, lost: list[str]) -> LeaderPhase:
         """Plan again without those that are lost."""
         if lost:
             self._slot.planner.planned = False
-        self._slot.exclude_unreachable()
-        return self.consider()
+        if not self._context.is_large:
+            self._slot.exclude_unreachable()
+        return self.consider_soon()
+
+    def consider_soon(self) -> LeaderPhase:
+        """In a large mesh, look at what is due once for all that changes within a moment, as that takes long."""
+        context = self._context
+        if not context.is_large:
+            return self.consider()
+        if not context.timeouts.is_running(("changes",)):
+            context.timeouts.after(context.now, ("changes",), CHANGES_HEARTBEATS * context.setup.heartbeat_s, "")
+        return self.name
 
     def microbatch_done(self, message: MicrobatchDone) -> LeaderPhase:
         """Average after the last one."""
@@ -171,7 +191,17 @@ class WorkPhase(Phase):
             self._context.timeouts.after(now, ("straggler",), max(0.0, straggler.due - now), "")
         else:
             self._context.timeouts.cancel(("straggler",))
-        return self._advance()
+        if self._slot.planner.is_under_way:
+            return self.name
+        return self._advance() if self._is_settled and self._slot.planner.planned else self._plan_again()
+
+    @property
+    def _is_settled(self) -> bool:
+        """Whether every change has been looked at."""
+        return not self._context.timeouts.is_running(("changes",))
+
+    def _plan_again(self) -> LeaderPhase:
+        return self.consider_soon() if self._context.is_large else self._advance()
 
     def microbatch_late(self, message: MicrobatchLate) -> LeaderPhase:
         """Choose another route for it."""
@@ -183,6 +213,8 @@ class WorkPhase(Phase):
         if timer == "straggler":
             self._slot.planner.avoid_straggler()
             return self._after_exclusions()
+        if timer == "changes":
+            self._slot.review_exclusions()
         if timer != "done":
             return self.consider()
         self._context.notify(NoMicrobatchDone(self._slot.planner.step, text))
@@ -194,4 +226,4 @@ class WorkPhase(Phase):
 
     def _after_exclusions(self) -> LeaderPhase:
         """Plan; if members are excluded, see first whether the step needs them."""
-        return self.consider() if self._slot.member_reports.excluded else self._advance()
+        return self.consider_soon() if self._slot.member_reports.excluded else self._plan_again()

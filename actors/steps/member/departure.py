@@ -116,7 +116,8 @@ class Departure(Part):
 
     def _unconfirmed(self) -> list[str]:
         context = self._context
-        return [m.peer_id for m in context.view.members if m.peer_id in context.peers.reachable - self._confirmed]
+        voters = (voter.peer_id for voter in context.view.voting)
+        return [peer for peer in voters if peer in context.peers.reachable and peer not in self._confirmed]
 
     def is_released(self) -> bool:
         setup, waited = self._context.setup, self._context.now - self._leaving_since
@@ -142,7 +143,7 @@ class Departure(Part):
         self.request_leave()
 
     def request_leave(self) -> None:
-        """Tell all members that this one wants to leave, and again after a heartbeat."""
+        """Tell all voters that this one wants to leave, and again after a heartbeat."""
         context = self._context
         context.timeouts.after(context.now, ("depart",), context.setup.heartbeat_s, "")
-        context.send_members(LeaveRequest(context.decision.slot, context.me.generation))
+        context.send_voters(LeaveRequest(context.decision.slot, context.me.generation))

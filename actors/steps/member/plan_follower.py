@@ -21,11 +21,12 @@ from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event, on_message
 from actors.steps.core.shard_jobs import Tensors
 from actors.steps.core.step_state import StepContext
+from actors.steps.leadership.cut_orders import with_group, workers_of
 from actors.steps.leadership.leader_election import LeaderElection
 from actors.steps.member.self_report import SelfReport
 from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin
 from actors.steps.pipeline.stage_worker import StageWorker
-from actors.steps.planning.signed_averages import sign_average, statement
+from actors.steps.planning.signed_averages import sign_average, statement_of
 from actors.steps.schema.signed_sum import SignedSum
 
 Order = Plan | StartAveraging | Heartbeat
@@ -74,6 +75,7 @@ class PlanFollower(Part):
         plan.last_order = (self._context.paxos.slot, 0, 0)
         if change.next_step or change.rolled_back:
             plan.last_plan, plan.routes, plan.losses, plan.validated = (0, 0, 0), {}, (), ()
+            plan.first, plan.validates = -1, False
             expected = () if change.rolled_back else self._context.without_idle_spares(change.decision.holders)
             plan.workers = frozenset(expected)
 
@@ -113,7 +115,9 @@ class PlanFollower(Part):
         self._worker.resume()
         if isinstance(order, Plan):
             self._plan(order)
-        elif context.ready and context.me.peer_id in order.groups.get(context.me.stage, ()):
+            return
+        order = with_group(context.view, context.me.stage, order)
+        if context.ready and context.me.peer_id in order.groups.get(context.me.stage, ()):
             self._average(order)
 
     def _repeat_ready(self, leader: str, order: tuple[int, int, int]) -> None:
@@ -133,8 +137,8 @@ class PlanFollower(Part):
 
     def _plan(self, plan: Plan) -> None:
         context = self._context
-        context.plan.workers = frozenset(plan.workers)
-        context.plan.interrupted &= context.plan.workers - context.peers.reachable
+        context.plan.workers = workers_of(context.view, plan)
+        context.plan.interrupted = (context.plan.interrupted - context.peers.reachable) & context.plan.workers
         context.adopt_plan(context.plan.last_order, plan.routes)
         if not context.view.tolerated:  # a liar could lead all later microbatches past the other replicas of its stage
             context.speeds.slow_links = plan.slow_links
@@ -208,7 +212,8 @@ class PlanFollower(Part):
         signed = None
         if digest and context.view.tolerated:
             group = order.groups[context.me.stage]
-            signed = sign_average(context, statement(digest, sum_of_squares, group, order.work))
+            said = statement_of(context, context.me.peer_id, (digest, sum_of_squares), group, order.work, order.length)
+            signed = sign_average(context, said)
         report = ReadyToCommit(
             slot=order.slot,
             ballot=order.ballot,

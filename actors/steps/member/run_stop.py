@@ -11,6 +11,8 @@ guests have no say.
 from __future__ import annotations
 
 import math
+import zlib
+from dataclasses import replace
 
 from actors.run_events.checkpoints import CheckpointNotWritten
 from actors.run_events.run_end import RunStopping
@@ -23,6 +25,7 @@ from actors.steps.durability.checkpoint_saver import CheckpointSaver, last_save_
 from actors.steps.durability.messages import Halted, Stopping
 from actors.steps.leadership.leader import Leader
 
+SPEAKERS_GROWTH = 16
 MISSING_HEARTBEATS = 3
 """Heartbeats for which a stop waits for a stage that cannot be reached."""
 
@@ -46,6 +49,10 @@ class RunStop(Part):
         """When the stop began here."""
         self._askers: dict[str, float] = {}
         """Members that a user has asked -> when they last said so."""
+        self._words: dict[str, tuple[Stopping, float]] = {}
+        """The same -> what they last said, and when."""
+        self._unheard = 0
+        """Announcements in a row that too few others have made, too."""
         self._commit: int | None = None
         """The commit whose checkpoint this participant has ordered."""
         self._saved_in = -1
@@ -78,9 +85,25 @@ class RunStop(Part):
         """Tell all, also those that wait for a vote. One that has not said whether it has a store may be too old."""
         context, slot = self._context, self._context.decision.slot
         word = Stopping(slot, self._reason, save=self._saved_in == slot >= 0)
+        if context.is_large:
+            self._announce_to_many(word)
+            return
         for peer in sorted(context.peers.reachable):
             understands = peer == context.me.peer_id or peer in context.peers.stores
             context.send(peer, word if understands else DecisionRequest(slot))
+
+    def _announce_to_many(self, word: Stopping) -> None:
+        """All members may be asked. So ever more of them tell all, until enough have; the rest tell the leader."""
+        context, me = self._context, self._context.me.peer_id
+        since = context.now - 2 * context.setup.heartbeat_s
+        others = [peer for peer, (said, at) in self._words.items() if said == word and at >= since and peer != me]
+        self._unheard = 0 if len(others) > context.view.tolerated else self._unheard + 1
+        one_in = len(context.view.members) // SPEAKERS_GROWTH**self._unheard
+        if self._unheard and (context.view.has_vote(me) or zlib.crc32(me.encode()) % max(1, one_in) == 0):
+            context.send_members(word)
+        else:
+            for peer in sorted({me, context.leader.peer_id}):
+                context.send(peer, word)
 
     @on_message(Stopping)
     def stopping(self, peer: str, message: Stopping) -> None:
@@ -92,13 +115,13 @@ class RunStop(Part):
         if not context.peers.stopping:  # one that too few have followed has ended alone
             since, gone = context.now - context.setup.min_timeout_s, context.peers.gone
             self._askers = {one: at for one, at in self._askers.items() if at >= since and one not in gone}
-        self._askers[peer] = context.now
+        self._askers[peer], self._words[peer] = context.now, (replace(message, reason=self._reason), context.now)
         if len(self._askers) <= context.view.tolerated:
             return
         context.peers.stopping = frozenset(self._askers)
         if not context.timeouts.is_running(("stop",)):
             self._begin(message.reason)
-        self._leader.consider()
+        self._leader.consider_soon()
         if message.slot > context.decision.slot:
             context.send(peer, DecisionRequest(context.decision.slot))
         elif message.slot == context.decision.slot and message.save:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from actors.run_events.participant import JoinDenied
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.leader_messages import ReportUpdate
@@ -10,10 +12,14 @@ from actors.steps.consensus.messages import DecisionRequest
 from actors.steps.core.effects import Departed
 from actors.steps.core.part import Part, on_message, on_timer
 from actors.steps.core.step_state import StepContext
+from actors.steps.core.store_access import has_store, is_guest
 from actors.steps.pipeline.stage_worker import StageWorker
 
 MOST_TOLD = 16
 """Unusable checkpoints that a report lists."""
+REVIEW_HEARTBEATS = 0.25
+ASKED = 3
+"""Replicas that a joiner asks besides a committee, and other participants if it knows of no voter that it can reach."""
 FEW_PEERS = 8
 """Among more, a joiner does not ask all again whenever a link forms, which would ask each once for every other."""
 
@@ -24,6 +30,10 @@ class SelfReport(Part):
     def __init__(self, context: StepContext, worker: StageWorker) -> None:
         super().__init__(context)
         self._worker = worker
+        self._missed: frozenset[str] = frozenset()
+        """Members that the last report has called unreachable."""
+        self._requests = 0
+        self._told_of_store: set[str] = set()
         self._denied = ""
         self._denied_by: set[str] = set()
         """Participants that say that a request will always be denied."""
@@ -32,6 +42,8 @@ class SelfReport(Part):
         """Return what this participant holds."""
         context = self._context
         followed = context.plan.last_order[:2] == (context.paxos.slot, context.paxos.promised)
+        unreachable = self.unreachable()
+        self._missed = frozenset(unreachable)
         return MemberReport(
             context.me.generation,
             context.held.commit if context.held.applying is None else context.held.applying.commit,
@@ -40,7 +52,7 @@ class SelfReport(Part):
             context.held.data_ok,
             context.setup.config_hash,
             context.plan.last_order[2] if followed else -1,
-            self.unreachable(),
+            unreachable,
             context.held.parameter_hash if context.held.commit >= 0 and context.held.applying is None else "",
             context.rollback_candidates,
             context.saved.newest_checkpoint,
@@ -52,22 +64,25 @@ class SelfReport(Part):
             context.process.spare,
             context.timeline,
             context.plan.last_plan,
-            context.route_table(context.plan.routes),
+            context.own_routes(),
             held_before=context.setup.held_before if context.view.number == 0 else (),
         )
 
     def unreachable(self) -> tuple[str, ...]:
-        """Members that this participant cannot reach."""
+        """Members that this participant cannot reach. In a large mesh, gossip tells the leader who is gone."""
         context = self._context
-        return tuple(m.peer_id for m in context.view.members if m.peer_id not in context.peers.reachable)
+        missed = context.view.peers - context.peers.reachable
+        return tuple(sorted(missed.difference(context.peers.gone) if context.is_large else missed))
 
     def peer_up(self, peer: str) -> None:
         """The leader may have missed the last report; a member may let this participant in."""
         context = self._context
         asking = context.timeouts.is_running(("join",))
-        if asking and context.peers.presumed:
-            return  # the timer asks all members of a mesh whose links form on demand
-        if asking and len(context.peers.reachable) > FEW_PEERS and (request := self._request()) is not None:
+        if asking and (context.peers.presumed or context.is_large):
+            return  # the timer asks in a mesh whose links form on demand
+        if context.is_large and context.paxos.is_admitted:
+            self._review_soon(peer)
+        elif asking and len(context.peers.reachable) > FEW_PEERS and (request := self._request()) is not None:
             for to in sorted({peer, context.leader.peer_id} & context.peers.reachable - {context.me.peer_id}):
                 context.send(to, request)
         elif not context.paxos.is_admitted or context.view.member(peer) is not None:
@@ -76,7 +91,26 @@ class SelfReport(Part):
     def peer_lost(self, peer: str) -> None:
         """Tell the leader whom this member cannot reach."""
         context = self._context
-        if context.paxos.is_admitted and peer != context.leader.peer_id and context.view.member(peer) is not None:
+        if context.is_large:
+            self._review_soon(peer)
+        elif context.paxos.is_admitted and peer != context.leader.peer_id and context.view.member(peer) is not None:
+            self.send()
+
+    def _review_soon(self, peer: str) -> None:
+        """Many peers may come or go at once: one report tells of all, and none is needed for a death."""
+        context, peers = self._context, self._context.peers
+        is_missed = peer in context.view.peers and peer not in peers.reachable and peer not in peers.gone
+        if (
+            is_missed != (peer in self._missed)
+            and peer not in peers.gone
+            and not context.timeouts.is_running(("missed",))
+        ):
+            context.timeouts.after(context.now, ("missed",), REVIEW_HEARTBEATS * context.setup.heartbeat_s, "")
+
+    @on_timer("missed")
+    def review(self, timer: str, text: str) -> None:
+        """Tell the leader if other members cannot be reached than it was told."""
+        if self._context.paxos.is_admitted and self._missed != frozenset(self.unreachable()):
             self.send()
 
     def slot_begun(self) -> None:
@@ -84,6 +118,7 @@ class SelfReport(Part):
         context = self._context
         if context.paxos.is_admitted:
             context.timeouts.cancel(("join",))
+            self._tell_of_store([context.leader.peer_id])
             record, held = context.decision.record, context.held
             is_outdated = (
                 held.reads_tokens and record is not None and held.data_ok != (context.me.name in record.sources)
@@ -118,8 +153,7 @@ class SelfReport(Part):
         if not paxos.is_admitted:
             self.request_admission()
         elif context.step >= 0:
-            message = ReportUpdate(paxos.slot, paxos.promised, self.report())
-            context.send(context.leader.peer_id, message)
+            context.send(context.leader.peer_id, ReportUpdate(paxos.slot, paxos.promised, self.report()))
 
     @on_timer("join")
     def ask_again(self, timer: str, text: str) -> None:
@@ -127,11 +161,39 @@ class SelfReport(Part):
         self.request_admission()
 
     def request_admission(self) -> None:
-        """Ask all participants for a vote, or for a stage first, and again after a heartbeat."""
+        """Ask for a vote, or for a stage first, and again after a heartbeat."""
         context = self._context
         if (request := self._request()) is not None:
             context.timeouts.after(context.now, ("join",), context.setup.heartbeat_s, "")
-            context.send_reachable(request)
+            for peer in self._to_ask():
+                context.send(peer, request)
+            if isinstance(request, StageRequest):
+                self._tell_of_store(voter.peer_id for voter in context.view.voting)
+
+    def _to_ask(self) -> list[str]:
+        """Return all that can be reached, or among many the voters and a few others, in turn."""
+        context, view, me = self._context, self._context.view, self._context.me
+        here = context.peers.reachable - {me.peer_id}
+        if not view.committee and len(here) < context.setup.max_links:
+            return sorted(here)
+        self._requests += 1
+        voters = [voter.peer_id for voter in view.voting if voter.peer_id in here]
+        replicas = [one.peer_id for one in view.replicas(me.stage) if one.peer_id in here]
+        others = [] if context.has_quorum else sorted(here)
+        asked = (context.some_of(peers, ASKED, self._requests) for peers in (replicas, others))
+        return sorted({*voters}.union(*asked))
+
+    def _tell_of_store(self, voters: Iterable[str]) -> None:
+        """In a large mesh, no link tells voters that a guest has a store, or that another member has none."""
+        context = self._context
+        if not context.is_large:
+            return
+        own = has_store(context, context.me.peer_id)
+        for voter in sorted(set(voters) - self._told_of_store):
+            is_host = context.paxos.is_admitted and not is_guest(context, context.me.peer_id)
+            if own != is_host and (own or context.saved.newest_checkpoint[1] >= 0):
+                self._told_of_store.add(voter)
+                context.send(voter, DecisionRequest(context.decision.slot, own))
 
     def _request(self) -> StageRequest | DecisionRequest | AdmissionRequest | None:
         """Return what this participant has to ask for next; None if it wants no vote."""

@@ -261,7 +261,7 @@ class StageWorker(Part):
     def _end_step_if_done(self) -> None:
         """End the step if all its microbatches that pass here are counted. A validation needs the weights unchanged."""
         plan, me = self._context.plan, self._context.me.peer_id
-        if self._inner_steps.place < 0 or self._inner_steps.plan > plan.last_plan or self.paused:
+        if self._inner_steps.place < 0 or self._inner_steps.plan > plan.last_plan or self.paused or plan.validates:
             return
         if all(
             purpose is Purpose.TRAIN and (index in self.counted or me not in route.replicas)

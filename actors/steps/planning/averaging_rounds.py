@@ -21,7 +21,7 @@ from actors.steps.planning.commit_proposal import (
     step_decision,
 )
 from actors.steps.planning.member_reports import MemberReports
-from actors.steps.planning.signed_averages import disproved, has_signed, statement
+from actors.steps.planning.signed_averages import disproved, has_signed, statement_of
 from actors.steps.schema.bitmap import to_bitmap
 
 MAX_MISMATCHES = 2
@@ -62,6 +62,8 @@ class AveragingRounds:
     def __init__(self, context: StepContext, member_reports: MemberReports) -> None:
         self._context, self._member_reports = context, member_reports
         self._order: StartAveraging | None = None
+        self.members: frozenset[str] = frozenset()
+        """Participants of the round."""
         self.reports: dict[str, ReadyToCommit] = {}
         self._stuck: Counter[str] = Counter()
         """Member -> how often it has stalled averaging in this slot."""
@@ -78,10 +80,8 @@ class AveragingRounds:
         """Begin to average what `length` steps have done; returns the order for the members."""
         context, member_reports = self._context, self._member_reports
         workers = member_reports.workers()
-        groups = {
-            stage: tuple(peer for peer in workers if member_reports.stage_of(peer) == stage)
-            for stage in range(context.setup.stages)
-        }
+        groups = {stage: tuple(group) for stage, group in enumerate(member_reports.by_stage(workers))}
+        self.members = member_reports.counted.workers = frozenset(workers)
         counted = {peer: tuple(sorted(member_reports.counted.counted.get(peer, {}))) for peer in workers}
         self.reports, self._counted_at, self._advancing = {}, context.now, set()
         paxos = context.paxos
@@ -96,7 +96,7 @@ class AveragingRounds:
 
     def stop(self) -> None:
         """End the round."""
-        self._order, self.reports = None, {}
+        self._order, self.members, self.reports = None, frozenset(), {}
 
     def is_current(self, sender: str, message: ReadyToCommit | AveragingStalled) -> bool:
         """Whether a message is about this round, from a member of it. Each ballot has its own order numbers."""
@@ -114,11 +114,6 @@ class AveragingRounds:
             self._advancing.clear()
         return enough
 
-    @property
-    def members(self) -> set[str]:
-        """Participants of the round."""
-        return {peer for group in self._order.groups.values() for peer in group} if self._order is not None else set()
-
     def expected(self, peer: str) -> set[int]:
         """Microbatches that a participant must have counted."""
         return set(self._order.work.get(peer, ())) if self._order is not None else set()
@@ -126,7 +121,7 @@ class AveragingRounds:
     def add(self, sender: str, message: ReadyToCommit) -> bool:
         """Add a report; returns whether all members are ready."""
         self.reports[sender] = message
-        return self.members <= self.reports.keys()
+        return len(self.reports) >= len(self.members) and self.members <= self.reports.keys()
 
     def stalled(self, sender: str, message: AveragingStalled, late: Collection[str] = ()) -> str:
         """Handle a report that parts are missing; returns the member that has stalled too often, or an empty string.
@@ -194,7 +189,8 @@ class AveragingRounds:
         for group in order.groups.values():
             for peer in group:
                 report = self.reports[peer]
-                said = statement(report.average_hash, report.sum_of_squares, group, order.work)
+                found_here = (report.average_hash, report.sum_of_squares)
+                said = statement_of(self._context, peer, found_here, group, order.work, order.length)
                 if not has_signed(self._context, peer, said, report.signed, 0.0):
                     found.append(peer)
         return found

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Set
 
 from actors.steps.consensus.committed_view import Route
 
@@ -27,15 +27,18 @@ class CountedMicrobatches:
         """Microbatches that any participant has counted in this step. If one is missing, its gradient was lost."""
         self.formerly: dict[str, set[int]] = {}
         """Peer -> microbatches that it had counted before it was cut off or reported otherwise."""
-        self._distinct: frozenset[str] | None = None
-        """Workers of which no two have counted the same, as long as nothing has changed that."""
+        self._counters: dict[int, dict[str, int]] = {}
+        """Microbatch -> members that have counted it -> their stage."""
+        self._doubles: set[int] = set()
+        """Microbatches that two replicas of a stage may have counted."""
 
     def report(self, peer: str, counted: Mapping[int, float]) -> None:
         """Replace what is known of a participant by its report."""
-        if lost := self.counted.get(peer, {}).keys() - counted.keys():
-            self.interrupted.add(peer)
-            self.formerly.setdefault(peer, set()).update(lost)
-        self._distinct = None
+        known = self.counted.get(peer, {}).keys()
+        if lost := known - counted.keys():
+            self._remove(peer, lost)
+        for index in counted.keys() - known:
+            self._add(peer, index)
         self.counted[peer] = dict(counted)
         self.ever_counted.update(counted)
 
@@ -43,34 +46,46 @@ class CountedMicrobatches:
         """An origin reports that a microbatch was completed by the participants of a route."""
         self.ever_counted.add(index)
         for peer in route:
-            self.counted.setdefault(peer, {}).setdefault(index, loss)
-        if sum(index in counted for counted in self.counted.values()) > self._stages or "" in self.holders(index):
-            self._distinct = None
+            if index not in (counted := self.counted.setdefault(peer, {})):
+                counted[index] = loss
+                self._add(peer, index)
 
     def forget(self, peer: str) -> None:
         """Remove what a participant has counted."""
-        self.formerly.setdefault(peer, set()).update(self.counted.pop(peer, ()))
+        self._remove(peer, self.counted.pop(peer, {}).keys())
+
+    def _add(self, peer: str, index: int) -> None:
+        if (stage := self._stage_of(peer)) is not None:
+            counters = self._counters.setdefault(index, {})
+            if stage in counters.values():
+                self._doubles.add(index)
+            counters[peer] = stage
+
+    def _remove(self, peer: str, indices: Set[int]) -> None:
         self.interrupted.add(peer)
+        self.formerly.setdefault(peer, set()).update(indices)
+        for index in indices:
+            self._counters.get(index, {}).pop(peer, None)
+
+    def _stages_of(self, index: int) -> list[int]:
+        """Return the stage of each worker that has counted a microbatch."""
+        return [stage for peer, stage in self._counters.get(index, {}).items() if peer in self.workers]
 
     def holders(self, index: int) -> Route:
         """Return who has counted a microbatch, one worker for each stage; empty strings where none has."""
         found = [""] * self._stages
-        for peer, indices in sorted(self._relevant()):
-            stage = self._stage_of(peer)
-            if index in indices and stage is not None and not found[stage]:
+        for peer, stage in sorted(self._counters.get(index, {}).items(), reverse=True):
+            if peer in self.workers:
                 found[stage] = peer
         return tuple(found)
 
     def missing(self, indices: Iterable[int]) -> list[int]:
         """Return microbatches that at least one stage has not counted."""
-        wanted = list(indices)
-        lacking = [set(wanted) for _ in range(self._stages)]
-        for peer, counted in self._relevant():
-            stage = self._stage_of(peer)
-            if stage is not None:
-                lacking[stage] = lacking[stage].difference(counted)  # takes the time of a step, not of the round
-        missing = set[int]().union(*lacking)
-        return [index for index in wanted if index in missing]
+        return [index for index in indices if len(set(self._stages_of(index))) < self._stages]
+
+    def is_doubled(self, index: int) -> bool:
+        """Whether two workers of a stage have counted a microbatch."""
+        return index in self._doubles and len(stages := self._stages_of(index)) > len(set(stages))
 
     def to_reset(self, lateness: Callable[[str], int] = lambda peer: 0) -> set[str]:
         """Return workers that must discard what they counted, as another replica has counted some of it, too.
@@ -78,23 +93,17 @@ class CountedMicrobatches:
         Of two replicas, that is the one that was late more often, and else the one with fewer microbatches. Routes
         avoid a late one: if it kept its gradients, the other one would count them again, without end.
         """
+        peers = {peer for index in self._doubles if self.is_doubled(index) for peer in self._counters[index]}
         chosen: set[str] = set()
-        if self._distinct == self.workers:  # asked after each microbatch, and a round has many
-            return chosen
-        for stage in range(self._stages):
-            peers = [peer for peer, _ in self._relevant() if self._stage_of(peer) == stage]
-            taken: set[int] = set()
-            for peer in sorted(peers, key=lambda peer: (lateness(peer), -len(self.counted[peer]), peer)):
-                if not taken.isdisjoint(self.counted[peer]):
-                    chosen.add(peer)
-                else:
-                    taken.update(self.counted[peer].keys())
-        self._distinct = None if chosen else self.workers
+        taken: dict[int | None, set[int]] = {}
+        for peer in sorted(peers & self.workers, key=lambda peer: (lateness(peer), -len(self.counted[peer]), peer)):
+            in_stage = taken.setdefault(self._stage_of(peer), set())
+            if in_stage.isdisjoint(self.counted[peer]):
+                in_stage.update(self.counted[peer])
+            else:
+                chosen.add(peer)
         return chosen
-
-    def _relevant(self) -> list[tuple[str, dict[int, float]]]:
-        return [(peer, counted) for peer, counted in self.counted.items() if peer in self.workers]
 
     def loss(self, index: int) -> float:
         """Return the loss of a counted microbatch."""
-        return next(counted[index] for _, counted in sorted(self._relevant()) if index in counted)
+        return self.counted[min(self.workers.intersection(self._counters[index]))][index]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 
 from actors.steps.consensus.decision import MemberReport
@@ -50,6 +50,24 @@ class MemberReports:
                 member.generation, context.step, {}, speed, data_ok, context.setup.config_hash
             )
 
+    def carry_over(self, before: MemberReports, admitted: Mapping[str, MemberReport]) -> None:
+        """Begin with what this leader knew in the slot before, which has changed members or assignments.
+
+        Those that were left out report again when a plan does not count on them.
+
+        Args:
+            before: of that slot, in which no reset was under way.
+            admitted: reports with which participants have asked to be admitted.
+        """
+        view, left_out = self._context.view, before.excluded | before.disconnected
+        for peer, report in (*before.reports.items(), *admitted.items()):
+            if view.is_admitted(peer, report.generation) and peer not in left_out:
+                self.reports[peer] = report
+        self.counted = before.counted
+        for peer in sorted(self.counted.counted.keys() - (self.reports.keys() - admitted.keys())):
+            self.counted.forget(peer)
+        self.forget_unreachable()
+
     def take(self, peer: str, report: MemberReport) -> None:
         """Count what a member has counted, if it is of this step."""
         if report.commit == self._context.step:
@@ -72,15 +90,14 @@ class MemberReports:
             self.reports[peer] = replace(self.reports[peer], tokens_per_s=tokens_per_s)
 
     def known_of(self, peer: str) -> tuple[object, ...]:
-        """Return what plans depend on: a report that does not change this does not change the plan."""
-        workers, report = self.workers(), self.reports.get(peer)
-        cut_off = set(workers).intersection(report.unreachable) if report is not None else set()
-        has_corpus = peer in workers and self.reports[peer].data_ok
-        return workers, self.counted.counted.get(peer), peer in self.resetting, cut_off, has_corpus
+        """Return what plans depend on, besides what a member has counted."""
+        works, report = self.is_worker(peer), self.reports.get(peer)
+        cut_off = set(filter(self.is_worker, report.unreachable)) if report is not None else set()
+        return works, peer in self.resetting, cut_off, works and self.reports[peer].data_ok
 
     def forget_unreachable(self) -> list[str]:
         """Forget members that cannot be reached; returns them."""
-        lost = [peer for peer in self.reports if peer not in self._context.peers.reachable]
+        lost = sorted(self.reports.keys() - self._context.peers.reachable)
         for peer in lost:
             del self.reports[peer]
             self.counted.forget(peer)
@@ -93,6 +110,13 @@ class MemberReports:
         self._excluded_last = peer
         self.resetting.pop(peer, None)
         self.counted.forget(peer)
+
+    def is_worker(self, peer: str) -> bool:
+        """Whether a peer is among the `workers`."""
+        context, report = self._context, self.reports.get(peer)
+        if report is None or report.commit != context.step or peer in self.excluded or peer in self.disconnected:
+            return False
+        return peer in context.peers.reachable and context.view.member(peer) is not None
 
     def workers(self) -> list[str]:
         """Return members that hold the step's parameters and are not excluded."""
@@ -111,7 +135,7 @@ class MemberReports:
     def origins(self) -> list[str]:
         """Return workers with the run's corpus: active ones of stage 0 if there are any, else active ones, else all."""
         able = [peer for peer in self.workers() if self.reports[peer].data_ok]
-        active = [peer for peer in self.active_workers() if peer in able]
+        active = [peer for peer in self.active_workers() if self.reports[peer].data_ok]
         return [peer for peer in active if self.stage_of(peer) == 0] or active or able
 
     def served_stages(self) -> set[int]:
@@ -165,7 +189,8 @@ class MemberReports:
     def unreachable(self) -> dict[str, tuple[str, ...]]:
         """Return whom members cannot reach. One that names itself is faulty or malicious, and must not stop others."""
         return {
-            peer: tuple(other for other in report.unreachable if other != peer) for peer, report in self.reports.items()
+            peer: tuple(other for other in cut_off if other != peer) if (cut_off := report.unreachable) else ()
+            for peer, report in self.reports.items()
         }
 
     def by_stage(self, workers: Collection[str]) -> list[list[str]]:
@@ -176,15 +201,16 @@ class MemberReports:
         return stages
 
     def reached_by_others(self, stages: Collection[int]) -> list[str]:
-        """Return members of these stages that cannot be reached from here, but from another member."""
+        """Return members of these stages that cannot be reached from here, but from another voter."""
         context = self._context
+        told = [report for peer, report in self.reports.items() if not context.view.is_outside_committee(peer)]
         return [
             member.peer_id
             for member in context.view.members
             if member.stage in stages
             and member.peer_id not in context.peers.reachable
             and member.peer_id not in context.peers.gone
-            and any(member.peer_id not in report.unreachable for report in self.reports.values())
+            and any(member.peer_id not in report.unreachable for report in told)
         ]
 
     def with_other_config(self) -> list[str]:

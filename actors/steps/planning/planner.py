@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import pairwise
 
 from actors.run_events.codec import codec_checked
@@ -19,7 +20,8 @@ from actors.steps.core.timers import MAX_DOUBLINGS
 from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
 from actors.steps.planning.member_reports import MAX_RESETS, MemberReports
 from actors.steps.planning.round_progress import RoundProgress
-from actors.steps.routing.connected_workers import connected
+from actors.steps.routing.connected_workers import Unreachable, connected
+from actors.steps.routing.lanes import LaneChoice
 from actors.steps.routing.route_choice import RouteChoice
 from actors.steps.routing.stragglers import Segment, Straggler, StragglerWatch, segments
 
@@ -66,6 +68,10 @@ class Planner:
         """What all microbatches in flight wait for."""
         self.planned = False
         """Whether the last plan is still valid."""
+        self._open: set[Key] = set()
+        """Its microbatches that are not done."""
+        self._active: list[list[str]] = []
+        """Its workers, by stage."""
 
     @property
     def step(self) -> int:
@@ -90,8 +96,9 @@ class Planner:
             return setup.codec_steps.validates(step, setup.validate_every, closing=self.closing)
         return is_due(setup.validate_every, setup.codec_steps.updates_before(step), self.round.length)
 
-    def take_over(self) -> None:
-        """Continue with what the newest plan says about the round."""
+    def take_over(self, given_up: Iterable[Key] = ()) -> None:
+        """Continue with what the newest plan says about the round. `given_up`: microbatches that are not under way."""
+        self._overdue.update(given_up)
         if self.round.is_local:
             self.round.take_over()
             self._validated = dict(enumerate(self._context.plan.validated))
@@ -119,11 +126,15 @@ class Planner:
         self.planned &= place in (-1, self.round.place)
         return RemainingWork(train, self._unvalidated())
 
-    def _unvalidated(self) -> list[int]:
+    @cached_property
+    def _validation_count(self) -> int:
         setup, steps = self._context.setup, self._context.setup.codec_steps
-        count = (
-            2 * steps.compared if steps.checks(self._context.step) else setup.validation_microbatches * self._validates
-        )
+        if steps.checks(self._context.step):
+            return 2 * steps.compared
+        return setup.validation_microbatches * self._validates
+
+    def _unvalidated(self) -> list[int]:
+        count = self._validation_count
         for report in self._member_reports.reports.values() if len(self._validated) < count else ():
             # Its sender may have answered late. It has taken inner steps since, so it could not validate again.
             if report.commit == self._context.step and len(report.routes.validated) == count and self.round.is_local:
@@ -140,6 +151,27 @@ class Planner:
         self._stalls, self.planned = 0, False
         return RemainingWork(self.round.begin_step(), [])
 
+    @property
+    def is_under_way(self) -> bool:
+        """Whether the last plan is valid and not done, so that nothing needs to be looked at again."""
+        # With local steps, a report may bring the validation that the plan waits for.
+        return (
+            self.planned
+            and bool(self._open)
+            and not (self.round.is_local and self._validation_count > len(self._validated))
+        )
+
+    def follows_plan(self, peer: str, indices: Iterable[int]) -> bool:
+        """Whether a worker has counted these microbatches on their planned routes, and no other. Notes those done."""
+        routes, counted = self._context.plan.routes, self._member_reports.counted
+        for index in indices:
+            route = routes.get((Purpose.TRAIN, index))
+            if route is None or peer not in route.replicas or counted.is_doubled(index):
+                return False
+            if not counted.missing([index]):
+                self._open.discard((Purpose.TRAIN, index))
+        return True
+
     def completed(self, message: MicrobatchDone) -> None:
         """A microbatch was completed."""
         member_reports, route = self._member_reports, message.route
@@ -148,13 +180,17 @@ class Planner:
         self._finished[message.purpose, message.index] = route.plan
         self.round.completed()
         if message.purpose is Purpose.VALIDATE:
+            self._open.discard((Purpose.VALIDATE, message.index))
             if message.index not in self._validated:
                 self._validated[message.index] = message.loss
                 self._report_check()
-        elif not member_reports.resetting.keys() & set(route.replicas):
+        elif member_reports.resetting.keys().isdisjoint(route.replicas):
             member_reports.counted.completed(message.index, message.loss, route.replicas)
             if member_reports.counted.missing([message.index]):
                 self.planned = False  # a worker that counted it is excluded
+            self._open.discard((Purpose.TRAIN, message.index))
+            if member_reports.counted.is_doubled(message.index):
+                self._open.clear()
         self.straggler = self._watch.completed(self._context.now, (message.purpose, message.index), self._share_without)
 
     def _share_without(self, segment: Segment) -> float:
@@ -163,10 +199,10 @@ class Planner:
         reports, speeds, late = self._member_reports, self._context.speeds, self.lateness
         if reports.resets > MAX_RESETS:
             return 0.0
-        stages = reports.by_stage([peer for peer in reports.active_workers() if peer not in late])
-        left = [
-            sum(speeds.of(other) for other in stages[reports.stage_of(peer) or 0] if other != peer) for peer in segment
-        ]
+        left = []
+        for peer in segment:
+            stage = self._active[reports.stage_of(peer) or 0]
+            left.append(sum(speeds.of(other) for other in stage if other != peer and other not in late))
         return float(all(left)) if len(segment) > 1 else left[0] / (left[0] + speeds.of(segment[0]))
 
     @property
@@ -227,7 +263,9 @@ class Planner:
         context.speeds.learn({peer: report.tokens_per_s for peer, report in member_reports.reports.items()})
         workers = member_reports.active_workers()
         place = (context.paxos.slot, context.paxos.promised, number)
+        self._active = member_reports.by_stage(workers)
         routes = self._routes(place, workers, left)
+        self._open = set(routes)
         chosen = {
             index for (purpose, index), route in routes.items() if purpose is Purpose.TRAIN and route.plan == place
         }
@@ -248,8 +286,9 @@ class Planner:
 
     def _routes(self, place: PlanNumber, workers: list[str], left: RemainingWork) -> dict[Key, PlannedRoute]:
         context, member_reports, before = self._context, self._member_reports, self._context.plan.routes
-        choice = RouteChoice(
-            member_reports.by_stage(workers),
+        choose = partial(LaneChoice, microbatches=context.setup.num_microbatches) if context.is_large else RouteChoice
+        choice = choose(
+            self._active,
             member_reports.origins(),
             {peer: context.speeds.of(peer) for peer in workers},
             member_reports.unreachable,
@@ -257,7 +296,17 @@ class Planner:
             self._slow_links(),
         )
         keys = [(Purpose.VALIDATE, index) for index in left.validate] + [(Purpose.TRAIN, index) for index in left.train]
-        kept = {key: before[key] for key in keys if key in before and self._continues(key, before[key], choice)}
+        able = set(workers) - member_reports.counted.interrupted - context.plan.interrupted
+        avoided = {
+            peer for stage in self._active if (late := choice.late.keys() & stage) != set(stage) for peer in late
+        }
+        kept = {
+            key: route
+            for key in keys
+            if (route := before.get(key)) is not None
+            and avoided.isdisjoint(route.replicas)
+            and self._continues(key, route, able, choice.unreachable)
+        }
         for route in kept.values():
             choice.take(route.origin, route.replicas)
         return {
@@ -272,21 +321,15 @@ class Planner:
             found.setdefault(link.ends[0], set()).add(link.ends[1])
         return found
 
-    def _continues(self, key: Key, route: PlannedRoute, choice: RouteChoice) -> bool:
+    def _continues(self, key: Key, route: PlannedRoute, able: set[str], unreachable: Unreachable) -> bool:
         """Whether a microbatch is under way on its route, and can come back."""
         members = (route.origin, *route.replicas)
-        able = {peer for stage in choice.stages for peer in stage} - self._member_reports.counted.interrupted
         return (
             key not in self._overdue
             and self._finished.get(key) != route.plan
             and able.issuperset(members)
             and self._member_reports.reports[route.origin].data_ok
-            and self._context.plan.interrupted.isdisjoint(members)
-            and all(connected(one, other, choice.unreachable) for one, other in pairwise(members))
-            and not any(
-                peer in choice.late and not all(other in choice.late for other in stage)
-                for peer, stage in zip(route.replicas, choice.stages, strict=True)
-            )
+            and all(connected(one, other, unreachable) for one, other in pairwise(members))
         )
 
     def _holders(self, key: Key) -> Route:

@@ -27,6 +27,15 @@ def statement(average_hash: str, squares: float, group: Iterable[str], counted: 
     return SignedSum(0, digest((average_hash, {peer: sorted(counted.get(peer, ())) for peer in group})), squares)
 
 
+def statement_of(
+    context: StepContext, peer: str, said: tuple[str, float], group: Iterable[str], counted: Work, length: int
+) -> SignedSum:
+    """Return what one replica signs of an average's hash and squares. With cut orders it knows no work but its own."""
+    if not context.cuts_orders:
+        return statement(*said, group, counted)
+    return SignedSum(0, digest((said[0], " ".join(group), sorted(counted.get(peer, ())), length)), said[1])
+
+
 def sign_average(context: StepContext, said: SignedSum) -> SignedSum:
     """Sign a statement for the present slot. No round has its number."""
     return context.proofs.sign_sum((context.paxos.slot, -1, -1), 0, said)
@@ -45,19 +54,21 @@ def averages_error(context: StepContext, leader: str, decision: Decision, signed
     Of each stage, one signature more is checked than voters may lie.
     """
     assert decision.record is not None
-    enough, work, total = context.view.tolerated + 1, decision.work, 0.0
+    enough, work, total, holders = context.view.tolerated + 1, decision.work, 0.0, frozenset(decision.holders)
     microbatches = list(range(context.setup.num_microbatches * (decision.step - context.step)))
     for stage, average_hash in decision.averages.items():
         replicas = context.view.replicas(stage)
-        group = [one.peer_id for one in replicas if one.peer_id in decision.holders]
+        group = [one.peer_id for one in replicas if one.peer_id in holders]
         if group == [leader] and len(replicas) > enough:
             return f"its leader would be the only holder of stage {stage}"
         if sorted(index for peer in group for index in work.get(peer, ())) != microbatches:
             return f"stage {stage} has not counted each microbatch once"
-        said = statement(average_hash, signed[group[0]].squares if group[0] in signed else 0.0, group, work)
-        if not all(has_signed(context, peer, said, signed.get(peer), TOLERANCE) for peer in group[:enough]):
-            return f"the replicas of stage {stage} have not signed this average"
-        total += said.squares
+        squares = signed[group[0]].squares if group[0] in signed else 0.0
+        for peer in group[:enough]:
+            said = statement_of(context, peer, (average_hash, squares), group, work, decision.step - context.step)
+            if not has_signed(context, peer, said, signed.get(peer), TOLERANCE):
+                return f"the replicas of stage {stage} have not signed this average"
+        total += squares
     norm = decision.record.grad_norm or 0.0
     return "" if same_squares(total, norm * norm, TOLERANCE) else "its norm does not follow from the signed averages"
 

@@ -56,7 +56,7 @@ def disconnected(
         strict: the others reach all workers of neighbouring stages, and not only one of each.
     """
     workers = {worker for stage in stages for worker in stage}
-    if not any(workers & set(unreachable[worker]) for worker in workers):
+    if all(workers.isdisjoint(unreachable[worker]) for worker in workers):
         return set()
     pairs = []
     for number, stage in enumerate(stages):

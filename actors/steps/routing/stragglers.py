@@ -8,7 +8,7 @@ leader chooses them when waiting would take longer than that.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass
 from itertools import pairwise
@@ -66,7 +66,17 @@ class StragglerWatch(Generic[Key]):
         """Segment -> the highest place of a microbatch that has passed it and is done."""
         self._shared: dict[Segment, tuple[float, int]] = {}
         """Segment of all routes in flight -> since when, and how many microbatches were done then."""
-        self._in_flight()
+        self._flying: set[Key] = set()
+        """The first microbatches of each origin that are not done."""
+        self._passing: Counter[Segment] = Counter()
+        """Segment -> microbatches in flight that pass it."""
+        self._begun: Counter[str] = Counter()
+        """Origin -> its microbatches in flight."""
+        self._queued: dict[str, deque[Key]] = {}
+        """Origin -> its other microbatches."""
+        for key, route in self._open.items():
+            self._queued.setdefault(route.origin, deque()).append(key)
+            self._begin_next(route.origin)
 
     def completed(self, now: float, key: Key, share_without: Callable[[Segment], float]) -> Straggler | None:
         """A microbatch is done. Return what all others in flight wait for, if there is such a thing.
@@ -75,28 +85,39 @@ class StragglerWatch(Generic[Key]):
         """
         if (route := self._open.pop(key, None)) is not None:
             self._done += 1
-            for one in segments(route):
-                self._newest[one] = max(self._newest.get(one, 0), self._places.get(key, 0))
-        if not self._done or not (flying := self._in_flight()):
+            self._land(key, route)
+        if not self._done or not self._flying:
             return None
-        shared = set.intersection(*(segments(self._open[one]) for one in flying))
+        flying = self._flying
+        shared = [one for one in segments(self._open[next(iter(flying))]) if self._passing[one] == len(flying)]
         self._shared = {one: self._shared.get(one, (now, self._done)) for one in shared}
+        if not (avoidable := [one for one in sorted(shared) if share_without(one) > 0]):
+            return None
         middle = median_low(self._places[one] for one in flying)
         # They do not wait for a segment through which a later microbatch has overtaken half of them.
-        suspects = [one for one in sorted(shared) if self._newest.get(one, 0) <= middle and share_without(one) > 0]
+        suspects = [one for one in avoidable if self._newest.get(one, 0) <= middle]
         likely = max(suspects, key=len, default=None)  # to avoid a link by mistake costs less than to avoid a worker
         return self._straggler(likely, share_without(likely)) if likely else None
 
-    def _in_flight(self) -> list[Key]:
-        """Return the first microbatches of each origin that are not done, and give each new one its place."""
-        begun: Counter[str] = Counter()
-        found = []
-        for key, route in self._open.items():
-            begun[route.origin] += 1
-            if begun[route.origin] <= self._setup.max_in_flight:
-                self._places.setdefault(key, len(self._places))
-                found.append(key)
-        return found
+    def _land(self, key: Key, route: PlannedRoute) -> None:
+        passed, place = segments(route), self._places.get(key, 0)
+        for one in passed:
+            self._newest[one] = max(self._newest.get(one, 0), place)
+        if key in self._flying:
+            self._flying.remove(key)
+            self._passing.subtract(passed)
+            self._begun[route.origin] -= 1
+            self._begin_next(route.origin)
+
+    def _begin_next(self, origin: str) -> None:
+        """If an origin has room for another microbatch, give that its place."""
+        queued = self._queued[origin]
+        while queued and self._begun[origin] < self._setup.max_in_flight:
+            if (key := queued.popleft()) in self._open:
+                self._places[key] = len(self._places)
+                self._flying.add(key)
+                self._passing.update(segments(self._open[key]))
+                self._begun[origin] += 1
 
     def _straggler(self, segment: Segment, share: float) -> Straggler:
         """After t seconds, each microbatch that waits is expected to take t / (those that have returned + 1)."""

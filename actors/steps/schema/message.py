@@ -45,6 +45,8 @@ class Message:
     """Whether it is handled after the closing decision, too."""
     members_only: ClassVar[bool] = False
     """Whether it is ignored if its sender is no member of the committed view."""
+    is_direct: ClassVar[bool] = False
+    """Whether it takes a link to its receiver in a large mesh, too; see `forwarding/`. Tensors always do."""
 
 
 class AskingMessage(Message):

@@ -7,6 +7,8 @@ from dataclasses import dataclass
 
 from actors.steps.core.arrays import HASH_BYTES, SMALLEST, Chunk, Float32, digest, largest_chunk
 
+MAX_PROVIDERS = 3
+"""Replicas that one participant of a large mesh asks at a time."""
 MAX_CHUNKS = 2048
 """Chunks of one state while they are smaller than `CHUNK` elements."""
 

@@ -18,7 +18,7 @@ from actors.steps.core.part import Part, on_event, on_message, on_timer
 from actors.steps.core.shard_jobs import Tensors
 from actors.steps.core.step_state import StepContext
 from actors.steps.state_transfer.chunk_fetch import AverageFetch, ChunkFetch, RoundedFetch, Transfers
-from actors.steps.state_transfer.chunks import Chunking, state_chunk_size
+from actors.steps.state_transfer.chunks import MAX_PROVIDERS, Chunking, state_chunk_size
 from actors.steps.state_transfer.messages import (
     ChunkUnavailable,
     StateChunk,
@@ -81,9 +81,9 @@ class StateFetcher(Part):
         return context.ready or context.held.restoring or context.held.applying is not None
 
     def _ask(self) -> None:
-        """Ask all replicas of this stage."""
+        """Ask all replicas of this stage; in a large mesh a few, and others the next time."""
         context = self._context
-        able = self._able()
+        able = context.some_of(self._able(), MAX_PROVIDERS, self._asked) if context.is_large else self._able()
         if not able:
             context.timeouts.after(context.now, ("catchup",), context.setup.heartbeat_s, "")
             return

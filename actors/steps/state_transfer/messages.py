@@ -20,7 +20,9 @@ class TransferKind(StrEnum):
 
 @dataclass(frozen=True)
 class StateRequest(Message):
-    """To every replica of this stage: offer what follows the commit that I hold, and all later commits."""
+    """To replicas of this stage: offer what follows the commit that I hold, and all later commits."""
+
+    is_direct = True
 
     commit: int
     """-1 for none: a whole state is needed."""
@@ -52,6 +54,8 @@ class StateOffer(Message):
 @dataclass(frozen=True)
 class ChunkRequest(Message):
     """To a provider: send this chunk."""
+
+    is_direct = True
 
     part: TransferKind
     commit: int
@@ -88,7 +92,7 @@ class StateMismatch(Message):
 
 @dataclass(frozen=True)
 class WeightsRequest(Message):
-    """To every replica of this stage: offer its frozen weights."""
+    """To replicas of this stage: offer its frozen weights."""
 
 
 @dataclass(frozen=True)
@@ -112,6 +116,8 @@ class WeightsOffer(Message):
 @dataclass(frozen=True)
 class WeightsChunkRequest(Message):
     """To a provider: send this chunk."""
+
+    is_direct = True
 
     chunk: int
 

@@ -19,7 +19,7 @@ from actors.steps.core.part import Part, on_event, on_message, on_timer
 from actors.steps.core.shard_jobs import ChunkOf, Tensors
 from actors.steps.core.step_state import StepContext
 from actors.steps.state_transfer.chunk_fetch import ChunkRequests
-from actors.steps.state_transfer.chunks import Chunking, weights_chunking
+from actors.steps.state_transfer.chunks import MAX_PROVIDERS, Chunking, weights_chunking
 from actors.steps.state_transfer.messages import (
     WeightsChunk,
     WeightsChunkRequest,
@@ -68,6 +68,7 @@ class WeightFetcher(Part):
         self._doubts = 0
         """How often the parameters have differed from those of replicas with these weights."""
         self._doubting = False
+        self._requests = 0
 
     # Asking
 
@@ -84,11 +85,17 @@ class WeightFetcher(Part):
         return [one.peer_id for one in context.view.replicas(context.me.stage) if one.peer_id != context.me.peer_id]
 
     def _unanswered(self) -> list[str]:
-        return [one for one in self._replicas() if one in self._context.peers.reachable and one not in self._answers]
+        context = self._context
+        here = [one for one in self._replicas() if one in context.peers.reachable and one not in self._answers]
+        if not context.is_large:
+            return here
+        useful = sum(isinstance(one, WeightsOffer) and not self._faults[peer] for peer, one in self._answers.items())
+        return context.some_of(here, max(0, MAX_PROVIDERS - useful), self._requests)
 
     def _ask(self) -> None:
         context = self._context
         self._next()
+        self._requests += 1
         self._answers = {peer: one for peer, one in self._answers.items() if isinstance(one, WeightsOffer)}
         for peer in self._unanswered():
             context.send(peer, WeightsRequest())

@@ -12,7 +12,9 @@ import itertools
 import random
 import sys
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import replace
+from typing import Any
 
 from actors.steps.protocol import StepProtocol
 from orchestrator.simulation.faults import WorldFault
@@ -62,10 +64,10 @@ class AimedFault:
         self._world.begin(replace(fault, at=self._world.now, who=who))
 
 
-def one(seed: int) -> Counter[str]:
+def one(seed: int, layouts: Sequence[Sequence[int]] = LAYOUTS, **setup: Any) -> Counter[str]:
     """Run the world of a seed. Returns what was reached. Raises Violation."""
     rng, target = random.Random(f"aim {seed}"), TARGETS[seed % len(TARGETS)]
-    world, faults = seeds.build(seed, layouts=LAYOUTS)
+    world, faults = seeds.build(seed, layouts=layouts, **setup)
     aimed = AimedFault(world, target, rng, rng.uniform(0.0, 3.0))
     while not aimed.happened and world.now < MAX_WAIT_S:
         world.run(0.1)

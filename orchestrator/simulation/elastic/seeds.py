@@ -10,6 +10,7 @@ from __future__ import annotations
 import random
 import sys
 from collections import Counter
+from collections.abc import Sequence
 from typing import Any
 
 from actors.steps.core.setup import LostStagePolicy
@@ -26,10 +27,12 @@ CHANGES_S = 40.0
 """Participants join and leave within this time."""
 
 
-def build(seed: int, make: type[StepProtocol] = StepProtocol) -> tuple[StepWorld, list[WorldFault]]:
+def build(
+    seed: int, make: type[StepProtocol] = StepProtocol, layouts: Sequence[Sequence[int]] = LAYOUTS, **setup: Any
+) -> tuple[StepWorld, list[WorldFault]]:
     """The world of a seed, and what happens to it."""
     rng = random.Random(seed)
-    layout = rng.choice(LAYOUTS)
+    layout = rng.choice(layouts)
     quality = Quality(rng.choice([0.005, 0.02, 0.1]), rng.choice([0.0, 0.02, 0.1]))
     changes: dict[str, Any] = {
         "steps": rng.choice([8, 20]),
@@ -46,7 +49,7 @@ def build(seed: int, make: type[StepProtocol] = StepProtocol) -> tuple[StepWorld
     changes["checkpoint_interval"] = disk.choice([0, 2, 5])
     changes["on_stage_lost"] = disk.choice([LostStagePolicy.WAIT, LostStagePolicy.ROLLBACK])
     changes["few"] = few_for(seed)
-    world = StepWorld(seed, layout, quality, Trace(), make, None, rng.choice([0.1, 0.3]), **changes)
+    world = StepWorld(seed, layout, quality, Trace(), make, None, rng.choice([0.1, 0.3]), **changes | setup)
     names = names_of(layout)
     faults = []
     for number in range(rng.randint(1, 4)):
@@ -59,9 +62,9 @@ def build(seed: int, make: type[StepProtocol] = StepProtocol) -> tuple[StepWorld
     return world, sorted(faults, key=lambda fault: fault.at)
 
 
-def one(seed: int, make: type[StepProtocol] = StepProtocol) -> Counter[str]:
+def one(seed: int, make: type[StepProtocol] = StepProtocol, **setup: Any) -> Counter[str]:
     """Run the world of a seed. Returns what was reached. Raises Violation."""
-    return play(*build(seed, make), CHANGES_S)
+    return play(*build(seed, make, **setup), CHANGES_S)
 
 
 def main() -> int:

@@ -35,7 +35,12 @@ needs every participant."""
 
 
 def build(
-    seed: int, kinds: Sequence[Tampering] = tuple(Tampering), *, moves: bool = False, **changes: Any
+    seed: int,
+    kinds: Sequence[Tampering] = tuple(Tampering),
+    *,
+    moves: bool = False,
+    layouts: Sequence[Sequence[int]] = LAYOUTS,
+    **changes: Any,
 ) -> tuple[StepWorld, RandomLiar]:
     """Return the world of a seed, and its liar.
 
@@ -43,7 +48,7 @@ def build(
     changes: to the setup of the run.
     """
     rng = random.Random(f"lies {seed}")
-    layout = rng.choice(UNBALANCED if moves else LAYOUTS)
+    layout = rng.choice(UNBALANCED if moves else layouts)
     name = rng.choice(names_of(layout))
     quality = Quality(rng.choice([0.005, 0.02]), rng.choice([0.0, 0.02]))
     setup = {"liars": 1, "max_share": 0.5, **({"max_share": 0.7, "steps": 12} if moves else {}), **changes}
@@ -59,7 +64,16 @@ def build(
         liar.watch(effect)
         return list(liar.instead(effect)) if who == name else [effect]
 
-    world = StepWorld(seed, layout, quality, Trace(), meddle=meddle, liar=name, **{"few": few_for(seed)} | setup)
+    class Protocol(StepProtocol):
+        """Its lies are in envelopes, too, under its own signature."""
+
+        def __init__(self, *given: Any, **named: Any) -> None:
+            super().__init__(*given, **named)
+            self.forwarder.intercept = partial(meddle, self.context.me.name)
+
+    world = StepWorld(
+        seed, layout, quality, Trace(), Protocol, meddle=meddle, liar=name, **{"few": few_for(seed)} | setup
+    )
     peers, names = [member.peer_id for member in world.members], [member.name for member in world.members]
     liar = RandomLiar(rng, peers, names, kinds, rng.choice([0.02, 0.1, 0.3]), partial(_signed, world.named(name)))
     honest = [one for one in names if one != name]

@@ -1,0 +1,1 @@
+"""Worlds of the step protocol that count as large meshes."""
