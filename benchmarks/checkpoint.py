@@ -2,26 +2,33 @@
 
 A run of four stages with two replicas writes checkpoints of more than 1 GB while it trains. Then one process writes and
 reads the state of one stage, and for comparison the same files without any processing, in alternation.
+The run's checkpoints are sealed for two of three trustees, and the one process also compares sealed with plain ones.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import os
 import subprocess
 import sys
+import tempfile
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import Any
+from unittest.mock import patch
 
 import psutil
 
 from benchmarks.testbed.cluster import bench_cluster, step_durations
 from benchmarks.testbed.cpu_usage import CpuUsage
+from orchestrator.trustee.key_folder import KeyFolder
 from sharding.train_config import TrainConfig
 
 INTERVAL, STEPS = 3, 12
@@ -46,7 +53,8 @@ SETTINGS = [
     "telemetry.progress=lines",
     "telemetry.ray_metrics=false",
 ]
-REPEATS = 5
+REPEATS = 9
+TRUSTEES = ("ada", "bo", "cy")
 
 
 def options(parser: argparse.ArgumentParser) -> None:
@@ -57,9 +65,15 @@ def options(parser: argparse.ArgumentParser) -> None:
 def run(given: argparse.Namespace) -> dict[str, float]:
     """Run the benchmark."""
     cpu = CpuUsage()
-    with bench_cluster(object_store_mb=3000) as bench:
+    with (
+        tempfile.TemporaryDirectory() as state,
+        patch.dict(os.environ, XDG_STATE_HOME=state),
+        bench_cluster(3000) as bench,
+    ):
         url = bench.folder / "checkpoints"
         saving = [f"checkpoint.url={url}", f"checkpoint.interval={INTERVAL}", "checkpoint.keep_last=2"]
+        keys = [KeyFolder.load_or_create(str(bench.folder / name)).key for name in TRUSTEES]
+        saving.append(f"checkpoint.trustees=[{','.join(str(key.public) for key in keys)}]")
         with cpu:
             report = bench.run("simulate", [*SETTINGS, *saving, *given.set], "saves", seconds=1500)
         bench.count_orphans()
@@ -87,10 +101,13 @@ def run(given: argparse.Namespace) -> dict[str, float]:
 def measure_alone(url: str, settings: list[str]) -> dict[str, float]:
     """Write and read one stage of the newest checkpoint in this process."""
     from checkpoint.catalog import newest_good
-    from checkpoint.format.names import CheckpointId
-    from checkpoint.format.slices import TensorSlice
-    from checkpoint.reader import bytes_needed, open_checkpoint
+    from checkpoint.format.manifest import Manifest
+    from checkpoint.format.names import CheckpointId, PartPlace
+    from checkpoint.format.receipts import StageReceipt
+    from checkpoint.load import load_keys
+    from checkpoint.reader import Reader, bytes_needed, open_checkpoint
     from checkpoint.storage.store import Store
+    from checkpoint.write_part import write_part
     from orchestrator.config.loading import load
     from sharding.engine.engine import EngineSpec, StageEngine
     from sharding.plan.partition import partition
@@ -104,45 +121,61 @@ def measure_alone(url: str, settings: list[str]) -> dict[str, float]:
 
     store = Store.open(url)
     manifest, _ = newest_good(store)
+    trustees = [KeyFolder.load(str(Path(url).parent / name)).key for name in TRUSTEES[:2]]
+
+    def restore(target: StageEngine, saved: Manifest) -> Reader:
+        """A sealed one takes the trustees' decryption of their shares, too, but not the wait for them."""
+        keys: tuple[bytes, ...] = ()
+        if saved.seal is not None:
+            wanted = load_keys(store, saved)
+            keys = wanted.combine({wanted.number_of(one.public): wanted.shares_of(one) for one in trustees})
+        reader = open_checkpoint(store, saved, keys=keys)
+        target.load_named_state(reader.read(target.state_inventory()))
+        return reader
+
     mine = engine(4, 1)
-    boxes = [TensorSlice.of(one) for one in mine.state_inventory()]
-    size = bytes_needed(boxes)
-    files = [path for path in Path(url).glob(f"{manifest.id.folder}/stage-0001/*.distcp")]
-    write, plain_write, read, plain_read = (list[float]() for _ in range(4))
-    mine.load_named_state(open_checkpoint(store, manifest, [1]).read(boxes))
+    size = bytes_needed(mine.state_inventory())
+    restore(mine, manifest)
+    seconds: dict[str, list[float]] = defaultdict(list)
+    written: dict[str, Manifest] = {}
+
+    def save(kind: str, id: CheckpointId) -> None:
+        seal = manifest.seal if kind == "sealed" else None
+        part = write_part(store, PartPlace(id, 0, 0, 1, "bench"), mine.state_inventory(), mine.named_state(), seal=seal)
+        written[kind] = replace(manifest, id=id, stages=(StageReceipt(0, 0, size, None, (part,)),), seal=seal)
+
     with PeakMemory() as peak:
         for number in range(REPEATS):
+            kinds = ("plain", "sealed")[:: -1 if number % 2 else 1]  # neither always finds the caches of the other
+            for place, kind in enumerate(kinds):
+                peak.begin()
+                seconds[f"{kind} write"].append(timed(partial(save, kind, CheckpointId(9000 + number, place))))
+                peak.end()
+            for kind in kinds:
+                seconds[f"{kind} restore"].append(timed(partial(restore, mine, written[kind])))
+            files = list(Path(url).glob(f"{written['plain'].id.folder}/*/*.distcp"))
+            seconds["raw read"].append(timed(partial(_read, files)))
             data = [path.read_bytes() for path in files]
-            plain_write.append(timed(partial(_put, store, number, data)))
+            seconds["raw write"].append(timed(partial(_put, store, number, data)))
             del data
-            peak.begin()
-            write.append(timed(partial(_save, store, mine, number)))
-            peak.end()
-            plain_read.append(timed(partial(_read, files)))
-            read.append(timed(lambda: mine.load_named_state(open_checkpoint(store, manifest, [1]).read(boxes))))
-            for folder in (f"plain-{number}", CheckpointId(9000 + number, 1).folder):
+            for folder in (f"plain-{number}", *(one.id.folder for one in written.values())):
                 store.delete_folder(folder)
+
+    def speed(of: str, over: str) -> float:
+        return median(other / own for own, other in zip(seconds[of], seconds[over], strict=True))
+
     other = engine(3, 1)
-    wanted = [TensorSlice.of(one) for one in other.state_inventory()]
-    reader = open_checkpoint(store, manifest)
-    other.load_named_state(reader.read(wanted))
     return {
         "state_mb": manifest.tensor_bytes / 1e6,
-        "write_utilisation": median(p / w for p, w in zip(plain_write, write, strict=True)),
-        "write_mb_per_s": size / 1e6 / median(write),
-        "restore_utilisation": median(p / r for p, r in zip(plain_read, read, strict=True)),
-        "restore_mb_per_s": size / 1e6 / median(read),
-        "bytes_read_ratio": reader.bytes_read / bytes_needed(wanted),
+        "write_utilisation": speed("plain write", "raw write"),
+        "write_mb_per_s": size / 1e6 / median(seconds["plain write"]),
+        "restore_utilisation": speed("plain restore", "raw read"),
+        "restore_mb_per_s": size / 1e6 / median(seconds["plain restore"]),
+        "sealed_write_ratio": speed("sealed write", "plain write"),
+        "sealed_restore_ratio": speed("sealed restore", "plain restore"),
+        "bytes_read_ratio": restore(other, manifest).bytes_read / bytes_needed(other.state_inventory()),
         "peak_memory_ratio": peak.ratio,
     }
-
-
-def _save(store: Any, engine: Any, number: int) -> None:
-    from checkpoint.format.names import CheckpointId, PartPlace
-    from checkpoint.write_part import write_part
-
-    place = PartPlace(CheckpointId(9000 + number, 1), 1, 0, 1, "bench")
-    write_part(store, place, engine.state_inventory(), engine.named_state())
 
 
 def _read(files: list[Path]) -> None:

@@ -13,13 +13,13 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from checkpoint.compat.moved import warn
-from checkpoint.format.errors import DamagedError, IncompatibleError, SealedError
+from checkpoint.format.errors import IncompatibleError, SealedError
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.part_index import Entry, PartIndex
 from checkpoint.format.slices import DTYPE_BYTES, SliceLike, TensorSlice, coverage_error, narrow
-from checkpoint.format.tensor_entry import empty, fill
+from checkpoint.format.tensor_entry import empty, fill, value_bytes
 from checkpoint.load import load_part
-from checkpoint.sealing.blocks import decrypt_blocks
+from checkpoint.sealing.blocks import BlockDecryptor
 from checkpoint.sealing.shares import commitment
 from checkpoint.storage.store import Store
 from checkpoint.verify import read_blocks
@@ -31,8 +31,8 @@ MAX_READ_BYTES = 8 << 20
 """Maximum size of one read request."""
 READ_AHEAD = 2
 """Number of block ranges that threads read and verify ahead. The previous range is kept as well."""
-Fetched = bytes | list[bytes]
-"""The content of a block range: whole, or block by block as it was decrypted."""
+Fetched = bytes | BlockDecryptor
+"""The content of a block range, plain or sealed."""
 
 
 @dataclass(frozen=True)
@@ -133,10 +133,10 @@ class Reader:
                     assert common is not None
                     target = narrow(values, one, common)
                     if source.rows == common and target.is_contiguous():
-                        fill(target, blocks.pieces(source))
+                        _fill(target, blocks, source)
                     else:
                         rows = empty(source.rows)
-                        fill(rows, blocks.pieces(source))
+                        _fill(rows, blocks, source)
                         target.copy_(narrow(rows, source.rows, common))
                 yield one, values
         finally:
@@ -157,7 +157,7 @@ class Reader:
                 for source in found:
                     common = source.rows.overlap(one)
                     assert common is not None
-                    rows = np.frombuffer(b"".join(blocks.pieces(source)), one.dtype).reshape(source.rows.sizes)
+                    rows = np.frombuffer(blocks.whole(source), one.dtype).reshape(source.rows.sizes)
                     narrow(values, one, common)[...] = narrow(rows, source.rows, common)
                 yield values
 
@@ -172,10 +172,7 @@ class Reader:
         self._read.append(len(data))
         if (key := self._key(blocks.index, blocks.file)) is None:
             return data
-        opened = decrypt_blocks(data, key, blocks.file, blocks.first, blocks.index.block_bytes)
-        if opened is None:
-            raise DamagedError(path, "was not encrypted with the key that its index names")
-        return opened
+        return BlockDecryptor(data, key, blocks.file, blocks.first, blocks.index.content_block_bytes, path)
 
     def _key(self, index: PartIndex, file: int) -> bytes | None:
         layer = index.files[file].layer
@@ -197,6 +194,13 @@ class Reader:
         if any(index.terms and self._key(index, entry.file) is None for index, entry in overlapping):
             raise SealedError(f"{self._name} is sealed, and its trustees have given no key for {wanted.name!r}.")
         return [_source(index, entry, wanted) for index, entry in overlapping]
+
+
+def _fill(target: Tensor, blocks: ReadAhead, source: ReadSource) -> None:
+    if source.index.terms:
+        blocks.decrypt_into(source, value_bytes(target))
+    else:
+        fill(target, blocks.pieces(source))
 
 
 def _source(index: PartIndex, entry: Entry, wanted: TensorSlice) -> ReadSource:
@@ -262,17 +266,32 @@ class ReadAhead:
         self._futures: dict[int, Future[Fetched]] = {}
 
     def pieces(self, source: ReadSource) -> Iterator[memoryview]:
-        """Yield the bytes of a source's rows."""
+        """Yield the bytes of a plain source's rows."""
         size, file, at = source.index.content_block_bytes, source.entry.file, source.start
         while at < source.stop:
             number = self._at[id(source.index), file, at // size]
             start = at - self._order[number].first * size
             data = self._get(number)
-            if isinstance(data, list):
-                data, start = data[start // size], start % size
+            assert not isinstance(data, BlockDecryptor)
             piece = memoryview(data)[start : start + source.stop - at]
             yield piece
             at += len(piece)
+
+    def decrypt_into(self, source: ReadSource, out: memoryview) -> None:
+        """Put the bytes of a sealed source's rows into `out`."""
+        size, at = source.index.content_block_bytes, source.start
+        while at < source.stop:
+            number = self._at[id(source.index), source.entry.file, at // size]
+            blocks = self._get(number)
+            assert isinstance(blocks, BlockDecryptor)
+            at += blocks.read_into(at - self._order[number].first * size, out[at - source.start :])
+
+    def whole(self, source: ReadSource) -> bytes | bytearray:
+        """Return the bytes of a source's rows."""
+        if not source.index.terms:
+            return b"".join(self.pieces(source))
+        self.decrypt_into(source, memoryview(data := bytearray(source.stop - source.start)))
+        return data
 
     def close(self) -> None:
         """Stop reading ahead."""

@@ -177,7 +177,7 @@ def commit_checkpoint(
     parts = sum(len(stage.parts) for stage in stages)
     done = CheckpointCompleted(id.folder, stored.tensor_bytes, parts, 0, manifest=stored.digest if stored.seal else "")
     try:  # forged checkpoints must not displace the run's own
-        return replace(done, deleted=_clean_up(spec, store, [id, *sorted({*named, id})[-rules.keep_last :]]))
+        return replace(done, deleted=_clean_up(spec, store, id, sorted({*named, id})[-rules.keep_last :]))
     except Exception as error:  # the checkpoint is complete nevertheless
         return replace(done, clean_up_error=str(error))
 
@@ -220,12 +220,12 @@ def _policy(spec: ParticipantSpec) -> RetentionPolicy:
     return RetentionPolicy(rules.keep_last, rules.keep_every_n, rules.keep_hours * 3600.0)
 
 
-def _clean_up(spec: ParticipantSpec, store: Store, kept: Collection[CheckpointId]) -> int:
+def _clean_up(spec: ParticipantSpec, store: Store, newest: CheckpointId, kept: Collection[CheckpointId] = ()) -> int:
     """Delete this run's checkpoints that are not kept; return their number. Those of other runs stay."""
     policy = _policy(spec)
     found = recent_catalog(store, policy)
     others = {one.id for one in found if one.manifest is not None and one.manifest.run != spec.run_id}
-    return len(clean_up(store, policy, time.time(), busy={*kept, *others}).removed)
+    return len(clean_up(store, policy, time.time(), busy={newest, *kept, *others}).removed)
 
 
 def loss_at(records: Sequence[CommitRecord], commit_number: int) -> float | None:

@@ -99,7 +99,8 @@ class SealedStore:
         post_views(Store.open(settings.url), self.spec.run_id, views)
         if settings.resume not in ("", settings.url):  # for a rollback to the first checkpoint
             with contextlib.suppress(StoreError):
-                post_views(Store.open(settings.resume), self.spec.run_id, views)
+                if mailbox.TRUST in (first := Store.open(settings.resume)).folders():
+                    post_views(first, self.spec.run_id, views)
 
     def _post_named(self, id: CheckpointId, proven: ProvenDecision) -> None:
         if (store := Store.open(self.spec.checkpoint.url)).exists(id.manifest):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import msgpack
 
@@ -22,8 +22,9 @@ _CONVERTER = converter_for(ProvenDecision)
 
 
 def packed(proven: ProvenDecision) -> bytes:
-    """Return a whole decision with its proof."""
-    return zlib.compress(msgpack.packb(_CONVERTER.pack(proven, Budget(MAX_ENTRIES))))
+    """Return a decision with its roster and its proof. Trustees need no details of its step."""
+    short = replace(proven, decision=proven.decision.without_details())
+    return zlib.compress(msgpack.packb(_CONVERTER.pack(short, Budget(MAX_ENTRIES))))
 
 
 def unpacked(data: bytes) -> ProvenDecision:
@@ -33,6 +34,8 @@ def unpacked(data: bytes) -> ProvenDecision:
         proven: ProvenDecision = _CONVERTER.unpack(plain, Budget(MAX_ENTRIES))
     except (ValueError, TypeError, zlib.error, msgpack.exceptions.UnpackException, WireError):
         raise MalformedError("it has no decision") from None
+    if proven.decision.thin is not None:  # it has the signatures of the whole one, but would lead to an empty view
+        raise MalformedError("its decision lacks the members")
     return proven
 
 

@@ -17,7 +17,8 @@ MAX_TRUSTEES = 32
 TAG_BYTES = 16
 """Each encrypted block is this much longer than its values."""
 SEALED_SHARE_BYTES = 64
-PUBLIC_KEY = re.compile(r"([A-Za-z0-9_-]{1,32})\.tk1([a-z2-7]{109})")
+KEY_NAME = re.compile(r"[A-Za-z0-9_-]{1,32}")
+PUBLIC_KEY = re.compile(rf"({KEY_NAME.pattern})\.tk1([a-z2-7]{{109}})")
 """A name, and the keys with a checksum."""
 _PLACE = re.compile(
     r"(?:model|optimizer\.\w+)\.(?:(?:layers|before|after)\.(?P<block>\d+)|(?P<first>embed(?:ding)?)|norm|head)(?:\..*)?"

@@ -12,6 +12,9 @@ from typing import BinaryIO
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from checkpoint.format.errors import DamagedError
+from checkpoint.format.seal import TAG_BYTES
+
 NONCE = struct.Struct(">IQ")
 
 
@@ -55,21 +58,45 @@ class BlockEncryptor:
         self._blocks += 1
 
 
-def decrypt_blocks(data: bytes, key: bytes, file: int, first: int, block_bytes: int) -> list[bytes] | None:
-    """Return the values in each of these blocks; None if one was encrypted with another key or for another place.
+class BlockDecryptor:
+    """Decrypts neighbouring blocks of one file, straight to where their values are needed.
 
     Args:
         data: whole encrypted blocks.
         key: of the layer.
         file: its number in the part.
         first: number of the first block in the file.
-        block_bytes: of an encrypted block.
+        block_bytes: values in a block.
+        path: of the file, for messages.
     """
-    cipher, view = AESGCM(key), memoryview(data)
-    try:
-        return [
-            cipher.decrypt(NONCE.pack(file, number), view[at : at + block_bytes], None)
-            for number, at in enumerate(range(0, len(view), block_bytes), first)
-        ]
-    except InvalidTag:
-        return None
+
+    def __init__(self, data: bytes, key: bytes, file: int, first: int, block_bytes: int, path: str) -> None:
+        self._data, self._cipher, self._size = memoryview(data), AESGCM(key), block_bytes
+        self._file, self._first, self._path = file, first, path
+        self._divided = (-1, memoryview(b""))
+        """The last block of which only a piece was needed, and its values. The next tensor begins in it."""
+
+    def read_into(self, start: int, out: memoryview) -> int:
+        """Put the values from byte `start` on into `out`; return how many there were. Raises DamagedError."""
+        done, stored = 0, self._size + TAG_BYTES
+        while done < len(out):
+            number, skipped = divmod(start + done, self._size)
+            block = self._data[number * stored : (number + 1) * stored]
+            length = len(block) - TAG_BYTES
+            if (count := min(length - skipped, len(out) - done)) <= 0:
+                break
+            if count == length:
+                self._decrypt(number, block, out[done : done + count])
+            else:
+                if self._divided[0] != number:
+                    self._decrypt(number, block, values := memoryview(bytearray(length)))
+                    self._divided = number, values
+                out[done : done + count] = self._divided[1][skipped : skipped + count]
+            done += count
+        return done
+
+    def _decrypt(self, number: int, block: memoryview, out: memoryview) -> None:
+        try:
+            self._cipher.decrypt_into(NONCE.pack(self._file, self._first + number), block, None, out)
+        except InvalidTag:
+            raise DamagedError(self._path, "was not encrypted with the key that its index names") from None

@@ -21,19 +21,20 @@ from checkpoint.format.hashing import digest
 from checkpoint.format.strict_json import Fields, JsonObject, MalformedError, VersionMismatchError, encode
 from checkpoint.storage.store import Store
 
-REQUESTS = "trust/requests"
+TRUST = "trust"
+REQUESTS = f"{TRUST}/requests"
 VERSION = 1
 MAX_BYTES = 4 << 20
 
 
 def answers_folder(request: str) -> str:
     """Return where the answers to the request with this code are."""
-    return f"trust/answers/{request}"
+    return f"{TRUST}/answers/{request}"
 
 
 def run_folder(run: str) -> str:
     """Return where the genesis and the changes of view of a run are."""
-    return f"trust/runs/{run}"
+    return f"{TRUST}/runs/{run}"
 
 
 def post(store: Store, folder: str, files: Iterable[tuple[str, bytes]]) -> None:
@@ -62,6 +63,11 @@ def read(store: Store, path: str) -> bytes:
 def contents(store: Store, folder: str, prefix: str = "") -> Iterator[bytes]:
     """Yield what the files of `listed` contain. Raises StoreError."""
     return (read(store, path) for path in listed(store, folder, prefix))
+
+
+def changed_files(store: Store, folder: str, prefix: str = "") -> list[str]:
+    """Return the files of `listed` whose content does not have the hash in their name. Raises StoreError."""
+    return [path for path in listed(store, folder, prefix) if digest(read(store, path))[:16] not in path]
 
 
 def document(kind: str, fields: JsonObject) -> bytes:

@@ -27,3 +27,4 @@ optimizer:
 checkpoint:
   keep_model: true  # in outputs/models/; the last lines of the run say where
   interval: 128
+  trustees: [owner]  # sealed, but you alone can open it until you add the keys of others: `tessera trustee --help`

@@ -48,6 +48,7 @@ def argument_parser() -> argparse.ArgumentParser:
     _add_stop_and_leave(commands)
     _add_remove_voters(commands)
     _add_checkpoints(commands)
+    _add_trustee(commands)
     _add_export(commands)
     _add_generate(commands)
     _add_keys(commands)
@@ -427,6 +428,51 @@ def _add_export(commands: Subcommands) -> None:
         "--shard-gb", type=_above_zero(float), default=2.0, metavar="GB", help="size of a file at most (default: 2)"
     )
     export.add_argument("--overwrite", action="store_true", help="replace the model in a folder that is not empty")
+    sealed = export.add_argument_group("sealed checkpoints", "Their trustees consent with `tessera trustee approve`.")
+    sealed.add_argument(
+        "--wait", type=_above_zero(float), default=600.0, metavar="SECONDS", help="for approvals (default: 600)"
+    )
+    by_files = sealed.add_mutually_exclusive_group()
+    by_files.add_argument("--request", default="", metavar="FILE", help="write the request to a file, and end")
+    by_files.add_argument(
+        "--approval", action="extend", nargs="+", default=[], metavar="FILE", help="files that trustees have sent back"
+    )
+
+
+def _add_trustee(commands: Subcommands) -> None:
+    key_example, run_example = "tessera trustee key ada", "tessera trustee run ada s3://bucket/run --owner owner.tk1..."
+    approve_example = "tessera trustee approve ada s3://bucket/run"
+    text = "Hold a share of the keys of sealed checkpoints."
+    trustee = _add(commands, "trustee", text, key_example, run_example, approve_example)
+    actions = trustee.add_subparsers(dest="action", required=True, metavar="ACTION")
+    text = "Make a key unless it exists, and print its public key for checkpoint.trustees or --owner."
+    key = _add(actions, "key", text, key_example, "tessera trustee key owner")
+    text = "Give participants the shares of their own layers for a resume or rollback, without asking."
+    run = _add(actions, "run", text, run_example)
+    text = "Show requests to export the whole model, and approve those that you confirm."
+    approve = _add(actions, "approve", text, approve_example, "tessera trustee approve ada export.request")
+    for action in (key, run, approve):
+        action.add_argument("key", metavar="KEY", help="its name, or its folder with a slash; `owner` owns your runs")
+    run.add_argument("stores", nargs="+", metavar="STORE", help="checkpoint.url of the run")
+    run.add_argument(
+        "--owner", action="append", default=[], metavar="PUBLIC_KEY", help="serve this owner's runs; may be repeated"
+    )
+    run.add_argument(
+        "--max-share",
+        type=float,
+        default=0.0,
+        metavar="SHARE",
+        help="let a resume raise layout.max_model_share to this",
+    )
+    run.add_argument(
+        "--allow-changes", action="store_true", help="let a resume have other trustees, threshold or --owner"
+    )
+    run.add_argument("--once", action="store_true", help="answer the requests that are there, and end")
+    approve.add_argument("source", metavar="STORE|FILE", help="the checkpoints, or a file of `export --request`")
+    approve.add_argument("--request", default="", metavar="CODE", help="confirm this request without a question")
+    approve.add_argument("--out", default="", metavar="FILE", help="for a file: where the approval is written")
+    for action in (run, approve):
+        action.add_argument("--allow-unproven", action="store_true", help="also for a manifest that no run names")
 
 
 def _add_generate(commands: Subcommands) -> None:

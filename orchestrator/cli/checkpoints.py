@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import json
 import sys
+from dataclasses import replace
 from datetime import UTC, datetime
 
 from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
+from actors.participant.stored_proofs import PROOF
 from checkpoint.catalog import CatalogEntry, CheckpointState, catalog
+from checkpoint.sealing.mailbox import changed_files, run_folder
 from checkpoint.storage.store import Store
+from orchestrator.trustee.stored_runs import StoredRuns
 
 COLOURS = {
     CheckpointState.GOOD: "green",
@@ -34,12 +38,24 @@ def show_checkpoints(url: str, *, verify: bool, as_json: bool, console: Console)
 
     Raises StoreError (a ValueError) if the store cannot be read.
     """
-    found = catalog(Store.open(url), deep=verify)
+    runs = StoredRuns(Store.open(url))
+    found = [_with_proof(runs, one, verify) for one in catalog(runs.store, deep=verify)]
     if as_json:
         sys.stdout.write(json.dumps([_as_json(one) for one in found], indent=1) + "\n")
     else:
         _print(found, url, verify, console)
     return 0 if any(one.state is CheckpointState.GOOD for one in found) else 1
+
+
+def _with_proof(runs: StoredRuns, found: CatalogEntry, verify: bool) -> CatalogEntry:
+    """Return a sealed checkpoint as damaged if its run does not name it: all its hashes may fit a forged manifest."""
+    if found.state is not CheckpointState.GOOD or found.manifest is None or found.manifest.seal is None:
+        return found
+    proofs = [(found.id.folder, PROOF), (run_folder(found.manifest.run), "")] if verify else []
+    problems = [f"{path} does not match its hash." for place in proofs for path in changed_files(runs.store, *place)]
+    if (doubt := runs.doubt(found.manifest, lambda: "")) is not None:
+        problems.append(str(doubt))
+    return replace(found, state=CheckpointState.DAMAGED, problems=tuple(problems)) if problems else found
 
 
 def _print(found: list[CatalogEntry], url: str, verify: bool, console: Console) -> None:
@@ -62,6 +78,8 @@ def _print(found: list[CatalogEntry], url: str, verify: bool, console: Console) 
     else:
         check = "all checksums match" if verify else "all files exist (use --verify to check their content)"
         console.print(f"Newest usable checkpoint: {good.id.folder}, {check}.", highlight=False, soft_wrap=True)
+        if good.manifest is not None and (seal := good.manifest.seal) is not None:
+            console.print(f"It is sealed, and opens only with {seal.needed}.", highlight=False, soft_wrap=True)
 
 
 def _columns(one: CatalogEntry) -> tuple[str, ...]:
@@ -102,6 +120,7 @@ def _as_json(one: CatalogEntry) -> dict[str, object]:
         "loss": manifest.loss,
         "tensor_bytes": manifest.tensor_bytes,
         "layout": _with_both_names(manifest.layout),
+        **({"trustees": list(manifest.seal.trustees), "threshold": manifest.seal.threshold} if manifest.seal else {}),
     }
 
 

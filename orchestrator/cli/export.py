@@ -5,10 +5,12 @@ from __future__ import annotations
 import argparse
 import signal
 import sys
+from pathlib import Path
 
 from rich.console import Console
 from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeRemainingColumn
 
+from orchestrator.export.asking import Consent, RequestWritten
 from orchestrator.export.export import export_model
 from orchestrator.export.new_folder import check_folder, local_folder
 from orchestrator.export.saved_model import SavedModel, with_saved_model
@@ -48,9 +50,15 @@ def export_command(options: argparse.Namespace, console: Console) -> int:
         trust = ", trust_remote_code=True" if saved.boundaries else ""
         say(f"Load it with {loader}.from_pretrained({str(folder)!r}{trust})")
 
+    request = Path(options.request).expanduser() if options.request else None
+    consent = Consent([Path(one).expanduser() for one in options.approval], request, options.wait, say)
+    commit = consent.commit(options.checkpoints) if options.commit is None else options.commit
     before = signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # so that it cleans up
     try:
-        with_saved_model(options.checkpoints, options.commit, options.base, export, say)
+        with_saved_model(options.checkpoints, commit, options.base, export, say, consent.keys)
+    except RequestWritten:
+        return 0
     finally:
         signal.signal(signal.SIGTERM, before)
+    consent.finish()
     return 0

@@ -113,6 +113,10 @@ def _run(options: argparse.Namespace, command_line: str, console: Console) -> in
             from orchestrator.cli.checkpoints import show_checkpoints
 
             return show_checkpoints(options.url, verify=options.verify, as_json=options.json, console=console)
+        case "trustee":
+            from orchestrator.trustee.command import trustee_command
+
+            return trustee_command(options, console)
         case "tokenize":
             from orchestrator.cli.tokenize import tokenize_command
 

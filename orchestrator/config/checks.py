@@ -15,6 +15,9 @@ from actors.steps.core.setup import LostStagePolicy
 from actors.transport.connections.address import check_reachable, split_optional_port
 from actors.transport.emulation.config import EmulateConfig
 from actors.transport.wire.frame import MAX_PAYLOAD
+from checkpoint.config import CheckpointConfig
+from checkpoint.format.seal import KEY_NAME, MAX_TRUSTEES
+from checkpoint.sealing.keys import PublicKey
 from checkpoint.storage.user_folders import checked_name
 from orchestrator.config.local_checks import check_local, variants
 from orchestrator.config.pretrained import check_pretrained
@@ -62,12 +65,14 @@ def check(config: RunConfig) -> None:
     if train.on_stage_lost == LostStagePolicy.SPARE and layout.spares < 1 and config.mesh.mode.is_whole:
         raise ConfigError("train.on_stage_lost=spare needs layout.spares=1 or more.")
     has_store = config.checkpoint.url or (config.checkpoint.keep_model and config.mesh.mode.is_whole)
-    if train.on_stage_lost == LostStagePolicy.ROLLBACK and not (has_store or config.checkpoint.resume):
+    may_roll_back = has_store or config.checkpoint.resume or config.mesh.mode.is_guest
+    if train.on_stage_lost == LostStagePolicy.ROLLBACK and not may_roll_back:
         raise ConfigError("train.on_stage_lost=rollback needs checkpoints. Set checkpoint.url.")
     if not REFERENCE.fullmatch(config.mesh.trusted_decision):
         raise ConfigError("mesh.trusted_decision is not `slot:digest`. Leave it out: `tessera join` sets it.")
     if config.averaging.bits not in AVERAGING_BITS:
         raise ConfigError(f"averaging.bits={config.averaging.bits} must be 32, 16, 8 or 4.")
+    _check_trustees(config.checkpoint)
     check_local(config)
     _check_serving(config)
     _check_codec_overrides(config)
@@ -88,6 +93,22 @@ def _check_serving(config: RunConfig) -> None:
                 f"{key}.data_parallel={local.data_parallel} has no use without training. Use {key}.tensor_parallel, or "
                 "more replicas."
             )
+
+
+def _check_trustees(settings: CheckpointConfig) -> None:
+    trustees = settings.trustees
+    if len(trustees) > MAX_TRUSTEES or len(set(trustees)) < len(trustees):
+        raise ConfigError(f"checkpoint.trustees must have at most {MAX_TRUSTEES} entries, and none twice.")
+    for entry in (one for one in trustees if not KEY_NAME.fullmatch(one)):
+        try:
+            PublicKey.parse(entry)
+        except ValueError as error:
+            raise ConfigError(
+                f"checkpoint.trustees: {entry[:24]!r} {error}. Write a list, [a, b], of names or of what `tessera "
+                "trustee key` prints."
+            ) from None
+    if settings.threshold > len(trustees):
+        raise ConfigError(f"checkpoint.threshold={settings.threshold} needs at least as many checkpoint.trustees.")
 
 
 def _check_mix(data: DataConfig) -> None:

@@ -20,6 +20,9 @@ from orchestrator.export.base_model import base_name, end_ids, locate_base
 from orchestrator.export.places import Found, find_checkpoint
 from orchestrator.run.checkpoints.changed_settings import Settings, saved_settings
 from orchestrator.run.checkpoints.saved_tokenizer import had_conversations, load_tokenizer
+from orchestrator.trustee.consent import own_keys
+from orchestrator.trustee.key_folder import own_public_key
+from orchestrator.trustee.stored_runs import StoredRuns
 from sharding.codecs.formats import TransformFormat
 from sharding.codecs.narrow_boundaries import model_boundaries
 from sharding.config import CodecConfig, LayoutConfig, ModelConfig
@@ -27,6 +30,8 @@ from sharding.plan.presets import check_model
 from sharding.pretrained.hub import PretrainedError
 
 T = TypeVar("T")
+KeySource = Callable[[Store, Manifest], tuple[bytes, ...]]
+"""Returns the keys of all layers of a checkpoint, none for a plain one. Raises ValueError."""
 
 
 @dataclass(frozen=True)
@@ -71,15 +76,21 @@ def open_saved_model(place: str, commit: int | None = None, base: str = "") -> S
 
     Raises ValueError (CheckpointError, PretrainedError, DataError).
     """
-    return _saved_model(find_checkpoint(place, commit), base)
+    return _saved_model(find_checkpoint(place, commit), base, own_keys, is_named=_is_named(place, commit))
 
 
 def with_saved_model(
-    place: str, commit: int | None, base: str, use: Callable[[SavedModel], T], say: Callable[[str], None]
+    place: str,
+    commit: int | None,
+    base: str,
+    use: Callable[[SavedModel], T],
+    say: Callable[[str], None],
+    keys: KeySource = own_keys,
 ) -> T:
     """Call `use` with the result of `open_saved_model`, and again with an older one if it finds the newest damaged.
 
-    `say` gets a line for each checkpoint that is passed over.
+    `say` gets a line for each checkpoint that is passed over. Without `keys`, a sealed one opens only if the user's
+    own key suffices.
     """
     damaged: set[CheckpointId] = set()
     found = find_checkpoint(place, commit)
@@ -87,7 +98,7 @@ def with_saved_model(
         for newer in found.passed_over:
             say(f"Passing over {newer.id.folder}: {newer.problems[0]}")
         try:
-            return use(_saved_model(found, base))
+            return use(_saved_model(found, base, keys, is_named=_is_named(place, commit)))
         except (DamagedError, DivergedError) as error:
             id = found.manifest.id
             damaged |= {id, *(newer.id for newer in found.passed_over)}
@@ -105,8 +116,15 @@ def _older(place: str, commit: int | None, damaged: Collection[CheckpointId]) ->
     return None if found.manifest.id in damaged else found  # the user has chosen that one
 
 
-def _saved_model(found: Found, given_base: str) -> SavedModel:
+def _is_named(place: str, commit: int | None) -> bool:
+    """Whether the user has chosen one checkpoint."""
+    return commit is not None or CheckpointId.parse(place.rstrip("/").rpartition("/")[2]) is not None
+
+
+def _saved_model(found: Found, given_base: str, keys: KeySource, *, is_named: bool) -> SavedModel:
     manifest, settings = found.manifest, saved_settings(found.manifest)
+    if not is_named and (doubt := StoredRuns(found.store).doubt(manifest, own_public_key)) is not None:
+        raise DamagedError(doubt.file, f"{doubt.problem}. --commit {manifest.id.commit} takes it nevertheless")
     try:
         model, data = _section(settings, "model", ModelConfig), _section(settings, "data", DataConfig)
         codec, layout = _section(settings, "codec", CodecConfig), _section(settings, "layout", LayoutConfig)
@@ -124,7 +142,7 @@ def _saved_model(found: Found, given_base: str) -> SavedModel:
         found.store,
         found.url,
         manifest,
-        open_checkpoint(found.store, manifest),
+        open_checkpoint(found.store, manifest, keys=keys(found.store, manifest)),
         model,
         base,
         model_boundaries(model, codec, layout),

@@ -76,6 +76,7 @@ from orchestrator.run.resolve import resolve_config
 from orchestrator.run.scheduled_churn import ScheduledChurn
 from orchestrator.run.stopping import last_checkpoint_limit_s, wait_for_stop
 from orchestrator.run.trying_out import show_model_in_use
+from orchestrator.trustee.sealed_run import played_trustees, readers
 from sharding.parts import REGISTERED
 
 EXIT_CODES = {"finished": 0, "failed": 1, "stopped": 130}
@@ -104,9 +105,12 @@ def run(config: RunConfig, command_line: str, *, local: bool, console: Console, 
     if local and config.mesh.mode.is_whole and (config.model.lora_rank or start.checkpoint.resumed is None):
         fetch_weights(config)
     folder = report_folder(config)
-    with claimed_run(config, folder), claimed_store(start, say):
+    driver: Driver | None = None
+    with claimed_run(config, folder), claimed_store(start, say, lambda: driver is not None and driver.is_outlived):
         check_not_finished(config, folder)
         check_report_folder(folder)
+        if not config.mesh.mode.is_guest:
+            say(readers(start.checkpoint))
         write_in_background(console)
         with others_write_to(folder / LIBRARY_LOG) as terminal:
             driver = Driver(config, folder, command_line, console)
@@ -126,6 +130,8 @@ class Driver:
         self._folder, self._command_line, self._console = folder, command_line, console
         self._say = functools.partial(console.print, highlight=False, markup=False, soft_wrap=True)
         self._started: list[LaunchedParticipant] = []
+        self.is_outlived = False
+        """Whether all participants of this driver have left, and others continue the run."""
         self.telemetry = open_telemetry(
             config, folder, command_line, console, participants=first_participants(config), record=False
         )
@@ -202,7 +208,7 @@ class Driver:
             if INTERRUPTED.is_set() or any((self._mode.folder / name).exists() for name in (LEAVE, LEFT_FOR_LIMIT)):
                 return "only on this machine"
             return "the run has ended for this machine"
-        return "stopped by a user"
+        return "its participants have left, and others continue the run" if self.is_outlived else "stopped by a user"
 
     def _show_end(self, outcome: str, failure: str) -> int:
         """Print how the run ended, and where its report and its checkpoint are; return the exit code."""
@@ -212,7 +218,10 @@ class Driver:
         if outcome == "failed" and (log := self._folder / LIBRARY_LOG).exists() and log.stat().st_size:
             self._say(f"Log of Ray and the participants: {log}")
         is_complete, events = show_report(telemetry, self._folder, console), telemetry.events()
-        is_kept = show_checkpoint(config, events, finished=finished, console=console, last_commit=telemetry.last_commit)
+        last, goes_on = telemetry.last_commit, self.is_outlived
+        is_kept = show_checkpoint(
+            config, events, finished=finished, console=console, last_commit=last, continues=goes_on
+        )
         if finished and is_kept and has_store(config, events) and not console.quiet:
             show_model_in_use(config, console)
         return EXIT_CODES["failed" if finished and not (is_complete and is_kept) else outcome]
@@ -229,7 +238,8 @@ class Driver:
         unusable: RunFailedError | None = None
         while True:
             try:
-                return self._train_once(start, _loss_check(start, None if is_chosen else resumed_loss(start)))
+                with played_trustees(start, is_chosen=is_chosen):
+                    return self._train_once(start, _loss_check(start, None if is_chosen else resumed_loss(start)))
             except RunFailedError as error:
                 if error.damaged_checkpoint is None or is_chosen:
                     raise
@@ -284,6 +294,7 @@ class Driver:
                 self._detach(config, 0)
             self._stop(config, monitor, is_job=isinstance(interrupt, TerminatedError) and bool(submission_id()))
             raise
+        self.is_outlived = outcome == "stopped" and monitor.all_have_left and not self._mode.is_guest
         if outcome == "finished":
             faults.check_complete()
             churn.check_complete()
@@ -326,7 +337,7 @@ class Driver:
     def _end_for_guests(self, outcome: str, failure: str) -> None:
         """Tell members at other sites that the run has ended: they would wait for these participants for ever."""
         failed = outcome == "failed"
-        if outcome == "finished" or not self._mode.ends_run(failed=failed) or not self._started:
+        if outcome == "finished" or self.is_outlived or not self._mode.ends_run(failed=failed) or not self._started:
             return
         if ray.is_initialized():
             why = f"the run has failed where it was started: {failure}" if failed else STOP_REASON

@@ -178,6 +178,12 @@ class RunMonitor:
             return True
         return False
 
+    @property
+    def all_have_left(self) -> bool:
+        """Whether the run continues without the participants of this site."""
+        phases = {participant.phase for participant in self._polled}
+        return "left" in phases and phases <= set(ABSENT)
+
     def _is_stranded(self) -> bool:
         return self._no_quorum_since is not None and time.monotonic() - self._no_quorum_since > STRANDED_S
 

@@ -52,6 +52,7 @@ from orchestrator.doctor.greeting import Greeter, check_reachable
 from orchestrator.doctor.reachability import reachable
 from orchestrator.output.standard_streams import finish_output
 from orchestrator.run.interrupts import end_with_terminal
+from orchestrator.run.participants.guest_store import RESUME, STORE_SETTINGS, URL, with_store_if_there
 from orchestrator.run.participants.invitations import write_roster
 from orchestrator.run.participants.run_settings import check_free, may_share, with_own_source
 from orchestrator.run.participants.tickets import Ticket
@@ -129,6 +130,8 @@ def _take_part(
             config = dataclasses.replace(config, mesh=dataclasses.replace(config.mesh, advertise=address or NOWHERE))
         console.print(f"Joining run {ticket.run_id} as {ticket.name}. Ctrl+C leaves it.", highlight=False)
         console.print(WHAT_IS_SENT, highlight=False, soft_wrap=True)
+        say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
+        config = with_store_if_there(config, ticket.settings, ticket.name, say)
         code = runs.run("join", with_corpus_if_there(config, console), command_line, console)
     if comes_back(folder, runs.OUTCOMES[code], time.monotonic() - began):
         finish_output(console)
@@ -162,10 +165,13 @@ def joining_config(ticket: Ticket, folder: Path, settings: Sequence[str]) -> Run
     """Return the config of the participant: the run's settings, and those of this machine. Raises ConfigError."""
     for setting in settings:
         check_free(NEW_NAMES.get(key, key) for key in from_argument(setting))
-    if foreign := [key for key, value in ticket.settings.items() if not may_share(NEW_NAMES.get(key, key), value)]:
+    allowed = STORE_SETTINGS if ticket.settings.get("checkpoint.trustees") else ()
+    others = {key: value for key, value in ticket.settings.items() if key not in allowed}
+    if foreign := [key for key, value in others.items() if not may_share(NEW_NAMES.get(key, key), value)]:
         raise ConfigError(f"This ticket would change {foreign[0]} on this machine. No honest one does: do not use it.")
     own = {key: value for setting in settings for key, value in from_argument(setting).items()}
-    shared = verbatim(with_own_source(ticket.settings, own, ticket.data.tokenizer_hash))
+    placeless = {key: value for key, value in ticket.settings.items() if key not in (URL, RESUME)}
+    shared = verbatim(with_own_source(placeless, own, ticket.data.tokenizer_hash))
     given = [f"telemetry.output={REPORTS}/{ticket.name}", f"mesh.advertise={NOWHERE}", *settings]
     given += [f"mesh.invitation_dir={folder}", "mesh.joins=true", f"mesh.trusted_decision='{ticket.decision}'"]
     config = load(None, [*given, f"mesh.participants=[{ticket.name}]"], layers=[shared])

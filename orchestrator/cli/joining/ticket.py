@@ -9,6 +9,7 @@ from collections.abc import Collection, Mapping
 import yaml
 from cryptography import x509
 from cryptography.hazmat.primitives import serialization
+from pydantic import TypeAdapter
 
 from actors.interface.status import MeshStatus
 from actors.transport.connections.address import on_loopback, split_address
@@ -16,14 +17,17 @@ from actors.transport.connections.sockets import lan_host
 from actors.transport.security.identity import DAYS, Owner
 from actors.transport.security.vouchers import Delegate, Voucher
 from actors.transport.wire.errors import IdentityError
+from checkpoint.config import CheckpointConfig
 from checkpoint.storage.user_folders import absolute_path
 from orchestrator.config.run_config import ConfigError
+from orchestrator.run.participants.guest_store import store_settings
 from orchestrator.run.participants.invitations import RunData
 from orchestrator.run.participants.names import participant_names
 from orchestrator.run.participants.run_settings import shared_settings
 from orchestrator.run.participants.site_shares import site_group
 from orchestrator.run.participants.tickets import MAX_ADDRESSES, Ticket
 from orchestrator.run.run_connection import RunConnection, connect, load_owner
+from orchestrator.trustee.sealed_run import readers
 
 ANSWER_S = 10.0
 MAX_MACHINES = 64
@@ -61,12 +65,15 @@ def print_ticket(
     taken = {one.name for one in status.participants}
     config = yaml.safe_load(config_text)
     group = secrets.token_hex(8) if machines > 1 else ""
+    checkpoint = TypeAdapter(CheckpointConfig).validate_python(config["checkpoint"])
+    sys.stderr.write(f"{readers(checkpoint)}\n")
+    store = store_settings(checkpoint, lambda line: sys.stderr.write(f"{line}\n"))
     for _ in range(machines):
         taken.add(name := _new_name(connection.run_id, taken, f"{found.name}_" if isinstance(found, Delegate) else ""))
         ticket = Ticket(
             connection.run_id,
             name,
-            shared_settings(config_text),
+            shared_settings(config_text) | store,
             RunData(config["data"]["fingerprint"], config["model"]["vocab_size"], config["data"]["tokenizer_hash"]),
             _addresses(status, in_lan),
             x509.load_pem_x509_certificate(found.ca_pem).public_bytes(serialization.Encoding.DER),

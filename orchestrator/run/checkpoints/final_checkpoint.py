@@ -80,7 +80,9 @@ def show_checkpoint(
 
 
 def has_store(config: RunConfig, events: Iterable[Event]) -> bool:
-    """Whether a run has a place for checkpoints that all its machines reach."""
+    """Whether a run has a place for checkpoints that all its machines reach. A sealed one is not its guests'."""
+    if config.checkpoint.is_sealed and config.mesh.mode.is_guest:
+        return False
     return bool(config.checkpoint.url) and not any(event.name == StoreNotShared.__name__ for event in events)
 
 
@@ -95,6 +97,8 @@ def _because(problem: str | None) -> str:
 
 def _not_kept(config: RunConfig, events: Sequence[Event], tense: str) -> str:
     """Return the line of a run without a store."""
+    if config.mesh.mode.is_guest and config.checkpoint.is_sealed and config.checkpoint.url:
+        return f"The model is sealed in {config.checkpoint.url}. Only its trustees can open it."
     if config.mesh.mode.is_guest:
         known = [event.data["commit"] for event in events if event.name == CheckpointElsewhere.__name__]
         there = f"has a checkpoint of step {known[-1]}" if known else "keeps it if the run has a checkpoint.url"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable
+from functools import partial
 
 from actors.run_events.base import RunEvent
 from actors.run_events.driver import CheckpointSkipped, NothingToResume, ResumedFromCheckpoint, SamplesSkipped
@@ -24,6 +25,8 @@ from orchestrator.run.checkpoints.changed_settings import (
     samples_per_step,
 )
 from orchestrator.run.checkpoints.held_out import KEPT, NOT_CLEAN, held_out_after
+from orchestrator.trustee.sealed_run import owner_of, with_trustees
+from orchestrator.trustee.stored_runs import StoredRuns
 
 
 def resolve_checkpoint(
@@ -44,7 +47,8 @@ def resolve_checkpoint(
     if config.mesh.mode.is_guest:  # the others have resumed
         return config
     _check_choice(settings)
-    if settings.resume and not _begins_here(settings):
+    is_resumed = bool(settings.resume) and not _begins_here(settings)
+    if is_resumed:
         config = _resume(config, report_event, skip)
         settings = config.checkpoint
     elif settings.resume:
@@ -53,7 +57,8 @@ def resolve_checkpoint(
         raise ConfigError(f"checkpoint.skip_steps={settings.skip_steps} needs checkpoint.resume.")
     if settings.url:
         settings = _with_first_timeline(config, settings)
-    return dataclasses.replace(config, checkpoint=settings)
+    config = dataclasses.replace(config, checkpoint=settings)
+    return config if is_resumed else with_trustees(config, None)
 
 
 def _check_choice(settings: CheckpointConfig) -> None:
@@ -92,7 +97,7 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
     """Return the config with the checkpoint to resume from, the first sample after it, and the codec's calibration."""
     settings = config.checkpoint
     try:
-        manifest, unusable = choose_checkpoint(Store.open(settings.resume), settings, skip)
+        manifest, unusable = _choose_own(config, skip)
     except ValueError as error:
         raise ConfigError(f"checkpoint.resume={settings.resume}: {error}") from None
     config = with_calibration(config, manifest)
@@ -122,7 +127,24 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
         first_sample=first + left_out,
         held_out=held_out,
     )
-    return dataclasses.replace(config, checkpoint=settings)
+    return with_trustees(dataclasses.replace(config, checkpoint=settings), manifest)
+
+
+def _choose_own(config: RunConfig, skip: frozenset[CheckpointId]) -> tuple[Manifest, list[CatalogEntry]]:
+    """Like `choose_checkpoint`, but pass over what a guest may have put into a sealed store, unless it is named."""
+    settings, runs = config.checkpoint, StoredRuns(Store.open(config.checkpoint.resume))
+    doubted: list[CatalogEntry] = []
+    while True:
+        try:
+            manifest, unusable = choose_checkpoint(runs.store, settings, skip | {one.id for one in doubted})
+        except NoCheckpointError:
+            if not doubted:
+                raise
+            advice = f"checkpoint.resume_commit={doubted[0].id.commit} takes it nevertheless."
+            raise NoCheckpointError(f"{doubted[0].problems[0]} {advice}") from None
+        if settings.resume_commit is not None or (doubt := runs.doubt(manifest, partial(owner_of, config))) is None:
+            return manifest, [*doubted, *unusable]
+        doubted.append(CatalogEntry(manifest.id, CheckpointState.DAMAGED, manifest, (str(doubt),)))
 
 
 def resumed_loss(config: RunConfig) -> float | None:

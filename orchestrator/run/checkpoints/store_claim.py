@@ -34,16 +34,19 @@ from sharding.plan.partition import trained_parameters, whole_stage
 
 
 @contextlib.contextmanager
-def claimed_store(config: RunConfig, say: Callable[[str], None]) -> Iterator[None]:
-    """Claim the store of a run until it ends. Does nothing for a run without one.
+def claimed_store(
+    config: RunConfig, say: Callable[[str], None], goes_on: Callable[[], bool] = lambda: False
+) -> Iterator[None]:
+    """Claim the store of a run until it ends. Does nothing without one, or for a guest of a sealed one.
 
     Args:
         config: of the run, with the exact checkpoint that it resumes from.
         say: called with a sentence for the user before a wait of more than a moment.
+        goes_on: asked at the end, whether guests continue the run. They then keep the claim.
 
     Raises ConfigError if the store cannot be written, or if it belongs to another training.
     """
-    if not config.checkpoint.url:
+    if not config.checkpoint.url or (config.checkpoint.is_sealed and config.mesh.mode.is_guest):
         yield
         return
     claim = _claim(config)
@@ -68,7 +71,7 @@ def claimed_store(config: RunConfig, say: Callable[[str], None]) -> Iterator[Non
         with renewed(store, claim.run, claim.first_timeline):
             yield
     finally:
-        if config.mesh.mode.is_whole:  # other sites may go on
+        if config.mesh.mode.is_whole and not goes_on():  # other sites may go on
             delete_if_allowed(store, claim.path)
 
 

@@ -6,7 +6,7 @@ import contextlib
 import dataclasses
 import json
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -27,6 +27,7 @@ from orchestrator.run.participants.addresses import invited_address
 from orchestrator.run.participants.founding import founding_signature
 from orchestrator.run.participants.site_shares import held_before, invited_groups, keep_old_stages
 from orchestrator.run.participants.specs import initial_participants, initial_specs, participant_spec
+from orchestrator.trustee.sealed_run import invitation_entries
 from sharding.config import ModelConfig
 from sharding.plan.layer_shares import LayerShares
 
@@ -74,7 +75,8 @@ def write_invitation(config: RunConfig, folder: Path, addresses: list[str], site
         identity.install(owner.issue(identity.public_key, spec.name, config.run_id, holder=group), owner.ca_pem)
         members.append(Member(identity.peer_id, spec.name, stage, address))
     data = RunData(config.data.fingerprint, config.model.vocab_size, config.data.tokenizer_hash)
-    write_roster(folder, config.run_id, data, members, founding_signature(config.run_id, owner, members), config.model)
+    signature, sealed = founding_signature(config.run_id, owner, members), invitation_entries(config, owner.ca_pem)
+    write_roster(folder, config.run_id, data, members, signature, config.model, sealed)
     return members
 
 
@@ -85,11 +87,13 @@ def write_roster(
     members: Sequence[Member],
     signature: str = "",
     model: ModelConfig | None = None,
+    sealed: Mapping[str, Any] | None = None,
 ) -> None:
     """Write the file that tells a site about the run's data and its participants.
 
     signature: the owner's, if the run begins with these participants.
     model: of the run, for sites that do not have a pretrained one.
+    sealed: `invitation_entries`.
     """
     roster = {
         "run_id": run_id,
@@ -97,6 +101,7 @@ def write_roster(
         "members": [dataclasses.asdict(member) for member in members],
         "signature": signature,
         **(roster_entries(model) if model is not None else {}),
+        **(sealed or {}),
     }
     with atomic_write(folder / ROSTER, 0o644) as file:
         file.write(json.dumps(roster, indent=2).encode() + b"\n")

@@ -39,6 +39,7 @@ from orchestrator.run.participants.specs import (
     participant_spec,
 )
 from orchestrator.telemetry.incidents.incident import names
+from orchestrator.trustee.sealed_run import announce
 from sharding.local_config import LocalConfig
 
 NEWCOMER_ROOM_TIMEOUT_S = 3.0
@@ -152,6 +153,7 @@ def launch(
         here = {peer: spec.stage.index for spec, (peer, _, _) in zip(specs, opened, strict=True)}
         if note := site_note(config, before, here):
             tell(note)
+        announce(config, genesis)
         calls = [actor.listen.remote(*pair) for actor, pair in zip(actors, certificates, strict=True)]
         addresses = answers(names, calls, "exchanging certificates and addresses", show_phase)
     if members is not None:

@@ -59,7 +59,7 @@ class Run:
             return self.model(ids)
 
 
-def train(*settings, steps=2, url="kept", run="a-run") -> Run:
+def train(*settings, steps=2, url="kept", run="a-run", seal=None) -> Run:
     """Train on random ids, and write the checkpoint of the last step with two writers for each stage."""
     Path("corpus.txt").write_text(TEXT)
     common = ("data.source=corpus.txt", "train.seq_len=24", "layout.stages=2", "layout.max_model_share=1")
@@ -84,10 +84,12 @@ def train(*settings, steps=2, url="kept", run="a-run") -> Run:
             state |= {one.name: values for one, values in codecs.export()}
         tensors = [(whole(name, tuple(values.shape)), values) for name, values in state.items()]
         inventory, sizes = [one for one, _ in tensors], WriteSizes(1 << 24, 1 << 22, 1 << 16, 1)
-        parts = [write_part(store, PartPlace(id, spec.index, n, 2, f"w{n}"), inventory, tensors, sizes) for n in (0, 1)]
-        receipts.append(finalize_stage(store, id, spec.index, parts, inventory))
+        places = [PartPlace(id, spec.index, n, 2, f"w{n}") for n in (0, 1)]
+        parts = [write_part(store, place, inventory, tensors, sizes, seal) for place in places]
+        receipts.append(finalize_stage(store, id, spec.index, parts, inventory, seal))
     save_tokenizer(store, config)
-    commit(store, Manifest(id, run, 0, tuple(receipts), as_yaml(config, for_sharing=True), protocol={"loss": 2.5}))
+    text, version = as_yaml(config, for_sharing=True), 3 if seal else 2
+    commit(store, Manifest(id, run, 0, tuple(receipts), text, protocol={"loss": 2.5}, version=version, seal=seal))
     return Run(config, model)
 
 

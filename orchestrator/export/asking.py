@@ -1,0 +1,98 @@
+"""Asks the trustees of a sealed checkpoint for their consent to an export: through the store, or by files."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from checkpoint.format.errors import CheckpointError, SealedError, StoreError
+from checkpoint.format.manifest import Manifest
+from checkpoint.storage.store import Store
+from orchestrator.export.places import find_checkpoint
+from orchestrator.trustee.consent import PendingExport, opens_alone, own_keys, pending_requests, read_approval
+from orchestrator.trustee.key_folder import TrusteeError
+from orchestrator.trustee.service import LOCAL_POLL_S, REMOTE_POLL_S
+
+
+class RequestWritten(Exception):  # noqa: N818
+    """The command has done what it was to do, and exports nothing yet."""
+
+
+@dataclass
+class Consent:
+    """For one export."""
+
+    approvals: Sequence[Path]
+    """Files that trustees have sent."""
+    request: Path | None
+    """Write the request to this file, instead of waiting."""
+    wait_s: float
+    """For approvals in the store."""
+    say: Callable[[str], None]
+    _pending: PendingExport | None = None
+
+    def commit(self, place: str) -> int | None:
+        """Return the commit that the approvals are for, as the run may have gone on. Raises ValueError, OSError."""
+        if not self.approvals:
+            return None
+        code = read_approval(self.approvals[0]).request
+        if (request := next((one for one in pending_requests() if one.code == code), None)) is None:
+            raise TrusteeError(
+                f"{self.approvals[0]} approves request {code}, which is not open on this machine. An approval is for "
+                "one export, by the user who has asked."
+            )
+        with contextlib.suppress(CheckpointError):
+            if find_checkpoint(place, request.checkpoint.commit).manifest.digest == request.manifest:
+                return request.checkpoint.commit
+        raise TrusteeError(f"{self.approvals[0]} is for checkpoint {request.checkpoint.folder}, which {place} lacks.")
+
+    def keys(self, store: Store, manifest: Manifest) -> tuple[bytes, ...]:
+        """Return the keys of all layers. Raises ValueError, and RequestWritten."""
+        if manifest.seal is None and (self.request or self.approvals):
+            raise TrusteeError(f"Checkpoint {manifest.id.folder} is not sealed, so it needs no request or approval.")
+        if manifest.seal is None or (opens_alone(manifest) and not self.request):
+            return own_keys(store, manifest)
+        pending = self._pending = PendingExport(store, manifest)
+        for path in self.approvals:
+            pending.take(path)
+        pending.answers.collect(store)
+        if self.request or not (pending.answers.is_complete or self.approvals):
+            self.say(
+                f"Checkpoint {manifest.id.folder} is sealed and needs {manifest.seal.needed}. Tell them the code of "
+                f"your request, {pending.request.code}, and that your key is {pending.recipient.fingerprint}."
+            )
+            self._ask(pending, store)
+        if not pending.answers.is_complete:
+            raise SealedError(
+                f"Nothing was exported: {pending.answers}. The request stays open: repeat the command with --commit "
+                f"{manifest.id.commit}{' and all approvals' if self.approvals else ''}."
+            )
+        return pending.answers.keys()
+
+    def _ask(self, pending: PendingExport, store: Store) -> None:
+        if self.request is not None:
+            pending.write(self.request)
+            self.say(
+                f"Send them {self.request}. Each runs `tessera trustee approve KEY {self.request.name}`. Then repeat "
+                "this command with --approval FILE for each answer, and without --request."
+            )
+            raise RequestWritten
+        try:
+            pending.post()
+        except StoreError as error:
+            raise TrusteeError(f"The store takes no request: {error} Ask by files, with --request FILE.") from None
+        self.say(f"Each runs `tessera trustee approve KEY STORE`. Waiting up to {self.wait_s:g} s ...")
+        deadline, said = time.monotonic() + self.wait_s, str(pending.answers)
+        while not pending.answers.is_complete and time.monotonic() < deadline:
+            time.sleep(LOCAL_POLL_S if store.is_local else REMOTE_POLL_S)
+            pending.answers.collect(store)
+            if str(pending.answers) != said:
+                self.say(f"{(said := str(pending.answers))}.")
+
+    def finish(self) -> None:
+        """The model is exported."""
+        if self._pending is not None:
+            self._pending.finish()

@@ -1,0 +1,73 @@
+"""How a guest gets at a sealed store: the ticket names it, and the guest uses it if it finds the run there."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from checkpoint.catalog import catalog
+from checkpoint.config import CheckpointConfig
+from checkpoint.format.errors import StoreError
+from checkpoint.storage.run_claims import check_writable
+from checkpoint.storage.store import Store
+from checkpoint.storage.urls import local_path
+from orchestrator.config.run_config import RunConfig
+from orchestrator.output.shareable import shareable
+from orchestrator.trustee.stored_runs import StoredRuns
+
+URL, RESUME = "checkpoint.url", "checkpoint.resume"
+RULES = ("keep_last", "keep_every_n", "keep_hours", "trustee_timeout_s")
+"""A guest that may delete follows the owner's rules."""
+STORE_SETTINGS = (URL, RESUME, *(f"checkpoint.{name}" for name in RULES))
+
+
+def store_settings(settings: CheckpointConfig, say: Callable[[str], object]) -> dict[str, Any]:
+    """Return what a ticket has of the run's store: nothing unless all that is in it is sealed. Never credentials."""
+    if not settings.is_sealed or not settings.url:
+        return {}
+    changed = {
+        name: getattr(settings, name) for name in RULES if getattr(settings, name) != getattr(CheckpointConfig, name)
+    }
+    found = {f"checkpoint.{name}": value for name, value in changed.items()}
+    try:
+        is_sealed = all(one.manifest is None or one.manifest.seal for one in catalog(Store.open(settings.url)))
+        why = "" if is_sealed else "it has checkpoints that are not sealed"
+    except StoreError as error:
+        why = str(error).rstrip(".")
+    if why or settings.keep_model:
+        why = why or "it is a folder of this machine. For a run that outlives its founders, set checkpoint.url"
+        say(f"The ticket does not name the store, so its guest writes no checkpoints: {why}.")
+        return found
+    url = local_path(settings.url) or shareable(settings.url)
+    say(f"Its guest writes sealed checkpoints to {url} if it can. Let it read and add files there, but not delete.")
+    return found | {URL: url} | ({RESUME: url} if settings.resume == settings.url else {})
+
+
+def with_store_if_there(
+    config: RunConfig, ticket: Mapping[str, Any], name: str, say: Callable[[str], object]
+) -> RunConfig:
+    """Return a guest's config with the sealed store of its ticket, or with none if this machine cannot use it.
+
+    Nothing is written to a place that lacks the run's signed beginning: a ticket cannot aim at other files.
+    """
+    settings, given = config.checkpoint, config.checkpoint.url
+    url = given or str(ticket.get(URL, ""))
+    if not settings.is_sealed or not url:
+        return config
+    try:
+        if not given and ("::" in url or not (os.path.isabs(url) or "://" in url)):
+            raise StoreError("it is neither a folder nor a URL.")
+        store = Store.open(url)
+        if not any(run.checkpoint.owner == settings.owner for run in StoredRuns(store).named(config.run_id)):
+            raise StoreError("the run's files are not there.")
+        check_writable(store, name)
+    except StoreError as error:
+        if given:  # the run's start says what is wrong with the user's own choice
+            return config
+        say(f"This machine writes no checkpoints, as it cannot use {url}: {error}")
+        return config
+    say(f"This machine writes sealed checkpoints of its stage to {shareable(url) if '://' in url else url}.")
+    resume = url if RESUME in ticket else settings.resume
+    return dataclasses.replace(config, checkpoint=dataclasses.replace(settings, url=url, resume=resume))

@@ -1,0 +1,124 @@
+"""`tessera trustee`: makes a key, answers the requests of participants, and approves exports."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import signal
+import sys
+import threading
+from collections.abc import Callable
+from pathlib import Path
+
+from rich.console import Console
+
+from checkpoint.sealing import mailbox
+from checkpoint.sealing.keys import PublicKey
+from checkpoint.storage.atomic_file import atomic_write
+from checkpoint.storage.store import Store
+from checkpoint.storage.urls import local_path
+from orchestrator.output.shareable import shareable
+from orchestrator.output.standard_streams import can_ask
+from orchestrator.trustee.consent import ExportRequest, export_requests
+from orchestrator.trustee.key_folder import KeyFolder, TrusteeError
+from orchestrator.trustee.rules import Policy
+from orchestrator.trustee.service import Trustee, answer_until, has_granted
+from orchestrator.trustee.stored_runs import StoredRuns
+
+Say = Callable[[str], None]
+
+
+def trustee_command(options: argparse.Namespace, console: Console) -> int:
+    """Run an action, and return the exit code. Raises ValueError, OSError."""
+
+    def say(line: str) -> None:  # names in a store are anybody's
+        text = "".join(filter(str.isprintable, line))
+        console.print(text, markup=False, highlight=False, emoji=False, soft_wrap=True)
+
+    if options.action == "key":
+        return _show_key(KeyFolder.load_or_create(options.key))
+    folder = KeyFolder.load(options.key)
+    return _run(folder, options, say) if options.action == "run" else _approve(folder, options, say, console)
+
+
+def _show_key(folder: KeyFolder) -> int:
+    public = folder.key.public
+    sys.stderr.write(
+        f"The key {public.name} ({public.fingerprint}) is in {folder.path}. Keep a copy of that folder, and keep it "
+        "secret. Its public key, which others need:\n"
+    )
+    sys.stdout.write(f"{public}\n")
+    return 0
+
+
+def _run(folder: KeyFolder, options: argparse.Namespace, say: Say) -> int:
+    owners = {folder.key.public}
+    for text in options.owner:
+        try:
+            owners.add(PublicKey.parse(text.strip()))
+        except ValueError as error:
+            raise TrusteeError(f"--owner {text[:24]}... {error}. `tessera trustee key owner` prints it.") from None
+    if not 0 <= options.max_share <= 1:
+        raise TrusteeError("--max-share has to be from 0 to 1.")
+    policy = Policy(frozenset(owners), options.max_share, options.allow_changes, options.allow_unproven)
+    trustees = [Trustee(folder, StoredRuns(Store.open(url)), policy, say) for url in options.stores]
+    if options.once:
+        return 0 if all([one.answer_all() for one in trustees]) else 1
+    whose = ", ".join(sorted(one.fingerprint for one in owners - {folder.key.public})) or "its own key"
+    places = ", ".join(shareable(url) if "://" in url else url for url in options.stores)
+    say(f"The trustee {folder.key.name} answers in {places} for the runs of {whose}. Ctrl+C ends it.")
+    ended = threading.Event()
+    signal.signal(signal.SIGTERM, lambda *_: ended.set())
+    answer_until(ended, trustees)
+    return 0
+
+
+def _approve(folder: KeyFolder, options: argparse.Namespace, say: Say, console: Console) -> int:
+    """Show each request, and approve those that the person confirms. Return 1 if that is none."""
+    key, path = folder.key, local_path(options.source)
+    if path is not None and not Path(path).exists():
+        raise TrusteeError(f"There is no file or folder {options.source}.")
+    file = Path(path) if path is not None and not Path(path).is_dir() else None
+    found = [ExportRequest.read(file)] if file else _open_requests(Store.open(options.source), key.public, say)
+    code = options.request.strip().lower()
+    if code and code not in [one.request.code for one in found]:
+        raise TrusteeError(f"{options.source} has no open request {code[:40]}. Without --request, all are shown.")
+    if not found:
+        say(f"No request waits for {key.name} there.")
+    approved = 0
+    for one in (one for one in found if code in ("", one.request.code)):
+        for line in one.lines():
+            say(line)
+        approval = one.approval(key, allows_unproven=options.allow_unproven).to_bytes()
+        if not (code or _confirms(console, say, one.request.code)):
+            continue
+        approved += 1
+        if file is None:
+            mailbox.post(one.store, mailbox.answers_folder(one.request.code), [("", approval)])
+            say("Approved.")
+            continue
+        out = Path(options.out or f"{one.request.code}.{key.name}.approval").expanduser()
+        with atomic_write(out, 0o644) as written:
+            written.write(approval + b"\n")
+        say(f"Approved. Send {out} to the recipient; it is useless to anybody else.")
+    return 0 if approved else 1
+
+
+def _open_requests(store: Store, trustee: PublicKey, say: Say) -> list[ExportRequest]:
+    found = {}
+    for one in export_requests(store):
+        if isinstance(one, str):
+            say(one)
+        elif one.manifest.seal and str(trustee) in one.manifest.seal.trustees:
+            found[one.request.code] = one
+    return [one for one in found.values() if not has_granted(store, one.request, trustee)]
+
+
+def _confirms(console: Console, say: Say, code: str) -> bool:
+    say("Ask the recipient, by another way, whether this is the code of their request.")
+    if not can_ask(console):
+        say(f"To approve it, repeat this command with --request {code}")
+        return False
+    with contextlib.suppress(EOFError):
+        return console.input("Give the recipient your share of the whole model (y/N)? ").strip().lower() in ("y", "yes")
+    return False

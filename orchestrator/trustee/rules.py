@@ -1,0 +1,94 @@
+"""To whom a trustee gives its shares without asking its person. Pure functions."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from actors.interface.seal_terms import share_limit
+from actors.steps.consensus.decision import Decision, NamedManifest
+from actors.steps.consensus.holdings import refusal
+from checkpoint.config import CheckpointConfig
+from checkpoint.format.holdings import Holdings
+from checkpoint.format.seal import SealTerms
+from checkpoint.sealing.keys import PublicKey
+from sharding.plan.layer_shares import LayerShares
+
+
+@dataclass(frozen=True)
+class Refusal:
+    """Why a trustee gives nothing."""
+
+    reason: str
+    damaged: bool = False
+    """The checkpoint is the reason, so an older one may do."""
+
+
+@dataclass(frozen=True)
+class Policy:
+    """What a trustee's person has allowed."""
+
+    owners: frozenset[PublicKey]
+    """Of the runs that it serves."""
+    max_share: float = 0.0
+    """A run may have this `layout.max_model_share`, even if that of the checkpoint was lower."""
+    allows_changes: bool = False
+    """A run may have other trustees, a lower threshold or another of the `owners` than the checkpoint."""
+    allows_unproven: bool = False
+    """A manifest need not be named by its run."""
+    config_hash: str = ""
+    """It serves only the run with these settings; empty for all."""
+
+
+def run_refusal(policy: Policy, terms: SealTerms, run: CheckpointConfig, model: LayerShares) -> Refusal | None:
+    """Return why a run with these settings must not continue a checkpoint: it could be an export without consent.
+
+    Raises ValueError for a malformed key.
+    """
+    owner = PublicKey.parse(run.owner)
+    if owner not in policy.owners:
+        return Refusal(f"it does not serve the runs of the owner {owner.fingerprint}; --owner names those that it does")
+    if len(model.shares) != len(terms.layer_shares) or run.training != terms.training:
+        return Refusal("the run is of another training than the checkpoint")
+    if not policy.allows_changes:
+        if owner != PublicKey.parse(terms.owner):
+            return Refusal("the run has another owner than the checkpoint, which needs --allow-changes")
+        same = set(map(PublicKey.parse, run.trustees)) == set(map(PublicKey.parse, terms.trustees))
+        if not same or run.trustees_needed < terms.threshold:
+            return Refusal("the run has other trustees or a lower threshold, which needs --allow-changes")
+    if (limit := share_limit(model)) > max(terms.max_share, policy.max_share):
+        return Refusal(
+            f"a participant of the run may hold {limit:.0%} of the model, and of the checkpoint's run only "
+            f"{terms.max_share:.0%}, which needs --max-share {limit:g}"
+        )
+    return None
+
+
+def granted_layers(
+    decision: Decision,
+    start: NamedManifest | None,
+    model: LayerShares,
+    known: Holdings,
+    asker: str,
+    checkpoint: NamedManifest,
+) -> frozenset[int] | Refusal:
+    """Return the layers of a checkpoint whose keys a participant gets: those of its stage.
+
+    This very decision has to begin from the checkpoint. Otherwise a key that has left could ask for all later ones.
+
+    Args:
+        decision: a proven one.
+        start: the checkpoint that its run has begun with, if any.
+        model: with the layout of that run.
+        known: what was held before: by the checkpoint's run, and by the trustee's record.
+        asker: peer id.
+        checkpoint: that it asks for.
+    """
+    returns = decision.resumed_from == checkpoint[:2] and checkpoint in decision.manifests
+    if decision.step != checkpoint[1] or not (returns or checkpoint == start):
+        return Refusal("the decision does not continue from this checkpoint")
+    layers = model.layers(decision.assignments.get(asker, ())[-1:])
+    is_present = decision.view.member(asker) is not None or (checkpoint == start and not decision.rollbacks)
+    if not layers or not is_present or decision.is_barred(asker):
+        return Refusal("the decision gives this participant no stage")
+    why = refusal(decision, model, known, asker, layers)
+    return Refusal(why) if why else layers

@@ -1,0 +1,158 @@
+"""The owner's side of a sealed run: resolves its trustees, signs for it, and plays the trustees of this machine."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+import threading
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any
+
+from checkpoint.config import CheckpointConfig
+from checkpoint.format.manifest import Manifest
+from checkpoint.format.seal import key_name
+from checkpoint.load import load_manifest
+from checkpoint.sealing.keys import PublicKey
+from checkpoint.storage.store import Store
+from orchestrator.config.loading import config_hash
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.started_model import ROSTER
+from orchestrator.ledger.genesis import Genesis
+from orchestrator.trustee.key_folder import OWNER, KeyFolder, own_public_key, played_key, played_keys
+from orchestrator.trustee.rules import Policy
+from orchestrator.trustee.service import REMOTE_POLL_S, Trustee, answer_until
+from orchestrator.trustee.stored_runs import StoredRuns, endorsement_text, post_genesis
+
+log = logging.getLogger("tessera.trustee")
+
+
+def with_trustees(config: RunConfig, resumed: Manifest | None) -> RunConfig:
+    """Return the config with the public keys of its trustees and its owner. Raises ValueError, OSError.
+
+    A run that names no trustees keeps those of the checkpoint that it resumes.
+    """
+    settings, terms = config.checkpoint, resumed.seal if resumed is not None else None
+    if terms is not None and not settings.is_sealed:
+        settings = replace(settings, trustees=list(terms.trustees), threshold=terms.threshold)
+    if not settings.is_sealed:
+        return replace(config, checkpoint=replace(settings, owner="", training="", resume_manifest=""))
+    keys = _own_keys(settings) if config.mesh.mode.is_whole else _invited(config)
+    if unknown := [name for name in settings.trustees if "." not in name and name not in keys]:
+        raise ConfigError(f"checkpoint.trustees: the invitation was made without {unknown[0]}. Invite again.")
+    trustees = [keys.get(entry, entry) for entry in settings.trustees]
+    if len(set(map(PublicKey.parse, trustees))) < len(trustees):
+        raise ConfigError("checkpoint.trustees has one key twice.")
+    training, named = terms.training if terms else config.run_id, resumed.digest if resumed is not None else ""
+    sealed = replace(settings, trustees=trustees, owner=keys[OWNER], training=training, resume_manifest=named)
+    return replace(config, checkpoint=sealed)
+
+
+def _own_keys(settings: CheckpointConfig) -> dict[str, str]:
+    """Return name -> public key, of the owner and of the trustees that this machine plays."""
+    folders = {OWNER: KeyFolder.load_or_create(OWNER)}
+    folders |= {name: played_key(name) for name in settings.trustees if "." not in name}
+    return {name: str(folder.key.public) for name, folder in folders.items()}
+
+
+def owner_of(config: RunConfig) -> str:
+    """Return the public key of the run's owner; empty if there is none yet."""
+    if config.mesh.mode.has_other_sites:
+        return str(_roster(config).get("keys", {}).get(OWNER, ""))
+    return own_public_key()
+
+
+def invitation_entries(config: RunConfig, authority: bytes) -> dict[str, Any]:
+    """Return what the roster of a sealed run has for sites, which lack the owner's keys."""
+    if not config.checkpoint.is_sealed:
+        return {}
+    endorsement = KeyFolder.load_or_create(OWNER).key.sign(endorsement_text(config.run_id, authority.decode()))
+    return {"sealed": {"keys": _own_keys(config.checkpoint), "endorsement": endorsement.hex()}}
+
+
+def _roster(config: RunConfig) -> dict[str, Any]:
+    with contextlib.suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
+        found = json.loads((config.mesh.mode.folder / ROSTER).read_bytes())["sealed"]
+        keys = {name: str(PublicKey.parse(key)) for name, key in found["keys"].items()}
+        return {"keys": keys, "endorsement": bytes.fromhex(found["endorsement"])}
+    return {}
+
+
+def _invited(config: RunConfig) -> dict[str, str]:
+    keys: dict[str, str] = _roster(config).get("keys", {})
+    if OWNER not in keys:
+        raise ConfigError(
+            f"This run is sealed, but {config.mesh.mode.folder} was made without checkpoint.trustees. Its owner has to "
+            "invite again with that setting."
+        )
+    return keys
+
+
+def _stores(settings: CheckpointConfig) -> list[str]:
+    return [url for url in dict.fromkeys((settings.url, settings.resume if settings.resumed else "")) if url]
+
+
+def announce(config: RunConfig, genesis: Genesis | None) -> None:
+    """Put the beginning of a sealed run where trustees look for it. Raises ConfigError."""
+    if not config.checkpoint.is_sealed or genesis is None or not genesis.is_known:
+        return
+    if config.mesh.mode.is_whole:
+        endorsement = KeyFolder.load(OWNER).key.sign(endorsement_text(genesis.run_id, genesis.authority))
+    else:
+        endorsement = _roster(config)["endorsement"]
+    for url in _stores(config.checkpoint):
+        try:
+            store, resumed = Store.open(url), config.checkpoint.resumed
+            if url == config.checkpoint.url or (resumed is not None and load_manifest(store, resumed).seal):
+                post_genesis(store, genesis, endorsement)
+        except ValueError as error:
+            raise ConfigError(f"The trustees are asked through files in {url}, but {error}") from None
+
+
+@contextlib.contextmanager
+def played_trustees(config: RunConfig, *, is_chosen: bool) -> Iterator[None]:
+    """Answer for the trustees whose keys this machine keeps, and only to this run. Its user has chosen its settings.
+
+    is_chosen: the user has named the checkpoint to resume from.
+    """
+    settings = config.checkpoint
+    if not settings.is_sealed or config.mesh.mode.is_guest:
+        yield
+        return
+    policy = Policy(frozenset({PublicKey.parse(settings.owner)}), 1.0, True, is_chosen, config_hash(config))
+    stores, ended = [StoredRuns(Store.open(url)) for url in _stores(settings)], threading.Event()
+    trustees = [Trustee(folder, runs, policy, log.info) for folder in played_keys() for runs in stores]
+    thread = threading.Thread(target=answer_until, args=(ended, trustees), name="trustees", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        ended.set()
+        thread.join(REMOTE_POLL_S)  # not forever: the store may not answer
+
+
+def readers(settings: CheckpointConfig) -> str:
+    """Return who can read the model of a run with resolved settings, for its start and its tickets."""
+    if not settings.url:
+        return "This run stores no checkpoints: each stage can be read only on the machines that hold it."
+    if not settings.is_sealed:
+        return (
+            "Checkpoints are not sealed: whoever can read their folder, such as every founding site, can read the "
+            "whole model. checkpoint.trustees seals them."
+        )
+    here = [one for one in played_keys() if str(one.key.public) in settings.trustees]
+    needed, names = settings.trustees_needed, ", ".join(map(key_name, settings.trustees))
+    if len(here) == len(settings.trustees) == 1:
+        return (
+            f"Checkpoints are sealed, and you are their only trustee: you can read the whole model, and nobody else. "
+            f"Keep a copy of {here[0].path}. checkpoint.trustees names others."
+        )
+    line = f"Checkpoints are sealed: only {needed} of the trustees {names} together can read the model."
+    if here:
+        line += f" This machine has the keys of {len(here)}, in {here[0].path.parent}."
+    if len(here) < needed:
+        line += f" For a resume or rollback they run `tessera trustee run KEY STORE --owner {settings.owner}`."
+    if 1 < 2 * needed <= len(settings.trustees):
+        line += " With at most half of them needed, two groups of trustees do not know what the other has given."
+    return line

@@ -1,0 +1,162 @@
+"""A trustee at work: it answers the requests of participants in a store."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+from actors.interface.seal_terms import share_limit
+from actors.participant.stored_proofs import unpacked
+from actors.steps.consensus.holdings import group_of, holdings_of
+from checkpoint.format.errors import DamagedError, NoCheckpointError, StoreError
+from checkpoint.format.holdings import Holdings
+from checkpoint.format.manifest import Manifest
+from checkpoint.format.strict_json import MalformedError
+from checkpoint.load import load_keys, load_named_manifest
+from checkpoint.sealing import mailbox
+from checkpoint.sealing.keys import PublicKey
+from checkpoint.sealing.requests import KeyAnswer, KeyRequest
+from checkpoint.sealing.shares import KeySet
+from checkpoint.storage.store import Store
+from orchestrator.trustee.key_folder import KeyFolder, TrusteeError
+from orchestrator.trustee.rules import Policy, Refusal, granted_layers, run_refusal
+from orchestrator.trustee.stored_runs import UNPROVEN, StoredRuns
+
+LOCAL_POLL_S, REMOTE_POLL_S = 0.3, 5.0
+"""Between two looks for requests. A bucket charges for each."""
+
+
+class Trustee:
+    """Answers each request once; after a restart, also those that it has refused.
+
+    Args:
+        folder: its key and record.
+        runs: in the store.
+        policy: of its person.
+        say: gets a line for each request.
+    """
+
+    def __init__(self, folder: KeyFolder, runs: StoredRuns, policy: Policy, say: Callable[[str], None]) -> None:
+        self._folder, self._runs, self._policy, self._say = folder, runs, policy, say
+        self.store = runs.store
+        self._seen: set[str] = set()
+        self._keys: tuple[str, KeySet] | None = None
+        """Of the manifest with this hash: all members ask for the same one."""
+        self._problem = ""
+
+    def answer_all(self) -> bool:
+        """Answer the new requests; return False if the store fails. The next call tries again."""
+        try:
+            for path in mailbox.listed(self.store, mailbox.REQUESTS, skip=self._seen):
+                self._answer(mailbox.read(self.store, path), path)
+                self._seen.add(path)
+        except StoreError as error:
+            if str(error) != self._problem:
+                self._say(f"The trustee {self._folder.key.name} cannot answer now: {error}")
+            self._problem = str(error)
+            return False
+        self._problem = ""
+        return True
+
+    def _answer(self, data: bytes, path: str) -> None:
+        key = self._folder.key
+        try:
+            request = KeyRequest.parse(data)
+            if has_granted(self.store, request, key.public):
+                return
+            if request.is_export:
+                self._say(f"Request {request.code} asks for the whole model. `tessera trustee approve` shows it.")
+                return
+            if not self._runs.signatures.verify(request.asker, request.text, request.signature):
+                raise MalformedError("its participant has not signed it")
+            manifest = load_named_manifest(self.store, request.checkpoint, request.manifest)
+            if manifest.seal is None or key.public not in map(PublicKey.parse, manifest.seal.trustees):
+                return
+            answer = self._decided(request, manifest)
+        except StoreError:
+            raise
+        except NoCheckpointError:  # of long ago
+            return
+        except ValueError as error:
+            self._say(f"Passing over {path}: {str(error).rstrip('.')}.")
+            return
+        if answer is not None:
+            mailbox.post(self.store, mailbox.answers_folder(request.code), [("", answer.to_bytes())])
+
+    def _decided(self, request: KeyRequest, manifest: Manifest) -> KeyAnswer | None:
+        try:
+            outcome = self._grant(request, manifest)
+        except DamagedError as error:
+            outcome = Refusal(str(error), damaged=True)
+        except StoreError:
+            raise
+        except (TrusteeError, OSError) as error:
+            self._say(str(error))
+            outcome = Refusal("it cannot use the record in its key's folder")
+        except ValueError as error:
+            outcome = Refusal(f"it cannot read the request or its run: {str(error).splitlines()[0]}")
+        if not isinstance(outcome, Refusal):
+            return outcome
+        name = self._folder.key.name
+        self._say(f"{name} refuses {manifest.id.folder} to {request.asker[:12]} of run {request.run}: {outcome.reason}")
+        return KeyAnswer.refusing(request, self._folder.key, outcome.reason, damaged=outcome.damaged)
+
+    def _grant(self, request: KeyRequest, manifest: Manifest) -> KeyAnswer | Refusal | None:
+        """Return None for a run that is not this trustee's matter. Raises ValueError."""
+        policy, terms, proven = self._policy, manifest.seal, unpacked(request.decision)
+        assert terms is not None
+        runs = [run for run in self._runs.named(request.run) if policy.config_hash in ("", run.genesis.config_hash)]
+        if (run := next((run for run in runs if run.proves(proven)), None)) is None:
+            why = "the store lacks the proof that a quorum of the run has signed the decision"
+            return None if policy.config_hash and not runs else Refusal(why)
+        settings, decision = run.checkpoint, proven.decision
+        if refused := run_refusal(policy, terms, settings, run.model):
+            return refused
+        checkpoint = (manifest.id.timeline, manifest.id.commit, bytes.fromhex(request.manifest))
+        if (naming := self._runs.naming(manifest)) is not None:
+            before = holdings_of(naming[1], naming[0].model).entries
+        elif policy.allows_unproven or (checkpoint in decision.manifests and request.run == manifest.run):
+            before = decision.held_before
+        else:
+            return Refusal(f"its manifest {UNPROVEN}, which needs --allow-unproven", damaged=True)
+        start = (settings.resume_timeline or 0, settings.first_commit, bytes.fromhex(settings.resume_manifest))
+        model = replace(run.model, shares=terms.layer_shares, limit=share_limit(run.model))
+        with self._folder.given(terms) as given:
+            layers = granted_layers(decision, start, model, Holdings(before, given.entries), request.asker, checkpoint)
+            if isinstance(layers, Refusal):
+                return layers
+            shares = self._keys_of(manifest, request.manifest).of_layers(layers).shares_of(self._folder.key)
+            given.add(request.asker, group_of(decision, request.asker), layers)
+        member = decision.view.member(request.asker)
+        self._say(
+            f"{self._folder.key.name} gives {member.name if member else request.asker[:12]} of run {request.run} the "
+            f"shares of layers {min(layers)} to {max(layers)} of {manifest.id.folder}, "
+            f"{model.share(layers):.0%} of the model."
+        )
+        return KeyAnswer.granting(request, self._folder.key, shares)
+
+    def _keys_of(self, manifest: Manifest, digest: str) -> KeySet:
+        if self._keys is None or self._keys[0] != digest:
+            self._keys = digest, load_keys(self.store, manifest)
+        return self._keys[1]
+
+
+def has_granted(store: Store, request: KeyRequest, trustee: PublicKey) -> bool:
+    """Whether the store has a trustee's shares for a request. Raises StoreError."""
+    for data in mailbox.contents(store, mailbox.answers_folder(request.code)):
+        with contextlib.suppress(MalformedError):
+            answer = KeyAnswer.parse(data)
+            if (answer.request, answer.trustee, answer.refusal) == (request.code, trustee, ""):
+                return True
+    return False
+
+
+def answer_until(ended: threading.Event, trustees: Sequence[Trustee]) -> None:
+    """Let these trustees answer requests as they come."""
+    pause_s = LOCAL_POLL_S if all(one.store.is_local for one in trustees) else REMOTE_POLL_S
+    while not ended.is_set():
+        for trustee in trustees:
+            trustee.answer_all()
+        ended.wait(pause_s)

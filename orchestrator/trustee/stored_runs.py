@@ -1,0 +1,168 @@
+"""What the files in a sealed store prove: who owns a run, what it has decided, and which manifests are its own.
+
+a person's key ─signs─> the run's authority ─signs─> its first members ─vote for─> settings, views, manifests
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from functools import cached_property
+
+from pydantic import TypeAdapter
+
+from actors.participant.stored_proofs import PROOF, StoredProof, manifest_text, view_prefix
+from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.membership_messages import RemoveVoters, removal_text
+from actors.steps.consensus.proof import DecisionProofs, ProvenDecision, Signatures
+from actors.steps.consensus.timeline import timeline_of
+from checkpoint.catalog import catalog
+from checkpoint.config import CheckpointConfig
+from checkpoint.format.errors import DamagedError
+from checkpoint.format.manifest import Manifest
+from checkpoint.format.strict_json import MalformedError
+from checkpoint.sealing import mailbox
+from checkpoint.sealing.keys import PublicKey
+from checkpoint.storage.store import Store
+from checkpoint.storage.user_folders import checked_name
+from orchestrator.ledger.genesis import Genesis, fingerprint
+from orchestrator.verification.proven_run import Checker, DecisionChain
+from sharding.config import LayoutConfig, ModelConfig
+from sharding.plan.layer_shares import LayerShares
+
+GENESIS = "genesis-"
+UNPROVEN = "is named by no decision of its run and signed by no member, or the folder trust/ is missing beside it"
+
+
+def endorsement_text(run_id: str, authority: str) -> bytes:
+    """Return what a person signs to own the run with this certificate authority, which is new for most runs."""
+    return f"tessera/owner/1\n{run_id}\n{fingerprint(authority)}".encode()
+
+
+def post_genesis(store: Store, genesis: Genesis, endorsement: bytes) -> None:
+    """Add the beginning of a run to a store, with its owner's signature of `endorsement_text`. Raises StoreError."""
+    data = mailbox.document("genesis", {"genesis": genesis.to_dict(), "endorsement": endorsement.hex()})
+    mailbox.post(store, mailbox.run_folder(genesis.run_id), [(GENESIS, data)])
+
+
+class StoredRun:
+    """A run whose owner has signed its beginning. Its settings count once `proves` is true of any decision.
+
+    Raises ValueError if `data` is no such beginning.
+    """
+
+    def __init__(self, store: Store, data: bytes, signatures: Signatures) -> None:
+        fields = mailbox.open_document("genesis", data)
+        genesis = self.genesis = Genesis.from_dict(fields.take("genesis"))
+        genesis.check()
+        self.checkpoint = TypeAdapter(CheckpointConfig).validate_python(genesis.settings.get("checkpoint"))
+        self.owner = PublicKey.parse(self.checkpoint.owner)
+        text = endorsement_text(genesis.run_id, genesis.authority)
+        if not self.owner.has_signed(text, mailbox.binary(fields, "endorsement")):
+            raise MalformedError("its owner has not signed it")
+        self._proofs = DecisionProofs(genesis.run_id, signatures, self._has_removed, genesis.config_hash)
+        self._store, self._views = store, [genesis.view]
+
+    def _has_removed(self, message: RemoveVoters) -> bool:
+        text = removal_text(self.genesis.run_id, message.view_number, message.voters)
+        return self.genesis.owner_signed(text, message.signature)
+
+    @cached_property
+    def model(self) -> LayerShares:
+        """Its layers and stages. Raises ValueError."""
+        settings = self.genesis.settings
+        model = TypeAdapter(ModelConfig).validate_python(settings.get("model"))
+        return LayerShares.of(model, TypeAdapter(LayoutConfig).validate_python(settings.get("layout")))
+
+    def proves(self, proven: ProvenDecision) -> bool:
+        """Whether a quorum of a view that follows from the first one has signed a decision. Raises StoreError."""
+        number = proven.proof.view_number
+        if number >= len(self._views):
+            self._follow(number)
+        return 0 <= number < len(self._views) and not DecisionChain(self._proofs, self._views[number]).follow(proven)
+
+    def _follow(self, last: int) -> None:
+        folder, paths = mailbox.run_folder(self.genesis.run_id), dict[str, list[str]]()
+        for path in mailbox.listed(self._store, folder):
+            paths.setdefault(path[: len(f"{folder}/{view_prefix(0)}")], []).append(path)
+        for number in range(len(self._views) - 1, last):
+            files = (mailbox.read(self._store, path) for path in paths.get(f"{folder}/{view_prefix(number)}", ()))
+            changes = (one.proven for one in _parsed(files) if one.proven.proof.view_number == number)
+            change = next((one for one in changes if one.decision.view_number == number + 1 and self.proves(one)), None)
+            if change is None:
+                return
+            self._views.append(change.decision.view)
+
+
+def _parsed(files: Iterator[bytes]) -> Iterator[StoredProof]:
+    for data in files:
+        with contextlib.suppress(MalformedError):  # anybody may have put it there
+            yield StoredProof.parse(data)
+
+
+class StoredRuns:
+    """The runs in a store. Each file is read once. All methods raise StoreError."""
+
+    def __init__(self, store: Store, signatures: Signatures | None = None) -> None:
+        self.store, self.signatures = store, signatures or Checker()
+        self._runs: dict[str, StoredRun | None] = {}
+        """By path."""
+
+    def named(self, run_id: str) -> list[StoredRun]:
+        """Return the runs of an id. A resume with the same invitation has the same one. Raises ValueError."""
+        paths = mailbox.listed(self.store, mailbox.run_folder(checked_name(run_id, "The run id")), GENESIS)
+        for path in paths:
+            if path not in self._runs:
+                data = mailbox.read(self.store, path)
+                try:
+                    self._runs[path] = StoredRun(self.store, data, self.signatures)
+                except (ValueError, TypeError, AttributeError):  # anybody may have put it there
+                    self._runs[path] = None
+        return [run for path in paths if (run := self._runs[path]) is not None and run.genesis.run_id == run_id]
+
+    def naming(self, manifest: Manifest) -> tuple[StoredRun, Decision] | None:
+        """Return the run of a sealed manifest, and the decision that names it or has a member that has signed it.
+
+        Raises DamagedError if a decision names another manifest for this checkpoint.
+        """
+        assert manifest.seal is not None
+        id, own, found = manifest.id, bytes.fromhex(manifest.digest), None
+        runs = [run for run in self.named(manifest.run) if run.checkpoint.owner == manifest.seal.owner]
+        for proof in _parsed(mailbox.contents(self.store, id.folder, PROOF)):
+            decision = proof.proven.decision
+            if (run := next((run for run in runs if run.proves(proof.proven)), None)) is None:
+                continue
+            named = {
+                one for timeline, commit, one in decision.manifests if (timeline, commit) == (id.timeline, id.commit)
+            }
+            if named - {own}:
+                raise DamagedError(id.manifest, f"is not the manifest that decision {decision.slot} of its run names")
+            if named or (found is None and self._has_signed(run, proof, manifest)):
+                found = run, decision
+        return found
+
+    def _has_signed(self, run: StoredRun, proof: StoredProof, manifest: Manifest) -> bool:
+        """Whether the signer was a member when the commit existed. One that has left cannot sign later ones."""
+        decision, id = proof.proven.decision, manifest.id
+        timeline = timeline_of(decision.rollbacks, id.commit, run.checkpoint.first_timeline)
+        if decision.view.member(proof.signer) is None or decision.step < id.commit or timeline != id.timeline:
+            return False
+        return self.signatures.verify(proof.signer, manifest_text(manifest.run, manifest.digest), proof.signature)
+
+    def doubt(self, manifest: Manifest, user: Callable[[], str]) -> DamagedError | None:
+        """Return why a checkpoint may be a guest's forgery, so that it is used only if a user names it.
+
+        user: returns the user's public key, empty without one. It is not asked about a store without sealed runs.
+        """
+        if manifest.seal is None and mailbox.TRUST not in self.store.folders():
+            return None
+        if (owner := user()) and (manifest.seal is None or manifest.seal.owner != owner):
+            older = catalog(self.store)
+            seals = [one.manifest.seal for one in older if one.manifest is not None and one.id < manifest.id]
+            if any(seal is not None and seal.owner == owner for seal in seals):
+                return DamagedError(manifest.id.manifest, "is not sealed for you, as older checkpoints there are")
+        try:
+            is_proven = manifest.seal is None or self.naming(manifest) is not None
+        except DamagedError as error:
+            return error
+        return None if is_proven else DamagedError(manifest.id.manifest, UNPROVEN)

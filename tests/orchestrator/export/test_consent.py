@@ -1,0 +1,98 @@
+"""`tessera export` of a sealed checkpoint, and `tessera trustee`. Each person has a state folder."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from checkpoint.format.seal import SealTerms
+from orchestrator.cli.main import main
+from orchestrator.export import asking
+from orchestrator.trustee.stored_runs import StoredRuns
+from tests.orchestrator.export.runs import SMALL, train
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def tessera(capsys, monkeypatch, tmp_path):
+    def call(who: str, *arguments: str) -> tuple[int, str]:
+        with monkeypatch.context() as patch:
+            patch.setenv("XDG_STATE_HOME", str(tmp_path / who))
+            code = main(arguments)
+        return code, " ".join(" ".join(capsys.readouterr()).split())
+
+    return call
+
+
+@pytest.fixture
+def sealed(tessera, monkeypatch):
+    """Returns a function that writes the same model plain and sealed. tests/integration has runs that name it."""
+    monkeypatch.setattr(StoredRuns, "naming", lambda *_: True)
+    keys = {who: tessera(who, "trustee", "key", who)[1].split()[0] for who in ("owner", "ada", "bo", "cy")}
+
+    def write(*trustees: str, threshold: int, steps: int = 2) -> None:
+        terms = SealTerms(keys["owner"], "t", "a-run", tuple(map(keys.get, trustees)), threshold, (0.2,) * 5, 0.5)
+        train(*SMALL, url="sealed", seal=terms, steps=steps)
+        if not Path("plain").exists():
+            train(*SMALL, url="plain")
+            assert tessera("owner", "export", "plain", "expected")[0] == 0
+
+    return write
+
+
+def files(folder: str) -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in Path(folder).iterdir()}
+
+
+def code_in(text: str) -> str:
+    return re.search(r"equest,? ([0-9a-f]{20})", text)[1]
+
+
+def test_two_trustees_consent_while_the_export_waits(tessera, sealed, monkeypatch):
+    sealed("ada", "bo", "cy", threshold=2)
+    code, said = tessera("owner", "generate", "sealed", "--prompt", "a")
+    assert code == 2 and "is sealed and needs 2 of the trustees ada, bo, cy" in said
+    request = code_in(tessera("owner", "export", "sealed", "model", "--wait", "1e-9")[1])
+    assert "asks for the whole model" in tessera("ada", "trustee", "run", "ada", "sealed", "--once")[1]
+    code, said = tessera("ada", "trustee", "approve", "ada", "sealed")
+    assert code == 1 and request in said and "step 2, t0000-c0000000002" in said and ", the run's owner" in said
+    assert tessera("ada", "trustee", "approve", "ada", "sealed", "--request", request)[0] == 0
+    code, said = tessera("owner", "export", "sealed", "model", "--wait", "1e-9")
+    assert code == 2 and "1 of the 2 needed trustees have given their shares; no answer from bo, cy" in said
+    assert not Path("model").exists()
+    monkeypatch.setattr(
+        asking.time, "sleep", lambda _: tessera("cy", "trustee", "approve", "cy", "sealed", "--request", request)
+    )
+    assert tessera("owner", "export", "sealed", "model")[0] == 0
+    assert files("model") == files("expected")
+
+
+def test_approvals_by_files_are_for_one_request_checkpoint_and_recipient(tessera, sealed):
+    sealed("ada", "bo", "cy", threshold=2)
+    request = code_in(tessera("owner", "export", "sealed", "model", "--request", "asked")[1])
+    Path("sealed").rename("away")  # trustees need no store
+    for who in ("ada", "bo"):
+        assert tessera(who, "trustee", "approve", who, "asked", "--request", request, "--out", f"{who}.yes")[0] == 0
+    assert "is no trustee's" in tessera("owner", "trustee", "approve", "owner", "asked", "--request", request)[1]
+    Path("away").rename("sealed")
+    both = ["--approval", "ada.yes", "bo.yes"]
+    tessera("thief", "export", "sealed", "stolen", "--request", "other")
+    assert "NOT the run's owner" in tessera("ada", "trustee", "approve", "ada", "other")[1]
+    assert "not open on this machine" in tessera("thief", "export", "sealed", "stolen", *both)[1]
+    sealed("ada", "bo", "cy", threshold=2, steps=3)
+    assert "does not approve this export" in tessera("owner", "export", "sealed", "model", "--commit", "3", *both)[1]
+    assert "1 of the 2 needed" in tessera("owner", "export", "sealed", "model", *both[:2])[1]
+    Path("bo.yes").write_bytes(b"\xef\xbb\xbf" + Path("bo.yes").read_bytes().replace(b"\n", b"\r\n"))
+    assert tessera("owner", "export", "sealed", "model", *both)[0] == 0
+    assert files("model") == files("expected"), "of the checkpoint that was approved, not of the newest"
+    assert tessera("owner", "export", "sealed", "again", *both)[0] == 2
+
+
+def test_an_owner_who_is_the_only_trustee_exports_at_once(tessera, sealed):
+    sealed("owner", threshold=1)
+    assert tessera("owner", "export", "sealed", "model")[0] == 0
+    assert files("model") == files("expected")
+    assert "needs the trustee owner" in tessera("ada", "generate", "sealed", "--prompt", "a")[1]
