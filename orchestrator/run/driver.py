@@ -11,6 +11,7 @@ import functools
 import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import ray
 from rich.console import Console
@@ -79,6 +80,9 @@ from orchestrator.run.trying_out import show_model_in_use
 from orchestrator.trustee.sealed_run import played_trustees, readers
 from sharding.parts import REGISTERED
 
+if TYPE_CHECKING:
+    from orchestrator.run.answering.run_gateway import RunGateway
+
 EXIT_CODES = {"finished": 0, "failed": 1, "stopped": 130}
 STOP_REASON = "stopped by the run's owner"
 CLEAN_UP_S = 2.0
@@ -130,6 +134,7 @@ class Driver:
         self._folder, self._command_line, self._console = folder, command_line, console
         self._say = functools.partial(console.print, highlight=False, markup=False, soft_wrap=True)
         self._started: list[LaunchedParticipant] = []
+        self._gateway: RunGateway | None = None
         self.is_outlived = False
         """Whether all participants of this driver have left, and others continue the run."""
         self.telemetry = open_telemetry(
@@ -150,6 +155,7 @@ class Driver:
         note: Path | None = None
         try:
             with sigterm_raises():
+                self._open_gateway(start)
                 telemetry.phase("starting Ray")
                 cluster = None if terminal is None else _start_cluster(config, terminal)
                 _connect(config, cluster)
@@ -188,6 +194,7 @@ class Driver:
             raise
         finally:
             with ignored_interrupts():
+                self._close_gateway()
                 self._end_for_guests(outcome, failure)
                 _end_participants(self._started, quick=outcome == "stopped")
                 if note is not None:  # the run id was free on this cluster, so its files are those of this run
@@ -201,6 +208,20 @@ class Driver:
                 telemetry.record(folder, resume=self._mode.is_guest)
                 telemetry.finish(outcome, failure)
         return self._show_end(outcome, failure)
+
+    def _open_gateway(self, start: RunConfig) -> None:
+        """Listen for requests if the run answers any. Raises ConfigError."""
+        if not start.serve.answers:
+            return
+        from orchestrator.run.answering.run_gateway import RunGateway
+
+        self._gateway = RunGateway(start, self._folder, lambda: [one.actor for one in self._started], self._say)
+        if self._gateway.proxy is not None:
+            self.telemetry.talk_to(self._gateway.proxy)
+
+    def _close_gateway(self) -> None:
+        if self._gateway is not None:
+            self._gateway.close()
 
     def _why_stopped(self) -> str:
         """A guest that leaves does not stop the run."""
@@ -264,6 +285,8 @@ class Driver:
         report = ReportOpener(config, self._command_line, str(self._folder))
         if (genesis := launch(config, report, telemetry.phase, started, telemetry.report)) is not None:
             telemetry.begin(genesis)
+        if self._gateway is not None:
+            self._gateway.begin(genesis)
         churn = ScheduledChurn(config, report, started, churn_schedule(config))
         log = FaultLog(fault_folder(report.folder))
         faults = DriverFaults(fault_schedule(config), initial_participants(config), log)
@@ -312,6 +335,9 @@ class Driver:
 
     def _detach(self, config: RunConfig, code: int) -> None:
         """End this process without any cleanup: the participants and their Ray cluster need no driver."""
+        if self._gateway is not None and self._gateway.proxy is not None:
+            self._say("Its API here ends with this command. `tessera generate --run` still asks it.")
+        self._close_gateway()
         show_checkpoint(config, self.telemetry.events(), finished=False, console=self._console, continues=True)
         finish_output(self._console)
         os._exit(code)
