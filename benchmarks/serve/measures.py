@@ -18,7 +18,7 @@ from benchmarks.testbed.cluster import BenchCluster
 
 T = TypeVar("T")
 TOKENS, STAGES, DELAY_MS = 48, 4, 20
-KILLED_AFTER = 16
+KILLED_AFTER = 8
 """Tokens of an answer."""
 REQUESTS, WARM_UP, CLIENTS = 2000, 200, 8
 

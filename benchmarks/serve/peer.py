@@ -41,7 +41,7 @@ class Transformers:
 
     def __init__(self, source: str = MODEL) -> None:
         torch.set_num_threads(THREADS)
-        transformers.logging.disable_progress_bar()  # type: ignore[no-untyped-call]
+        transformers.logging.disable_progress_bar()
         self._model: Any = transformers.AutoModelForCausalLM.from_pretrained(source, dtype=torch.float32)
         self._model.generation_config.eos_token_id = None
 
@@ -67,8 +67,8 @@ def tiny_model(folder: Path) -> str:
     """Write a random model of four layers with the tokenizer of `MODEL`; return its folder."""
     sizes = {"hidden_size": 32, "intermediate_size": 48, "num_attention_heads": 2, "num_key_value_heads": 2}
     config = transformers.AutoConfig.from_pretrained(MODEL, num_hidden_layers=4, head_dim=64, **sizes)
-    transformers.logging.disable_progress_bar()  # type: ignore[no-untyped-call]
-    transformers.AutoModelForCausalLM.from_config(config).save_pretrained(folder)  # type: ignore[no-untyped-call]
+    transformers.logging.disable_progress_bar()
+    transformers.AutoModelForCausalLM.from_config(config).save_pretrained(folder)
     transformers.AutoTokenizer.from_pretrained(MODEL).save_pretrained(folder)
     return str(folder)
 

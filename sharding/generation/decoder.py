@@ -169,7 +169,7 @@ class StageDecoder:
             turned[:, :heads] = self._norm(turned[:, :heads], weights.q_norm)
             turned[:, heads:] = self._norm(turned[:, heads:], weights.k_norm)
         turned.copy_((turned * angles[0]).addcmul_(turned.roll(size // 2, -1), angles[1]))
-        q_RNH, both_2KRH = all_heads[:, :heads], all_heads[:, heads:].unflatten(1, (2, -1)).permute(1, 2, 0, 3)
+        q_RNH, both_2KRH = all_heads[:, :heads], torch.unflatten(all_heads[:, heads:], 1, (2, -1)).permute(1, 2, 0, 3)
         if self._repeated is not None:
             both_2KRH = both_2KRH.index_select(1, self._repeated)
         mixed = [self._attend(q_RNH, both_2KRH, piece, index) for piece in pieces]
