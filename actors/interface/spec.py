@@ -139,6 +139,7 @@ def step_setup(spec: ParticipantSpec) -> StepSetup:
         learning_rate=lambda step: (
             0.0 if steps.calibrates(step) else learning_rate(optimizer, steps.updates_before(step), train.steps)
         ),
+        trains=not spec.serve.only,
         config_hash=spec.config_hash,
         run_id=spec.run_id,
         trusted_decision=spec.trusted_decision,

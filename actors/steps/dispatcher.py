@@ -10,6 +10,7 @@ from itertools import count
 from typing import Any
 
 from actors.run_events.participant import ClaimRefused, PeerUnreachable
+from actors.steps.consensus.leader_messages import Plan, StartAveraging
 from actors.steps.consensus.messages import DecisionRequest
 from actors.steps.core import events
 from actors.steps.core.effects import SuspectPeer
@@ -248,6 +249,9 @@ class Dispatcher:
     def _admits(self, peer: str, message: Message, payload: Payload) -> bool:
         """Whether a message is handled now; else it is ignored, or kept. The message class declares which."""
         context = self._context
+        if not context.setup.trains and isinstance(message, StepMessage | Plan | StartAveraging):
+            context.ignore("work in a run that does not train")
+            return False
         match message:
             case StepMessage():
                 return self._admits_work(peer, message, payload)

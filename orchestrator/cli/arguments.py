@@ -51,6 +51,7 @@ def argument_parser() -> argparse.ArgumentParser:
     _add_trustee(commands)
     _add_export(commands)
     _add_generate(commands)
+    _add_serve(commands)
     _add_keys(commands)
     _add_verify(commands)
     _add_shares(commands)
@@ -166,6 +167,28 @@ def _add_training_commands(commands: Subcommands) -> None:
         help="with local steps: follow the routes and rounds of the run with this output folder "
         "(default: microbatches go to the replicas in turn, to the same one in every stage)",
     )
+
+
+def _add_serve(commands: Subcommands) -> None:
+    serve = _add(
+        commands,
+        "serve",
+        "Answer requests with a model whose stages are spread over participants, without training.",
+        "tessera serve outputs/1217-093000-otter",
+        "tessera serve HuggingFaceTB/SmolLM2-135M-Instruct layout.replicas=2",
+        "tessera serve s3://bucket/checkpoints ray.address=auto",
+    )
+    serve.add_argument(
+        "source",
+        nargs="?",
+        default="",
+        metavar="SOURCE",
+        help="a run's output folder, its checkpoints, or a pretrained model (default: those of the config)",
+    )
+    _add_config_arguments(serve)
+    serve.add_argument("--commit", type=int, metavar="N", help="of the checkpoint (default: the newest good one)")
+    serve.add_argument("--base", default="", metavar="MODEL", help="where a fine-tuning's pretrained model is now")
+    serve.add_argument("--verbose", action="store_true", help="print every event as each participant reports it")
 
 
 def _add_tokenize(commands: Subcommands) -> None:

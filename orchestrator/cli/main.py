@@ -150,6 +150,10 @@ def _run(options: argparse.Namespace, command_line: str, console: Console) -> in
                 form=options.form,
                 later=not options.no_later,
             )
+        case "serve":
+            from orchestrator.cli.serve import serve_command
+
+            return serve_command(options, command_line, console)
         case "verify":
             from orchestrator.verification.command import verify_run
 

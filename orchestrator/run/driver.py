@@ -169,7 +169,8 @@ class Driver:
                 start = share_cluster(start, here, telemetry.report, own=cluster is not None, devices=devices)
                 for event in news:
                     telemetry.report(event)
-                if not self._mode.is_guest and (slow := expected_slow_averaging(start, local=cluster is not None)):
+                can_adapt = not (self._mode.is_guest or config.serve.only)
+                if can_adapt and (slow := expected_slow_averaging(start, local=cluster is not None)):
                     telemetry.report(slow)
                 outcome = self._train(start)
                 failure = self._why_stopped() if outcome == "stopped" else ""
@@ -240,6 +241,8 @@ class Driver:
             self._say(f"Log of Ray and the participants: {log}")
         is_complete, events = show_report(telemetry, self._folder, console), telemetry.events()
         last, goes_on = telemetry.last_commit, self.is_outlived
+        if config.serve.only:
+            return EXIT_CODES[outcome]
         is_kept = show_checkpoint(
             config, events, finished=finished, console=console, last_commit=last, continues=goes_on
         )
@@ -325,7 +328,7 @@ class Driver:
 
     def _wants_to_detach(self) -> bool:
         """Ask after Ctrl+C whether the run should continue. Without a terminal, Ctrl+C stops the run."""
-        if not can_ask(self._console):
+        if not can_ask(self._console) or self._config.serve.only:  # its gateway is in this process
             return False
         self.telemetry.close_display()  # it would overwrite the question
         with contextlib.suppress(KeyboardInterrupt, EOFError):

@@ -106,6 +106,8 @@ class StepSetup(StepSections):
     """What this site knows to have been held in the runs that this one resumes."""
     group: str = ""
     """The site or delegate in this participant's certificate; empty for none."""
+    trains: bool = True
+    """False in a run that only answers requests: its leaders decide changes of view, and plan no step."""
 
     stages = Alias[int]("layout.stages")
     max_share = Alias[float]("layout.max_model_share")

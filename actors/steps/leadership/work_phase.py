@@ -103,7 +103,7 @@ class WorkPhase(Phase):
     def _advance(self) -> LeaderPhase:
         """Plan what is missing; average when nothing is."""
         context, slot = self._context, self._slot
-        if slot.paused is not None:
+        if slot.paused is not None or not context.setup.trains:
             return self.name
         planner, broadcast = slot.planner, slot.broadcast
         if (seconds := planner.round.absence_s()) > 0:

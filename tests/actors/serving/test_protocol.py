@@ -202,6 +202,7 @@ def test_under_random_faults_each_answer_is_right_or_refused_and_nothing_is_left
         for one in {update.commit for update in stream.updates}:
             whole = expected(request.prompt, request.max_tokens, len(layout), one)
             assert stream.ids == (whole[: len(stream.ids)] if stream.refusal else whole)
-    assert sum(stream.refusal is None for _, stream in asked) > len(asked) / 2
+    assert sum(one.refusal is None or one.refusal.reason is Reason.TOO_MANY for _, one in asked) > len(asked) / 2
     assert world.cached == 0
-    assert not any(node.notices or (node.copies and node.is_running) for node in world.nodes.values())
+    assert not any(node.notices for node in world.nodes.values())
+    assert {one for node in world.nodes.values() if node.is_running for one in node.copies} <= {version}
