@@ -1,4 +1,4 @@
-"""The messages of the step protocol on the wire. How each of them travels is declared beside its class."""
+"""The messages of training and serving on the wire. How each of them travels is declared beside its class."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ import actors.steps.durability.messages
 import actors.steps.forwarding.messages
 import actors.steps.pipeline.messages
 import actors.steps.state_transfer.messages  # noqa: F401
+from actors.accounting.messages import AccountingMessage
+from actors.serving.messages import ServingMessage
 from actors.steps.schema.message import Channel, Message
 from actors.transport.wire.schema import Lane, MessageRegistry, TrafficClass
 
@@ -37,10 +39,11 @@ BACKGROUND = tuple(kind for kind in message_classes() if kind.channel is Channel
 def build_registry() -> MessageRegistry:
     """Return the registry of this protocol version."""
     registry = MessageRegistry()
-    for kind in message_classes():
+    kinds: list[type[Message | ServingMessage | AccountingMessage]] = [*message_classes()]
+    for kind in (*kinds, *ServingMessage.__subclasses__(), *AccountingMessage.__subclasses__()):
         registry.message(
             kind=kind.__name__.lower(),
-            lane=Lane.CONTROL if kind in CONTROL else Lane.BULK,
+            lane=Lane.CONTROL if kind.channel is Channel.CONTROL else Lane.BULK,
             traffic=TRAFFIC[kind.channel],
             tensors=kind.channel.tensors,
             max_tensors=kind.channel.max_tensors,
