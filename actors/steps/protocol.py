@@ -227,12 +227,14 @@ class StepProtocol:
         """If this event led to a promise or a vote, save it before its message is sent.
 
         A new view is saved at once, too. If all voters forgot it, they would wait for a quorum of the view before it.
-        A member without a vote needs only its own entry and the committee.
+        A member without a vote saves a decision only with another committee or entry of its own, and with a state from
+        which the run could go on.
         """
-        paxos = self._context.paxos
-        view = (
-            paxos.view.number if paxos.is_voter else (paxos.view.committee, paxos.view.member(self._context.me.peer_id))
-        )
+        context, paxos = self._context, self._context.paxos
+        view: object = paxos.view.number
+        if not paxos.is_voter:
+            saved = (context.saved.snapshots, context.saved.newest_checkpoint, context.timeline)
+            view = (paxos.view.committee, paxos.view.member(context.me.peer_id), saved)
         given, new_view = paxos.unsaved_state, self._kept_view != view
         if given is None or not (paxos.unsaved or (given != self._kept_vote and (new_view or paxos.has_promised))):
             return []

@@ -6,7 +6,9 @@ import math
 from collections import Counter
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 
+from actors.steps.averaging.grid import grid_of
 from actors.steps.averaging.ownership import weights_for
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit, StartAveraging
@@ -86,7 +88,8 @@ class AveragingRounds:
         self.reports, self._counted_at, self._advancing = {}, context.now, set()
         paxos = context.paxos
         self._order = StartAveraging(paxos.slot, paxos.promised, number, context.step, groups, counted, self._wrong > 0)
-        weights = {stage: weights_for(context.speeds.uplinks(group)) for stage, group in groups.items()}
+        single_level = {stage: group for stage, group in groups.items() if grid_of(context, len(group)) is None}
+        weights = {stage: weights_for(context.speeds.uplinks(group)) for stage, group in single_level.items()}
         if unequal := {stage: found for stage, found in weights.items() if found}:
             self._order = replace(self._order, weights=unequal)
         if has_local_steps(context.setup, context.step):
@@ -198,7 +201,7 @@ class AveragingRounds:
     def _mismatch(self, order: StartAveraging, error: str, *, diverged: bool) -> AveragingOutcome:
         """Repeat the round: at once without replicas that are provably wrong, in the end without the minority."""
         self._wrong += 1
-        left_out = disproved(self._context.proofs, order, self.reports)
+        left_out = disproved(self._context.proofs, order, self.reports, partial(grid_of, self._context))
         if left_out or self._wrong <= MAX_MISMATCHES:
             return AveragingOutcome(error=error, diverged=diverged, contradicting=left_out)
         left_out = contradicting(self._context, order, self.reports)

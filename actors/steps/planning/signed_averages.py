@@ -7,8 +7,11 @@ Where replicas report different averages, signed sums prove who is wrong; see `s
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from typing import NamedTuple
 
+from actors.steps.averaging.grid import Grid
 from actors.steps.averaging.ownership import owner_of
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
@@ -73,28 +76,42 @@ def averages_error(context: StepContext, leader: str, decision: Decision, signed
     return "" if same_squares(total, norm * norm, TOLERANCE) else "its norm does not follow from the signed averages"
 
 
-def disproved(proofs: DecisionProofs, order: StartAveraging, reports: Mapping[str, ReadyToCommit]) -> dict[str, str]:
+def disproved(
+    proofs: DecisionProofs,
+    order: StartAveraging,
+    reports: Mapping[str, ReadyToCommit],
+    grid_of: Callable[[int], Grid | None] = lambda replicas: None,
+) -> dict[str, str]:
     """Return replicas that the signed sums of a round prove wrong -> how. It needs no majority."""
     found: dict[str, str] = {}
     for stage, group in order.groups.items():
         if len({(reports[peer].average_hash, reports[peer].sum_of_squares) for peer in group}) == 1:
             continue
-        proven = [peer for peer in group if _is_proven(proofs, order, stage, reports[peer])]
+        owner = partial(owner_of, group=group, weights=order.weights_of(stage), grid=grid_of(len(group)))
+        claims = {
+            peer: _Claim(reports[peer].average_hash, reports[peer].sum_of_squares, reports[peer].sums) for peer in group
+        }
+        true = {claim for claim in set(claims.values()) if _is_proven(proofs, order, owner, claim)}  # most are equal
+        proven = [peer for peer in group if claims[peer] in true]
         for peer in group:
             if proven and peer not in proven:
                 found[peer] = "its average is not the one that the replicas of its stage have signed"
         for chunk, sums in enumerate(zip(*(reports[peer].sums for peer in proven), strict=False)):
             if len(set(sums)) > 1:
-                found[_owner(order, stage, chunk)] = f"it has signed two sums for chunk {chunk} of the average"
+                found[owner(chunk)] = f"it has signed two sums for chunk {chunk} of the average"
                 break
     return found
 
 
-def _owner(order: StartAveraging, stage: int, chunk: int) -> str:
-    return owner_of(chunk, order.groups[stage], order.weights_of(stage))
+class _Claim(NamedTuple):
+    """What a report says about the average."""
+
+    average_hash: str
+    sum_of_squares: float
+    sums: tuple[SignedSum, ...]
 
 
-def _is_proven(proofs: DecisionProofs, order: StartAveraging, stage: int, report: ReadyToCommit) -> bool:
+def _is_proven(proofs: DecisionProofs, order: StartAveraging, owner: Callable[[int], str], report: _Claim) -> bool:
     """Whether hash and norm in a report follow from sums that their owners have signed in this round."""
     sums, number = report.sums, (order.slot, order.ballot, order.number)
     return (
@@ -102,5 +119,5 @@ def _is_proven(proofs: DecisionProofs, order: StartAveraging, stage: int, report
         and average_digest(one.digest for one in sums) == report.average_hash
         and math.isfinite(report.sum_of_squares)
         and same_squares(sum(one.squares for one in sums), report.sum_of_squares)
-        and all(proofs.is_sum(number, chunk, _owner(order, stage, chunk), one) for chunk, one in enumerate(sums))
+        and all(proofs.is_sum(number, chunk, owner(chunk), one) for chunk, one in enumerate(sums))
     )

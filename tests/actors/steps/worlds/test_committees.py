@@ -17,10 +17,10 @@ from actors.steps.consensus.proof import Proof
 from actors.steps.core import events
 from actors.steps.core.effects import DecisionTaken, Send
 from orchestrator.cli.remove_voters import lost_voters
+from orchestrator.simulation.committee import seeds as committee_seeds
+from orchestrator.simulation.committee.seeds import CommitteeWorld
 from orchestrator.simulation.faults import WorldFault
 from orchestrator.simulation.seeds import many
-from orchestrator.simulation.steps import committee_seeds
-from orchestrator.simulation.steps.committee_seeds import CommitteeWorld
 from orchestrator.simulation.trace import Violation
 from orchestrator.telemetry.terminal.mesh_map import vote_lines
 from orchestrator.verification.proven_run import DecisionChain

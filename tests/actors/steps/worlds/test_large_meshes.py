@@ -13,8 +13,8 @@ from actors.steps.core import effects, events
 from actors.steps.forwarding.messages import Spread
 from actors.steps.forwarding.paths import Paths
 from actors.steps.leadership.leader_phase import LeaderPhase
+from orchestrator.simulation.committee.seeds import CommitteeWorld
 from orchestrator.simulation.large import seeds as large
-from orchestrator.simulation.steps.committee_seeds import CommitteeWorld
 from orchestrator.simulation.trace import Violation
 from tests.effort import by_effort
 

@@ -15,7 +15,7 @@ from actors.steps.core import effects, events
 from actors.steps.member import roster_transfer, thin_messages
 from actors.steps.state_transfer import provider
 from actors.steps.state_transfer.messages import ChunkRequest, StateRequest, TransferKind
-from orchestrator.simulation.steps.committee_seeds import CommitteeWorld
+from orchestrator.simulation.committee.seeds import CommitteeWorld
 from orchestrator.simulation.trace import Violation
 
 REGISTRY = build_registry()

@@ -1,6 +1,6 @@
 """Seeded runs of 6 to 14 members, of which 3 to 5 vote.
 
-    python -m orchestrator.simulation.steps.committee_seeds [--seeds N] [--first K] [--story NAME]
+    python -m orchestrator.simulation.committee.seeds [--seeds N] [--first K] [--story NAME]
 
 Beside `invariants`: only voters lead and vote, only they get proposals, and a quorum of them signs each decision.
 """
@@ -114,6 +114,7 @@ def build(seed: int, steps: int, **changes: Any) -> tuple[CommitteeWorld, random
         "snapshot_interval": rng.choice([0, 1, 2]),
         "validate_every": rng.choice([0, 2]),
         "rebalance": rng.random() < 0.3,
+        "max_links": rng.choice([7, 64, 64]),
     }
     quality = Quality(rng.choice([0.005, 0.02, 0.1]), rng.choice([0.0, 0.02, 0.1]))
     return CommitteeWorld(seed, layout, quality, Trace(), **setup | changes), rng
