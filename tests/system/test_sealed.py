@@ -101,9 +101,10 @@ def test_guests_outlive_founders_and_driver_and_roll_back_a_lost_stage_without_a
     sealed += ["train.on_stage_lost=rollback", "train.local_snapshot_interval=0", "layout.rebalance=false"]
     driver = cluster.start("simulate", *SETTINGS, *sealed, *PACED, "train.steps=100000", run_id="outlived")
     wait_for(lambda: committed(cluster.output, "outlived") > 0, "the first step", of=driver)
-    founders, tickets = list(members()), [of_run("ticket").split()[2] for _ in range(4)]
+    founders, tickets = list(members()), [of_run("ticket").split()[2] for _ in range(3)]
     guests = {f"guest{number}": join(f"guest{number}", tickets[number]) for number in range(3)}
     wait_for(lambda: len(members()) == 5, "three guests", every=3, of=guests["guest0"])
+    last_ticket = of_run("ticket").split()[2]  # with addresses of guests
     of_run("leave", *founders)
     assert "others continue the run" in driver.communicate(timeout=HANGS_S)[0]
     wait_for(lambda: not writers() & set(founders), "a checkpoint of the guests", every=1)
@@ -112,7 +113,9 @@ def test_guests_outlive_founders_and_driver_and_roll_back_a_lost_stage_without_a
     stages = {name: one["stage"] for name, one in members().items()}
     (alone,) = [name for name, stage in stages.items() if list(stages.values()).count(stage) == 1]
     kill(cluster, alone)
-    join("newcomer", tickets[3])
-    wait_for(lambda: good(tmp_path / "store")[0].startswith("t0001"), "a checkpoint after the rollback", every=2)
+    newcomer = join("newcomer", last_ticket)
+    wait_for(
+        lambda: good(tmp_path / "store")[0].startswith("t0001"), "a checkpoint after the rollback", every=2, of=newcomer
+    )
     assert all(logs[name].read_text().count(f"{name} gives") == 3 for name in ("ada", "cy"))
     assert main(["checkpoints", url, "--verify"]) == 0
