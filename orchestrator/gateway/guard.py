@@ -22,7 +22,7 @@ class Keys(Protocol):
         """Return hash -> name of those that work. It is called for each token."""
 
     async def refresh(self) -> None:
-        """Learn of changes; called before a request's key is checked."""
+        """Learn of changes; called before a request's key is checked. Raises ApiError."""
 
 
 @dataclass(frozen=True)

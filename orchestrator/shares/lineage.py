@@ -47,7 +47,8 @@ def newest_resume(runs: StoredRuns, run: StoredRun) -> StoredRun:
     later = [run]
     for parent in later:
         later += [child for child, of in parents.items() if of is parent]
-    ends = [one for one in later if one not in parents.values()]
+    trained = [run, *(one for one in later[1:] if one.has_steps)]
+    ends = [one for one in trained if all(parents[other] is not one for other in trained[1:])]
     return max(ends, key=lambda one: one.order)
 
 

@@ -65,6 +65,11 @@ class StoredRun:
         return not self.setting("serve", "only")
 
     @property
+    def has_steps(self) -> bool:
+        """False for a run that has ended before it trained anything. Raises LedgerError."""
+        return any(proven.decision.record is not None and proven.decision.record.tokens for proven in self)
+
+    @property
     def resumed(self) -> CheckpointId | None:
         """The checkpoint with which it has begun."""
         commit = self.setting("checkpoint", "resume_commit")
@@ -171,8 +176,8 @@ class StoredRuns:
         """Return the run that has written a checkpoint. Without its id, it is one with the child's store or folder."""
 
         def fits(one: StoredRun) -> bool:
-            began = one.resumed.commit if one.resumed else -1
-            if not one.trains or one.first_timeline > checkpoint.timeline or began >= checkpoint.commit:
+            first_timeline = max(one.first_timeline, one.resumed.timeline + 1 if one.resumed else 0)
+            if not one.trains or first_timeline > checkpoint.timeline:
                 return False
             if child is None:
                 return one.genesis.run_id == run_id

@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Generic, TypeVar
 
+from actors.serving.config import SHARED_SERVE_SETTINGS
 from orchestrator.compat.setting_names import NEW_NAMES, with_old_names
 from orchestrator.config.added_settings import with_defaults
 from orchestrator.ledger.genesis import Genesis
@@ -43,6 +44,7 @@ def _settings(report: Mapping[str, Any], genesis: Genesis) -> Iterator[str]:
         shown = report["config"].get(section, {})
         for key, value in implied[section].items() if section not in LOCAL else ():
             is_signed = key in agreed or (key in shown and f"{section}.{key}" not in UNSIGNED_SETTINGS)
+            is_signed &= section != "serve" or key in SHARED_SERVE_SETTINGS  # each site has its own gateway
             if is_signed and shown.get(key) != value:
                 yield f"{section}.{key} is {shown.get(key)} in the report, and was {value} in the run."
 

@@ -22,6 +22,7 @@ from checkpoint.retention import RetentionPolicy, clean_up
 from checkpoint.storage.store import Store
 from orchestrator.cli.arguments import parse_arguments
 from orchestrator.cli.main import main
+from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
 from orchestrator.export.places import find_checkpoint
 from orchestrator.run import driver, reference_driver
@@ -94,6 +95,8 @@ def parse(command: str) -> None:
             assert main(arguments) == 0
         elif getattr(options, "config", None) and options.config.endswith("finetune.yaml"):  # it needs the Hub
             assert Path(options.config).exists()
+        elif options.command == "serve":  # its model is on the Hub, or of a real training
+            load(None, options.set)
         elif hasattr(options, "dry_run"):
             assert main([*arguments, "--dry-run"]) == 0
     elif words[0] == "ray":

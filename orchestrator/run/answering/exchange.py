@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 from pathlib import Path
 from typing import Any
 
 from actors.accounting.accounts import AccountsNews
 from actors.accounting.key_list import KeyList
-from actors.accounting.tallies import TallyBook
+from actors.accounting.tallies import Tally, TallyBook
 from actors.transport.security.identity import Owner
 from orchestrator.gateway.keys import KeyFile
 from orchestrator.ledger.serving_file import RunIdentity, add_tallies
@@ -38,7 +39,7 @@ class Exchange:
         self._keys, self._book, self._written = KeyList(), TallyBook(), -1
         self._news: dict[Any, AccountsNews] = {}
         """MeshActor -> its last answer."""
-        self._writing, self._has_warned = asyncio.Lock(), False
+        self._writing, self._has_warned = threading.Lock(), False
         self.vocabulary = b""
         """Packed, once this site has it."""
 
@@ -61,12 +62,15 @@ class Exchange:
     async def once(self, timeout_s: float = ANSWER_S) -> None:
         """Ask all participants, and write the records if there are new ones."""
         await asyncio.gather(*(self._ask(actor, timeout_s) for actor in self._actors()))
-        async with self._writing:
-            if (changes := self._book.changes) == self._written:
-                return
+        if self._book.changes != self._written:
+            await asyncio.to_thread(self._write, self._book.since(), self._book.changes)
+
+    def _write(self, tallies: list[Tally], changes: int) -> None:
+        """In a thread, so that a slow disk holds up no answer."""
+        with self._writing:
             try:
-                add_tallies(self._folder, self._book.since(), self._run)
-                self._written = changes
+                add_tallies(self._folder, tallies, self._run)
+                self._written = max(self._written, changes)
             except OSError as error:
                 if not self._has_warned:
                     log.warning("The serving records cannot be written now, and are kept in memory: %s", error)

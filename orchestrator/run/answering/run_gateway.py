@@ -157,7 +157,7 @@ class RunGateway:
             except IdentityError as error:
                 self._say(f"Other gateways get no API keys: {error}.")
         else:
-            self._spawn("API keys", _follow(self._keys))
+            self._spawn("API keys", self._keys.follow())
         self._exchange = Exchange(RunIdentity.of(genesis), self._folder, self._actors, owner)
         self._exchange.vocabulary = self._packed
         self._spawn("serving records", self._exchange.run())
@@ -188,14 +188,6 @@ class RunGateway:
         await asyncio.gather(*self._tasks.values(), return_exceptions=True)
         if self._exchange is not None:
             await self._exchange.once(LAST_S)
-
-
-async def _follow(keys: MeshKeys) -> None:
-    """Learn of revocations between requests, too: they end the answers under way."""
-    while True:
-        await asyncio.sleep(1.0)
-        if keys.is_used:
-            await keys.refresh()
 
 
 def model_name(config: RunConfig) -> str:

@@ -8,10 +8,13 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from actors.accounting.key_list import KeyList
+from actors.serving.requests import Reason
 from actors.transport.security.identity import Owner
+from orchestrator.gateway.errors import ApiError
 from orchestrator.gateway.keys import KeyFile
 from orchestrator.run.answering.participant_calls import Actors, answer_of
 
+FOLLOW_S = 1.0
 FRESH_S = 0.1
 """A list that was asked for this recently is not asked for again, however many requests come."""
 FIRST_LIST_S = 3.0
@@ -44,18 +47,32 @@ class MeshKeys:
     def __init__(self, actors: Actors) -> None:
         self._actors, self._lock = actors, asyncio.Lock()
         self._number, self._valid, self._asked_at = 0, dict[str, str](), -FRESH_S
-        self.is_used = False
+        self._is_used = False
 
     def valid(self) -> Mapping[str, str]:
         """Return what the last `refresh` has found."""
         return self._valid
 
     async def refresh(self) -> None:
-        """Ask the first participant that answers."""
+        """Learn of changes. Raises ApiError while no list has come: the caller's key may be right."""
+        await self._update()
+        if not self._number:
+            raise ApiError.because(
+                Reason.UNAVAILABLE, "This gateway has not got the API keys from the run's owner yet."
+            )
+
+    async def follow(self) -> None:
+        """Learn of revocations between requests, too: they end the answers under way."""
+        while True:
+            await asyncio.sleep(FOLLOW_S)
+            if self._is_used:
+                await self._update()
+
+    async def _update(self) -> None:
         async with self._lock:
             if time.monotonic() - self._asked_at < FRESH_S:
                 return
-            deadline, self.is_used = time.monotonic() + (0.0 if self.is_used else FIRST_LIST_S), True
+            deadline, self._is_used = time.monotonic() + (0.0 if self._is_used else FIRST_LIST_S), True
             await self._ask()
             while not self._number and time.monotonic() < deadline:
                 await asyncio.sleep(FRESH_S)

@@ -19,8 +19,11 @@ from actors.serving.requests import Ending, RouteEnded
 from actors.steps.consensus.decision import Decision
 from actors.transport.security.identity import Identity
 from orchestrator.cli.main import main
+from orchestrator.gateway.keys import KeyFile
+from orchestrator.ledger.genesis import Genesis
 from orchestrator.ledger.serving_file import RunIdentity, add_tallies
 from orchestrator.shares.division import divided, read_amount
+from orchestrator.verification.served_tokens import Members, served_tokens
 from tests.actors.steps.support.builders import commit_record
 from tests.orchestrator.verification.signed_run import COUNTED, SignedRun
 
@@ -146,6 +149,7 @@ def test_all_resumes_count_and_each_step_once(tmp_path, shares):
     trained(tmp_path, "given-up", range(4, 7), resumed=("first", 1, 4), first=2)
     trained(tmp_path, "second", range(5, 8), resumed=("first", 0, 5), first=3)
     trained(tmp_path, "third", range(7, 9), resumed=("", 3, 7), first=4)
+    trained(tmp_path, "failed-at-once", range(0), resumed=("first", 0, 2), first=5)
     serving = trained(tmp_path, "serving", resumed=("third", 4, 9), first=5, settings=["serve.only=true"])
     served(serving)
     for named in (first, serving):
@@ -194,6 +198,14 @@ def test_payees_join_keys_and_their_names_stay_text(tmp_path, capsys):
     assert "@x\\x1b[/b]" in text and "[bold]\\x1b[2J" in text and "\x1b" not in text
     table.write_text("participant,payee\nA,one\n*,other\n")
     assert main(command) == 2 and "two payees" in capsys.readouterr().err
+
+
+def test_stored_serving_records_and_api_keys_open():
+    folder = RELEASES / "serving"
+    stored = json.loads((folder / "checked.json").read_text())
+    served = served_tokens([folder], Genesis.from_dict(stored["genesis"]), Members(stored["names"], frozenset()))
+    assert (served.to_json(), served.problems) == (stored["served"], [])
+    assert [(key.name, bool(key.revoked)) for key in KeyFile(str(folder / "api-keys.json")).read()] == [("alice", True)]
 
 
 def test_the_folders_of_releases(shares, capsys):

@@ -174,3 +174,11 @@ def test_the_report_of_a_guest_that_has_paused(tmp_path: Path, capsys: pytest.Ca
         changed[number] = replace(changed[number], decision=replace(changed[number].decision, clip_factor=0.5))
         write(changed[2:4], changed[6:])
         assert f"decision {number + 1} is not signed by a quorum of its voters" in verified(run, capsys)[1]["problems"]
+
+
+def test_each_site_may_have_its_own_gateway(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    answering = SignedRun(tmp_path, settings=["serve.while_training=true", "serve.listen=none", "serve.cache_mb=5"])
+    report = answering.write() / "report.json"
+    assert verified(answering, capsys)[1]["problems"] == []
+    edit(report, lambda values: values["config"]["serve"].update(max_context=7))
+    assert "serve.max_context is 7" in verified(answering, capsys)[1]["problems"][0]

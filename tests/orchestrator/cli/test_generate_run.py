@@ -1,0 +1,35 @@
+"""`tessera generate --run` writes what the stages answer, and says which route it took."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+
+import pytest
+from rich.console import Console
+
+from orchestrator.cli.arguments import parse_arguments
+from orchestrator.cli.generate_run import write_answer
+from orchestrator.cli.main import main
+from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
+from orchestrator.data.tokens.tokenizer import ByteTokenizer
+from orchestrator.gateway.vocabulary import Vocabulary
+from tests.orchestrator.gateway.support import Stages
+
+
+@pytest.mark.parametrize(("more", "prompt"), [([], b"Hi"), (["--chat"], b"User:\nHi\nAssistant:\n")])
+def test_the_text_goes_to_standard_output_and_the_route_beside_it(more, prompt, capsys):
+    stages, out = Stages("so\x1b[2J ü", {0: ("ada", "ben"), 3: ("ada", "cleo")}), io.StringIO()
+    options = parse_arguments(["generate", "--run", "--prompt", "Hi", "--seed", "3", *more])
+    vocabulary = Vocabulary(ChatTokenizer(ByteTokenizer()), (0,), is_chat=False)
+    asyncio.run(write_answer(stages, vocabulary, options.prompt, options, Console(file=out)))
+    assert out.getvalue() == "so[2J ü\n"
+    assert capsys.readouterr().err == "Route: ada > ben, then ada > cleo (commit 7).\n"
+    assert [(bytes(one.prompt), one.max_tokens, one.seed) for one in stages.asked] == [(prompt, 256, 3)]
+
+
+def test_a_run_excludes_what_only_a_local_model_has(capsys):
+    assert main(["generate", "folder", "--run", "one"]) == 2 and "With --run" in capsys.readouterr().err
+    with pytest.raises(SystemExit):
+        parse_arguments(["generate", "--prompt", "Hi"])
+    assert parse_arguments(["generate", "--prompt", "Hi", "folder"]).checkpoints == "folder"
