@@ -83,6 +83,7 @@ class Protocol:
     step: int = 7
     commit: int = 7
     why_paused: str = "1 of 2 votes can be had"
+    started: bool = False
 
 
 @pytest.fixture
