@@ -1,0 +1,78 @@
+"""Whole participants in virtual time that answer requests with the real engine."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from unittest.mock import patch
+
+from actors.interface.serving_setup import kept_channels
+from actors.serving.events import Requested
+from orchestrator.simulation.runtime import world
+from orchestrator.simulation.runtime.numpy_shards import NumpyShardGroup
+from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.generation.copies import CommitCopies
+from sharding.generation.engine import ServingEngine
+from sharding.local_config import LocalConfig
+from sharding.sections import Sections
+from tests.actors.serving.world import Stream
+
+BATCH_S = 0.01
+
+
+def engine_of(spec, seed):
+    settings = EngineSpec(**Sections.taken_from(spec, local=LocalConfig(device="cpu", zero_stage=0)), stage=spec.stage)
+    engine = ServingEngine(settings, kept_channels(spec)) if spec.serve.only else StageEngine(settings)
+    engine.export_gradient = getattr(engine, "export_gradient", tuple)  # the simulated shards ask for its length
+    return engine
+
+
+class GeneratingShards(NumpyShardGroup):
+    """Does what `ShardActor` does for generation."""
+
+    def __init__(self, spec, *arguments):
+        super().__init__(spec, *arguments)
+        self.generator = self.engine if spec.serve.only else CommitCopies(self.engine, kept_channels(spec))
+
+    def generate(self, batch):
+        return self._do(BATCH_S, lambda: self.generator.generate(batch))
+
+    def keep_versions(self, versions):
+        return self._do(BATCH_S, lambda: self.generator.keep(versions))
+
+
+class ServingWorld(world.RuntimeWorld):
+    """One that trains needs the fixture `one_rank`."""
+
+    def __init__(self, seed, layout, spec, tokens=None):
+        self._tokens, self._shards = tokens, patch.object(world, "NumpyShardGroup", GeneratingShards)
+        self._shards.start()
+        super().__init__(seed, layout, spec, compute_s=0.1, engine=engine_of)
+
+    def _add(self, name, stage, replica, **changes):
+        for unknown in ("holds", "exports"):
+            setattr(self.invariants, unknown, lambda *_: None)
+        if self.spec.serve.only:  # it commits nothing
+            self.liveness.check = lambda *_: None
+        home = super()._add(name, stage, replica, **changes)
+        home.spec = replace(home.spec, tokens=lambda: self._tokens)
+        return home
+
+    def close(self):
+        super().close()
+        self._shards.stop()
+
+    def ask(self, name, request):
+        home, stream = self.named(name), Stream()
+        home.inside(home.runtime.serving.ask, lambda key: Requested(key, request), stream.replies.append)
+        return stream
+
+    def until_ready(self):
+        def is_ready(home):
+            situation = home.runtime.serving.protocol.context.situation if home.runtime else None
+            return situation is not None and situation.view.number > 0 and min(situation.stage, situation.held) >= 0
+
+        self.until(lambda: all(map(is_ready, self.up())), 200, "all participants")
+        self.run(1)
+
+    def until_answered(self, *streams):
+        self.until(lambda: all(stream.has_ended for stream in streams), 500, "the answers")
