@@ -161,18 +161,21 @@ class SendQueues:
 
     async def _drain(self, to: str, priority: Priority, queue: SendQueue) -> None:
         while (waiting := await queue.get()) is not None:
-            message, payload = waiting
-            # a busy link delays background messages for long, and a gap in a state transfer costs a new one
-            deadline = Deadline.never() if priority is Priority.BACKGROUND else Deadline.after(self._limits.send_s)
-            try:
-                await self._transport.send(to, message, await self._tensors(payload), deadline=deadline)
-            except (LinkError, OSError) as error:
-                self._failed(to, str(error))
-                if deadline.expired:
-                    self._dropped(to, f"the link took none for {self._limits.send_s:.0f} s: it is too slow")
-            except WireError as error:  # it does not fit its schema, but must not end the run
-                log.error("%s cannot be sent: %s", type(message).__name__, error)
-                self._dropped(to, f"{type(message).__name__} cannot be sent: {error}")
+            await self._send(to, priority, *waiting)
+            del waiting  # the last chunk of an average would keep its whole vector until the next message
+
+    async def _send(self, to: str, priority: Priority, message: object, payload: Payload) -> None:
+        # a busy link delays background messages for long, and a gap in a state transfer costs a new one
+        deadline = Deadline.never() if priority is Priority.BACKGROUND else Deadline.after(self._limits.send_s)
+        try:
+            await self._transport.send(to, message, await self._tensors(payload), deadline=deadline)
+        except (LinkError, OSError) as error:
+            self._failed(to, str(error))
+            if deadline.expired:
+                self._dropped(to, f"the link took none for {self._limits.send_s:.0f} s: it is too slow")
+        except WireError as error:  # it does not fit its schema, but must not end the run
+            log.error("%s cannot be sent: %s", type(message).__name__, error)
+            self._dropped(to, f"{type(message).__name__} cannot be sent: {error}")
 
     async def _tensors(self, payload: Payload) -> tuple[Array, ...]:
         """Return the tensors of a payload. Chunks are read from the disk in a thread."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import weakref
 from collections.abc import Coroutine
 from typing import Any
 
@@ -102,6 +103,19 @@ def test_a_state_transfer_that_waits_delays_no_other_queue() -> None:
         assert bench.link.deadlines[StateChunk] == Deadline.never()
         assert bench.link.deadlines[Forward] != Deadline.never()
         assert not bench.failures
+        await bench.close()
+
+    asyncio.run(run())
+
+
+def test_a_queue_lets_go_of_what_it_has_sent() -> None:
+    async def run() -> None:
+        bench, average = Bench(), np.zeros(8, np.float32)
+        kept = weakref.ref(average)
+        bench.outgoing.put("bob", ACTIVATION, (average[:2],))
+        del average
+        await bench.settle()
+        assert bench.link.sent and kept() is None
         await bench.close()
 
     asyncio.run(run())
