@@ -28,7 +28,7 @@ STAGING = 64 << 20
 """Blocks in which a shard copies to and from a GPU, and updates there."""
 CPU_KERNELS, GLOO_BUFFERS = 24 << 20, 36 << 20
 """What torch's kernels on a CPU take once they have run, and its calls between ranks."""
-GATHER_GAPS = 2
+GATHER_GAPS = 2.5
 """Copies of the parameters that a CPU's heap keeps when ZeRO 3 gathers and frees them in every pass."""
 MAX_GATHERED = 1_000_000_000
 """Parameters that ZeRO 3 keeps whole at most: DeepSpeed's `stage3_max_live_parameters`."""
@@ -40,11 +40,11 @@ DISK_BYTES_PER_S = 400 << 20
 """Of a SATA SSD."""
 MUON_COPIES = 12
 """Temporary fp32 copies of the matrix that Muon orthogonalises."""
-PASS_OVERHEAD = 0.3
+PASS_OVERHEAD = 0.2
 """Temporary tensors and gaps between tensors during the passes, as a share of the activations."""
-BACKWARD_SHARE = 0.5
-"""What a backward pass keeps for the weight gradients, as a share of its microbatch's activations."""
-CHECKPOINT_SHARE = 0.25
+BACKWARD_SHARE, RECORDED_SHARE = 0.25, 0.5
+"""What a backward pass takes, and keeps for weight gradients that wait, as shares of its microbatch's activations."""
+CHECKPOINT_SHARE = 0.35
 """Of a block's activations, which a CPU's heap keeps in spite of activation checkpointing."""
 LOGIT_COPIES = 3
 """fp32 copies of a chunk's logits in the loss and its gradient, at most."""
@@ -149,7 +149,8 @@ def estimate_memory(
     one = _activations(
         model, stage, local, dataclasses.replace(work, in_flight=1), share, is_bf16=is_bf16, on_gpu=on_gpu
     )
-    passes = PASS_OVERHEAD * activations + BACKWARD_SHARE * one + size * largest * share  # and a parameter's gradient
+    backward = BACKWARD_SHARE + RECORDED_SHARE * work.weights_apart
+    passes = PASS_OVERHEAD * activations + backward * one + size * largest * share  # and a parameter's gradient
     computing = MemoryParts(
         parameters=size * (min(held, MAX_GATHERED) if zero == 3 else held),
         optimizer_state=FP32 * matrices // local.world_size,
@@ -166,7 +167,7 @@ def estimate_memory(
         machine = _sum(machine, MemoryParts(working=STAGING))
         computing = _sum(computing, MemoryParts(imports=GPU_CONTEXT, working=0 if offloads else STAGING))
     else:
-        gaps = GATHER_GAPS * size * min(held, MAX_GATHERED) if zero == 3 and ranks > 1 else 0
+        gaps = round(GATHER_GAPS * size * min(held, MAX_GATHERED)) if zero == 3 and ranks > 1 else 0
         libraries = MemoryParts(working=CPU_KERNELS + GLOO_BUFFERS * (local.world_size > 1) + gaps)
         machine, computing = _sum(machine, computing, libraries), MemoryParts()
     if offloads:  # DeepSpeed builds master weights and two buffers in memory, before files or moments exist
@@ -206,11 +207,13 @@ def _activations(
     others may wait for their weight gradients there."""
     tokens = -(-work.sequences // local.data_parallel) * work.tokens
     flying = 1 if stage.head else work.in_flight
-    # Norms and attention keep 12 values of D for a token, in fp32 with both types, and the feed-forward 4 of F.
-    # With sequence parallelism, a rank has all tokens of two of them only: the inputs of the split layers.
-    wide = 2 + 10 / local.tensor_parallel if local.sequence_parallel else 12
+    # The two norms keep input and output; with sequence parallelism, the inputs of this rank's tokens only.
+    norms = (2 + 2 / local.tensor_parallel if local.sequence_parallel else 4) * model.hidden_size
+    # Attention keeps queries, keys, values and output. Without flash attention, a GPU repeats keys and values.
+    kv_heads = model.num_heads if on_gpu and not is_bf16 else model.num_kv_heads
+    heads = (3 if model.family == "qwen3" else 2) * (model.num_heads + kv_heads)
     columns = round(model.intermediate_size * share)
-    block = round(wide * FP32 * model.hidden_size) + 4 * (2 if is_bf16 else FP32) * columns
+    block = round((2 if is_bf16 else FP32) * (norms + heads * model.head_size * share + 4 * columns))
     block, layers = model.block_activations or block, len(stage.layers)
     if local.activation_checkpointing:  # inputs of the blocks; one block is computed again, and has gradients
         kept = flying * layers * (FP32 * model.hidden_size if on_gpu else round(CHECKPOINT_SHARE * block)) + 2 * block

@@ -6,9 +6,11 @@ import dataclasses
 from typing import Any
 
 import pytest
+import torch
 
 from sharding.config import AveragingConfig, ModelConfig, OptimizerConfig
 from sharding.local_config import LocalConfig
+from sharding.model.blocks import Block
 from sharding.plan.memory import IMPORTS, Duties, MemoryEstimate, Microbatches, estimate_memory
 from sharding.plan.partition import partition
 
@@ -24,13 +26,13 @@ MEASURED: list[tuple[dict[str, Any], Microbatches, int, int]] = [
     ({}, SMALL, 3, 353),
     ({"zero_stage": 0}, SMALL, 3, 352),
     ({"zero_stage": 3}, SMALL, 3, 442),
-    ({}, LARGE, 3, 1464),
-    ({}, Microbatches(4, 256, 1), 3, 696),
-    ({"activation_checkpointing": True}, LARGE, 3, 860),
-    ({}, Microbatches(4, 256, 2), 2, 979),
+    ({}, LARGE, 3, 1243),
+    ({}, Microbatches(4, 256, 1), 3, 609),
+    ({"activation_checkpointing": True}, LARGE, 3, 850),
+    ({}, Microbatches(4, 256, 2), 2, 835),
     ({"dtype": "bf16"}, SMALL, 3, 401),
     ({"offload": "cpu"}, SMALL, 3, 441),
-    ({"zero_stage": 3, "data_parallel": 2}, SMALL, 3, 465),
+    ({"zero_stage": 3, "data_parallel": 2}, SMALL, 3, 485),
     ({"zero_stage": 2, "data_parallel": 2}, SMALL, 3, 276),
     ({"tensor_parallel": 2}, SMALL, 3, 287),
 ]
@@ -95,13 +97,32 @@ def test_each_moment_of_the_optimizer_is_as_large_as_the_parameters(optimizer: O
 
 
 @pytest.mark.parametrize(
+    "changes", [{}, {"dtype": "bf16"}, {"num_kv_heads": 2}, {"family": "qwen3", "num_kv_heads": 4}], ids=str
+)
+def test_the_activations_are_what_a_block_saves_for_its_backward_pass(changes: dict[str, Any]) -> None:
+    model = dataclasses.replace(MODEL, hidden_size=256, intermediate_size=704, **changes)
+    dtype, saved = torch.bfloat16 if model.dtype == "bf16" else torch.float32, {}
+    block = Block(model).to(dtype)
+
+    def keep(tensor: torch.Tensor) -> torch.Tensor:
+        saved[tensor.untyped_storage().data_ptr()] = tensor.untyped_storage().nbytes()
+        return tensor
+
+    with torch.autograd.graph.saved_tensors_hooks(keep, lambda tensor: tensor):
+        block(torch.ones(1, 128, 256, dtype=dtype, requires_grad=True))
+    for parameter in block.parameters():
+        saved.pop(parameter.data_ptr())
+    stage = partition(model, 3)[1]
+    found = estimate_memory(model, stage, OptimizerConfig(), LocalConfig(), Microbatches(1, 128, 1)).machine
+    assert found.activations / len(stage.layers) == pytest.approx(sum(saved.values()), rel=0.02)
+
+
+@pytest.mark.parametrize(
     ("settings", "block"),
     [
-        ({}, 4 * (12 * 768 + 4 * 2048)),
-        ({"dtype": "bf16"}, 4 * 12 * 768 + 2 * 4 * 2048),
-        ({"tensor_parallel": 2}, 4 * (12 * 768 + 4 * 1024)),
-        ({"tensor_parallel": 2, "sequence_parallel": True}, 4 * (7 * 768 + 4 * 1024)),
-        ({"data_parallel": 2}, 2 * (12 * 768 + 4 * 2048)),
+        ({"tensor_parallel": 2}, 4 * (6 * 768 + 4 * 1024)),
+        ({"tensor_parallel": 2, "sequence_parallel": True}, 4 * (5 * 768 + 4 * 1024)),
+        ({"data_parallel": 2}, 2 * (8 * 768 + 4 * 2048)),
     ],
     ids=str,
 )
