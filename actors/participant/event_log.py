@@ -140,7 +140,7 @@ class EventLog:
     def news(self, protocol: StepProtocol | None, era: int, step: int, event: int, slot: int) -> PollAnswer:
         """Return commits from `step` of `era` on, events after number `event`, and decisions after `slot`."""
         records, decisions = self.for_report(era, step, slot)
-        waits = bool(self.lacking(era, step))  # after the end, nobody would ask again
+        waits = not self._left and bool(self.lacking(era, step))  # after the end, nobody would ask again
         return PollAnswer(
             RunPhase.TRAINING if waits and self.ended_at is not None else self.phase(protocol),
             self.failure(protocol),
@@ -216,6 +216,10 @@ class EventLog:
         """The run continues without this participant."""
         self._left = True
         self._end(ParticipantLeft(reason))
+
+    def has_ended_for(self, seconds: float) -> bool:
+        """Whether the run has ended here that long ago."""
+        return self.ended_at is not None and self._clock.monotonic() - self.ended_at > seconds
 
     def _end(self, event: RunEvent) -> None:
         self.add(event)

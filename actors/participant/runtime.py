@@ -57,6 +57,8 @@ MAX_GATHER_S = {"local": 180.0, "lan": 600.0, "wan": 3600.0}
 slow to start; with more, a run that lacks a participant takes longer to say so."""
 MAX_DETAILS_WAIT_S = 2.0
 """See `fetch_details`. With less, more participants of a site fetch the same; with more, progress is shown later."""
+MAX_DETAILS_AFTER_END_S = 9.0
+"""Then a report does without them, before the process ends."""
 
 
 class ParticipantCrypto(Crypto, Protocol):
@@ -439,7 +441,8 @@ class ParticipantRuntime:
         context = self._steps.protocol.context
         waits = among_others and self.log.ended_at is None
         turn_s = MAX_DETAILS_WAIT_S * zlib.crc32(context.me.peer_id.encode()) / 2**32 if waits else 0.0
-        if context.me.peer_id in context.decision.tickets.values():
+        is_late = self.log.has_ended_for(MAX_DETAILS_AFTER_END_S)
+        if is_late or context.me.peer_id in context.decision.tickets.values():
             self.log.do_without_details()
         elif wanted := self.log.lacking(era, step, turn_s):
             self.handle(events.DetailsWanted(wanted))

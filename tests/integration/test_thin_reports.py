@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from actors.interface.status import RunPhase
 from actors.participant import runtime
+from actors.participant.fallback_reporter import FallbackReporter
 from orchestrator.simulation.runtime.world import RuntimeWorld
 from tests.integration.helpers import committed, spec
 
@@ -15,7 +16,7 @@ def test_a_driver_gets_every_record_whole_from_whichever_participant_is_left(mon
     monkeypatch.setattr(runtime, "step_setup", lambda given: replace(step_setup(given), few=0, committee_size=3))
     with RuntimeWorld(1, [6], spec(1, 6, steps=6, num_microbatches=6)) as world:
         committed(world, 3)
-        first, second, *_ = (home for home in world.up() if not home.participant.is_voter)
+        first, second, third = (home for home in world.up() if not home.participant.is_voter)
         assert all(record.hashes.keys() == {second.name} for record in second.runtime.log.records)
         records, decisions = [], []
 
@@ -34,3 +35,8 @@ def test_a_driver_gets_every_record_whole_from_whichever_participant_is_left(mon
         world.until(lambda: poll(second) is RunPhase.FINISHED, 10, "the last record")
         assert records == [world.invariants.steps[step] for step in range(7)]
         assert [one.decision.record for one in decisions if one.decision.record] == records
+
+        monkeypatch.setattr(runtime.ParticipantRuntime, "keeps_report", True)
+        reporter = FallbackReporter(replace(third.spec, sink=object()))
+        world.until(lambda: reporter.snapshot(third.runtime).end is not None, 5, "a report without a driver")
+        assert list(reporter.snapshot(third.runtime).records) == records
