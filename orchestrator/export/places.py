@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from checkpoint.catalog import CatalogEntry, checkpoint_ids, inspect, newest_good
+from checkpoint.catalog import CatalogEntry, checkpoint_ids, inspect
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.errors import NoCheckpointError
 from checkpoint.format.manifest import Manifest
@@ -17,6 +17,8 @@ from checkpoint.storage.store import Store
 from checkpoint.storage.urls import local_path
 from orchestrator.run.checkpoints.resume import choose_checkpoint
 from orchestrator.run.checkpoints.store_choice import MODELS
+from orchestrator.trustee.key_folder import own_public_key
+from orchestrator.trustee.stored_runs import StoredRuns
 
 HIDDEN = ".../"
 """Stands for the folders of an absolute path in reports and manifests."""
@@ -50,7 +52,7 @@ def find_checkpoint(place: str, commit: int | None = None, skip: Collection[Chec
             return _chosen(url, commit, None)
         store = Store.open(url)
         others = {id for id in checkpoint_ids(store) if run and _run_of(store, id) not in (run, None)}
-        return Found(store, url, *newest_good(store, skip=lambda id: id in skip or id in others))
+        return Found(store, url, *StoredRuns(store).newest(own_public_key, {*skip, *others}, "--commit "))
     except NoCheckpointError as error:
         raise NoCheckpointError(f"{place}: {error}") from None
 

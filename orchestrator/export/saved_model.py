@@ -21,8 +21,6 @@ from orchestrator.export.places import Found, find_checkpoint
 from orchestrator.run.checkpoints.changed_settings import Settings, saved_settings
 from orchestrator.run.checkpoints.saved_tokenizer import had_conversations, load_tokenizer
 from orchestrator.trustee.consent import own_keys
-from orchestrator.trustee.key_folder import own_public_key
-from orchestrator.trustee.stored_runs import StoredRuns
 from sharding.codecs.formats import TransformFormat
 from sharding.codecs.narrow_boundaries import model_boundaries
 from sharding.config import CodecConfig, LayoutConfig, ModelConfig
@@ -76,7 +74,7 @@ def open_saved_model(place: str, commit: int | None = None, base: str = "") -> S
 
     Raises ValueError (CheckpointError, PretrainedError, DataError).
     """
-    return _saved_model(find_checkpoint(place, commit), base, own_keys, is_named=_is_named(place, commit))
+    return _saved_model(find_checkpoint(place, commit), base, own_keys)
 
 
 def with_saved_model(
@@ -98,7 +96,7 @@ def with_saved_model(
         for newer in found.passed_over:
             say(f"Passing over {newer.id.folder}: {newer.problems[0]}")
         try:
-            return use(_saved_model(found, base, keys, is_named=_is_named(place, commit)))
+            return use(_saved_model(found, base, keys))
         except (DamagedError, DivergedError) as error:
             id = found.manifest.id
             damaged |= {id, *(newer.id for newer in found.passed_over)}
@@ -116,15 +114,8 @@ def _older(place: str, commit: int | None, damaged: Collection[CheckpointId]) ->
     return None if found.manifest.id in damaged else found  # the user has chosen that one
 
 
-def _is_named(place: str, commit: int | None) -> bool:
-    """Whether the user has chosen one checkpoint."""
-    return commit is not None or CheckpointId.parse(place.rstrip("/").rpartition("/")[2]) is not None
-
-
-def _saved_model(found: Found, given_base: str, keys: KeySource, *, is_named: bool) -> SavedModel:
+def _saved_model(found: Found, given_base: str, keys: KeySource) -> SavedModel:
     manifest, settings = found.manifest, saved_settings(found.manifest)
-    if not is_named and (doubt := StoredRuns(found.store).doubt(manifest, own_public_key)) is not None:
-        raise DamagedError(doubt.file, f"{doubt.problem}. --commit {manifest.id.commit} takes it nevertheless")
     try:
         model, data = _section(settings, "model", ModelConfig), _section(settings, "data", DataConfig)
         codec, layout = _section(settings, "codec", CodecConfig), _section(settings, "layout", LayoutConfig)

@@ -134,7 +134,7 @@ def played_trustees(config: RunConfig, *, is_chosen: bool) -> Iterator[None]:
 
 def readers(settings: CheckpointConfig) -> str:
     """Return who can read the model of a run with resolved settings, for its start and its tickets."""
-    if not settings.url:
+    if not settings.url and not (settings.is_sealed and settings.resumed):
         return "This run stores no checkpoints: each stage can be read only on the machines that hold it."
     if not settings.is_sealed:
         return (

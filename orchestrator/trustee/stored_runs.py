@@ -6,7 +6,7 @@ a person's key ─signs─> the run's authority ─signs─> its first members �
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from functools import cached_property
 
 from pydantic import TypeAdapter
@@ -16,10 +16,11 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.membership_messages import RemoveVoters, removal_text
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision, Signatures
 from actors.steps.consensus.timeline import timeline_of
-from checkpoint.catalog import catalog
+from checkpoint.catalog import CatalogEntry, CheckpointState, catalog, newest_good
 from checkpoint.config import CheckpointConfig
-from checkpoint.format.errors import DamagedError
+from checkpoint.format.errors import DamagedError, NoCheckpointError
 from checkpoint.format.manifest import Manifest
+from checkpoint.format.names import CheckpointId
 from checkpoint.format.strict_json import MalformedError
 from checkpoint.sealing import mailbox
 from checkpoint.sealing.keys import PublicKey
@@ -166,3 +167,20 @@ class StoredRuns:
         except DamagedError as error:
             return error
         return None if is_proven else DamagedError(manifest.id.manifest, UNPROVEN)
+
+    def newest(
+        self, user: Callable[[], str], skip: Collection[CheckpointId], option: str
+    ) -> tuple[Manifest, list[CatalogEntry]]:
+        """Like `newest_good`, but pass over those with a `doubt`. `option`: by which the user names a commit."""
+        doubted: dict[CheckpointId, CatalogEntry] = {}
+        while True:
+            try:
+                manifest, unusable = newest_good(self.store, skip=lambda id: id in skip or id in doubted)
+            except NoCheckpointError:
+                if not doubted:
+                    raise
+                first = doubted[max(doubted)]
+                raise NoCheckpointError(f"{first.problems[0]} {option}{first.id.commit} takes it anyway.") from None
+            if (doubt := self.doubt(manifest, user)) is None:
+                return manifest, [*doubted.values(), *unusable]
+            doubted[manifest.id] = CatalogEntry(manifest.id, CheckpointState.DAMAGED, manifest, (str(doubt),))

@@ -62,7 +62,7 @@ class Training:
         self, layout: list[int], *, share: float = 0.6, train: dict | None = None, **changes: Any
     ) -> RuntimeWorld:
         """Begin a run with new keys; it resumes if there is a checkpoint. `changes`: of its checkpoint settings."""
-        number, self._runs = self._runs, self._runs + 1
+        number, self._runs, liars = self._runs, self._runs + 1, changes.pop("liars", 0)
         trustees, owner = [str(one.key.public) for one in self.keys], str(self.owner.key.public)
         settings = CheckpointConfig(self.url, 2, first_timeline=number, trustees=trustees, owner=owner, training="t")
         if number:
@@ -71,6 +71,7 @@ class Training:
             settings = replace(settings, resume=self.url, resume_manifest=found.digest, **place)
         run = spec(len(layout), min(layout), replace(settings, **changes), validate_every=0, **(train or {}))
         run = replace(run, run_id=f"run-{number}", model=MODEL, layout=replace(run.layout, max_model_share=share))
+        run = replace(run, consensus=replace(run.consensus, liars=liars))
         shared = {name: asdict(getattr(run, name)) for name in ("model", "layout", "checkpoint")}
         world = RuntimeWorld(number, layout, replace(run, config_hash=settings_hash(shared)), trace=Trace())
         self._secrets.update(world._secrets)

@@ -162,3 +162,16 @@ def test_a_trustee_remembers_across_runs_and_restarts_what_a_key_has_got(trained
         assert "this participant would have held" in "".join(trained.said)
     with trained.keys[1].given(newest_good(trained.store)[0].seal) as given:
         assert given.of(world.named("s0r0").peer) == {0, 1, 2}
+
+
+def test_where_voters_may_lie_a_manifest_is_named_once_the_store_shows_it(tmp_path: Path) -> None:
+    training, train = Training(tmp_path, str(tmp_path / "store")), {"on_stage_lost": "rollback", "steps": 8}
+    with training.world([2, 2, 2], train=train | {"local_snapshot_interval": 0}, liars=1, interval=3) as world:
+        training.serve(world, 0, 1)
+        world.until(lambda: any(one.manifests for one in world.invariants.decisions.values()), 300, "a named manifest")
+        for name in ("s1r0", "s1r1"):
+            world.crash(world.named(name))
+            world.kernel.after(2.0, world.restart, world.named(name))
+        world.settle(1200)
+        assert_trained(world)
+    assert newest_good(training.store)[0].id == CheckpointId(1, 8)

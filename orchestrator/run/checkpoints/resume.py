@@ -97,7 +97,11 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
     """Return the config with the checkpoint to resume from, the first sample after it, and the codec's calibration."""
     settings = config.checkpoint
     try:
-        manifest, unusable = _choose_own(config, skip)
+        store = Store.open(settings.resume)
+        if settings.resume_commit is None:
+            manifest, unusable = StoredRuns(store).newest(partial(owner_of, config), skip, "checkpoint.resume_commit=")
+        else:
+            manifest, unusable = choose_checkpoint(store, settings, skip)
     except ValueError as error:
         raise ConfigError(f"checkpoint.resume={settings.resume}: {error}") from None
     config = with_calibration(config, manifest)
@@ -128,23 +132,6 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
         held_out=held_out,
     )
     return with_trustees(dataclasses.replace(config, checkpoint=settings), manifest)
-
-
-def _choose_own(config: RunConfig, skip: frozenset[CheckpointId]) -> tuple[Manifest, list[CatalogEntry]]:
-    """Like `choose_checkpoint`, but pass over what a guest may have put into a sealed store, unless it is named."""
-    settings, runs = config.checkpoint, StoredRuns(Store.open(config.checkpoint.resume))
-    doubted: list[CatalogEntry] = []
-    while True:
-        try:
-            manifest, unusable = choose_checkpoint(runs.store, settings, skip | {one.id for one in doubted})
-        except NoCheckpointError:
-            if not doubted:
-                raise
-            advice = f"checkpoint.resume_commit={doubted[0].id.commit} takes it nevertheless."
-            raise NoCheckpointError(f"{doubted[0].problems[0]} {advice}") from None
-        if settings.resume_commit is not None or (doubt := runs.doubt(manifest, partial(owner_of, config))) is None:
-            return manifest, [*doubted, *unusable]
-        doubted.append(CatalogEntry(manifest.id, CheckpointState.DAMAGED, manifest, (str(doubt),)))
 
 
 def resumed_loss(config: RunConfig) -> float | None:

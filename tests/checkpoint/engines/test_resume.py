@@ -13,13 +13,17 @@ from actors.shards.storage.part_saver import load_checkpoint
 from checkpoint.commit import commit, finalize_stage
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId, PartPlace
+from checkpoint.format.seal import SealTerms
 from checkpoint.format.slices import part_of
+from checkpoint.load import load_keys
 from checkpoint.part_writer import WriteSizes
 from checkpoint.reader import bytes_needed, open_checkpoint
+from checkpoint.sealing.keys import PrivateKey
 from checkpoint.storage.store import Store
 from checkpoint.write_part import write_part
 from sharding.config import ModelConfig, OptimizerConfig
 from sharding.engine.engine import StageEngine
+from sharding.plan.layer_shares import stage_layers
 from sharding.plan.partition import partition
 from tests.sharding.support.engines import build_engine
 
@@ -65,17 +69,18 @@ def train(engines: Sequence[StageEngine], step: int) -> float:
     return result.loss
 
 
-def save(engines: Sequence[StageEngine], folder: Path) -> Manifest:
+def save(engines: Sequence[StageEngine], folder: Path, seal: SealTerms | None = None) -> Manifest:
     """Save a checkpoint with two writers for each stage."""
-    store, sealed = Store.open(str(folder)), []
+    store, stages = Store.open(str(folder)), []
     for number, engine in enumerate(engines):
         own, receipts = engine.state_inventory(), []
         for part in range(PARTS):
             names = {piece.name for piece in part_of(own, part, PARTS)}
             tensors = engine.named_state(names)
-            receipts.append(write_part(store, PartPlace(ID, number, part, PARTS, f"r{part}"), own, tensors, SIZES))
-        sealed.append(finalize_stage(store, ID, number, receipts, own))
-    return commit(store, Manifest(ID, "run", 0, tuple(sealed), "config"))
+            place = PartPlace(ID, number, part, PARTS, f"r{part}")
+            receipts.append(write_part(store, place, own, tensors, SIZES, seal))
+        stages.append(finalize_stage(store, ID, number, receipts, own, seal))
+    return commit(store, Manifest(ID, "run", 0, tuple(stages), "config", version=3 if seal else 2, seal=seal))
 
 
 def resume(engines: Sequence[StageEngine], folder: Path, manifest: Manifest, same_cut: bool) -> None:
@@ -143,3 +148,23 @@ def test_training_resumes_with_another_optimizer(origin: Origin) -> None:
     losses = [train(engines, step) for step in range(STEPS, STEPS + MORE)]
     assert losses[0] == expected[0], "the parameters are those of the checkpoint"
     assert np.isfinite(losses).all()
+
+
+@pytest.mark.slow
+def test_a_sealed_checkpoint_resumes_on_other_stages_with_the_keys_of_their_layers(tmp_path: Path) -> None:
+    trustee, engines = PrivateKey("ada"), build(2, 1, "adamw", seed=0)
+    for step in range(STEPS):
+        train(engines, step)
+    terms = SealTerms(str(trustee.public), "run", "run", (str(trustee.public),), 1, (0.1,) * 6, 0.5)
+    keys = load_keys(Store.open(str(tmp_path)), save(engines, tmp_path, terms))
+    stored = b"".join(path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
+    runs = {stored[at : at + 16] for at in range(len(stored))}
+    for data in (values.numpy().tobytes() for engine in engines for _, values in engine.named_state()):
+        assert runs.isdisjoint(data[at : at + 16] for at in range(len(data) - 15))
+    others = build(3, 1, "adamw", seed=1)
+    for stage, engine in zip(partition(MODEL, 3), others, strict=True):
+        own = keys.of_layers(stage_layers(stage))
+        place, given = (str(tmp_path), ID.timeline, ID.commit), own.combine({0: own.shares_of(trustee)})
+        load_checkpoint(engine, place, stage.index, 3, reads=True, keys=given)
+    later = range(STEPS, STEPS + MORE)
+    assert [train(others, step) for step in later] == pytest.approx([train(engines, step) for step in later], rel=1e-6)
