@@ -12,14 +12,14 @@ from typing import Any
 
 import numpy as np
 
-from actors.interface.fault_schedule import Lie
+from actors.interface.fault_schedule import CHEATS, Lie
 from actors.steps.averaging.messages import GradientSlice
 from actors.steps.consensus.commit_record import Traffic
 from actors.steps.consensus.leader_messages import ReadyToCommit
 from actors.steps.consensus.membership_messages import Abort, StateAttestation
 from actors.steps.consensus.messages import Accept, Decided
 from actors.steps.core.arrays import Chunk
-from actors.steps.core.effects import Effect, Send
+from actors.steps.core.effects import Cheat, Effect, Send
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.pipeline.messages import MicrobatchDone
@@ -73,6 +73,11 @@ class Liar:
         told: list[Effect] = []
         for lie in self._begun[::-1]:
             if lie is Lie.MICROBATCH and not context.plan.routes:  # it needs the step's plan
+                continue
+            if lie in CHEATS:
+                if context.ready:  # else it would have no shards, or no weights that could become stale
+                    self._begun.remove(lie)
+                    told.append(Cheat(lie))
                 continue
             self._begun.remove(lie)
             self._steps[lie] = context.step

@@ -37,7 +37,7 @@ class FaultKind(StrEnum):
 
 
 class Lie(StrEnum):
-    """What a participant lies about, for one step."""
+    """What a participant lies about: for one step or, with `CHEATS`, until it is removed."""
 
     NORM = "norm"
     """The norm of its gradient is no number."""
@@ -67,6 +67,22 @@ class Lie(StrEnum):
     """As the leader, it proposes different decisions to different participants."""
     SILENCE = "silence"
     """It says nothing at all."""
+    ZEROS = "zeros"
+    """Its activations and their gradients are zero."""
+    NOISE = "noise"
+    """They are noise of the right size."""
+    FLIP = "flip"
+    """They have the wrong sign."""
+    STALE = "stale"
+    """It computes them with weights that it does not update."""
+    REPLAY = "replay"
+    """It sends the same ones for every microbatch."""
+    HUNDREDFOLD = "hundredfold"
+    """Its part of the average is a hundred times too large."""
+
+
+CHEATS = (Lie.ZEROS, Lie.NOISE, Lie.FLIP, Lie.STALE, Lie.REPLAY, Lie.HUNDREDFOLD)
+"""Wrong work, which only `consensus.check_share` finds."""
 
 
 class FaultTarget(StrEnum):

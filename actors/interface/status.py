@@ -199,3 +199,7 @@ class MeshStatus:
     """None before the run has begun."""
     non_voters: tuple[VoteStatus, ...] = ()
     """The members of the committed view that are not in its committee."""
+    convicted: tuple[str, ...] = ()
+    """Names of those that were removed for wrong work."""
+    disputes: tuple[tuple[str, ...], ...] = ()
+    """Names of replicas that have computed different results, where no third one could decide."""

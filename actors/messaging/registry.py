@@ -4,6 +4,7 @@ from __future__ import annotations
 
 # These modules define the message classes that `Message` knows.
 import actors.steps.averaging.messages
+import actors.steps.checks.messages
 import actors.steps.consensus.leader_messages
 import actors.steps.consensus.membership_messages
 import actors.steps.consensus.messages

@@ -10,6 +10,7 @@ from actors.messaging.serving_admission import ServingAdmission
 from actors.serving.messages import ServingMessage
 from actors.steps.averaging.formats import largest_rounded_chunk
 from actors.steps.averaging.messages import GradientSlice
+from actors.steps.checks.messages import Recorded
 from actors.steps.consensus.timeline import follows, step_of
 from actors.steps.core.arrays import largest_chunk
 from actors.steps.core.shard_jobs import Purpose
@@ -74,31 +75,52 @@ class TensorAdmission:
         if self._spec.serve.only and specs and not isinstance(message, StateChunk | WeightsChunk):
             return "this run does not train"
         own = self._spec.stage.index
-        if isinstance(message, Forward | Backward | GradientSlice) and not (
-            step_id <= message.step_id <= step_id + self._spec.averaging.interval or follows(step_id, message.step_id)
-        ):
+        if isinstance(message, Recorded):
+            if message.order.stage != own or message.boundary not in (own - 1, own):
+                return f"a record of boundary {message.boundary}, and this is stage {own}"
+            if (
+                not self._spec.consensus.check_share
+                or not message.is_gradient <= message.boundary + 1 < self._spec.layout.stages
+            ):
+                return "no such record is checked"
+            return self._recorded(_original(message), specs, step_id)
+        if isinstance(message, Forward | Backward | GradientSlice) and not self._is_near(message.step_id, step_id):
             return "it belongs to a step that is not under way"
         match message:
             case Forward():
                 if message.stage != own or (own > 0 and stage != own - 1):
                     return f"an activation for stage {message.stage} from stage {stage}, and this is stage {own}"
-                tokens = self._token_ids()
-                inputs = (tokens,) if own == 0 else self._boundary(own - 1, message)
-                expected = (*inputs, tokens)  # the labels come last
-                if len(specs) == len(expected) + 1 and specs[-1] == TensorSpec("int32", tokens.shape[:1]):
-                    expected = (*inputs, TensorSpec("int32", tokens.shape), specs[-1])  # see `split_labels`
-                return self._index(message.index, message.purpose) or _difference(specs, expected)
+                return self._passed(message, specs)
             case Backward():
                 if message.stage != own or stage != own + 1:
                     return f"a gradient for stage {message.stage} from stage {stage}, and this is stage {own}"
-                expected = self._boundary(own, message)
-                return self._index(message.index, Purpose.TRAIN) or _difference(specs, expected)
+                return self._passed(message, specs)
             case GradientSlice() | StateChunk() | WeightsChunk():
                 if stage != own:
                     return f"values of stage {stage}, and this is stage {own}"
                 return self._weights(specs) if isinstance(message, WeightsChunk) else self._part(message, specs)
             case _:
                 return None
+
+    def _is_near(self, theirs: int, step_id: int) -> bool:
+        return step_id <= theirs <= step_id + self._spec.averaging.interval or follows(step_id, theirs)
+
+    def _recorded(self, message: Forward | Backward, specs: tuple[TensorSpec, ...], step_id: int) -> str | None:
+        """An honest record may come just after the commit, and is no reason to name its sender."""
+        is_near = self._is_near(message.step_id, step_id) or self._is_near(step_id, message.step_id)
+        return self._passed(message, specs) if is_near else "it belongs to a step that is not under way"
+
+    def _passed(self, message: Forward | Backward, specs: tuple[TensorSpec, ...]) -> str | None:
+        """Return how tensors differ from those that cross the message's boundary."""
+        if isinstance(message, Backward):
+            expected = self._boundary(message.boundary, message)
+            return self._index(message.index, Purpose.TRAIN) or _difference(specs, expected)
+        tokens = self._token_ids()
+        inputs = (tokens,) if message.stage == 0 else self._boundary(message.boundary, message)
+        expected = (*inputs, tokens)  # the labels come last
+        if len(specs) == len(expected) + 1 and specs[-1] == TensorSpec("int32", tokens.shape[:1]):
+            expected = (*inputs, TensorSpec("int32", tokens.shape), specs[-1])  # see `split_labels`
+        return self._index(message.index, message.purpose) or _difference(specs, expected)
 
     def wrong_values(self, message: object, tensors: tuple[Array, ...]) -> str | None:
         """Return what is impossible in tensors that were admitted, None if nothing is.
@@ -108,6 +130,8 @@ class TensorAdmission:
         """
         if isinstance(message, ServingMessage):
             return self._serving.wrong_values(tensors)
+        if isinstance(message, Recorded):
+            message = _original(message)
         if not isinstance(message, Forward):
             return None
         vocab_size = self._spec.model.vocab_size
@@ -177,6 +201,14 @@ class TensorAdmission:
             Direction.FORWARD if isinstance(message, Forward) else Direction.BACKWARD,
         ).arrays((train.microbatch_size, train.seq_len, spec.model.hidden_size))
         return tuple(TensorSpec(array.dtype, array.shape) for array in arrays)
+
+
+def _original(record: Recorded) -> Forward | Backward:
+    """Return the message whose tensors a twin gets."""
+    step_id, index, route = record.step_id, record.order.index, record.order.route
+    if record.is_gradient:
+        return Backward(step_id, index, record.boundary, 0.0, route)
+    return Forward(step_id, index, Purpose.TRAIN, record.boundary + 1, route)
 
 
 def _averaged_step(message: GradientSlice | StateChunk) -> int:

@@ -88,8 +88,15 @@ def describe_run(runtime: DescribedRuntime, protocol: StepProtocol | None) -> Me
         round_losses=dict(enumerate(protocol.context.plan.losses, protocol.context.step)) if protocol else {},
         quorum=protocol.context.view.quorum if protocol else 0,
         largest_share=_largest_share(protocol.context) if protocol and protocol.started else None,
+        convicted=tuple(map(protocol.context.name, protocol.context.decision.convicted)) if protocol else (),
+        disputes=_disputes(protocol.context) if protocol else (),
         view_decision=changes[-1].decision.reference if changes else "",
     )
+
+
+def _disputes(context: StepContext) -> tuple[tuple[str, ...], ...]:
+    found = {tuple(sorted(map(context.name, (peer, *others)))) for peer, (_, others) in context.disputes.items()}
+    return tuple(sorted(found))
 
 
 def _largest_share(context: StepContext) -> GroupShare:

@@ -53,6 +53,8 @@ class JobResult:
     """Time the slowest shard was busy, pacing included."""
     times: ShardTimes = ShardTimes()
     """Of the shard that has worked the longest since the start."""
+    size: float = -1.0
+    """See `Computed`."""
 
 
 @dataclass(frozen=True)

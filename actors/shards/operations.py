@@ -74,4 +74,10 @@ def combine(answers: Sequence[Answer]) -> Answer:
         parts = [answer.values for answer in given if isinstance(answer, events.GradientExported)]
         squares = sum(part.sum_of_squares for part in parts if isinstance(part, KeptGradient))
         return dataclasses.replace(first, values=KeptGradient(first.values.number, squares))
+    if isinstance(first, events.GradientExported):
+        squares = sum(answer.squares for answer in given if isinstance(answer, events.GradientExported))
+        return dataclasses.replace(first, squares=squares)
+    if isinstance(first, events.Recomputed):
+        shares = [answer for answer in given if isinstance(answer, events.Recomputed)]
+        return events.Recomputed(first.number, sum(one.claimed for one in shares), sum(one.own for one in shares))
     return first

@@ -142,7 +142,8 @@ class RayShardGroup:
             return dataclasses.replace(results[0], times=times)
         tensors = tuple(np.concatenate(parts) for parts in zip(*(result.tensors for result in results), strict=True))
         loss = sum(result.loss * len(mine) for result, mine in zip(results, sequences, strict=True))
-        return JobResult(tensors, loss / sequences[-1].stop, max(result.seconds for result in results), times)
+        seconds, size = max(result.seconds for result in results), max(result.size for result in results)
+        return JobResult(tensors, loss / sequences[-1].stop, seconds, times, size)
 
     async def submit(self, operation: Operation) -> Answer:
         """Carry out an operation on all devices; return their common answer."""

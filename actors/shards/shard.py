@@ -6,6 +6,7 @@ import dataclasses
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import nullcontext
 from functools import partial
 from typing import Any, Protocol, cast
 
@@ -13,9 +14,12 @@ import numpy as np
 import numpy.typing as npt
 
 from actors.interface.counted_tokens import positions, split_labels
+from actors.interface.fault_schedule import Lie
 from actors.interface.seal_terms import seal_terms
 from actors.interface.spec import ParticipantSpec
+from actors.shards.cheats import Cheater
 from actors.shards.operations import Answer, Operation, SnapshotFailed, StateWritten
+from actors.shards.recompute import TwinEngine, recompute
 from actors.shards.storage.part_saver import PartSaver, describe, finalize_parts, load_checkpoint
 from actors.shards.storage.state_saver import StateSaver, fetched_state, snapshot_folder
 from actors.steps.averaging.replica_round import MAX_AVERAGES
@@ -207,6 +211,15 @@ class Shard:
         self._hasher = ThreadPoolExecutor(1, "hash")
         self._hashes: dict[int, Future[str]] = {}
         """The newest one, by the number of its request."""
+        self._twin, self._checks = cast("TwinEngine", engine), spec.consensus.check_share > 0
+        if self._checks:
+            self._twin.measures = True
+        self._cheater: Cheater | None = None
+
+    @property
+    def received_size(self) -> float:
+        """Of the last job; see `Computed`."""
+        return self._twin.received_size if self._checks else -1.0
 
     def compute(self, job: Job, tensors: Arrays) -> tuple[Arrays, float]:
         """Run a job on this rank's slice of the microbatch; return tensors and loss.
@@ -217,7 +230,8 @@ class Shard:
         with self._lock:
             if job.kind in COUNTED:
                 self._kept.before_counting((job.step, job.index))
-            found, loss = self._compute(job, tensors)
+            with self._cheater.during_pass() if self._cheater else nullcontext():
+                found, loss = self._compute(job, tensors)
             if job.kind is JobKind.WEIGHTS or (job.kind in COUNTED and not self._weights_apart):
                 self._engine.finish_weight_gradients((job.step, job.index))
         return (() if self._rank % self._spec.local.tensor_parallel else found), loss
@@ -258,7 +272,13 @@ class Shard:
                 case effects.ExportGradient(step, number):
                     size = self._spec.train.num_microbatches if self._is_local(step) else 0
                     counted = frozenset((of - step) * size + index for of, index in engine.counted)
-                    return events.GradientExported(step, number, self._export(operation, out), counted)
+                    values = self._export(operation, out)
+                    squares = self._squares(values) if isinstance(values, np.ndarray) else 0.0
+                    return events.GradientExported(step, number, values, counted, squares)
+                case effects.Recompute():
+                    return recompute(self._twin, self._spec, self._rank, operation)
+                case effects.Cheat(lie):
+                    self._cheater = Cheater(self._twin, Lie(lie))
                 case effects.ExportState() | effects.SaveSnapshot():
                     self._states.begin(operation)
                 case effects.ApplyUpdate(step):
@@ -287,6 +307,12 @@ class Shard:
         if operation.alone:
             return self._kept.keep(operation, export)
         return (export or engine.export_gradient)(out)
+
+    def _squares(self, part: Array) -> float:
+        """Return the sum of the squares of an exported part as it leaves, in a run that checks work."""
+        if self._cheater is not None:
+            self._cheater.exported(part)
+        return _sum_of_squares(part) if self._checks else 0.0
 
     def _apply(self, update: effects.ApplyUpdate) -> None:
         average = self._kept.take(update.average)

@@ -22,9 +22,10 @@ from actors.shards import direct_channel
 from actors.shards.group import BuiltStage, JobResult, ShardTimes
 from actors.shards.priority import lower_priority
 from actors.shards.processors import SPINS, serving_threads
+from actors.shards.recompute import cost_of
 from actors.shards.shard import Shard
 from actors.shards.shared_vectors import MappedVectors, SharedPart
-from actors.steps.core.effects import ApplyUpdate, ExportGradient
+from actors.steps.core.effects import ApplyUpdate, ExportGradient, Recompute
 from actors.steps.core.shard_jobs import JobKind
 from actors.steps.pipeline.schedules import schedule_of
 from checkpoint.format.slices import TensorSlice
@@ -126,7 +127,7 @@ class ShardActor:
             out, loss = self._shard.compute(job, tensors)
         with self._stopwatch.during(ACTIVITIES[job.kind]):  # by now, it has waited for the GPU
             self._pace(job, began + self._stopwatch.seconds[Activity.CODEC] - codec_s)
-        return JobResult(out, loss, time.perf_counter() - began, self._times())
+        return JobResult(out, loss, time.perf_counter() - began, self._times(), self._shard.received_size)
 
     def generate(self, batch: Batch) -> np.ndarray:
         """Compute a batch of generation."""
@@ -170,6 +171,8 @@ class ShardActor:
 
         part: takes the gradient or has the average, in the place of the answer's or the operation's own.
         """
+        if isinstance(operation, Recompute):
+            return self._recompute(operation)
         with self._explaining_memory(), self._stopwatch.during(Activity.OTHER):
             if part is None:
                 if isinstance(operation, ExportGradient):
@@ -180,6 +183,14 @@ class ShardActor:
             else:
                 exported = self._shard.execute(operation, self._vectors.open(part))
                 answer = dataclasses.replace(exported, values=exported.values[:0].copy())
+        return answer
+
+    def _recompute(self, request: Recompute) -> Answer:
+        began, train = time.perf_counter(), self._spec.train
+        with self._explaining_memory(in_pass=True), self._stopwatch.during(Activity.OTHER):
+            answer: Answer = self._shard.execute(request)
+        with self._stopwatch.during(Activity.OTHER):
+            self._wait(train.microbatch_size * train.seq_len * cost_of(request), began)
         return answer
 
     @ray.method(concurrency_group="hash")

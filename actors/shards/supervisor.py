@@ -268,7 +268,7 @@ class ShardSupervisor:
             if group is self._group:
                 self._profiler.computed(job, result)
                 lines = self._profiler.line_seconds()
-                self._tell(events.Computed(job, result.tensors, result.loss, result.seconds, *lines))
+                self._tell(events.Computed(job, result.tensors, result.loss, result.seconds, *lines, size=result.size))
 
         self._jobs += 1
         self._idle.clear()
@@ -326,6 +326,8 @@ class ShardSupervisor:
             self._profiler.begin_step(operation.step + operation.length)
         if isinstance(operation, effects.LoadState) and self._chunks is not None:
             self._chunks.complete()
+        if isinstance(operation, effects.Recompute):
+            operation = dataclasses.replace(operation, given=self.resolve(operation.given))
         running = group.submit(operation)
 
         async def finish() -> None:

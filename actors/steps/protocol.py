@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from actors.steps.averaging.replica_round import ReplicaRound
+from actors.steps.checks.parts import checking_parts
 from actors.steps.consensus.acceptor_state import AcceptorState
 from actors.steps.consensus.commit_record import StepProfile, Traffic
 from actors.steps.consensus.committed_view import CommittedView, Voter
@@ -120,7 +121,8 @@ class StepProtocol:
         )
         transfers = (RosterTransfer(context), DetailsTransfer(context))
         self.forwarder = Forwarder(context, signatures, RULES)
-        self._dispatcher = Dispatcher(context, (self.forwarder, *transfers, *parts, *others, *more), arrange)
+        checks = checking_parts(context, worker, averaging, leader, election)
+        self._dispatcher = Dispatcher(context, (self.forwarder, *transfers, *parts, *others, *checks, *more), arrange)
         decisions.begin()
 
     # What other packages read

@@ -10,6 +10,8 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from actors.steps.averaging.messages import GradientSlice
+from actors.steps.checks import messages as checks
+from actors.steps.checks.rules import check_error, order_error
 from actors.steps.consensus import leader_messages as leading
 from actors.steps.consensus import membership_messages as membership
 from actors.steps.consensus import messages as voting
@@ -184,6 +186,15 @@ RULES: dict[type[Message], Rule | None] = {
     pipeline.MicrobatchDone: _microbatch_done,
     pipeline.MicrobatchLate: _microbatch_late,
     GradientSlice: None,
+    checks.CheckRequest: order_error,
+    checks.RecordRequest: order_error,
+    checks.Recorded: order_error,
+    checks.RecordMissing: order_error,
+    checks.CheckResult: check_error,
+    checks.PartAccusation: check_error,
+    checks.InputsDisputed: check_error,
+    checks.Accusation: check_error,
+    checks.Dispute: check_error,
     forwarding.Relayed: None,
     forwarding.Spread: None,
     forwarding.Arrived: None,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import numpy as np
@@ -24,6 +25,7 @@ class SizedEngine:
         self._rng, self._hash = np.random.default_rng(seed), "initial"
         self.parameters_count = self._layout.length
         self.counted: set[Key] = set()
+        self.measures, self.received_size = False, -1.0
 
     def forward(self, key: Key, x: Arrays, keep: bool, labels_BT: Array | None = None) -> Arrays:
         """Return an activation's message."""
@@ -52,6 +54,16 @@ class SizedEngine:
         """Return a loss of 1."""
         return 1.0
 
+    def recompute(
+        self, step: int, x: Arrays, labels_BT: Array, backward: Any, perturb: Any = None
+    ) -> tuple[Arrays, Arrays]:
+        """Return no messages, so that a twin finds no difference."""
+        return (), ()
+
+    def using_weights(self) -> AbstractContextManager[None]:
+        """There are none."""
+        return nullcontext()
+
     def inner_step(self, step: int) -> None:
         """Do nothing."""
 
@@ -60,6 +72,7 @@ class SizedEngine:
         values = self._rng.random(self._layout.length, np.float32, out)
         if not any(collects_sums(self._spec.averaging, step) for step, _ in self.counted):
             values[self._layout.parameters :] = 0
+        values *= len(self.counted)  # as parts are judged by their size
         return values
 
     def export_round(self, step: int, length: int, out: Array | None = None) -> Array:

@@ -20,6 +20,7 @@ from orchestrator.output.plain_names import visible
 from orchestrator.telemetry.config import TelemetryConfig
 from orchestrator.telemetry.format.ranges import Ranges
 from orchestrator.verification.contributions import Contribution, contributions, parameters_of
+from orchestrator.verification.convictions import unproven
 from orchestrator.verification.proven_run import ProvenRun, follow
 from orchestrator.verification.report_check import differences
 from orchestrator.verification.served_tokens import Served, members_of, served_tokens
@@ -46,6 +47,7 @@ def verify_run(target: str, owner: str, *, as_json: bool, console: Console) -> i
     try:
         wrong = [run.problem] if run.problem else []
         wrong += differences(report, genesis, run)
+        wrong += unproven(report, run.convictions)
         shares = contributions(run, parameters_of(genesis))
         served = Served()
         if any(folder.glob(PATTERN)):  # its members cost another pass over the decisions
@@ -60,6 +62,7 @@ def verify_run(target: str, owner: str, *, as_json: bool, console: Console) -> i
         values: dict[str, Any] = {"run_id": genesis.run_id, "owner": proven_owner, "decisions": run.decisions}
         values |= {"from_beginning": genesis.is_known, "trusted_decisions": run.trusted}
         values |= {"steps": run.steps, "finished": run.finished, "problems": wrong}
+        values |= {"convicted": [asdict(one) for one in run.convictions]}
         values |= {"served": served.to_json()} if served.records else {}
         sys.stdout.write(json.dumps(values | {"contributions": [_as_json(one) for one in shares]}, indent=1) + "\n")
     else:
@@ -140,6 +143,9 @@ def _print(
             share, confirmed = f"{one.work / total:.1%}", f"{one.confirmed / one.work:.0%}" if one.work else ""
             table.add_row(Text(visible(one.name)), one.peer_id[:16], stages, str(one.microbatches), share, confirmed)
         console.print(table)
+    for conviction in run.convictions:
+        who = f"{conviction.name} ({conviction.peer_id[:16]})"
+        say(f"{who} was convicted in step {conviction.step}: {conviction.grounds}. Its earlier work may be wrong, too.")
     if served.records:
         say(f"{served.records} serving records are signed. {served.unconfirmed:,} tokens lack a second signature.")
         for shown in filter(None, (served_table(served), usage_table(served.keys))):

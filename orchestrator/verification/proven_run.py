@@ -18,6 +18,7 @@ from actors.steps.consensus.proof import DecisionProofs, ProvenDecision
 from actors.transport.security.identity import is_signed
 from orchestrator.ledger.genesis import Genesis
 from orchestrator.telemetry.format.ranges import Ranges
+from orchestrator.verification.convictions import Conviction, Convictions
 
 
 class DecisionChain:
@@ -139,6 +140,7 @@ class ProvenRun:
     """Highest step less lowest step of all that were committed, those that were given up included."""
     trusted: tuple[int, ...] = ()
     """Slots of the decisions that follow from no earlier one. Only the ledger of a site that has joined has any."""
+    convictions: tuple[Conviction, ...] = ()
 
     @cached_property
     def abridged(self) -> list[tuple[int, int]]:
@@ -170,10 +172,11 @@ def follow(genesis: Genesis, decisions: Iterable[ProvenDecision]) -> ProvenRun:
     rollbacks: list[tuple[int, int]] = []
     newest: Decision | None = None
     trusted: list[int] = []
-    problem, last = "", -1
+    problem, last, convictions = "", -1, Convictions(proofs)
     for proven in decisions:
         begins = not genesis.is_known and chain.misses_view(proven)
-        if problem := chain.begin_with(proven) if begins else chain.follow(proven):
+        problem = chain.begin_with(proven) if begins else chain.follow(proven)
+        if problem := problem or convictions.follow(proven.decision):
             break
         if begins:
             trusted.append(proven.decision.slot)
@@ -194,4 +197,5 @@ def follow(genesis: Genesis, decisions: Iterable[ProvenDecision]) -> ProvenRun:
         tuple(step for _, step in rollbacks),
         ranges[-1][1] - ranges[0][0] if ranges else 0,
         tuple(trusted),
+        tuple(convictions.found),
     )

@@ -17,7 +17,8 @@ from __future__ import annotations
 import math
 import os
 import warnings
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -27,7 +28,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from sharding.codecs.base import Array, Arrays, Known
+from sharding.codecs.base import Array, Arrays, Codec, Known
 from sharding.codecs.learning_steps import collects_sums
 from sharding.codecs.shared_memory import share_memory
 from sharding.config import DENSE, CodecConfig
@@ -195,6 +196,10 @@ class StageEngine:
         self._common = CommonState(self._named, shapes, self._accumulator.parts, self.device) if local_steps else None
         self._kept: Tensor | None = None
         """See `keep_gradient`."""
+        self.measures, self.received_size = False, -1.0
+        """Whether passes measure the root mean square of the activation or gradient that they get, and the last one."""
+        self.distort: Callable[[Array, bool], Array] | None = None
+        """Fault injection: changes what leaves the stage. Its second argument says whether that is a gradient."""
         hashed = self._named if self._common is None else self._common
         self._hash = ParameterHash(hashed, self._parameters, frozen_hash, self._trained_count, self.device)
         if local.world_size > 1:  # all process groups are formed by now
@@ -223,7 +228,7 @@ class StageEngine:
         with self._stash.during_forward() if keep else torch.no_grad():
             y_BTD = self._engine.module(x_in)
         with self.stopwatch.during(Activity.CODEC):
-            sent = self._codecs.after.using(coding).forward.encode(y_BTD, known)
+            sent = self._codecs.after.using(coding).forward.encode(self._leaving(y_BTD, False), known)
         if keep:
             self._activations[key] = Microbatch(x_in, y_BTD, known, received, sent)
         return sent
@@ -239,6 +244,7 @@ class StageEngine:
             microbatch = replace(microbatch, y=self._engine.module(microbatch.x))
         with self.stopwatch.during(Activity.CODEC):
             g_BTD = after.decode_gradient(gradient, microbatch.y, microbatch.sent, microbatch.known)
+        self._measure(after.backward, g_BTD)
         return self._differentiate(key, microbatch, g_BTD, gradient)
 
     def loss(self, key: Key, x: Array | Arrays, labels_BT: Array, weight: float) -> LossResult:
@@ -260,11 +266,23 @@ class StageEngine:
         """Return the stage's input, the message that brought it, and what is known about it."""
         received = x if isinstance(x, tuple) else (x,)
         known = self._codecs.known(labels_BT)
+        self.received_size = -1.0
         if self.spec.stage.embedding:
             return self._tokens(received[0]), received, known
+        codec = self._codecs.before.using(coding).forward
         with self.stopwatch.during(Activity.CODEC):
-            x_BTD = self._codecs.before.using(coding).forward.decode(received, self.device, known)
+            x_BTD = codec.decode(received, self.device, known)
+        self._measure(codec, x_BTD)
         return x_BTD.requires_grad_(True), received, known
+
+    def _measure(self, codec: Codec, x_BTD: Tensor) -> None:
+        if self.measures:
+            x_BTK = self._codecs.sent_channels(codec, x_BTD.detach())
+            self.received_size = float(torch.linalg.vector_norm(x_BTK, dtype=torch.float32)) / math.sqrt(x_BTK.numel())
+
+    def _leaving(self, x_BTD: Tensor, is_gradient: bool) -> Tensor:
+        distort = self.distort
+        return x_BTD if distort is None else _changed(x_BTD, lambda values: distort(values, is_gradient))
 
     def _tokens(self, tokens_BT: Array) -> Tensor:
         return share_memory(tokens_BT).to(self.device, torch.int64)
@@ -284,7 +302,8 @@ class StageEngine:
         sent: Arrays = ()
         if inputs:
             with self.stopwatch.during(Activity.CODEC):
-                sent = self._codecs.before.encode_gradient(gradients[0], microbatch.received, microbatch.known)
+                g_BTD = self._leaving(gradients[0], True)
+                sent = self._codecs.before.encode_gradient(g_BTD, microbatch.received, microbatch.known)
         if count:
             for name, one in zip(self._others, gradients[len(inputs) :], strict=True):
                 self._accumulator.add(name, one)
@@ -320,6 +339,72 @@ class StageEngine:
         With zero-bubble, that waits until the input's gradient is on its way. `export_gradient` does it for all.
         """
         self._weights.finish(key)
+
+    # Another replica's microbatch
+
+    def recompute(
+        self,
+        step: int,
+        x: Arrays,
+        labels_BT: Array,
+        backward: tuple[Arrays, Arrays] | float | None,
+        perturb: Callable[[Array], Array] | None = None,
+    ) -> tuple[Arrays, Arrays]:
+        """Return the messages with the stage's output and with its input's gradient, or (). Nothing is counted or kept.
+
+        Args:
+            backward: the message with the other replica's output, and that with its gradient; on the last stage the
+                `weight` of the loss; None for the forward pass alone.
+            perturb: changes the input, and both results before they are encoded.
+        """
+        coding = self.spec.codec_steps.coding(step)
+        before, after = self._codecs.before.using(coding), self._codecs.after.using(coding)
+        x_in, received, known = self._receive(x, labels_BT, coding)
+        if perturb is not None and x_in.requires_grad:
+            x_in = _changed(x_in, perturb).requires_grad_(True)
+        sent: Arrays = ()
+        if isinstance(backward, float):
+            product = self._engine.module(x_in, None, self._tokens(labels_BT)) * backward
+        else:
+            with torch.no_grad() if backward is None else self._stash.during_forward():
+                y_BTD = self._engine.module(x_in)
+            sent = after.forward.encode(self._leaving(_changed(y_BTD, perturb), False), known)
+            if backward is None:
+                return sent, ()
+            product = y_BTD * after.decode_gradient(backward[1], y_BTD, backward[0], known)
+        if not x_in.requires_grad:
+            return sent, ()
+        with self._weights.recording(None):
+            (g_BTD,) = torch.autograd.grad(product.sum(), x_in)
+        return sent, before.encode_gradient(self._leaving(_changed(g_BTD, perturb), True), received, known)
+
+    def values_of(self, step: int, message: Arrays, labels_BT: Array, *, is_gradient: bool) -> Array:
+        """Return what the receiver decodes of such a message, fp32 [B, T, channels that travel]."""
+        coding = self.spec.codec_steps.coding(step)
+        codec = self._codecs.before.using(coding).backward if is_gradient else self._codecs.after.using(coding).forward
+        decoded_BTD = codec.decode(message, self.device, self._codecs.known(labels_BT))
+        values: Array = self._codecs.sent_channels(codec, decoded_BTD).float().cpu().numpy()
+        return values
+
+    def copy_weights(self) -> dict[str, Tensor]:
+        """Return a copy of the trained weights that this replica computes with, on the CPU. A collective call."""
+        return {name: self._named.full_tensor(name).clone() for name in self._parameters}
+
+    @contextmanager
+    def using_weights(self, weights: Mapping[str, Tensor] | None = None) -> Iterator[None]:
+        """Compute with such a copy meanwhile; by default with the weights of the last commit. A collective call."""
+        if weights is None and not self._stepped:
+            yield
+            return
+        own = self.copy_weights()
+        if weights is not None:
+            self._named.load_parameters(lambda name, _: weights[name])
+        elif self._common is not None:
+            self._common.restore()
+        try:
+            yield
+        finally:
+            self._named.load_parameters(lambda name, _: own[name])
 
     # One step
 
@@ -544,6 +629,10 @@ class StageEngine:
         Another thread may compute microbatches and take inner steps meanwhile.
         """
         return self._hash()
+
+
+def _changed(tensor: Tensor, change: Callable[[Array], Array] | None) -> Tensor:
+    return tensor if change is None else torch.from_numpy(change(tensor.detach().float().cpu().numpy())).to(tensor)
 
 
 def _host_tensor(length: int, out: Array | None) -> Tensor:

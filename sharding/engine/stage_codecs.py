@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from sharding.codecs.all_channels import AllChannelsCodec
-from sharding.codecs.base import Array, Arrays, Known
+from sharding.codecs.base import Array, Arrays, Codec, Known
 from sharding.codecs.boundary import Boundary, build_boundary
 from sharding.codecs.coefficients.calibration import Calibration
 from sharding.codecs.coefficients.prediction import Prediction
@@ -96,6 +96,11 @@ class StageCodecs:
         if labels is None or not self._needs_labels:
             return Known()
         return Known.of(share_memory(labels).to(self._device, torch.int64))
+
+    @staticmethod
+    def sent_channels(codec: Codec, x_BTD: Tensor) -> Tensor:
+        """Return the channels of a decoded tensor that have travelled: `transform` fills the others in."""
+        return x_BTD[..., : codec.format.kept] if isinstance(codec, TransformCodec) else x_BTD
 
     def count(self, known: Known, before: Messages, after: Messages, add: Callable[[str, Tensor], None]) -> None:
         """Give the sums that follow from the messages of a microbatch to `add`, with their names."""

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 
-from actors.steps.schema.message import Channel, StepMessage
+from actors.steps.schema.message import ADDED, Channel, StepMessage
 from actors.steps.schema.signed_sum import SignedSum
 
 
@@ -18,6 +18,15 @@ class AllReducePhase(StrEnum):
     """In a grid: the sum of some replicas' values, on its way to the owner."""
     GATHER = "gather"
     """The owner's sum, on its way to every replica."""
+
+
+@dataclass(frozen=True)
+class PartSize:
+    """What a replica declares about its whole vector."""
+
+    count: int
+    """Microbatches in it."""
+    norm: float
 
 
 @dataclass(frozen=True)
@@ -36,3 +45,5 @@ class GradientSlice(StepMessage):
     """Number of the chunk of the flat vector."""
     signed: SignedSum | None = None
     """With a sum in a signed round."""
+    part: PartSize | None = field(default=None, metadata=ADDED)
+    """In a run that checks work: of the sender."""

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
 from actors.steps.averaging.allreduce import MAX_WINDOW, AllReduce, SliceOut
-from actors.steps.averaging.formats import format_of_step
+from actors.steps.averaging.formats import AverageFormat, format_of_step
 from actors.steps.averaging.grid import grid_of
-from actors.steps.averaging.messages import AllReducePhase, GradientSlice
+from actors.steps.averaging.messages import AllReducePhase, GradientSlice, PartSize
+from actors.steps.averaging.part_sizes import PartSizes
 from actors.steps.consensus.leader_messages import AveragingStalled, StartAveraging
 from actors.steps.core.arrays import Chunk, Float32, KeptGradient, average_digest, largest_chunk, same_squares
 from actors.steps.core.effects import ExportGradient, GiveWay
@@ -75,6 +77,10 @@ class ReplicaRound(Part):
     def __init__(self, context: StepContext, none_behind: Callable[[], None] = lambda: None) -> None:
         super().__init__(context)
         self._none_behind = none_behind
+        self.sizes: PartSizes | None = None
+        """Judges the replicas' parts, in a run that checks work."""
+        self._judged: tuple[PartSizes, AverageFormat] | None = None
+        """Of the round under way, unless it calibrates."""
         self.order: StartAveraging | None = None
         self._reduce: AllReduce | None = None
         self._reorder_buffer: list[tuple[str, GradientSlice, Any]] = []
@@ -152,8 +158,8 @@ class ReplicaRound(Part):
         """Whether the round under way needs this export. Earlier exports may hold something else."""
         return self.order is not None and self._reduce is None and number == self._exports
 
-    def exported(self, values: Float32 | KeptGradient) -> None:
-        """The gradient is here: send its slices."""
+    def exported(self, values: Float32 | KeptGradient, squares: float = 0.0) -> None:
+        """The gradient is here: send its slices. `squares`: see `GradientExported`."""
         context, order = self._context, self.order
         assert order is not None
         context.timeouts.done(context.now, ("export",))
@@ -163,12 +169,18 @@ class ReplicaRound(Part):
             self._kept = True
             return
         group = order.groups[context.me.stage]
+        format_ = format_of_step(context.setup, context.me.stage, order.step, len(values), len(group))
+        self._judged = None
+        if self.sizes is not None and not context.setup.codec_steps.calibrates(order.step):
+            self._judged = self.sizes, format_
+            own = PartSize(len(order.work.get(context.me.peer_id, ())), math.sqrt(squares))
+            self.sizes.begin(group, own, order.work, order.length * context.setup.num_microbatches)
         self._reduce = AllReduce(
             group,
             context.me.peer_id,
             values,
             in_place=values.flags.writeable,
-            format_=format_of_step(context.setup, context.me.stage, order.step, len(values), len(group)),
+            format_=format_,
             key=order.step,
             weights=order.weights_of(context.me.stage),
             signed=order.signed,
@@ -205,6 +217,8 @@ class ReplicaRound(Part):
 
     def slice(self, peer: str, message: GradientSlice, array: Any) -> None:
         """Take a slice from another replica, and begin the chunks for which it makes room."""
+        if self.sizes is not None and message.step_id == self._context.step_id and message.part is not None:
+            self.sizes.heard(peer, message.part)
         waits = self._reduce is not None and not (self._reduce.may_begin or self._early)  # else `resumed` follows
         self._take(peer, message, array)
         if waits and self._reduce is not None and self._reduce.may_begin:
@@ -228,6 +242,8 @@ class ReplicaRound(Part):
             self._context.ignore("a slice of an earlier round")
         elif theirs == ours and self._reduce is not None:
             self._slices += 1
+            if not self._admits_part(self._reduce, peer, message, array):
+                return
             slices = self._reduce.receive(peer, message.phase, message.chunk, array)
             if self._signs and message.phase is AllReducePhase.GATHER and message.chunk not in self._sums:
                 self._check_sum(self._reduce, peer, message)
@@ -241,6 +257,25 @@ class ReplicaRound(Part):
             if len(self._reorder_buffer) > MAX_EARLY:
                 self._reorder_buffer.pop(0)
                 self._context.ignore("a slice too early")
+
+    def _admits_part(self, reduce: AllReduce, peer: str, message: GradientSlice, array: Any) -> bool:
+        """Note the size of a slice and of its sender's part; return False if that ends the round."""
+        if self._judged is None:
+            return True
+        (sizes, format_), chunk = self._judged, message.chunk
+        are_all_known = sizes.declare(peer, message.part)
+        is_measured = message.phase is not AllReducePhase.PARTIAL and (sizes.measures_rounded or not format_.rounds)
+        if is_measured and 0 <= chunk < reduce.chunks and format_.fits(chunk, array):
+            sizes.measure(peer, chunk, format_.values(chunk, array), is_sum=message.phase is AllReducePhase.GATHER)
+        return not (are_all_known and self._refuses(sizes.refused()))
+
+    def _refuses(self, culprits: tuple[str, ...] | None) -> bool:
+        """End the round unless `culprits` is None, and tell the leader; return whether it has ended."""
+        context, order = self._context, self.order
+        if culprits is not None and order is not None:
+            context.send(context.leader.peer_id, AveragingStalled(order.slot, order.ballot, order.number, culprits))
+            self.stop()
+        return culprits is not None
 
     @property
     def _signs(self) -> bool:
@@ -295,6 +330,8 @@ class ReplicaRound(Part):
         assert order is not None and self._reduce is not None
         for out in slices:
             message = GradientSlice(context.step_id, order.slot, order.ballot, order.number, out.phase, out.chunk)
+            if self._judged is not None:
+                message = replace(message, part=self._judged[0].own)
             if self._signs and out.phase is AllReducePhase.GATHER and (result := self._reduce.result(out.chunk)):
                 if out.chunk not in self._sums:  # else it is passed on with its owner's signature
                     self._sums[out.chunk] = context.proofs.sign_sum(_order(message), out.chunk, result)
@@ -309,6 +346,10 @@ class ReplicaRound(Part):
         if reduce is None or order is None or not reduce.complete:
             return
         self._context.timeouts.done(self._context.now, ("reduce",))
+        if self._judged is not None:
+            if self._refuses(self._judged[0].refused(reduce.sum_of_squares)):
+                return
+            self._judged[0].accept(reduce.digest, reduce.sum_of_squares)
         digest, replicas = reduce.digest, len(order.groups[self._context.me.stage])
         sums = tuple(self._sums[chunk] for chunk in sorted(self._sums))
         found = (digest, reduce.sum_of_squares, reduce.average, reduce.hashes)

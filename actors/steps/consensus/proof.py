@@ -201,6 +201,19 @@ class DecisionProofs:
     def _sum(self, order: tuple[int, int, int], chunk: int, result: SignedSum) -> bytes:
         return f"tessera/sum/1\n{self._run}\n".encode() + digest((order, chunk, replace(result, signature=b"")))
 
+    # Statements about work
+
+    def sign_statement(self, kind: str, statement: object) -> bytes:
+        """Return this participant's signature of a value."""
+        return self._signatures.sign(self._statement(kind, statement))
+
+    def has_stated(self, peer: str, kind: str, statement: object, signature: bytes) -> bool:
+        """Whether a peer has signed a value."""
+        return self._signatures.verify(peer, self._statement(kind, statement), signature)
+
+    def _statement(self, kind: str, statement: object) -> bytes:
+        return f"tessera/check/1\n{self._run}\n{kind}\n".encode() + digest(statement)
+
     # Proofs
 
     def prove(self, view: CommittedView, ballot: int, votes: Mapping[str, bytes]) -> Proof:

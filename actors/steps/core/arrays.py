@@ -53,6 +53,8 @@ SMALLEST = 1 << 16
 """Elements of a chunk at least: 256 KiB of float32, a fifth of a second at 10 Mbit/s."""
 
 HASH_BYTES = 16
+PROJECTIONS = 256
+"""Random projections by which two tensors are compared. They give a distance to about 5 %."""
 
 
 def digest(values: Chunk) -> bytes:

@@ -10,7 +10,7 @@ from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.details import Details
 from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.core.arrays import Float32, KeptGradient
-from actors.steps.core.shard_jobs import Job, Payload, TokensOf
+from actors.steps.core.shard_jobs import Job, Payload, Tensors, TokensOf
 from checkpoint.format.holdings import Holding
 
 EVERYONE = "*"
@@ -31,6 +31,38 @@ class Compute:
     """Compute a job on the shards; answered by `Computed`."""
 
     job: Job
+
+
+@dataclass(frozen=True)
+class Recompute:
+    """Compute another replica's pass again, uncounted; answered by `Recomputed`. Tensors that a pass lacks are ()."""
+
+    number: int
+    """Differs from that of all other requests of this participant."""
+    step: int
+    index: int
+    given: Payload
+    """The stage's input."""
+    sent: Tensors
+    """The activation that the other replica has made of it."""
+    gradient: Tensors
+    """That has come back."""
+    returned: Tensors
+    """The other replica's gradient of the input."""
+    seed: bytes
+    """Of the random projections."""
+    common: bool = True
+    """With the weights of the last commit, even if this replica has taken inner steps since."""
+    perturbed: bool = False
+    """With a little noise, as another machine's rounding adds."""
+
+
+@dataclass(frozen=True)
+class Cheat:
+    """Fault injection: the shards do wrong work from now on."""
+
+    lie: str
+    """One of `fault_schedule.CHEATS`."""
 
 
 @dataclass(frozen=True)
@@ -326,6 +358,8 @@ class Finished:
 ShardOperation = (
     Discard
     | InnerStep
+    | Recompute
+    | Cheat
     | ExportGradient
     | ApplyUpdate
     | HashParameters

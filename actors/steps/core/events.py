@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Any
 
 from actors.steps.core.arrays import Float32, KeptGradient
 from actors.steps.core.shard_jobs import ChunkSource, Job, Tensors, TokensOf
@@ -104,6 +105,19 @@ class Computed:
     """How long the uplink was busy with activations and their gradients since the job before."""
     download_seconds: float = 0.0
     """The same for the downlink."""
+    size: float = -1.0
+    """Root mean square of the activation or gradient that the job has got; negative if it was not measured."""
+
+
+@dataclass(frozen=True)
+class Recomputed:
+    """Random projections of a pass that was computed again: arrays [2, PROJECTIONS], for activation and gradient."""
+
+    number: int
+    """That of the request."""
+    claimed: Any
+    """Of what the other replica has sent."""
+    own: Any
 
 
 @dataclass(frozen=True)
@@ -116,6 +130,8 @@ class GradientExported:
     values: Float32 | KeptGradient
     counted: frozenset[int]
     """Microbatches whose gradient is in it, as the shards know them."""
+    squares: float = 0.0
+    """Sum of the squares of the values, in a run that checks work."""
 
 
 @dataclass(frozen=True)
@@ -343,6 +359,7 @@ class Tick:
 
 ShardAnswer = (
     GradientExported
+    | Recomputed
     | Applied
     | ParametersHashed
     | StateExported

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from actors.steps.consensus.committed_view import CommittedView
 from actors.steps.consensus.decision import Decision
+from actors.steps.core.shard_jobs import TokensOf
 
 
 @dataclass(frozen=True)
@@ -29,6 +30,16 @@ class DecisionChange:
     def next_step(self) -> bool:
         """Whether another step begins, and not by a rollback."""
         return not self.rolled_back and self.decision.step != self.before.step
+
+    @property
+    def convicts(self) -> bool:
+        """Whether the step under way begins anew, as a member's work in it was wrong."""
+        return self.decision.convicted != self.before.convicted and not (self.rolled_back or self.next_step)
+
+    @property
+    def ends_work(self) -> bool:
+        """Whether no microbatch that was begun is continued."""
+        return self.next_step or self.rolled_back or self.convicts
 
 
 class Hooks:
@@ -69,6 +80,9 @@ class Hooks:
 
     def corpus_changed(self) -> None:
         """The corpus's store has failed here, or works again."""
+
+    def tokens_read(self, tokens: TokensOf) -> None:
+        """A microbatch of the corpus can be used without waiting."""
 
     def stores_changed(self) -> None:
         """A peer has said whether it can use the checkpoint store."""

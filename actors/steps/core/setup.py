@@ -33,6 +33,9 @@ class ConsensusConfig:
     """Voters that may lie without harm: 0 for a run among friends, 1 if strangers take part. Decisions then need more
     votes and another round trip. It has no effect while a third of the voters or more may lie: one liar needs four
     voters."""
+    check_share: Annotated[float, Interval(ge=0, le=1)] = 0.0
+    """Share of each member's passes that another replica computes again; 0.02 if strangers take part. With three
+    replicas in its stage, a member whose work is wrong is removed. 0: no work is checked, and no sizes are."""
 
 
 @dataclass(frozen=True, kw_only=True)

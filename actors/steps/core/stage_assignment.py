@@ -196,4 +196,5 @@ def serving(context: StepContext) -> dict[str, int]:
 def pending(context: StepContext) -> list[str]:
     """Participants that are assigned to a stage, can be reached, and do not vote yet."""
     here = context.decision.assignments.keys() & context.peers.reachable - context.decision.liars_removed.keys()
+    here -= set(context.decision.convicted)
     return [peer for peer in context.decision.assignments if context.view.member(peer) is None and peer in here]

@@ -13,6 +13,7 @@ from actors.steps.consensus.catch_up import answer
 from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.consensus.decision import NO_CHECKPOINT, Decision, Equivocation, SignedProposal, UnusableCheckpoint
 from actors.steps.consensus.details import KeptDetails
+from actors.steps.consensus.evidence import Evidence
 from actors.steps.consensus.leader_messages import ReadyToCommit
 from actors.steps.consensus.membership_messages import Abort
 from actors.steps.consensus.messages import Decided
@@ -238,6 +239,10 @@ class StepContext:
     """Ballot -> the first signed proposal that was seen in this slot. Written by `signed_proposals`."""
     proven_liars: dict[str, Equivocation] = field(default_factory=dict)
     """Leaders that have made two proposals with one ballot -> the proof. Written by `signed_proposals`."""
+    evidence: dict[str, Evidence] = field(default_factory=dict)
+    """Participants whose work is proven wrong, and that no decision has convicted yet. Written by `Convictions`."""
+    disputes: dict[str, tuple[int, tuple[str, ...]]] = field(default_factory=dict)
+    """Member -> a step in which other replicas have disagreed with it, and those. Written by `Disputes`."""
     out: list[Effect] = field(default_factory=list)
     """Effects of the event that is being handled."""
     inbox: list[tuple[object, Payload]] = field(default_factory=list)

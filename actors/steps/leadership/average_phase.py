@@ -72,7 +72,7 @@ class AveragePhase(Phase):
         if not averaging.is_current(sender, message):
             return self.name
         if worst := averaging.stalled(sender, message, self._slot.planner.lateness):
-            self._slot.exclude(worst, "its part of the average is missing or not finite")
+            self._slot.exclude(worst, "its part of the average is missing or not finite, or has an unusual size")
         return self._break_off(f"{context.name(sender)} waits for {context.names(message.missing)}")
 
     def ready_to_commit(self, sender: str, message: ReadyToCommit) -> LeaderPhase:

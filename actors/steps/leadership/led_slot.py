@@ -274,7 +274,7 @@ class LedSlot:
         context, reports = self.context, self.member_reports
         if not context.view.tolerated or context.view.number == 0 or context.paxos.promised == 0:
             return False
-        liar = any(context.view.member(peer) for peer in context.proven_liars)
+        liar = bool(context.evidence) or any(context.view.member(peer) for peer in context.proven_liars)
         return not liar and not reports.missing_stages() and bool(reports.origins()) and reports.has_route
 
     @property

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from actors.run_events.leadership import ProposalRefused
+from actors.steps.checks.verdict import convictions_error
 from actors.steps.consensus.messages import Accept, Accepted, BallotRejected, Endorsed, Prepare, Promise
 from actors.steps.consensus.planned_route import RouteTable
 from actors.steps.consensus.proof import ProvenDecision, Vote
@@ -117,6 +118,9 @@ class PaxosAcceptor(Part):
         wrong = wrong or tickets_error(known.tickets, decision.tickets) or groups_error(context.setup, known, decision)
         members = [member.peer_id for member in decision.members]
         wrong = wrong or removals_error(context, known.liars_removed, decision.liars_removed, members)
+        wrong = wrong or convictions_error(context.proofs, known, decision)
+        if not wrong and peer in context.evidence:  # its successor repeats what may have been decided
+            return "the work of its leader is proven wrong"
         if wrong or message.endorsement is not None:
             return wrong
         return self._check.error(peer, decision, message.averages)

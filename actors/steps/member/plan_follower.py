@@ -73,11 +73,13 @@ class PlanFollower(Part):
         """Until the leader's first plan, those that prepared the commit work on the next step."""
         plan = self._context.plan
         plan.last_order = (self._context.paxos.slot, 0, 0)
-        if change.next_step or change.rolled_back:
+        if change.ends_work:
             plan.last_plan, plan.routes, plan.losses, plan.validated = (0, 0, 0), {}, (), ()
             plan.first, plan.validates = -1, False
             expected = () if change.rolled_back else self._context.without_idle_spares(change.decision.holders)
             plan.workers = frozenset(expected)
+        if change.convicts:  # what is still on its way belongs to earlier plans
+            plan.last_plan = plan.last_order
 
     @on_message(Plan, StartAveraging, Heartbeat)
     def receive(self, peer: str, order: Order) -> None:
@@ -178,7 +180,7 @@ class PlanFollower(Part):
             self._worker.resume()
             self._self_report.send()
             return
-        self._averaging.exported(event.values)
+        self._averaging.exported(event.values, event.squares)
         self.report_average()
 
     @on_message(GradientSlice)
@@ -201,7 +203,12 @@ class PlanFollower(Part):
         order, done = self._averaging.order, self._averaging.completed
         if order is not None and done is not None and self._averaging.complete:
             self._averaging.stop()
-            self.send_prepared(order, done.digest, done.sum_of_squares, done.sums)
+
+            def report() -> None:
+                if self._context.plan.last_order == (order.slot, order.ballot, order.number):
+                    self.send_prepared(order, done.digest, done.sum_of_squares, done.sums)
+
+            self._worker.watch.after_checks(report)
 
     def send_prepared(
         self, order: StartAveraging, digest: str, sum_of_squares: float, sums: tuple[SignedSum, ...] = ()

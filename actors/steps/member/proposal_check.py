@@ -192,7 +192,7 @@ class ProposalCheck:
 
     def _may_go(self, member: Voter, decision: Decision) -> bool:
         context, waiting, peer = self._context, self._admission_queue, member.peer_id
-        if peer in decision.liars_removed:
+        if decision.is_barred(peer):
             return True
         if peer == context.me.peer_id and not context.process.leaving:
             return len(decision.assignments.get(peer, ())) > len(context.decision.assignments.get(peer, ()))

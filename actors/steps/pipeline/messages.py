@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
+from actors.steps.consensus.evidence import SignedAnswer
 from actors.steps.consensus.planned_route import PlannedRoute
 from actors.steps.core.shard_jobs import Purpose
-from actors.steps.schema.message import Channel, StepMessage
+from actors.steps.schema.message import ADDED, Channel, StepMessage
 
 
 @dataclass(frozen=True)
@@ -21,6 +22,8 @@ class Forward(StepMessage):
     purpose: Purpose
     stage: int
     route: PlannedRoute
+    signed: tuple[SignedAnswer, ...] = field(default=(), metadata=ADDED)
+    """In a run that checks work: the sender's answer, and the one that it was given, if any."""
 
     @property
     def boundary(self) -> int:
@@ -39,6 +42,8 @@ class Backward(StepMessage):
     stage: int
     loss: float
     route: PlannedRoute
+    signed: tuple[SignedAnswer, ...] = field(default=(), metadata=ADDED)
+    """In a run that checks work: the sender's answer, and the one that it was given, if any."""
 
     @property
     def boundary(self) -> int:

@@ -35,7 +35,7 @@ class MicrobatchOrigin(Part):
 
     def decided(self, change: DecisionChange) -> None:
         """In another step, forget the microbatches of the last one."""
-        if change.next_step or change.rolled_back:
+        if change.ends_work:
             for key in list(self._flying):
                 self._landed(key)
             self._queue.clear()
@@ -58,9 +58,13 @@ class MicrobatchOrigin(Part):
         self._fill()
 
     @on_event(TokensRead)
-    def tokens_read(self, event: TokensRead) -> None:
+    def read(self, event: TokensRead) -> None:
+        """Twins read tokens, too."""
+        self._context.everyone.tokens_read(event.tokens)
+
+    def tokens_read(self, tokens: TokensOf) -> None:
         """Send the microbatch, if it waits for this."""
-        if (key := self._unsent.pop(event.tokens, None)) is not None:
+        if (key := self._unsent.pop(tokens, None)) is not None:
             self._send(key)
 
     def corpus_changed(self) -> None:

@@ -32,6 +32,7 @@ from actors.steps.core.shard_jobs import COUNTED, JobKind, Payload, Purpose, Ten
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.timers import Backoff
 from actors.steps.pipeline.messages import Backward, Forward, MicrobatchDone, MicrobatchLate, PipelineDone
+from actors.steps.pipeline.pass_watch import PassWatch
 from actors.steps.pipeline.schedules import SCHEDULES
 from actors.steps.pipeline.shard_queue import ShardQueue
 
@@ -55,6 +56,13 @@ class InnerSteps:
         """Whether the replica has counted a microbatch since the plans turned to that step."""
         self._has_gradient = False
         self._taken = 0
+        self.was_exported = False
+        """Whether averaging has begun, which takes the inner step that is open."""
+
+    @property
+    def taken(self) -> int:
+        """How many the shards have been told to take; 0 only if they have the weights with which the round began."""
+        return max(self._taken, int(self.was_exported))
 
     def is_over(self, plan: PlanNumber, place: int) -> bool:
         """Whether work of this plan and step shows that the plans have turned to another step."""
@@ -93,6 +101,7 @@ class StageWorker(Part):
 
     def __init__(self, context: StepContext) -> None:
         super().__init__(context)
+        self.watch = PassWatch()
         self._entries: dict[Key, _Entry] = {}
         self._unplanned: dict[tuple[str, Key], tuple[Forward, Payload]] = {}
         """If voters may lie: (sender, microbatch) -> what has come before its plan, which may never be made."""
@@ -119,6 +128,10 @@ class StageWorker(Part):
         """In another step, forget the last one; in the same step, continue."""
         if change.next_step or change.rolled_back:
             self.begin_step()
+        elif change.convicts:  # wrong values may have reached every stage
+            self.begin_step()
+            if self._context.ready:
+                self._context.out.append(Discard())
         else:
             self.resume()
 
@@ -182,10 +195,13 @@ class StageWorker(Part):
         if not context.plan.is_current(key, message.route):
             context.ignore("a microbatch of an earlier plan")
             return
+        if key in self._entries and self._entries[key].message.route.plan >= message.route.plan:
+            context.ignore("a repeated activation")
+            return
+        if not self.watch.admits(message, payload):
+            context.ignore("an activation that its sender has not signed")
+            return
         if key in self._entries:
-            if self._entries[key].message.route.plan >= message.route.plan:
-                context.ignore("a repeated activation")
-                return
             self._forget(key)
         if message.purpose is Purpose.TRAIN:
             self._follow_step(message.route.plan, message.index)
@@ -202,6 +218,9 @@ class StageWorker(Part):
         entry = self._entries.get(key)
         if entry is None or entry.message.route != message.route or not context.timeouts.is_running(("hop", *key)):
             context.ignore("a late gradient")
+            return
+        if not self.watch.admits(message, tensors):
+            context.ignore("a gradient that its sender has not signed")
             return
         context.timeouts.done(context.now, ("hop", *key), self._depth())
         entry.loss = message.loss
@@ -247,6 +266,11 @@ class StageWorker(Part):
     def _is_local(self) -> bool:
         return has_local_steps(self._context.setup, self._context.step)
 
+    @property
+    def inner_steps(self) -> int:
+        """How many this replica has taken in the round."""
+        return self._inner_steps.taken
+
     def _follow_step(self, plan: PlanNumber, index: int) -> None:
         """A plan has this microbatch. If that is of another step, the step before is over."""
         if not self._is_local:
@@ -281,10 +305,10 @@ class StageWorker(Part):
 
     def _pass_on(self, message: Forward, event: Computed, loss: float) -> None:
         context, key, stage = self._context, (message.purpose, message.index), message.stage
-        forward = event.job.kind is JobKind.FORWARD
-        if forward:
+        signed = self.watch.answered(message, event, loss, self.inner_steps)
+        if event.job.kind is JobKind.FORWARD:
             following = message.route.replicas[stage + 1]
-            context.send(following, replace(message, stage=stage + 1), event.tensors)
+            context.send(following, replace(message, stage=stage + 1, signed=signed), event.tensors)
             if message.purpose is Purpose.TRAIN:
                 self._await_gradient(message, following)
                 return
@@ -295,7 +319,7 @@ class StageWorker(Part):
             else:  # the origin would report it to the leader
                 context.send(context.leader.peer_id, MicrobatchDone(*done))
         else:
-            back = Backward(message.step_id, message.index, stage - 1, loss, message.route)
+            back = Backward(message.step_id, message.index, stage - 1, loss, message.route, signed)
             context.send(message.route.replicas[stage - 1], back, event.tensors)
         del self._entries[key]
 
@@ -375,6 +399,7 @@ class StageWorker(Part):
 
     def pause(self) -> None:
         """Averaging begins: count nothing more."""
+        self._inner_steps.was_exported |= self._is_local and bool(self.counted)
         self._queue.pause()
 
     def resume(self) -> None:

@@ -55,6 +55,9 @@ class AdmissionQueue:
 
     def receive(self, sender: str, message: AdmissionRequest | StageRequest | LeaveRequest | StateAttestation) -> bool:
         """Add a request; returns whether it is valid. A sender with another run config is told to stop."""
+        if sender in self._context.decision.convicted:
+            self._context.send(sender, RequestDenied("the run has removed this participant for wrong work", True))
+            return False
         if sender in self._context.decision.liars_removed:
             self._context.send(sender, RequestDenied("the run has removed this participant, as it has lied", True))
             return False

@@ -13,6 +13,7 @@ from actors.run_events.planning import ReplicaMoved, ReplicaStandsIn, ReplicaSuc
 from actors.run_events.shares import WishIgnored
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.evidence import Evidence
 from actors.steps.consensus.membership_messages import AdmissionRequest
 from actors.steps.core.named_manifests import manifests_to_name
 from actors.steps.core.stage_assignment import (
@@ -100,6 +101,14 @@ class _Draft:
             newer = self._admission_queue.newest_generation(peer) > member.generation
             if peer != self._context.me.peer_id and (peer in self._context.peers.gone or newer):
                 del self.members[peer]
+
+    def convict(self) -> tuple[Evidence, ...]:
+        """Remove one participant whose work is proven wrong; return the evidence."""
+        for peer, evidence in self._context.evidence.items():
+            if peer != self._context.me.peer_id:
+                self.members.pop(peer, None)
+                return (evidence,)
+        return ()
 
     def admit(self, lost: Collection[int] = ()) -> None:
         """Add joiners that hold the step's parameters. A replica has to attest that, if their stage has any.
@@ -223,6 +232,8 @@ def next_view(
     """
     view, decision, draft = context.view, context.decision, _Draft(context, waiting, member_reports)
     draft.remove_dead()
+    evidence = draft.convict()
+    idle = idle and not evidence
     if idle:
         lost = stages_to_restore(context, member_reports)
         draft.admit(lost)
@@ -237,7 +248,7 @@ def next_view(
     after, denied = draft.view, draft.denied
     spares = tuple(sorted(draft.spares))
     is_same = (after, draft.assignments, spares) == (view.members, decision.assignments, decision.spares)
-    if is_same and not lacks_committee(context):
+    if is_same and not (evidence or lacks_committee(context)):
         return ViewChange(None, denied=denied)
     averages, holders, factor = decision.averages, decision.holders, decision.clip_factor
     slot, step = decision.slot + 1, context.step
@@ -259,7 +270,8 @@ def next_view(
         tickets=draft.tickets,
         liars_removed=draft.liars,
         codec_learns=decision.codec_learns,
-        convicted=decision.convicted,
+        convicted=(*decision.convicted, *(one.peer for one in evidence)),
+        evidence=evidence,
         groups=draft.shares.groups,
         held_before=draft.shares.held_before,
         above_share=draft.shares.above_share,

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -61,6 +62,8 @@ class NumpyEngine:
         self._stash: dict[Key, Pass] = {}
         self.commit = 0
         """Commit of the parameters."""
+        self.measures, self.received_size = False, -1.0
+        self.distort: Callable[[Array, bool], Array] | None = None
         self.discard()
 
     # One microbatch
@@ -70,10 +73,12 @@ class NumpyEngine:
         done = forward(self._values, self.stage, x[0])
         if keep:
             self._stash[key] = done
-        return (done.hidden[-1].astype(np.float32),)
+        self._measure(x[0])
+        return self._leaving(done.hidden[-1], False)
 
     def backward(self, key: Key, gradient: Arrays) -> Arrays:
         """The input's gradient, none on stage 0. Counts a key once in a step."""
+        self._measure(gradient[0])
         gradients, g_in = backward(self._values, self.stage, self._stash.pop(key), gradient[0])
         return self.accumulate(key, gradients, g_in)
 
@@ -82,6 +87,7 @@ class NumpyEngine:
 
     def loss(self, key: Key, x: Arrays, labels_BT: Array, weight: float) -> NumpyLoss:
         """Last stage: mean loss, and the input's gradient of `weight` times it. Counts a key once in a step."""
+        self._measure(x[0])
         done = forward(self._values, self.stage, x[0])
         loss, g_head, g_BTD = cross_entropy(self._values, done.hidden[-1], labels_BT)
         gradients, g_in = backward(self._values, self.stage, done, g_BTD * weight)
@@ -100,7 +106,57 @@ class NumpyEngine:
             flat = flatten(gradients, self._names)
             noise = self._rng.normal(size=flat.shape).astype(np.float32) * np.float32(ROUNDING)
             self._accumulated += flat * (1 + noise)
-        return () if self.stage.embedding else (g_in.astype(np.float32),)
+        return () if self.stage.embedding else self._leaving(g_in, True)
+
+    def _measure(self, received: Array) -> None:
+        if self.measures:
+            self.received_size = float(np.sqrt(np.square(received).mean())) if received.ndim == 3 else -1.0
+
+    def _leaving(self, values: Array, is_gradient: bool) -> Arrays:
+        values = values.astype(np.float32)
+        return (values if self.distort is None else self.distort(values, is_gradient),)
+
+    # Another replica's microbatch; see `TwinEngine`
+
+    def recompute(
+        self,
+        step: int,
+        x: Arrays,
+        labels_BT: Array,
+        backward: tuple[Arrays, Arrays] | float | None,
+        perturb: Callable[[Array], Array] | None = None,
+    ) -> tuple[Arrays, Arrays]:
+        """The stage's output and its input's gradient; nothing is counted or kept."""
+        change = perturb or (lambda values: values)
+        done = forward(self._values, self.stage, x[0] if self.stage.embedding else change(x[0]))
+        sent = () if self.stage.head else self._leaving(change(done.hidden[-1]), False)
+        if backward is None or self.stage.embedding:
+            return sent, ()
+        if isinstance(backward, float):
+            return sent, self._returned(
+                done, cross_entropy(self._values, done.hidden[-1], labels_BT)[2] * backward, change
+            )
+        return sent, self._returned(done, backward[1][0], change)
+
+    def _returned(self, done: Pass, g_BTD: Array, change: Callable[[Array], Array]) -> Arrays:
+        return self._leaving(change(backward(self._values, self.stage, done, g_BTD)[1]), True)
+
+    def values_of(self, step: int, message: Arrays, labels_BT: Array, *, is_gradient: bool) -> Array:
+        """Messages are dense."""
+        return message[0]
+
+    def copy_weights(self) -> Values:
+        """The weights that this replica computes with."""
+        return dict(self._values)
+
+    @contextmanager
+    def using_weights(self, weights: Values | None = None) -> Iterator[None]:
+        """Compute with other weights meanwhile; by default with those of the commit."""
+        own, self._values = self._values, weights or self._start
+        try:
+            yield
+        finally:
+            self._values = own
 
     # One step
 

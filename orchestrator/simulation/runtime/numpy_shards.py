@@ -14,6 +14,7 @@ from actors.interface.seal_terms import seal_terms
 from actors.interface.spec import ParticipantSpec
 from actors.shards.group import BuiltStage, JobResult, ShardLostError, ShardTimes
 from actors.shards.operations import WRITES, Answer, Operation
+from actors.shards.recompute import cost_of
 from actors.shards.shard import Shard
 from actors.shards.storage.part_saver import describe, encode
 from actors.steps.core import effects, events
@@ -155,7 +156,7 @@ class NumpyShardGroup:
                 self._times = replace(times, forward=times.forward + busy)
             else:
                 self._times = replace(times, backward=times.backward + busy)
-            return JobResult(*self._shard.compute(job, tensors), busy, self._times)
+            return JobResult(*self._shard.compute(job, tensors), busy, self._times, self._shard.received_size)
 
         return self._do(seconds, compute)
 
@@ -165,8 +166,10 @@ class NumpyShardGroup:
             drawn = self._do(EXPORT_S, lambda: self._drawn(operation))
             return self._loop.create_task(self._save_part(operation, drawn))
         seconds = UPDATE_S if isinstance(operation, UPDATES) else EXPORT_S
-        if isinstance(operation, effects.Discard):
+        if isinstance(operation, effects.Discard | effects.Cheat):
             seconds = 0.0
+        elif isinstance(operation, effects.Recompute):
+            seconds = self._compute_s * cost_of(operation)
         executed = self._do(seconds, lambda: self._execute(operation))
         beside = isinstance(operation, (*WRITES, effects.HashParameters))
         return self._loop.create_task(self._write(operation, executed)) if beside else executed

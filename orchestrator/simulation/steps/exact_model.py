@@ -11,11 +11,13 @@ from __future__ import annotations
 
 import random
 from dataclasses import dataclass, field
+from functools import cached_property
 
 import numpy as np
 import numpy.typing as npt
 
 from actors.steps.consensus.timeline import Returns, timeline_of
+from orchestrator.simulation.steps.passes import Passes
 from sharding.codecs.gradient_layout import GradientLayout
 
 LENGTH = 7
@@ -72,6 +74,11 @@ class Engine:
     inner_steps: int = 0
     kept: dict[int, Vector] = field(default_factory=dict)
     """Gradients of the step that have stayed here, by the number of their `KeptGradient`."""
+
+    @cached_property
+    def passes(self) -> Passes:
+        """Its activations and gradients, in a run that checks work."""
+        return Passes(lambda: (self.commit, self.inner_steps))
 
     def count(self, step: int, stage: int, index: int, rng: random.Random, before: int = 0) -> None:
         """Add a microbatch's gradient, once. `before`: microbatches of the round's earlier steps."""

@@ -5,6 +5,7 @@ Work: each stage counts each microbatch of a step exactly once, with the paramet
 Parameters: only decided steps are applied, and after each commit all replicas of a stage hold the same bits, which are
 those of a failure-free run.
 Rounds: a replica takes at most n inner steps for a round's n-th step, and a validation meets none.
+Checks: no honest participant is convicted.
 Stages: no participant receives more of the model than its share; one replica moves at a time, and none empties a stage.
 
 `CheckpointStore` checks that checkpoints are whole. `StepWorld.settle` checks progress: a run commits to its end,
@@ -202,6 +203,8 @@ class Invariants:
         if decision.slot <= self._newest_slot or node.name == self._liar:
             return
         self._newest_slot = decision.slot
+        if innocent := {self._nodes[peer].name for peer in decision.convicted} - {self._liar}:
+            raise self._violation(f"slot {decision.slot} convicts {min(innocent)}, which is honest")
         before, self._assignments = self._assignments, dict(decision.assignments)
         moved = [peer for peer, stages in before.items() if decision.assignments.get(peer) != stages]
         for peer in moved:

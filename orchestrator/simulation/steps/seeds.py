@@ -19,7 +19,7 @@ from typing import Any
 
 from actors.interface.fault_schedule import Fault as Scheduled
 from actors.interface.fault_schedule import parse_all
-from actors.steps.core.setup import LostStagePolicy, ScheduleName
+from actors.steps.core.setup import ConsensusConfig, LostStagePolicy, ScheduleName
 from actors.steps.protocol import StepProtocol
 from orchestrator.simulation.faults import EFFECTS_BEFORE_DEATH, WorldFault
 from orchestrator.simulation.network import Quality
@@ -171,12 +171,13 @@ def main() -> int:
     options.add_argument("--steps", type=int, default=20, help="with --faults")
     options.add_argument("--faults", default="", help="a schedule as for `tessera simulate faults=`, separated by `;`")
     options.add_argument("--liars", type=int, default=0, help="as consensus.liars; no participant lies")
+    options.add_argument("--check-share", type=float, default=0.0, help="as consensus.check_share")
     options.add_argument("--schedule", type=ScheduleName, choices=ScheduleName, default=ScheduleName.ONE_F_ONE_B)
     options.add_argument("--interval", type=int, default=1, help="as averaging.interval")
     options.add_argument("--bits", type=int, default=32, choices=(32, 16, 8, 4), help="as averaging.bits")
     given = options.parse_args()
     if not given.faults:
-        play_seed = partial(one, liars=given.liars, schedule=given.schedule)
+        play_seed = partial(one, consensus=ConsensusConfig(given.liars, given.check_share), schedule=given.schedule)
         return run_seeds(partial(with_rounds, play_seed, given.interval, bits=given.bits), given)
     layout = [int(count) for count in given.layout.split(",")]
     places = [(f"s{stage}r{number}", stage, number) for stage, count in enumerate(layout) for number in range(count)]

@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection
 
 import numpy as np
 
+from actors.shards.recompute import cost_of
 from actors.steps.core import effects, events
 from actors.steps.core.arrays import KeptGradient, digest
 from actors.steps.core.shard_jobs import Job, JobKind, Purpose
@@ -26,6 +27,8 @@ HASH_S = 0.1
 
 ShardEffect = (
     effects.Compute
+    | effects.Recompute
+    | effects.Cheat
     | effects.InnerStep
     | effects.ExportGradient
     | effects.Discard
@@ -144,6 +147,11 @@ class Shards:
         match effect:
             case effects.Compute(job):
                 self._compute(node, engine, job)
+            case effects.Recompute():
+                job = Job(JobKind.FORWARD, effect.step, effect.index, Purpose.TRAIN, ())
+                self.submit(node, cost_of(effect) * self.job_seconds(job), lambda: engine.passes.recompute(effect))
+            case effects.Cheat(lie):
+                self.submit(node, 0.0, lambda: engine.passes.cheat(lie))
             case effects.ExportGradient():
                 self.submit(node, 0.02, lambda: _gradient(engine, effect))
             case effects.InnerStep(step):
@@ -171,8 +179,11 @@ class Shards:
             if job.kind in (JobKind.LOSS, JobKind.BACKWARD) and before + job.index not in engine.counted:
                 self._invariants.check_commit(node, engine, first, "counts a microbatch with")
                 engine.count(job.step, stage, job.index, self._world.kernel.rng, before)
-            if job.purpose is Purpose.VALIDATE and (engine.inner_steps or job.payload == MOVED):
+            if job.purpose is Purpose.VALIDATE and (engine.inner_steps or job.payload is MOVED):
                 return events.Computed(job, MOVED, math.inf, seconds * speed)
+            if job.purpose is Purpose.TRAIN and node.core.context.setup.consensus.check_share:
+                tensors, size = engine.passes.compute(job)
+                return events.Computed(job, tensors, float(job.index), seconds * speed, size=size)
             return events.Computed(job, ("tensor",), float(job.index), seconds * speed)
 
         self.submit(node, seconds, work)
@@ -222,7 +233,10 @@ class Shards:
 def _gradient(engine: Engine, request: effects.ExportGradient) -> events.Event:
     values, counted = engine.moved + engine.accumulated, frozenset(engine.counted)
     if not request.alone:
-        return events.GradientExported(request.step, request.number, values, counted)
+        if engine.passes.cheater is not None:
+            engine.passes.cheater.exported(values)
+        squares = float(np.square(values, dtype=np.float64).sum())
+        return events.GradientExported(request.step, request.number, values, counted, squares)
     number = next((number for number, kept in engine.kept.items() if np.array_equal(kept, values)), request.number)
     engine.kept[number] = values
     kept = KeptGradient(number, float(np.square(values, dtype=np.float64).sum()))

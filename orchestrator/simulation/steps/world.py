@@ -28,6 +28,7 @@ from orchestrator.simulation.network import Quality
 from orchestrator.simulation.steps.exact_model import LAYOUT
 from orchestrator.simulation.steps.fault_injector import FaultInjector, ScheduleInjector
 from orchestrator.simulation.steps.invariants import Invariants, why_unrecoverable
+from orchestrator.simulation.steps.passes import tokens_of
 from orchestrator.simulation.steps.peer_oracle import PeerOracle
 from orchestrator.simulation.steps.shards import Shards
 from orchestrator.simulation.steps.storage import Storage
@@ -262,6 +263,8 @@ class StepWorld(World[StepProtocol]):
                 self._send(node, effect)
             case (
                 effects.Compute()
+                | effects.Recompute()
+                | effects.Cheat()
                 | effects.InnerStep()
                 | effects.ExportGradient()
                 | effects.Discard()
@@ -391,5 +394,5 @@ def _tensors(payload: Payload) -> Tensors:
         case ChunkOf(source, chunk):
             return (source.read(chunk),)
         case TokensOf():
-            return ("tokens",)
+            return tokens_of(payload)
     return payload

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from actors.interface.status import Event, ParticipantStatus
+from actors.run_events.checks import MemberConvicted, PartDisputed, WorkDisputed
 from actors.run_events.codec import CodecChecked
 from actors.run_events.driver import DataFound
 from actors.run_events.membership import MemberDied, MemberJoined, MemberLeft
@@ -41,7 +42,7 @@ EVENT_KEYS = ("time", "kind", "participant", "detail", "data")
 MAX_HEARD = 2 * MAX_EVENTS
 SHARED_FACTS = frozenset(
     one.__name__ for one in (MemberDied, MemberJoined, MemberLeft, PeerUnreachable, RolledBack, ViewChanged)
-)
+) | {one.__name__ for one in (MemberConvicted, PartDisputed, WorkDisputed)}
 """Events that every participant reports."""
 SAME_FACT_S = 60.0
 """Those with equal content are the same within this time."""
@@ -163,6 +164,9 @@ class Report:
         self._events_dropped = 0
         self._codec_check: dict[str, Any] | None = None
         self._data: list[str] = []
+        self._convicted: dict[str, dict[str, Any]] = {}
+        self._disputed: dict[str, dict[str, Any]] = {}
+        """By peer id and by name. They outlast the events that have told them."""
         self._largest_share: tuple[float, str] | None = None
         self._heard: dict[int, None] = {}
         """Hashes of the keys of the newest events, those that are not kept included."""
@@ -211,6 +215,11 @@ class Report:
             self._codec_check = {name: event.data.get(name) for name in ("step", "loss", "dense_loss")}
         if event.kind == SiteAboveShare.kind and isinstance(share := event.data.get("share"), int | float):
             self.add_share(share, "this site")
+        if event.kind == MemberConvicted.kind:
+            self._convicted.setdefault(str(event.data.get("peer_id")), dict(event.data))
+            self._disputed.pop(str(event.data.get("name")), None)
+        if event.kind == WorkDisputed.kind:
+            self._disputed.setdefault(str(event.data.get("name")), dict(event.data))
         if event.kind == DataFound.kind:
             self._data = [str(line) for line in event.data.get("lines", ())]
         # which participants say something may matter there; the clock of their machine may be ahead
@@ -292,6 +301,8 @@ class Report:
             "bottleneck": bottleneck.to_dict() if bottleneck is not None else None,
             "data": self._data,
             "codec_check": self._codec_check,
+            "convicted": list(self._convicted.values()),
+            "disputed": list(self._disputed.values()),
             "timeline": newest_timeline(timed),
             "series": {
                 "thinned": series.is_thinned,

@@ -74,6 +74,13 @@ def render_status(status: MeshStatus) -> RenderableType:
     if status.failure:
         parts.append(Text(shorten(status.failure, 500), "bold red"))
     parts += vote_lines(status)
+    if status.disputes:
+        sides = _first([" against ".join(shorten(name, 40) for name in names) for names in status.disputes])
+        parts.append(Text(f"RESULTS DIFFER, and no further replica can decide: {sides}", "bold red"))
+    if status.convicted:
+        parts.append(
+            Text(f"removed for wrong work: {_first([shorten(name, 40) for name in status.convicted])}", "yellow")
+        )
     if status.processor_waits:
         waits = _first([f"{name} waits {share(wait)}" for name, wait in status.processor_waits.items()])
         parts.append(Text(f"SHORT OF PROCESSORS: {waits} of the time for one", "bold yellow"))

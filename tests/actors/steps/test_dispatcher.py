@@ -12,6 +12,7 @@ import pytest
 
 from actors.messaging.registry import message_classes
 from actors.steps import dispatcher, protocol
+from actors.steps.checks import parts as checks
 from actors.steps.core import events
 from actors.steps.core.hooks import Hooks
 from actors.steps.core.part import Part, on_message, on_timer
@@ -31,7 +32,8 @@ BY_DISPATCHER = {
     events.StopRequested,
     events.LocalFailure,
 }
-PARTS = [one for one in vars(protocol).values() if isinstance(one, type) and issubclass(one, Part)]
+MADE = {**vars(protocol), **vars(checks)}
+PARTS = [one for one in MADE.values() if isinstance(one, type) and issubclass(one, Part)]
 
 
 def handled() -> dict[Any, type[Part]]:

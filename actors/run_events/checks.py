@@ -1,0 +1,51 @@
+"""Events of checking work."""
+
+from __future__ import annotations
+
+from actors.run_events.base import RunEvent, Severity, event
+
+
+@event("convicted", Severity.WARNING)
+class MemberConvicted(RunEvent):
+    """A decision has removed a member by signed evidence of wrong work."""
+
+    step: int
+    name: str
+    peer_id: str
+    grounds: str
+    template = "{name} is removed for good, and all work of step {step} is done again: {grounds}"
+
+
+@event("work-disputed", Severity.ERROR)
+class WorkDisputed(RunEvent):
+    """Twins disagree with a member, but they are too few to convict it."""
+
+    step: int
+    name: str
+    others: tuple[str, ...]
+    """Names of the twins."""
+    witness: str
+    template = (
+        "{witness} reports in step {step} that {name} and {others} get different results from a microbatch, and no "
+        "further replica can decide: add one to their stage, or revoke the one that you do not trust"
+    )
+
+
+@event("work-disputed", Severity.ERROR)
+class PartDisputed(WorkDisputed):
+    """The parts of a stage's only two replicas differ far more in size than honest ones usually do."""
+
+    template = (
+        "{witness} reports in step {step} that the parts of {name} and {others} in their average differ greatly in "
+        "size, and no third replica can decide: unless the loss had a spike, revoke the one that you do not trust"
+    )
+
+
+@event("part-refused", Severity.WARNING)
+class PartRefused(RunEvent):
+    """A replica's part of an average does not fit those of the others."""
+
+    step: int
+    participant: str
+    """Name and stage."""
+    template = "the part of {participant} in the average of step {step} has an unusual size; others compute it again"

@@ -1,0 +1,50 @@
+"""Fault injection: a shard that does wrong work, while its participant keeps the protocol and signs the results."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager, nullcontext
+
+import numpy as np
+
+from actors.interface.fault_schedule import Lie
+from actors.shards.recompute import Array, TwinEngine
+
+FACTOR = 100
+
+
+class Cheater:
+    """One of `fault_schedule.CHEATS`, from now on. All ranks of a participant do the same.
+
+    Args:
+        engine: of the shard.
+        lie: what it does.
+    """
+
+    def __init__(self, engine: TwinEngine, lie: Lie) -> None:
+        self._engine, self._lie = engine, lie
+        self._noise = np.random.default_rng(0)
+        self._first: dict[bool, Array] = {}
+        """Whether it is a gradient -> the answer that is replayed."""
+        self._stale = engine.copy_weights() if lie is Lie.STALE else None
+        engine.distort = self._distort
+
+    def during_pass(self) -> AbstractContextManager[None]:
+        """Give a pass the stale weights. Updates and hashes have the right ones, so that the hash shows nothing."""
+        return nullcontext() if self._stale is None else self._engine.using_weights(self._stale)
+
+    def _distort(self, values: Array, is_gradient: bool) -> Array:
+        match self._lie:
+            case Lie.ZEROS:
+                return np.zeros_like(values)
+            case Lie.NOISE:  # of the right size
+                return self._noise.standard_normal(values.shape, np.float32) * np.sqrt(np.square(values).mean())
+            case Lie.FLIP:
+                return -values
+            case Lie.REPLAY:
+                return self._first.setdefault(is_gradient, values.copy())
+        return values
+
+    def exported(self, part: Array) -> None:
+        """Change this replica's part of the average in place."""
+        if self._lie is Lie.HUNDREDFOLD:
+            part *= FACTOR

@@ -1,0 +1,122 @@
+"""A twin's pass on one device: compute a microbatch again, and project its results and the claimed ones.
+
+Legend: B batch, T tokens, K channels that travel, P projections.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from typing import Any, Protocol
+
+import numpy as np
+import numpy.typing as npt
+
+from actors.interface.counted_tokens import positions, split_labels
+from actors.interface.spec import ParticipantSpec
+from actors.steps.core.arrays import PROJECTIONS
+from actors.steps.core.effects import Recompute
+from actors.steps.core.events import Recomputed
+from actors.steps.core.shard_jobs import Purpose
+from sharding.plan.tensor_split import proportional_ranges
+
+Array = npt.NDArray[Any]
+Arrays = tuple[Array, ...]
+PERTURBATION = 0.01
+"""Relative noise that stands for another machine's rounding: about what bf16 adds in a stage."""
+
+
+class TwinEngine(Protocol):
+    """What a shard also needs of its engine in a run that checks work."""
+
+    measures: bool
+    """Whether passes set `received_size`."""
+    received_size: float
+    """Root mean square of the activation or gradient that the last pass has got; negative if it has got none."""
+    distort: Callable[[Array, bool], Array] | None
+    """Fault injection: changes what leaves the stage. Its second argument says whether that is a gradient."""
+
+    def recompute(
+        self,
+        step: int,
+        x: Arrays,
+        labels_BT: Array,
+        backward: tuple[Arrays, Arrays] | float | None,
+        perturb: Callable[[Array], Array] | None = None,
+    ) -> tuple[Arrays, Arrays]:
+        """Return the messages with the stage's output and with its input's gradient; count nothing."""
+
+    def values_of(self, step: int, message: Arrays, labels_BT: Array, *, is_gradient: bool) -> Array:
+        """Return what the receiver decodes of such a message, float32 [B, T, K]."""
+
+    def copy_weights(self) -> Any:
+        """Return a copy of the trained weights."""
+
+    def using_weights(self, weights: Any = None) -> AbstractContextManager[None]:
+        """Compute with such a copy meanwhile; by default with the weights with which the round began."""
+
+
+def cost_of(request: Recompute) -> float:
+    """Return its share of the work for a microbatch; see `PipelineSchedule.cost`. No weight gets a gradient."""
+    return (2 if request.returned else 1) / 3
+
+
+def recompute(engine: TwinEngine, spec: ParticipantSpec, rank: int, request: Recompute) -> Recomputed | None:
+    """Carry out a request on this rank's sequences. The answers of all ranks add up; some have none."""
+    assert isinstance(request.given, tuple)
+    data_rank, tensor_rank = divmod(rank, spec.local.tensor_parallel)
+    rows = proportional_ranges(len(request.given[0]), (1.0,) * spec.local.data_parallel)[data_rank]
+    given, sent, gradient, returned = (
+        tuple(array[rows.start : rows.stop] for array in arrays)
+        for arrays in (request.given, request.sent, request.gradient, request.returned)
+    )
+    x, labels_BT, counted = split_labels(given)
+    y, passed_on = (sent[: len(x) - len(given)], sent[len(x) - len(given) :]) if sent else ((), ())
+    keeps_labels = not sent or (
+        sent[-1].ndim == given[-1].ndim and all(map(np.array_equal, passed_on, given[len(x) :]))
+    )
+    backward: tuple[Arrays, Arrays] | float | None = (y, gradient) if returned and keeps_labels else None
+    if spec.stage.head:
+        train = spec.train
+        scale = 1.0 if counted is None else positions(train, Purpose.TRAIN) / counted
+        backward = len(labels_BT) / train.microbatch_size / train.num_microbatches * scale
+    seed = int.from_bytes(request.seed)
+    perturb = partial(_perturbed, np.random.default_rng([seed, data_rank])) if request.perturbed else None
+    with engine.using_weights() if request.common else nullcontext():
+        results = engine.recompute(request.step, x, labels_BT, backward, perturb)
+    if tensor_rank:
+        return None
+    claimed_2P, own_2P = np.zeros((2, 2, PROJECTIONS))
+    for way, (theirs, ours) in enumerate(zip((y, returned), results, strict=True)):
+        if ours:
+            own_BTK = engine.values_of(request.step, ours, labels_BT, is_gradient=bool(way))
+            claimed_BTK = own_BTK * np.nan
+            if keeps_labels:
+                claimed_BTK = engine.values_of(request.step, theirs, labels_BT, is_gradient=bool(way))
+            claimed_2P[way], own_2P[way] = project(claimed_BTK, own_BTK, [seed, way], rows.start, by_token=not way)
+    return Recomputed(request.number, claimed_2P, own_2P)
+
+
+def _perturbed(noise: np.random.Generator, values: Array) -> Array:
+    return values * (1 + PERTURBATION * noise.standard_normal(values.shape, np.float32))
+
+
+def project(claimed_BTK: Array, own_BTK: Array, seed: list[int], first: int, *, by_token: bool) -> Array:
+    """Return the same random projections [2, P] of two tensors: a count sketch (Charikar et al. 2002).
+
+    Args:
+        first: number of the first sequence in the microbatch, so that the projections of ranks add up.
+        by_token: all tokens weigh the same. Else a few with huge activations would hide all others.
+    """
+    sums = np.zeros((2, 2 * PROJECTIONS))
+    with np.errstate(invalid="ignore", over="ignore"):
+        for number, pair in enumerate(zip(claimed_BTK, own_BTK, strict=True)):
+            both_2TK = np.array(pair, np.float64)
+            if by_token:
+                sizes_T1 = np.linalg.norm(both_2TK[1], axis=-1, keepdims=True)
+                both_2TK /= np.maximum(sizes_T1, max(float(np.median(sizes_T1)), 1e-20))
+            places = np.random.default_rng([*seed, first + number]).integers(2 * PROJECTIONS, size=both_2TK[0].size)
+            for total, values_TK in zip(sums, both_2TK, strict=True):
+                total += np.bincount(places, values_TK.ravel(), 2 * PROJECTIONS)
+        return sums[:, :PROJECTIONS] - sums[:, PROJECTIONS:]

@@ -1,0 +1,222 @@
+"""No replica's part of an average may outweigh the others'.
+
+Each slice declares the norm of its sender's whole vector, and how many microbatches are in it. A part that is too large
+or too small for them is not clipped, as a loss spike can cause it: the round is refused, the leader leaves that replica
+out, and others compute its microbatches again. If they get as large a part, it is accepted. So results stay exact.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable
+
+import numpy as np
+
+from actors.run_events.checks import PartRefused
+from actors.steps.averaging.messages import PartSize
+from actors.steps.consensus.proof import Work
+from actors.steps.core.arrays import Float32
+from actors.steps.core.step_state import StepContext
+
+LEAST, MOST = 2.0, 8.0
+"""A part may be as large as all others together: but always this many times the largest, and never more than that."""
+SMALL, ZERO = 1e-3, 1e-5
+"""Shares of the others below which a part is computed again, and below which it counts against its sender."""
+SLACK = 1.5
+"""Factor for rounding, between what is declared and what arrives."""
+HISTORY = 8
+"""Own committed parts that count as further replicas."""
+MEASURED_STEPS = 100
+"""For how long rounded slices are measured after an average was larger than its parts."""
+
+
+def largest_like(known: PartSize, count: int) -> float:
+    """Return how large a part of `count` microbatches can be: gradients add up like equal or like unrelated vectors."""
+    return known.norm * max(count / known.count, math.sqrt(count / known.count))
+
+
+def smallest_like(known: PartSize, count: int) -> float:
+    """Return how small it can be. With local steps, fewer microbatches also mean fewer steps."""
+    return known.norm * min((count / known.count) ** 2, math.sqrt(count / known.count))
+
+
+class PartSizes:
+    """Judges the rounds of one replica.
+
+    Args:
+        context: shared state.
+        accuse: called with a replica that has sent more than it has declared.
+        dispute: called with the only other replica if the sizes of the two parts are absurd.
+    """
+
+    def __init__(self, context: StepContext, accuse: Callable[[str], None], dispute: Callable[[str], None]) -> None:
+        self._context, self._accuse, self._dispute = context, accuse, dispute
+        self._history: deque[PartSize] = deque(maxlen=HISTORY)
+        self._measured_until = -1
+        self._group: tuple[str, ...] = ()
+        self._counts: dict[str, int] = {}
+        """Of the group's microbatches, if the leader's order has all."""
+        self._total = 0
+        self._parts: dict[str, PartSize] = {}
+        """Of the round under way, the own one included."""
+        self._measured: dict[tuple[str, bool], float] = defaultdict(float)
+        """(Sender, whether they are sums) -> squares of its slices in that round."""
+        self._chunks: set[tuple[str, bool, int]] = set()
+        self.forget_step()
+
+    def forget_step(self, *, with_history: bool = False) -> None:
+        """Other work begins."""
+        self._declared: dict[str, PartSize] = {}
+        """The newest of each replica in this step."""
+        self._group_sizes: set[int] = set()
+        self._refused: dict[str, float] = {}
+        """Replica -> norm of its refused part."""
+        self._accepted: dict[str, tuple[PartSize, float]] = {}
+        """Digest of an average -> the own part of it, and its norm."""
+        if with_history:
+            self._history.clear()
+
+    # One round
+
+    def begin(self, group: tuple[str, ...], own: PartSize, work: Work, total: int) -> None:
+        """The own part is exported, for a round with `total` microbatches. `work` may leave other replicas out."""
+        me = self._context.me.peer_id
+        counts = {peer: len(work[peer]) for peer in group if peer in work}
+        self._counts, self._total = counts if sum(counts.values()) == total else {}, total
+        self._group_sizes.add(len(group))
+        self._group, self._parts, self._declared[me] = group, {me: own}, own
+        self._measured.clear()
+        self._chunks.clear()
+
+    @property
+    def own(self) -> PartSize:
+        """What this replica declares."""
+        return self._parts[self._context.me.peer_id]
+
+    def heard(self, peer: str, part: PartSize | None) -> None:
+        """A slice of this step has come, of whichever round."""
+        member = self._context.view.member(peer)
+        if member is not None and member.stage == self._context.me.stage:
+            self._declared[peer] = self._believable(part)
+
+    def _believable(self, part: PartSize | None) -> PartSize:
+        if part is None or not 0 <= part.count <= self._context.most_microbatches:
+            return PartSize(0, math.inf)
+        return part if 0 <= part.norm < math.inf else PartSize(part.count, math.inf)
+
+    def declare(self, peer: str, part: PartSize | None) -> bool:
+        """A slice of the round has come. Return whether all parts are known by it."""
+        if peer in self._parts or peer not in self._group:
+            return False
+        part = self._believable(part)
+        self._parts[peer] = PartSize(min(part.count, self._counts.get(peer, self._total)), part.norm)
+        return len(self._parts) == len(self._group)
+
+    @property
+    def measures_rounded(self) -> bool:
+        """Whether it is worth decoding rounded slices a second time."""
+        return self._context.step < self._measured_until
+
+    def measure(self, peer: str, chunk: int, values: Float32, *, is_sum: bool) -> None:
+        """Add a slice to what has come from its sender."""
+        if peer in self._parts and (peer, is_sum, chunk) not in self._chunks:
+            self._chunks.add((peer, is_sum, chunk))
+            with np.errstate(invalid="ignore"):
+                wide = values.astype(np.float64)
+                self._measured[peer, is_sum] += float(np.dot(wide, wide))
+
+    def refused(self, squares: float | None = None) -> tuple[str, ...] | None:
+        """Return None if the round may continue; else the replica that spoils it, if that is known.
+
+        squares: of the average, once it is complete.
+        """
+        me = self._context.me.peer_id
+        if not math.isfinite(self.own.norm):  # the run diverges
+            return None
+        for peer, part in self._parts.items():
+            if peer != me and math.sqrt(self._measured.get((peer, False), 0.0)) > SLACK * part.norm + 1e-20:
+                self._accuse(peer)
+                return self._refuse(peer)
+        largest = sorted(
+            self._parts, key=lambda peer: -self._parts[peer].norm / math.sqrt(self._parts[peer].count or 1e-9)
+        )
+        working = [peer for peer in largest if self._parts[peer].count]
+        for peer in dict.fromkeys((largest[0], *working[:1], *working[-1:])):  # only they can stand out
+            if peer != me and len(self._group) > 2 and self._stands_out(peer):
+                return self._refuse(peer)
+            if peer != me and len(self._group) == 2 and self._is_absurd(self._parts[peer], [self.own, *self._history]):
+                self._dispute(peer)
+        return None if squares is None else self._exceeding(math.sqrt(squares))
+
+    def _stands_out(self, peer: str) -> bool:
+        part = self._parts[peer]
+        others = [one for other, one in self._parts.items() if other != peer and one.count]
+        known, repeated = [*others, *self._history], [norm for other, norm in self._refused.items() if other != peer]
+        # In a grid, a spike that is repeated lands in another row, which has not seen the first one.
+        if not known or (len(self._parts) < len(self._group) and len(self._group_sizes) > 2):
+            return False
+        largest = max(largest_like(one, part.count) for one in known)
+        together = sum(largest_like(one, part.count) for one in others)
+        limit = max(LEAST * largest, min(together, MOST * largest), LEAST * max(repeated, default=0.0))
+        is_small = part.norm < SMALL * min(smallest_like(one, part.count) for one in known)
+        return part.norm > limit or (is_small and not repeated)
+
+    def _exceeding(self, norm: float) -> tuple[str, ...] | None:
+        """An average is at most as large as its parts together. If it is larger, measure the slices to see why."""
+        context, parts = self._context, self._parts.values()
+        unknown = self._total - sum(one.count for one in parts) if len(parts) < len(self._group) else 0
+        allowed = max((largest_like(one, max(0, unknown)) for one in parts if one.count), default=math.inf)
+        if not norm > SLACK * (sum(one.norm for one in parts) + allowed) + 1e-20:
+            return None
+        self._measured_until = context.step + context.setup.averaging.interval + MEASURED_STEPS
+        if len(parts) < len(self._group):  # those who get the other parts judge them
+            return None
+        owners = {peer: squares for (peer, is_sum), squares in self._measured.items() if is_sum}
+        return (max(owners, key=lambda peer: owners[peer]),) if owners else ()
+
+    def _refuse(self, peer: str) -> tuple[str, ...]:
+        context = self._context
+        if peer not in self._refused:
+            context.notify(PartRefused(context.step, context.named(peer)))
+        self._refused[peer] = self._parts[peer].norm
+        return (peer,)
+
+    def accept(self, digest: str, squares: float) -> None:
+        """The round is complete, and may be committed."""
+        self._accepted[digest] = (self.own, math.sqrt(squares))
+
+    # After the commit
+
+    @staticmethod
+    def _is_absurd(part: PartSize, known: Iterable[PartSize]) -> bool:
+        working = [one for one in known if one.count]
+        if not working:
+            return False
+        too_large = part.norm > MOST * max(largest_like(one, part.count) for one in working)
+        return too_large or part.norm < ZERO * min(smallest_like(one, part.count) for one in working)
+
+    def has_worked(self, peer: str) -> bool:
+        """Whether a replica has declared any microbatches in this step."""
+        return peer in self._declared and self._declared[peer].count > 0
+
+    @property
+    def is_own_absurd(self) -> bool:
+        """Whether any other replica may hold this one's last part against it."""
+        me = self._context.me.peer_id
+        own = self._declared.get(me)
+        others = [one for peer, one in self._declared.items() if peer != me]
+        return own is not None and any(self._is_absurd(own, [one]) for one in (*others, *self._history))
+
+    def committed(self, digest: str) -> list[str]:
+        """An average is decided. Return the replicas whose parts cannot have been in a true one."""
+        if digest not in self._accepted:
+            return []
+        own, norm = self._accepted[digest]
+        if own.count and math.isfinite(own.norm):
+            self._history.append(own)
+        return [
+            peer
+            for peer, part in self._declared.items()
+            if self._is_absurd(part, self._history) and not ZERO * norm <= part.norm <= MOST / LEAST * norm
+        ]

@@ -1,0 +1,80 @@
+"""Bringing evidence to a decision, also if the accused member leads."""
+
+from __future__ import annotations
+
+from actors.run_events.checks import MemberConvicted
+from actors.steps.checks.messages import Accusation
+from actors.steps.checks.verdict import grounds, proves
+from actors.steps.consensus.evidence import Evidence
+from actors.steps.core.hooks import DecisionChange
+from actors.steps.core.part import Part, on_message, on_timer
+from actors.steps.core.step_state import StepContext
+from actors.steps.leadership.leader import Leader
+from actors.steps.leadership.leader_election import LeaderElection
+
+
+class Convictions(Part):
+    """Keeps evidence until a decision has it. Voters accept nothing more from a member against which they have any.
+
+    Args:
+        context: shared state; `context.evidence` is written here.
+        leader: proposes the conviction.
+        election: replaces a leader that is accused.
+    """
+
+    def __init__(self, context: StepContext, leader: Leader, election: LeaderElection) -> None:
+        super().__init__(context)
+        self._leader, self._election = leader, election
+        self._own: set[str] = set()
+        """Members against which this one has collected the evidence."""
+
+    def accuse(self, evidence: Evidence) -> None:
+        """Take valid evidence that this participant has collected."""
+        if evidence.peer not in self._context.evidence:
+            self._own.add(evidence.peer)
+            self._context.send(self._context.me.peer_id, Accusation(evidence))
+
+    @on_message(Accusation)
+    def accused(self, peer: str, message: Accusation) -> None:
+        """Take evidence if it convicts."""
+        context, evidence = self._context, message.evidence
+        if evidence.peer in context.evidence:
+            return
+        if not proves(context.proofs, context.decision, evidence):
+            context.ignore("evidence that convicts nobody")
+            return
+        context.evidence[evidence.peer] = evidence
+        self.press()
+
+    @on_timer("evidence")
+    def press(self, timer: str = "", text: str = "") -> None:
+        """Tell those who decide, again after each heartbeat, and see to it that the leader can act."""
+        context, me = self._context, self._context.me.peer_id
+        if not context.evidence:
+            return
+        context.timeouts.after(context.now, ("evidence",), context.setup.heartbeat_s, "")
+        for accused, evidence in context.evidence.items():
+            voters = {one.peer_id for one in context.view.voting} if accused in self._own else set()
+            for peer in sorted((voters | {context.leader.peer_id}) & context.peers.reachable - {me}):
+                context.send(peer, Accusation(evidence))
+        if context.leader.peer_id not in context.evidence:
+            self._leader.consider()
+        elif context.leader.peer_id == me:
+            self._leader.stop()
+        else:
+            self._election.replace_leader()
+
+    def decided(self, change: DecisionChange) -> None:
+        """Report a conviction, and leave if it is this participant's."""
+        context, decision = self._context, change.decision
+        for peer in decision.convicted[len(change.before.convicted) :]:
+            context.process.leaving |= peer == context.me.peer_id
+            if (member := change.view_before.member(peer)) is not None:
+                context.peers.names[peer] = member.name
+            for evidence in decision.evidence:  # one that has missed that decision does not know step and grounds
+                if evidence.peer == peer:
+                    context.notify(MemberConvicted(decision.step, context.name(peer), peer, grounds(evidence)))
+        context.evidence = {
+            peer: one for peer, one in context.evidence.items() if proves(context.proofs, decision, one)
+        }
+        self._own &= context.evidence.keys()

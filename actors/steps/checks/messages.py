@@ -1,0 +1,131 @@
+"""Messages of a check. The member that is checked gets none of them, and passes none on."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from actors.steps.consensus.evidence import Evidence, PartFinding, SignedAnswer, TwinFinding
+from actors.steps.consensus.planned_route import PlannedRoute
+from actors.steps.schema.message import Channel, Message, StepMessage
+
+
+@dataclass(frozen=True)
+class CheckOrder:
+    """A witness wants a twin to compute again what the witness's neighbour on a route has computed."""
+
+    step_id: int
+    index: int
+    route: PlannedRoute
+    stage: int
+    """Of the member that is checked, and of the twin."""
+    witness: str
+    twin: str
+    seed: bytes
+    """Of the random projections."""
+    signature: bytes = b""
+    """The witness's. Without it, the other neighbour gives the twin nothing."""
+
+    @property
+    def checked(self) -> str:
+        """Peer id of the member that is checked."""
+        return self.route.replicas[self.stage]
+
+    @property
+    def neighbours(self) -> tuple[str, ...]:
+        """Who has given it its input, and who has got its activation, if it has sent one."""
+        return (self.route.origin, *self.route.replicas)[self.stage : self.stage + 3 : 2]
+
+
+@dataclass(frozen=True)
+class CheckRequest(StepMessage):
+    """From the witness to the twin."""
+
+    is_direct = True
+
+    step_id: int
+    order: CheckOrder
+
+
+@dataclass(frozen=True)
+class RecordRequest(StepMessage):
+    """From the twin to the other neighbour: it needs what has crossed that neighbour's boundary."""
+
+    is_direct = True
+
+    step_id: int
+    order: CheckOrder
+
+
+@dataclass(frozen=True)
+class Recorded(StepMessage):
+    """From a neighbour to the twin: a message that has crossed a boundary of its stage, with its tensors beside it."""
+
+    channel = Channel.BOUNDARY
+
+    step_id: int
+    order: CheckOrder
+    boundary: int
+    """-1 for token ids."""
+    is_gradient: bool
+    answer: SignedAnswer | None = None
+    """If the member that is checked has sent it."""
+
+
+@dataclass(frozen=True)
+class RecordMissing(StepMessage):
+    """From a neighbour to the twin: it has not kept that."""
+
+    is_direct = True
+
+    step_id: int
+    order: CheckOrder
+
+
+@dataclass(frozen=True)
+class CheckResult(StepMessage):
+    """From the twin to the witness. It has no findings if the twin cannot compute them."""
+
+    is_direct = True
+
+    step_id: int
+    seed: bytes
+    findings: tuple[tuple[SignedAnswer, TwinFinding], ...] = ()
+    other_inputs: bool = False
+    """The member has signed other inputs than its neighbours have given to the twin."""
+
+
+@dataclass(frozen=True)
+class PartAccusation(Message):
+    """To the other replicas of a stage: the sender has found a member's parts of the average wrong."""
+
+    members_only = True
+
+    finding: PartFinding
+
+
+@dataclass(frozen=True)
+class InputsDisputed(Message):
+    """To the other replicas of a stage: the sender's last parts of the average may follow from wrong inputs."""
+
+    members_only = True
+
+
+@dataclass(frozen=True)
+class Accusation(Message):
+    """To the leader and the voters: evidence that suffices to convict."""
+
+    members_only = is_direct = True
+
+    evidence: Evidence
+
+
+@dataclass(frozen=True)
+class Dispute(Message):
+    """To other members: replicas of a stage disagree, and nothing proves who is right."""
+
+    members_only = True
+
+    peer: str
+    others: tuple[str, ...]
+    of_parts: bool = False
+    """In the size of their parts of the average, and not about a microbatch."""

@@ -1,0 +1,221 @@
+"""What has crossed this participant's boundaries: it signs what it sends, checks the signatures of what it gets, and
+keeps both for twins. So a check needs nothing from the member that is checked, which cannot refuse it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+import numpy as np
+from blake3 import blake3
+
+from actors.steps.checks.messages import CheckOrder, Recorded, RecordMissing, RecordRequest
+from actors.steps.checks.verdict import is_signed, signed
+from actors.steps.consensus.evidence import SignedAnswer
+from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
+from actors.steps.core.effects import ReadTokens
+from actors.steps.core.hooks import DecisionChange
+from actors.steps.core.part import Part, on_message
+from actors.steps.core.shard_jobs import Payload, Purpose, Tensors, TokensOf
+from actors.steps.core.step_state import StepContext
+from actors.steps.pipeline.messages import Backward, Forward
+
+MAX_RECORDS, MAX_BYTES, MIN_RECORDS = 256, 256 << 20, 4
+"""Of the microbatches that are done here. With fewer, more checks find nothing to compare; more take memory."""
+MAX_WAITING = 16
+"""Twins that wait for a gradient, or for token ids."""
+
+
+def tensors_digest(tensors: Tensors) -> bytes:
+    """Return the hash of the tensors of a message, whose shapes and types are known."""
+    hasher = blake3(bytes([len(tensors)]))
+    for array in tensors:
+        hasher.update(np.ascontiguousarray(array).reshape(-1).view(np.uint8).data)
+    return hasher.digest()
+
+
+def copied(tensors: Tensors) -> Tensors:
+    """Return tensors that can be kept: a link is not read while too many of its messages are."""
+    return tuple(array.copy() for array in tensors)
+
+
+@dataclass
+class Crossing:
+    """One message."""
+
+    tensors: Tensors = ()
+    digest: bytes = b""
+    answer: SignedAnswer | None = None
+    """If a neighbour has sent it."""
+
+
+@dataclass
+class Record:
+    """One microbatch on one route."""
+
+    route: PlannedRoute
+    given: Crossing
+    """The stage's input."""
+    sent: Crossing = field(default_factory=Crossing)
+    gradient: Crossing = field(default_factory=Crossing)
+    """Of what was sent."""
+    returned: Crossing = field(default_factory=Crossing)
+    """The gradient of the input."""
+    waiting: list[CheckOrder] = field(default_factory=list)
+    """Checks that need `gradient`, which is not here yet."""
+    size: float = -1.0
+    """Of the input; see `Computed`."""
+
+    @property
+    def nbytes(self) -> int:
+        """Of its tensors."""
+        return sum(
+            array.nbytes for one in (self.given, self.sent, self.gradient, self.returned) for array in one.tensors
+        )
+
+
+class Records(Part):
+    """The training microbatches of the step under way."""
+
+    def __init__(self, context: StepContext) -> None:
+        super().__init__(context)
+        self._open: dict[int, Record] = {}
+        self._done: dict[tuple[int, PlanNumber], Record] = {}
+        """The oldest first."""
+        self._nbytes = 0
+        self._unread: list[tuple[TokensOf, CheckOrder]] = []
+
+    def decided(self, change: DecisionChange) -> None:
+        """Forget work that is over."""
+        if change.ends_work or change.stage_changed:
+            self._open, self._done, self._nbytes, self._unread = {}, {}, 0, []
+
+    # What arrives, and what leaves
+
+    def take_activation(self, message: Forward, payload: Payload) -> bool:
+        """Keep the input of a microbatch; return False if its sender has not signed it."""
+        given = Crossing()
+        if isinstance(payload, tuple):
+            given = Crossing(copied(payload), tensors_digest(payload))
+        if message.stage > 0:
+            given.answer = self._answer(message, message.stage - 1, -1, given.digest)
+            if given.answer is None:
+                return False
+        if message.index in self._open:
+            self._close(message.index)
+        self._open[message.index] = Record(message.route, given)
+        return True
+
+    def take_gradient(self, message: Backward, tensors: Tensors) -> bool:
+        """Keep the gradient of what was sent; return False if its sender has not signed it."""
+        record, digest = self._open.get(message.index), tensors_digest(tensors)
+        answer = self._answer(message, message.stage + 1, 1, digest)
+        if record is None or answer is None or answer.inputs[0] != record.sent.digest:
+            return False
+        record.gradient = Crossing(copied(tensors), digest, answer)
+        while record.waiting:
+            order = record.waiting.pop()
+            self._send(order, order.stage - 1, record.gradient, is_gradient=True)
+        return True
+
+    def _answer(self, message: Forward | Backward, stage: int, way: int, output: bytes) -> SignedAnswer | None:
+        """Return the valid answer of the neighbour in `stage`. Its input has to be what its own neighbour has signed,
+        which lies further in direction `way`: else it could sign inputs that no twin will ever get."""
+        context, route = self._context, message.route
+        stages = [one for one in (stage, stage + way) if 0 <= one <= context.last_stage]
+        if len(message.signed) != len(stages):
+            return None
+        for one, answer in zip(stages, message.signed, strict=True):
+            peer = route.replicas[one]
+            about = (answer.peer, answer.step_id, answer.index, answer.stage, len(answer.inputs), answer.output)
+            if about != (peer, message.step_id, message.index, one, 1 + (way > 0), output):
+                return None
+            if answer.inner_steps < 0 or not is_signed(context.proofs, peer, answer):
+                return None
+            output = answer.inputs[-1]
+        first = message.signed[0]
+        if first.inner_steps and not context.setup.averaging.has_local_steps:
+            return None
+        has_input = len(stages) == 2 or (way < 0 and route.origin != first.peer)
+        return first if has_input == bool(first.inputs[-1]) else None
+
+    def sign(self, index: int, tensors: Tensors, inner_steps: int, *, backward: bool) -> tuple[SignedAnswer, ...]:
+        """Keep what leaves for a neighbour; return what travels with it."""
+        context, record = self._context, self._open[index]
+        left = Crossing(tensors, tensors_digest(tensors))
+        if backward:
+            record.returned, inputs, cause = left, (record.given.digest, record.gradient.digest), record.gradient
+            self._close(index)
+        else:
+            record.sent, inputs, cause = left, (record.given.digest,), record.given
+        if backward and context.me.stage == 0:
+            return ()
+        me = context.me
+        answer = SignedAnswer(me.peer_id, context.step_id, index, me.stage, inner_steps, inputs, left.digest)
+        return (signed(context.proofs, answer), *([cause.answer] if cause.answer else []))
+
+    def under_way(self, index: int) -> Record:
+        """Return the record of a microbatch that was taken, and is not done."""
+        return self._open[index]
+
+    def _close(self, index: int) -> None:
+        record = self._open.pop(index)
+        if (before := self._done.pop((index, record.route.plan), None)) is not None:
+            self._nbytes -= before.nbytes
+        self._done[index, record.route.plan] = record
+        self._nbytes += record.nbytes
+        while len(self._done) > MAX_RECORDS or (self._nbytes > MAX_BYTES and len(self._done) > MIN_RECORDS):
+            self._nbytes -= self._done.pop(next(iter(self._done))).nbytes
+
+    # For twins
+
+    @on_message(RecordRequest)
+    def requested(self, peer: str, message: RecordRequest) -> None:
+        """A twin asks; `sender_rules` has checked that a witness has sent it."""
+        order = message.order
+        if not (self._send_tokens(order) if order.stage == 0 else self.hand_over(order)):
+            self._context.send(peer, RecordMissing(message.step_id, order))
+
+    def hand_over(self, order: CheckOrder) -> bool:
+        """Send a twin what has crossed the boundary to the member that is checked; return False if it is not here."""
+        context = self._context
+        key = (order.index, order.route.plan)
+        if (record := self._done.pop(key, None)) is not None:
+            self._done[key] = record  # another twin may need it
+        record = record or self._open.get(order.index)
+        if record is None or record.route != order.route:
+            return False
+        if order.stage < context.me.stage:
+            activation, gradient, boundary = record.given, record.returned, order.stage
+        else:
+            activation, gradient, boundary = record.sent, record.gradient, order.stage - 1
+        may_wait = order.stage > context.me.stage and len(record.waiting) < MAX_WAITING
+        if not activation.digest or not (gradient.digest or may_wait):
+            return False
+        self._send(order, boundary, activation, is_gradient=False)
+        if not gradient.digest:
+            record.waiting.append(order)
+        elif order.stage > 0:  # stage 0 sends no gradient that could be compared
+            self._send(order, boundary, gradient, is_gradient=True)
+        return True
+
+    def _send(self, order: CheckOrder, boundary: int, crossing: Crossing, *, is_gradient: bool) -> None:
+        message = Recorded(order.step_id, order, boundary, is_gradient, crossing.answer)
+        self._context.send(order.twin, message, crossing.tensors)
+
+    def _send_tokens(self, order: CheckOrder) -> bool:
+        context = self._context
+        if not context.held.data_ok or len(self._unread) >= MAX_WAITING:
+            return False
+        tokens = TokensOf(*context.place(order.index), Purpose.TRAIN)
+        self._unread.append((tokens, order))
+        if context.held.reads_tokens:
+            context.out.append(ReadTokens(tokens))
+        else:
+            self.tokens_read(tokens)
+        return True
+
+    def tokens_read(self, tokens: TokensOf) -> None:
+        """Send token ids to the twins that wait for them."""
+        for order in [order for wanted, order in self._unread if wanted == tokens]:
+            self._unread.remove((tokens, order))
+            self._context.send(order.twin, Recorded(order.step_id, order, -1, False), tokens)

@@ -1,0 +1,43 @@
+"""Who may send the messages of a check; see `actors.steps.sender_rules`."""
+
+from __future__ import annotations
+
+from actors.steps.checks.messages import CheckRequest, Recorded, RecordMissing, RecordRequest
+from actors.steps.checks.verdict import is_signed
+from actors.steps.core.step_state import StepContext
+
+SEED_BYTES = 16
+
+
+def check_error(context: StepContext, sender: str, message: object) -> str:
+    """Return why no message of a check is expected; empty if one may be."""
+    return "" if context.setup.consensus.check_share else "this run does not check work"
+
+
+def order_error(
+    context: StepContext, sender: str, message: CheckRequest | RecordRequest | Recorded | RecordMissing
+) -> str:
+    """Return what is wrong with a message that has a witness's order; empty if nothing is."""
+    order, me, stages = message.order, context.me.peer_id, context.setup.stages
+    if wrong := check_error(context, sender, message):
+        return wrong
+    exists = (
+        0 <= order.index < context.setup.most_microbatches and 0 <= order.stage < len(order.route.replicas) == stages
+    )
+    if not (exists and order.step_id == message.step_id and len(order.seed) == SEED_BYTES):
+        return "there is no such pass"
+    if order.witness not in order.neighbours[order.stage == 0 :] or order.checked == order.twin:
+        return "its witness is no neighbour of the member that is checked, or its twin is that member"
+    match message:
+        case CheckRequest():
+            fits = (sender, me) == (order.witness, order.twin)
+        case RecordRequest():
+            fits = sender == order.twin and me in order.neighbours
+            fits = fits and order.stage in context.decision.assignments.get(sender, ())
+        case Recorded(boundary=boundary):
+            fits = me == order.twin and (sender, boundary - order.stage) in zip(order.neighbours, (-1, 0), strict=False)
+        case _:
+            fits = me == order.twin and sender in order.neighbours
+    if not fits:
+        return "the check does not concern these two participants"
+    return "" if is_signed(context.proofs, order.witness, order) else "the witness has not signed it"

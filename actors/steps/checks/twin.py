@@ -1,0 +1,232 @@
+"""Computing again, uncounted, what another replica of this stage has signed."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from itertools import count
+
+from actors.steps.checks.messages import CheckOrder, CheckRequest, CheckResult, Recorded, RecordMissing, RecordRequest
+from actors.steps.checks.records import copied, tensors_digest
+from actors.steps.checks.verdict import differs, distance, is_signed, signed
+from actors.steps.consensus.evidence import SignedAnswer, TwinFinding
+from actors.steps.core.effects import ReadTokens, Recompute
+from actors.steps.core.events import Recomputed
+from actors.steps.core.hooks import DecisionChange
+from actors.steps.core.part import Part, on_event, on_message, on_timer
+from actors.steps.core.shard_jobs import Payload, Purpose, Tensors, TokensOf
+from actors.steps.core.step_state import StepContext
+from actors.steps.schema.digest import digest
+
+MAX_OPEN, MAX_BYTES = 16, 256 << 20
+"""Checks of one witness at a time, and bytes of the tensors of all. Further ones are declined."""
+MAX_ENDED = 1024
+"""Checks whose late messages are known as such."""
+GIVEN, RETURNED, SENT, GRADIENT = (-1, False), (-1, True), (0, False), (0, True)
+"""The four messages of a pass: their boundary less the stage, and whether they are gradients."""
+
+
+@dataclass
+class _Task:
+    order: CheckOrder
+    payloads: dict[tuple[int, bool], Payload] = field(default_factory=dict)
+    answers: dict[bool, SignedAnswer] = field(default_factory=dict)
+    """Whether it is a gradient -> the answer."""
+    is_overdue: bool = False
+    request: Recompute | None = None
+    """The one that the shards have."""
+    inner_steps: int = 0
+    """Of the weights for the first request."""
+    findings: list[tuple[SignedAnswer, TwinFinding]] = field(default_factory=list)
+    """After the first request; not signed."""
+
+    def tensors(self, kind: tuple[int, bool]) -> Tensors:
+        payload = self.payloads.get(kind, ())
+        return payload if isinstance(payload, tuple) else ()
+
+    def digest(self, kind: tuple[int, bool]) -> bytes:
+        return tensors_digest(tensors) if (tensors := self.tensors(kind)) else b""
+
+
+class Twin(Part):
+    """Gets the inputs and answers of a pass from both neighbours, computes it, and tells the witness what it finds.
+
+    Args:
+        context: shared state.
+        inner_steps: returns how many this replica has taken in the round.
+    """
+
+    def __init__(self, context: StepContext, inner_steps: Callable[[], int]) -> None:
+        super().__init__(context)
+        self._inner_steps = inner_steps
+        self._tasks: dict[bytes, _Task] = {}
+        """By the signature of their order."""
+        self._ended: dict[bytes, None] = {}
+        self._numbers = count(1)
+
+    def decided(self, change: DecisionChange) -> None:
+        """The weights of the open checks are gone."""
+        if change.ends_work or change.stage_changed:
+            for task in list(self._tasks.values()):
+                self._end(task)
+
+    def shards_lost(self) -> None:
+        """Other twins have to do it."""
+        for task in list(self._tasks.values()):
+            self._answer(task)
+
+    def peer_lost(self, peer: str) -> None:
+        """Give up checks whose tensors cannot come any more."""
+        for task in list(self._tasks.values()):
+            if task.request is None and peer in task.order.neighbours:
+                self._answer(task)
+
+    # Collecting
+
+    @on_message(CheckRequest)
+    def requested(self, peer: str, message: CheckRequest) -> None:
+        """Begin a check."""
+        self._task(message.order)
+
+    def _task(self, order: CheckOrder) -> _Task | None:
+        """Return the open check of an order, which begins with its first message; None if it has ended."""
+        context, key = self._context, order.signature
+        if key in self._tasks or key in self._ended:
+            return self._tasks.get(key)
+        tasks = list(self._tasks.values())
+        kept = sum(array.nbytes for one in tasks for kind in one.payloads for array in one.tensors(kind))
+        is_busy = kept > MAX_BYTES or sum(one.order.witness == order.witness for one in tasks) >= MAX_OPEN
+        task = self._tasks[key] = _Task(order)
+        others = [peer for peer in order.neighbours if peer != order.witness]
+        if order.stage == 0:  # its origin may be the witness, or the member itself
+            others = [] if order.route.origin in (order.checked, context.me.peer_id) else [order.route.origin]
+        reads = order.stage == 0 and not others
+        able = context.ready and context.me.stage == order.stage and (context.held.data_ok or not reads)
+        if is_busy or not able or not context.peers.reachable.issuperset(others):
+            self._answer(task)
+            return None
+        context.timeouts.after(context.now, ("twin", key), context.setup.min_timeout_s, "")
+        for peer in others:
+            context.send(peer, RecordRequest(order.step_id, order))
+        if reads and context.held.reads_tokens:
+            context.out.append(ReadTokens(self._tokens(task)))
+        elif reads:
+            task.payloads[GIVEN] = self._tokens(task)
+        return task
+
+    def _tokens(self, task: _Task) -> TokensOf:
+        return TokensOf(*self._context.place(task.order.index), Purpose.TRAIN)
+
+    def tokens_read(self, tokens: TokensOf) -> None:
+        """Continue the checks that wait for these token ids."""
+        for task in list(self._tasks.values()):
+            order = task.order
+            if order.stage == 0 and order.route.origin in (order.checked, order.twin) and self._tokens(task) == tokens:
+                task.payloads[GIVEN] = tokens
+                self._compute_if_complete(task)
+
+    @on_message(Recorded)
+    def recorded(self, peer: str, message: Recorded, tensors: Tensors) -> None:
+        """Take one of the four messages."""
+        task, kind = self._task(message.order), (message.boundary - message.order.stage, message.is_gradient)
+        if task is None or task.request is not None or kind in task.payloads:
+            self._context.ignore("a late record")
+            return
+        task.payloads[kind] = copied(tensors)
+        if message.answer is not None and kind in (SENT, RETURNED):
+            task.answers[message.is_gradient] = message.answer
+        self._compute_if_complete(task)
+
+    @on_message(RecordMissing)
+    def missing(self, peer: str, message: RecordMissing) -> None:
+        """Nothing can be compared."""
+        if (task := self._tasks.get(message.order.signature)) is not None and task.request is None:
+            self._answer(task)
+
+    @on_timer("twin")
+    def overdue(self, timer: str, key: bytes, text: str) -> None:
+        """Check the activation alone: a member must not escape by keeping its gradient back. Later, give up."""
+        context, task = self._context, self._tasks[key]
+        if task.is_overdue:
+            self._answer(task)
+            return
+        task.is_overdue = True
+        context.timeouts.after(context.now, ("twin", key), context.timeouts.timeout("hop", 2), "")
+        self._compute_if_complete(task)
+
+    # Computing
+
+    def _compute_if_complete(self, task: _Task) -> None:
+        context, order, here = self._context, task.order, task.payloads.keys()
+        is_last = order.stage == context.last_stage
+        forward = not is_last and {GIVEN, SENT} <= here
+        backward = order.stage > 0 and ({GIVEN, RETURNED} if is_last else {GIVEN, SENT, GRADIENT, RETURNED}) <= here
+        if task.request is not None or not (backward or (forward and (order.stage == 0 or task.is_overdue))):
+            return
+        task.answers = {way: one for way, one in task.answers.items() if (backward if way else forward)}
+        if len(task.answers) < forward + backward or not all(self._fits(task, *one) for one in task.answers.items()):
+            self._answer(task, other_inputs=True)
+            return
+        common = not any(one.inner_steps for one in task.answers.values())
+        task.inner_steps = 0 if common else self._inner_steps()
+        gradients = (task.tensors(GRADIENT), task.tensors(RETURNED)) if backward else ((), ())
+        place, given = context.place(order.index), task.payloads[GIVEN]
+        self._request(task, Recompute(0, *place, given, task.tensors(SENT), *gradients, order.seed, common))
+
+    def _fits(self, task: _Task, is_gradient: bool, answer: SignedAnswer) -> bool:
+        """Whether the member has signed that it has made just this answer of just these inputs."""
+        order, given = task.order, task.digest(GIVEN)
+        if order.stage == 0 and order.route.origin == order.twin:  # what this one has sent to it, it does not hash
+            given = answer.inputs[0] if answer.inputs else b""
+        inputs = (given, task.digest(GRADIENT)) if is_gradient else (given,)
+        output = task.digest(RETURNED if is_gradient else SENT)
+        wanted = SignedAnswer(
+            order.checked, order.step_id, order.index, order.stage, answer.inner_steps, inputs, output
+        )
+        return replace(answer, signature=b"") == wanted and is_signed(self._context.proofs, order.checked, answer)
+
+    def _request(self, task: _Task, request: Recompute) -> None:
+        task.request = replace(request, number=next(self._numbers))
+        self._context.out.append(task.request)
+
+    @on_event(Recomputed)
+    def recomputed(self, event: Recomputed) -> None:
+        """Answer. If the results differ, first find out how much the own one depends on rounding."""
+        task = next((one for one in self._tasks.values() if one.request and one.request.number == event.number), None)
+        if task is None or task.request is None:
+            return
+        own = [row.astype("<f4").tobytes() for row in event.own]
+        if task.request.perturbed:
+            spreads = [distance(finding.own, own[answer.is_gradient]) for answer, finding in task.findings]
+            self._answer(task, spreads)
+            return
+        me, seed = self._context.me.peer_id, task.order.seed
+        for way, answer in sorted(task.answers.items()):
+            claimed = event.claimed[int(way)].astype("<f4").tobytes()
+            task.findings.append(
+                (answer, TwinFinding(me, digest(answer), seed, claimed, own[way], 0.0, task.inner_steps))
+            )
+        if any(differs(*one) for one in task.findings):
+            self._request(task, replace(task.request, perturbed=True))
+        else:
+            self._answer(task, [0.0] * len(task.findings))
+
+    def _answer(self, task: _Task, spreads: list[float] | None = None, *, other_inputs: bool = False) -> None:
+        """End a check. A result without a finite spread, as in a run that diverges, says nothing."""
+        context, order = self._context, task.order
+        findings = tuple(
+            (answer, signed(context.proofs, replace(finding, spread=spread)))
+            for (answer, finding), spread in zip(task.findings, spreads or (), strict=False)
+            if spread < math.inf
+        )
+        context.send(order.witness, CheckResult(order.step_id, order.seed, findings, other_inputs))
+        self._end(task)
+
+    def _end(self, task: _Task) -> None:
+        key = task.order.signature
+        del self._tasks[key]
+        self._context.timeouts.cancel(("twin", key))
+        self._ended[key] = None
+        if len(self._ended) > MAX_ENDED:
+            del self._ended[next(iter(self._ended))]

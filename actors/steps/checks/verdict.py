@@ -1,0 +1,151 @@
+"""Whether twins disagree with an answer, and whether evidence convicts. Pure functions: voters and `verify` use them.
+
+docs/checking_work.md says what honest machines differ by. Old decisions are verified by these limits, so they may
+only become lower.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+from itertools import combinations
+from typing import TypeVar
+
+import numpy as np
+
+from actors.steps.checks.messages import CheckOrder
+from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.evidence import Evidence, PartFinding, SignedAnswer, TwinFinding
+from actors.steps.consensus.proof import DecisionProofs
+from actors.steps.core.arrays import PROJECTIONS
+from actors.steps.schema.digest import digest
+
+TOLERANCE = 0.1
+"""Of the `distance` between results of the same weights."""
+LOCAL_TOLERANCE, LOCAL_FACTOR = 1.1, 10.0
+"""Within a round of local steps, replicas have other weights. This is the tolerance of the distance between the
+directions then, which is 1.41 for unrelated ones; and the factor by which the sizes may differ."""
+SPREADS = 2.0
+"""A result may also be this many times as far away as the twin's own moves with other rounding."""
+MARGIN = 2.0
+"""An answer has to be this many times as far from the twins as they are from each other."""
+
+Statement = TypeVar("Statement", SignedAnswer, TwinFinding, PartFinding, CheckOrder)
+
+
+def signed(proofs: DecisionProofs, statement: Statement) -> Statement:
+    """Return a statement with this participant's signature."""
+    return replace(statement, signature=proofs.sign_statement(type(statement).__name__, statement))
+
+
+def is_signed(proofs: DecisionProofs, peer: str, statement: Statement) -> bool:
+    """Whether a peer has signed a statement."""
+    return proofs.has_stated(peer, type(statement).__name__, replace(statement, signature=b""), statement.signature)
+
+
+def distance(one: bytes, other: bytes, *, of_directions: bool = False) -> float:
+    """Return the distance of two tensors over the geometric mean of their sizes, from their projections.
+
+    That is 1.41 for unrelated ones, 2 for opposite ones, and infinite if just one is zero or any is not finite.
+    `of_directions`: sizes count only beyond `LOCAL_FACTOR`.
+    """
+    a, b = (np.frombuffer(projections, "<f4").astype(np.float64) for projections in (one, other))
+    if not (np.isfinite(a).all() and np.isfinite(b).all()):
+        return math.inf
+    size_a, size_b = math.sqrt(math.fsum(a * a)), math.sqrt(math.fsum(b * b))  # the same bits at every voter
+    if not (size_a and size_b):
+        return math.inf if size_a or size_b else 0.0
+    if of_directions and 1 / LOCAL_FACTOR <= size_a / size_b <= LOCAL_FACTOR:
+        b, size_b = b * (size_a / size_b), size_a
+    return math.sqrt(math.fsum((a - b) * (a - b)) / size_a / size_b)
+
+
+def is_local(answer: SignedAnswer, finding: TwinFinding) -> bool:
+    """Whether member and twin may have had other weights."""
+    return bool(answer.inner_steps or finding.inner_steps)
+
+
+def difference(answer: SignedAnswer, finding: TwinFinding) -> float:
+    """Return how far an answer is from the twin's result."""
+    return distance(finding.claimed, finding.own, of_directions=is_local(answer, finding))
+
+
+def tolerance(answer: SignedAnswer, finding: TwinFinding) -> float:
+    """Return how far it may be."""
+    return math.hypot(LOCAL_TOLERANCE if is_local(answer, finding) else TOLERANCE, SPREADS * finding.spread)
+
+
+def differs(answer: SignedAnswer, finding: TwinFinding) -> bool:
+    """Whether an answer is further from the twin's result than honest machines are."""
+    return difference(answer, finding) > tolerance(answer, finding)
+
+
+def is_finding(proofs: DecisionProofs, answer: SignedAnswer, finding: TwinFinding) -> bool:
+    """Whether a finding is well-formed, about this answer, and signed by its twin."""
+    whole = len(finding.claimed) == len(finding.own) == 4 * PROJECTIONS and 0 <= finding.spread < math.inf
+    return whole and finding.answer == digest(answer) and is_signed(proofs, finding.twin, finding)
+
+
+def are_conclusive(answer: SignedAnswer, findings: Sequence[TwinFinding]) -> bool:
+    """Whether twins that had come about as far in the round agree with each other, and not with the answer."""
+    local = any(is_local(answer, one) for one in findings)
+    apart = max(distance(one.own, other.own, of_directions=local) for one, other in combinations(findings, 2))
+    return all(
+        one.seed == findings[0].seed
+        and abs(one.inner_steps - answer.inner_steps) <= 1 + answer.inner_steps // 4
+        and differs(answer, one)
+        and difference(answer, one) > MARGIN * apart
+        for one in findings
+    )
+
+
+def accusers_needed(decision: Decision) -> int:
+    """Return how many replicas have to accuse a member: more than may lie, and never one alone."""
+    return max(2, decision.liars + 1)
+
+
+def proves(proofs: DecisionProofs, known: Decision, evidence: Evidence) -> bool:
+    """Whether evidence convicts a participant after this decision. It does not expire."""
+    peer, answer = evidence.peer, evidence.answer
+    if answer is not None:
+        accusers, stages = [one.twin for one in evidence.twins], {answer.stage}
+    else:
+        accusers, stages = [one.witness for one in evidence.parts], {one.stage for one in evidence.parts}
+    if not len({*accusers} - {peer}) == len(evidence.twins) + len(evidence.parts) == accusers_needed(known):
+        return False
+    if len(stages) > 1 or any(
+        known.is_barred(one) or not stages.issubset(known.assignments.get(one, ())) for one in (peer, *accusers)
+    ):
+        return False
+    if answer is None:
+        return all(one.peer == peer and is_signed(proofs, one.witness, one) for one in evidence.parts)
+    return (
+        answer.peer == peer
+        and is_signed(proofs, peer, answer)
+        and all(is_finding(proofs, answer, one) for one in evidence.twins)
+        and are_conclusive(answer, evidence.twins)
+    )
+
+
+def convictions_error(proofs: DecisionProofs, known: Decision, decision: Decision) -> str:
+    """Why a decision cannot follow on another, as far as convictions are concerned; empty if it can."""
+    if decision.convicted[: len(known.convicted)] != known.convicted:
+        return "a convicted participant would be forgotten"
+    new = decision.convicted[len(known.convicted) :]
+    if len(new) > 1 or (new and (decision.record is not None or decision.rollbacks != known.rollbacks)):
+        return "a conviction needs a decision of its own"
+    if new != tuple(one.peer for one in decision.evidence) or not all(
+        proves(proofs, known, one) for one in decision.evidence
+    ):
+        return "its evidence does not prove that work was wrong"
+    back = any(decision.view.member(peer) is not None for peer in decision.convicted)
+    return "a convicted participant would be a member" if back else ""
+
+
+def grounds(evidence: Evidence) -> str:
+    """Return what valid evidence shows, for people."""
+    if (answer := evidence.answer) is None:
+        return f"{len(evidence.parts)} other replicas found its parts of the average of an impossible size"
+    kind = "a gradient" if answer.is_gradient else "an activation"
+    return f"it has signed {kind} that {len(evidence.twins)} other replicas compute otherwise"

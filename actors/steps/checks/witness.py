@@ -1,0 +1,295 @@
+"""Choosing which passes of the neighbours on a route are checked, and following each check to its end.
+
+The choice is made here, by a secret of this participant. So neither the member that is checked nor a leader knows it,
+or the projections, and the leader has no work with it. A pass is chosen by the replica after it, which has seen
+activation and gradient; one of the last stage by the replica before it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import cached_property
+from itertools import combinations
+
+from actors.steps.checks.convictions import Convictions
+from actors.steps.checks.disputes import Disputes
+from actors.steps.checks.history import Losses, Sizes
+from actors.steps.checks.messages import CheckOrder, CheckRequest, CheckResult
+from actors.steps.checks.part_accusations import PartAccusations
+from actors.steps.checks.records import Record, Records
+from actors.steps.checks.rules import SEED_BYTES
+from actors.steps.checks.verdict import accusers_needed, differs, is_finding, proves, signed
+from actors.steps.consensus.evidence import Evidence, SignedAnswer, TwinFinding
+from actors.steps.consensus.planned_route import PlannedRoute
+from actors.steps.core.events import Computed
+from actors.steps.core.hooks import DecisionChange
+from actors.steps.core.part import Part, on_message, on_timer
+from actors.steps.core.round_bounds import has_local_steps
+from actors.steps.core.shard_jobs import JobKind, Payload, Purpose
+from actors.steps.core.step_state import StepContext
+from actors.steps.pipeline.messages import Backward, Forward
+from actors.steps.pipeline.pass_watch import PassWatch
+from actors.steps.schema.digest import digest
+
+WATCHED_SHARE, WATCHED_STEPS = 0.25, 20
+"""Of the passes of a newcomer, and of a member after a dispute, at least this share is checked, for so many steps."""
+MAX_FIRST_SHARE = 0.5
+"""Half of a round's checks are made in its first step, which has the common weights; but not more than this share."""
+MAX_OPEN = 16
+"""Checks at a time; further ones are counted and not made."""
+SPARE_TWINS = 2
+"""Asked beyond those that a conviction needs, if twins do not answer or agree."""
+
+
+@dataclass
+class _Check:
+    index: int
+    route: PlannedRoute
+    stage: int
+    seed: bytes
+    unusual: list[tuple[Sizes, float]]
+    """Values that become usual if the check convicts nobody."""
+    asked: list[str] = field(default_factory=list)
+    """Twins; the answer of the last one is awaited."""
+    disagreeing: list[str] = field(default_factory=list)
+    findings: dict[SignedAnswer, list[TwinFinding]] = field(default_factory=dict)
+    """Those that differ."""
+
+
+class Witness(Part, PassWatch):
+    """Watches the passes of this participant's stage.
+
+    Args:
+        context: shared state.
+        records: of what crosses the boundaries.
+        convictions: takes evidence.
+        disputes: takes differences without it.
+        parts: knows whether this replica's last part of the average was unusual.
+    """
+
+    def __init__(
+        self,
+        context: StepContext,
+        records: Records,
+        convictions: Convictions,
+        disputes: Disputes,
+        parts: PartAccusations,
+    ) -> None:
+        super().__init__(context)
+        self._records, self._convictions, self._disputes, self._parts = records, convictions, disputes, parts
+        self._activations, self._gradients, self._losses = Sizes(), Sizes(), Losses()
+        self._checks: dict[bytes, _Check] = {}
+        """Open ones, by their seed."""
+        self._watched: dict[str, int] = {}
+        """Member -> the step until which it is checked more often."""
+        self._silent: dict[str, int] = {}
+        """Twin that has not answered in time -> the step until which others are asked first."""
+        self._held: Callable[[], None] | None = None
+
+    def decided(self, change: DecisionChange) -> None:
+        """End the checks of work that is over, and watch newcomers."""
+        context, view = self._context, self._context.view
+        self._drop_held()
+        if change.ends_work or change.stage_changed:
+            for seed in self._checks:
+                context.timeouts.cancel(("check", seed))
+            self._checks.clear()
+        if change.stage_changed or change.convicts:
+            self._activations, self._gradients, self._losses = Sizes(), Sizes(), Losses()
+        for until in (self._watched, self._silent):
+            for peer in [peer for peer, step in until.items() if step <= context.step]:
+                del until[peer]
+        if view.number != change.view_before.number and change.view_before.number > 0:
+            for member in view.members:
+                if abs(member.stage - context.me.stage) == 1 and change.view_before.member(member.peer_id) is None:
+                    self._watched[member.peer_id] = context.step + WATCHED_STEPS
+
+    def shards_lost(self) -> None:
+        """The average that waits to be reported cannot be applied here."""
+        self._drop_held()
+
+    def peer_lost(self, peer: str) -> None:
+        """Ask another twin."""
+        for check in [one for one in self._checks.values() if one.asked[-1] == peer]:
+            self._ask(check)
+
+    # Passes
+
+    def admits(self, message: Forward | Backward, payload: Payload) -> bool:
+        """Whether the sender has signed what has come."""
+        if isinstance(message, Backward):
+            assert isinstance(payload, tuple)
+            return self._records.take_gradient(message, payload)
+        return message.purpose is not Purpose.TRAIN or self._records.take_activation(message, payload)
+
+    def answered(self, message: Forward, event: Computed, loss: float, inner_steps: int) -> tuple[SignedAnswer, ...]:
+        """Sign a result. After a microbatch's last pass here, choose whether its neighbours are checked."""
+        if message.purpose is not Purpose.TRAIN:
+            return ()
+        record, kind = self._records.under_way(message.index), event.job.kind
+        if kind is not JobKind.BACKWARD:
+            record.size = event.size
+        answers = self._records.sign(message.index, event.tensors, inner_steps, backward=kind is not JobKind.FORWARD)
+        if kind is not JobKind.FORWARD:
+            stage, last = message.stage, self._context.last_stage
+            if stage > 0:
+                seen = [(self._activations, record.size), (self._losses, loss)]
+                self._choose(message.index, record, stage - 1, seen, at_random=True)
+            if stage < last:
+                self._choose(
+                    message.index, record, stage + 1, [(self._gradients, event.size)], at_random=stage + 1 == last
+                )
+        return answers
+
+    @cached_property
+    def _secret(self) -> bytes:
+        """No other participant can compute this signature, which is never sent."""
+        return hashlib.blake2b(self._context.proofs.sign_statement("secret", self._context.me.generation)).digest()
+
+    def _choose(
+        self, index: int, record: Record, stage: int, seen: list[tuple[Sizes, float]], *, at_random: bool
+    ) -> None:
+        context, route = self._context, record.route
+        unusual = []
+        for history, value in seen:
+            if value < 0:  # not measured
+                continue
+            if history.is_unusual(value):
+                unusual.append((history, value))
+            else:
+                history.add(value)
+        drawn = hashlib.blake2b(repr((context.step_id, index, route.plan, stage)).encode(), key=self._secret).digest()
+        chance, seed = int.from_bytes(drawn[:6]) / 2**48, drawn[-SEED_BYTES:]
+        chosen = at_random and chance < self._share(route.replicas[stage], index)
+        if not (chosen or unusual or self._parts.doubts_inputs) or seed in self._checks:
+            return
+        if len(self._checks) >= MAX_OPEN:
+            context.ignore("a check, as too many are open")
+            return
+        self._checks[seed] = _Check(index, route, stage, seed, unusual)
+        self._ask(self._checks[seed])
+
+    def _share(self, peer: str, index: int) -> float:
+        """Return the probability with which a pass is checked."""
+        context, setup = self._context, self._context.setup
+        share = setup.consensus.check_share
+        if has_local_steps(setup, context.step) and share < MAX_FIRST_SHARE:
+            length = setup.rounds.length(context.step)
+            first = min(MAX_FIRST_SHARE, share * (length + 1) / 2)
+            share = first if index < setup.num_microbatches else (share * length - first) / max(1, length - 1)
+        is_watched = context.place(index)[0] < self._watched.get(peer, 0)
+        return max(share, WATCHED_SHARE) if is_watched else share
+
+    # Checks
+
+    def _ask(self, check: _Check) -> None:
+        """Ask the next twin; without one, the check ends."""
+        context, peers = self._context, self._context.peers
+        left_out = {check.route.replicas[check.stage], *check.asked}
+        able = [one.peer_id for one in context.view.replicas(check.stage) if one.peer_id in peers.reachable]
+
+        def rank(peer: str) -> tuple[bool, bool, bytes]:
+            is_doubtful = peer in self._silent or peer not in context.plan.workers
+            return is_doubtful, peer in peers.presumed, digest((check.seed, peer))  # a new link costs a handshake
+
+        twin = min(
+            (peer for peer in able if peer not in left_out),
+            key=rank,
+            default="",
+        )
+        if twin and len(check.asked) < accusers_needed(context.decision) + SPARE_TWINS:
+            about = (context.step_id, check.index, check.route, check.stage)
+            order = signed(context.proofs, CheckOrder(*about, context.me.peer_id, twin, check.seed))
+            if self._records.hand_over(order):
+                check.asked.append(twin)
+                context.send(twin, CheckRequest(context.step_id, order))
+                seconds = context.setup.min_timeout_s + context.timeouts.timeout("hop", 2)
+                context.timeouts.after(context.now, ("check", check.seed), seconds, "")
+                return
+        self._end(check, is_disputed=bool(check.disagreeing))
+
+    @on_message(CheckResult)
+    def result(self, peer: str, message: CheckResult) -> None:
+        """A twin agrees, which ends the check; or it does not, and another one decides."""
+        context, check = self._context, self._checks.get(message.seed)
+        if check is None or check.asked[-1] != peer:
+            context.ignore("a late result of a check")
+            return
+        checked = check.route.replicas[check.stage]
+        valid = [
+            (answer, finding)
+            for answer, finding in message.findings[:2]
+            if (answer.peer, finding.twin) == (checked, peer) and is_finding(context.proofs, answer, finding)
+        ]
+        differing = [one for one in valid if differs(*one)]
+        if valid and not differing:
+            self._watched |= dict.fromkeys(check.disagreeing, context.place(check.index)[0] + WATCHED_STEPS)
+            self._end(check, is_disputed=False)
+            return
+        if differing or message.other_inputs:
+            check.disagreeing.append(peer)
+        for answer, finding in differing:
+            earlier = check.findings.setdefault(answer, [])
+            for others in combinations(earlier, accusers_needed(context.decision) - 1):
+                if proves(context.proofs, context.decision, evidence := Evidence(checked, answer, (*others, finding))):
+                    self._parts.inputs_disputed()
+                    self._convictions.accuse(evidence)
+                    self._close(check)
+                    return
+            earlier.append(finding)
+        self._ask(check)
+
+    @on_timer("check")
+    def overdue(self, timer: str, seed: bytes, text: str) -> None:
+        """A twin does not answer."""
+        check = self._checks[seed]
+        self._silent[check.asked[-1]] = self._context.step + WATCHED_STEPS
+        self._ask(check)
+
+    def _end(self, check: _Check, *, is_disputed: bool) -> None:
+        """End a check without a conviction."""
+        context, checked = self._context, check.route.replicas[check.stage]
+        if is_disputed:
+            self._parts.inputs_disputed()
+            if len(context.view.replicas(check.stage)) > accusers_needed(context.decision):  # the next may convict
+                self._watched[checked] = context.place(check.index)[0] + WATCHED_STEPS
+            self._disputes.report(checked, tuple(check.disagreeing))
+        # If nobody can be convicted, they become usual, too: else all passes of a wrong replica would be checked.
+        for history, value in () if len(check.disagreeing) > 1 else check.unusual:
+            history.add(value)
+        self._close(check)
+
+    def _close(self, check: _Check) -> None:
+        self._context.timeouts.cancel(("check", check.seed))
+        if self._checks.pop(check.seed, None) is not None and not self._checks and not self._context.evidence:
+            self._release()
+
+    # The commit waits for open checks, as twins need the step's weights; but never for long
+
+    def after_checks(self, report: Callable[[], None]) -> None:
+        """Call `report` when no check is open and no conviction is due, or after the shortest timeout."""
+        context = self._context
+        self._held = report
+        if not (self._checks or context.evidence):
+            self._release()
+        elif not context.timeouts.is_running(("held",)):
+            context.timeouts.after(context.now, ("held",), context.setup.min_timeout_s, "")
+
+    @on_timer("held")
+    def held_too_long(self, timer: str, text: str) -> None:
+        """The step goes on without the open checks."""
+        for check in self._checks.values():
+            self._silent[check.asked[-1]] = self._context.step + WATCHED_STEPS
+        self._release()
+
+    def _release(self) -> None:
+        report = self._held
+        self._drop_held()
+        if report is not None:
+            report()
+
+    def _drop_held(self) -> None:
+        self._held = None
+        self._context.timeouts.cancel(("held",))

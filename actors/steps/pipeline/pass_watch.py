@@ -1,0 +1,26 @@
+"""Where a run that checks work looks at the passes of a stage."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from actors.steps.consensus.evidence import SignedAnswer
+from actors.steps.core.events import Computed
+from actors.steps.core.shard_jobs import Payload
+from actors.steps.pipeline.messages import Backward, Forward
+
+
+class PassWatch:
+    """Checks nothing; `actors.steps.checks.witness` does."""
+
+    def admits(self, message: Forward | Backward, payload: Payload) -> bool:
+        """Whether an activation or gradient that the stage expects is computed."""
+        return True
+
+    def answered(self, message: Forward, event: Computed, loss: float, inner_steps: int) -> tuple[SignedAnswer, ...]:
+        """A pass of the microbatch that came with `message` is computed. Return what travels with its result."""
+        return ()
+
+    def after_checks(self, report: Callable[[], None]) -> None:
+        """Call `report` when the step may be committed."""
+        report()

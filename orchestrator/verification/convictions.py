@@ -1,0 +1,58 @@
+"""The convictions of a run, with their evidence checked again."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from actors.steps.checks.verdict import convictions_error, grounds
+from actors.steps.consensus.decision import Decision
+from actors.steps.consensus.proof import DecisionProofs
+
+
+@dataclass(frozen=True)
+class Conviction:
+    """A key that a decision has removed for wrong work."""
+
+    name: str
+    peer_id: str
+    step: int
+    """From this step on, none of its work is in the model."""
+    grounds: str
+
+
+class Convictions:
+    """Follows the proven decisions of a run.
+
+    Args:
+        proofs: of the run.
+    """
+
+    def __init__(self, proofs: DecisionProofs) -> None:
+        self._proofs = proofs
+        self._before: Decision | None = None
+        self.found: list[Conviction] = []
+
+    def follow(self, decision: Decision) -> str:
+        """Take the next decision; return why it convicts wrongly, empty if it does not."""
+        before, self._before = self._before, decision
+        known = before.convicted if before is not None else ()
+        if decision.convicted == known:
+            return ""
+        is_next = before is not None and before.slot + 1 == decision.slot  # a guest's file has gaps
+        if before is not None and is_next and (wrong := convictions_error(self._proofs, before, decision)):
+            return f"decision {decision.slot} is signed, but {wrong}"
+        for peer in decision.convicted[len(known) :]:
+            member = before.view.member(peer) if before is not None else None
+            why = grounds(decision.evidence[0]) if is_next else "this site has not seen the evidence"
+            self.found.append(Conviction(member.name if member else peer[:12], peer, decision.step, why))
+        return ""
+
+
+def unproven(report: Mapping[str, Any], convictions: Iterable[Conviction]) -> Iterator[str]:
+    """Yield a sentence for each conviction that only the report has."""
+    keys = {one.peer_id for one in convictions}
+    for one in report.get("convicted", ()):
+        if one["peer_id"] not in keys:
+            yield f"The report says that {one['name']} was convicted, and no decision does."

@@ -1,0 +1,183 @@
+"""Wrong work is convicted, honest work never is, and no check holds a step up for long."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+import pytest
+
+from actors.interface.fault_schedule import CHEATS, Lie, parse_all
+from actors.steps.averaging.messages import GradientSlice
+from actors.steps.checks.disputes import Disputes
+from actors.steps.checks.messages import Accusation, CheckRequest, CheckResult, Recorded, RecordRequest
+from actors.steps.checks.verdict import signed
+from actors.steps.core.effects import Send
+from actors.steps.core.setup import ConsensusConfig
+from actors.steps.pipeline.messages import Backward, Forward
+from orchestrator.simulation.steps import exact_model, seeds
+from orchestrator.simulation.steps.seeds import SETTLE_S, local_steps, names_of
+from orchestrator.simulation.steps.shards import MAX_BUILD_S
+from orchestrator.simulation.steps.world import StepWorld
+from orchestrator.simulation.trace import Trace
+from sharding.config import AveragingConfig
+from tests.effort import by_effort
+
+pytestmark = pytest.mark.slow
+
+
+def checked(layout, share=0.5, liar="", lie=None, liars=1, seed=0, **changes) -> StepWorld:
+    """A world in which `liar` lies from step 1 on. A liar that has `meddle` changes the effects instead."""
+    settings = {"steps": 5, "validate_every": 0, "rebalance": False, **changes}
+    world = StepWorld(seed, layout, trace=Trace(), liar=liar, consensus=ConsensusConfig(liars, share), **settings)
+    world.run(MAX_BUILD_S)
+    if lie is not None:
+        places = [(one, int(one[1]), int(one[3])) for one in names_of(layout)]
+        world.schedule(parse_all([f"lie {liar} {lie} at step 1"], places, world.setup.steps))
+    return world
+
+
+def meddling(world: StepWorld, change) -> StepWorld:
+    """Let the liar's messages pass `change(send, context)`, which returns those that are sent."""
+
+    def meddle(name: str, effect: Any) -> list[Any]:
+        lies = name == world.liar and isinstance(effect, Send)
+        return change(effect, world.named(name).core.context) if lies else [effect]
+
+    world._meddle = meddle
+    return world
+
+
+def convicted(world: StepWorld) -> list[str]:
+    assert world.settle(SETTLE_S) == ""
+    newest = max((node.core.context.decision for node in world.nodes.values()), key=lambda one: one.slot)
+    assert not any(newest.view.member(peer) for peer in newest.convicted)
+    return [world.nodes[peer].name for peer in newest.convicted]
+
+
+@pytest.fixture
+def even_gradients(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Those of the exact model differ by factors of thousands, which hides a factor of a hundred."""
+    monkeypatch.setattr(exact_model, "gradient", lambda *_: np.array([0, 1, 1, 1, 1, 1, 1], np.float32) * 1024)
+
+
+@pytest.mark.usefixtures("even_gradients")
+@pytest.mark.parametrize("interval", [1, 2])
+@pytest.mark.parametrize("lie", CHEATS)
+def test_a_cheater_is_removed_and_earns_nothing_from_then_on(lie: Lie, interval: int) -> None:
+    stage = (CHEATS.index(lie) + interval) % 3
+    layout, name = [1 + 2 * (one == stage) for one in range(3)], f"s{stage}r1"
+    world = checked(
+        layout,
+        1.0,
+        name,
+        lie,
+        steps=(7 if lie is Lie.HUNDREDFOLD else 3) * interval,
+        averaging=AveragingConfig(interval, growth=0.0),
+    )
+    assert convicted(world) == [name]
+    assert not any(record.counted.get(name) for step, record in world.decided.items() if step >= 2)
+    assert not world.notes["work-disputed"]
+
+
+@pytest.mark.parametrize("liars", [0, 1])
+def test_a_cheater_that_leads_and_ignores_the_evidence_is_replaced(liars: int) -> None:
+    world = checked((3, 3), 1.0, liars=liars, committee_size=4)
+    world.run(0.5)
+    context = next(iter(world.nodes.values())).core.context
+    name = world.liar = world.invariants._liar = context.leader.name
+    leader = world.named(name)
+    leader.core._dispatcher._handlers[Accusation] = lambda *_: None
+    world.shards.engines[leader.peer].passes.cheat(Lie.FLIP)
+    step = leader.core.context.step
+    assert convicted(world) == [name]
+    assert not any(record.counted.get(name) for number, record in world.decided.items() if number > step)
+
+
+def test_with_two_replicas_all_members_are_told_and_nobody_is_removed() -> None:
+    world = checked((2, 2), 1.0, "s1r0", Lie.NOISE)
+    assert convicted(world) == []
+    told = {name for _, name, kind, text in world.said if kind == "work-disputed" and "s1r0 and s1r1" in text}
+    assert told == set(names_of((2, 2)))
+    assert world.notes["work-disputed"] <= 2 * len(told), "each is told of each of the two once"
+
+
+def test_a_twin_that_invents_findings_convicts_nobody() -> None:
+    def invent(send: Send, context: Any) -> list[Send]:
+        if not isinstance(send.message, CheckResult):
+            return [send]
+        findings = tuple(
+            (answer, signed(context.proofs, replace(one, own=bytes(len(one.own)), signature=b"")))
+            for answer, one in send.message.findings
+        )
+        return [replace(send, message=replace(send.message, findings=findings))]
+
+    assert convicted(meddling(checked((3, 3), 1.0, "s1r0"), invent)) == []
+
+
+def test_a_neighbour_that_gives_twins_other_tensors_convicts_nobody() -> None:
+    def swap(send: Send, context: Any) -> list[Send]:
+        return [replace(send, payload=(-send.payload[0],)) if isinstance(send.message, Recorded) else send]
+
+    assert convicted(meddling(checked((1, 3, 1), 1.0, "s0r0"), swap)) == []
+
+
+def test_what_is_not_signed_is_not_computed() -> None:
+    def forge(send: Send, context: Any) -> list[Send]:
+        is_answer = isinstance(send.message, Forward | Backward) and send.message.signed
+        return [replace(send, payload=(-send.payload[0],)) if is_answer else send]
+
+    world = meddling(checked((3, 2), 0.01, "s0r0", steps=3), forge)
+    assert convicted(world) == []
+    assert not world.decided[2].counted.get("s0r0")
+
+
+def test_a_twin_that_never_answers_delays_a_step_by_one_timeout_at_most() -> None:
+    world = checked((3, 3), 0.5, "s1r0", min_timeout_s=3.0)
+    meddling(world, lambda send, _: [] if isinstance(send.message, CheckResult) else [send])
+    assert convicted(world) == []
+    seconds = [world.decided[step].seconds for step in range(1, 5)]
+    assert max(seconds) < min(seconds) + 3.0 + 2.0
+    assert not world.notes["excluded"]
+
+
+@pytest.mark.usefixtures("even_gradients")
+@pytest.mark.parametrize("bits", [32, 8])
+def test_a_replica_that_sends_more_than_it_declares_is_convicted(bits: int) -> None:
+    def understate(send: Send, context: Any) -> list[Send]:
+        if not isinstance(message := send.message, GradientSlice):
+            return [send]
+        return [replace(send, message=replace(message, part=replace(message.part, norm=message.part.norm / 100)))]
+
+    world = checked((3,), 0.1, "s0r0", liars=0, steps=8, averaging=AveragingConfig(bits=bits))
+    meddling(world, understate)
+    world.shards.engines[world.named("s0r0").peer].passes.cheat(Lie.HUNDREDFOLD)
+    assert convicted(world) == ["s0r0"]
+
+
+def test_newcomers_are_checked_more_often_and_nobody_hears_of_its_own_checks() -> None:
+    checks: Counter[str] = Counter()
+
+    def count(name: str, effect: Any) -> list[Any]:
+        if isinstance(effect, Send) and isinstance(message := effect.message, CheckRequest | RecordRequest | Recorded):
+            assert effect.to != message.order.checked
+            checks[world.nodes[message.order.checked].name] += isinstance(message, CheckRequest)
+        return [effect]
+
+    world = checked((2, 1), 0.001, steps=12, num_microbatches=8, meddle=count)
+    world.arrive("new")
+    world.peers.review()
+    assert convicted(world) == []
+    assert checks["new"] >= 3 > checks.total() - checks["new"]
+
+
+@pytest.mark.parametrize("interval", [1, 3])
+def test_random_faults_break_no_step_and_convict_nobody(interval: int, monkeypatch) -> None:
+    """The exact model's parts differ greatly in size, as at a loss spike: they are repeated, and results stay exact."""
+    monkeypatch.setattr(Disputes, "report", lambda *_, of_parts=False: of_parts or pytest.fail("twins disagree"))
+    reached: Counter[str] = Counter()
+    for seed in range(by_effort(quick=3, usual=8, long=150)):
+        reached += seeds.one(seed, consensus=ConsensusConfig(seed % 2, 0.5), **local_steps(seed, interval))
+    assert reached["ended: all committed"]
