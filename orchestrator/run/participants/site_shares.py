@@ -13,7 +13,7 @@ from actors.run_events.base import RunEvent
 from actors.run_events.shares import HoldingsForgotten, SiteAboveShare
 from actors.transport.connections.address import split_address
 from checkpoint.catalog import newest_good
-from checkpoint.format.errors import CheckpointError
+from checkpoint.format.errors import CheckpointError, NoCheckpointError
 from checkpoint.format.holdings import Holding, Holdings
 from checkpoint.load import load_manifest
 from checkpoint.storage.holding_marks import from_marks, in_manifest, stored_marks
@@ -61,8 +61,9 @@ def held_before(config: RunConfig, report: Callable[[RunEvent], None] = lambda e
         return ()
     try:
         store = Store.open(settings.resume)
-        manifest = load_manifest(store, settings.resumed) if settings.resumed else newest_good(store)[0]
-        found = [*in_manifest(manifest), *from_marks(stored_marks(store))]
+        found = from_marks(stored_marks(store))
+        with contextlib.suppress(NoCheckpointError):  # the same command begins a training, and continues it
+            found += in_manifest(load_manifest(store, settings.resumed) if settings.resumed else newest_good(store)[0])
     except CheckpointError as error:
         raise ConfigError(f"checkpoint.resume={settings.resume}: {error}") from None
     layers = config.model.num_layers + 2

@@ -77,3 +77,7 @@ def test_inviting_again_gives_keys_the_stages_that_they_know(tmp_path: Path, mon
     )
     again = write_invitation(run, tmp_path / "bundle", HOMES)
     assert [(one.peer_id, one.stage) for one in again] == [(first.peer_id, 1), (second.peer_id, 0)]
+
+
+def test_a_store_without_a_checkpoint_has_given_nothing_away(tmp_path: Path) -> None:
+    assert held_before(config(f"checkpoint.resume={tmp_path / 'new'}", f"checkpoint.url={tmp_path / 'new'}")) == ()
