@@ -5,6 +5,7 @@ scripts/bench membership [--nodes N] [--kill K] [--simulate] [--json PATH] [--re
 scripts/bench elastic [--steps N] [--json PATH], or with --grid, --partitions, --kills MINUTES, --memory FAILURES
 scripts/bench scale [--participants N ...] [--steps N] [--json PATH]
 scripts/bench checkpoint [--json PATH]
+scripts/bench cheating [--only cheats|local|honest] [--repeats N] [--share SHARE] [--json PATH]
 scripts/bench data [--mbytes N] [--only SHAPE ...] [--tokenizer NAME] [--json PATH]
 scripts/bench plan [--json PATH] [--only TEXT] [--no-runs]
 scripts/bench wan [--virtual] [--only FIGURE ...] [--set section.key=value ...] [--json PATH]
@@ -35,6 +36,7 @@ from rich.table import Table
 
 from benchmarks import checkpoint, corpus, elastic, tickets
 from benchmarks.averaging import command as averaging
+from benchmarks.cheating import command as cheating
 from benchmarks.codecs import command as codecs
 from benchmarks.devices import gpu, local
 from benchmarks.drift import command as drift
@@ -57,6 +59,7 @@ BENCHMARKS = {
     "elastic": elastic,
     "scale": scale,
     "checkpoint": checkpoint,
+    "cheating": cheating,
     "data": corpus,
     "plan": plan,
     "wan": wan,

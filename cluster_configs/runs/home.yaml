@@ -13,6 +13,8 @@ local:
 averaging:  # replicas take local steps, and average rarely; `tessera plan` finds the interval for your links
   interval: 32
   bits: 4
+consensus:
+  check_share: 0.02  # members check the work of others; with three replicas of a stage, one that cheats is removed
 mesh:
   profile: wan
 train:

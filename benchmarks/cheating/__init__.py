@@ -1,0 +1,1 @@
+"""`scripts/bench cheating`: how soon wrong work is caught, what it costs the model, and what checks cost."""

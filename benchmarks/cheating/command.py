@@ -1,0 +1,50 @@
+"""scripts/bench cheating [--only cheats|local|honest ...] [--repeats N] [--share SHARE]"""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import time
+
+from rich.console import Console
+from rich.progress import Progress
+
+from actors.interface.fault_schedule import CHEATS
+from orchestrator.config.loading import load
+from orchestrator.installation.import_path import ROOT
+
+HOME_CONFIG = ROOT / "cluster_configs" / "runs" / "mixed_homes.yaml"
+PARTS = ("cheats", "local", "honest")
+
+
+def options(command: argparse.ArgumentParser) -> None:
+    """Add the options of `bench cheating`."""
+    command.add_argument("--only", nargs="+", choices=PARTS, default=PARTS, help="only these parts")
+    command.add_argument("--share", type=float, help="another consensus.check_share than the home config's")
+
+
+def run(given: argparse.Namespace) -> dict[str, float]:
+    """Return the figures. Those without the name of a cheat are of the worst one."""
+    from benchmarks.cheating import study  # it imports torch
+    from benchmarks.cheating.split_engine import Ranks
+    from sharding.engine.process_group import import_deepspeed
+
+    share = given.share or load(str(HOME_CONFIG), []).consensus.check_share
+    import_deepspeed("cpu")
+    gc.freeze()  # DeepSpeed collects garbage for each engine
+    began, ranks, runs = time.process_time(), Ranks(), given.repeats
+    figures, wrong = dict[str, float](), 0.0
+    parts = {
+        "cheats": (len(CHEATS) * (runs + 1), lambda advance: study.cheated(share, runs, advance)),
+        "local": (len(CHEATS), lambda advance: study.cheated_in_rounds(share, runs, advance)),
+        "honest": (len(study.HONEST), lambda advance: study.honest(ranks, advance)),
+    }
+    try:
+        with Progress(console=Console(stderr=True), transient=True) as progress:
+            task = progress.add_task("runs", total=sum(parts[name][0] for name in given.only))
+            for name in given.only:
+                figures |= parts[name][1](lambda: progress.advance(task))
+                wrong += figures["false_convictions"]
+    finally:
+        ranks.close()
+    return figures | {"false_convictions": wrong, "core_minutes": (time.process_time() - began) / 60}
