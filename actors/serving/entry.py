@@ -166,29 +166,31 @@ class Entry:
         elif route:
             if answer.ids or not awaited - replicas.unresponsive or waited >= GRACE_TICKS:
                 self._open(answer, route)
-        elif not answer.ids and (not awaited or replicas.unserved_stage()):
-            self._without_route(answer)
+        elif not answer.ids:
+            have_answered = not awaited or replicas.unserved_stage()
+            if have_answered and (obstacle := self._obstacle(answer)) is not None:
+                self._refuse(answer, obstacle)
+            elif have_answered or waited >= GRACE_TICKS:
+                self._try_other_version(answer)
 
     def _route(self, answer: Answer, version: int) -> tuple[str, ...]:
         load = Counter(peer for one in self._by_number.values() if one.attempt for peer in one.attempt.opened.route)
         stages = self._replicas.with_version(version, answer.refusals)
         return fastest_route(stages, load, answer.suspects | self._replicas.unresponsive)
 
-    def _without_route(self, answer: Answer) -> None:
-        """All have answered. In a run that trains, they may be past the commit, or have no room for another copy."""
-        if (obstacle := self._obstacle(answer)) is not None:
-            self._refuse(answer, obstacle)
-        elif answer.version != self._context.situation.newest:
+    def _try_other_version(self, answer: Answer) -> None:
+        """In a run that trains, replicas may be past the commit, or have no room for another copy."""
+        if answer.version != self._context.situation.newest:
             answer.version, answer.round = self._context.situation.newest, 0
             self._place(answer)
-        else:
-            kept = {version for status in self._replicas.statuses.values() for version in status.versions}
-            for version in sorted(kept, reverse=True):
-                if route := self._route(answer, version):
-                    answer.version = version
-                    self._open(answer, route)
-                    self._ask()
-                    return
+            return
+        kept = {version for status in self._replicas.statuses.values() for version in status.versions}
+        for version in sorted(kept, reverse=True):
+            if route := self._route(answer, version):
+                answer.version = version
+                self._open(answer, route)
+                self._ask()
+                return
 
     def _obstacle(self, answer: Answer) -> RefusedError | None:
         """Return why no route can be found, if waiting a moment will not change that."""
