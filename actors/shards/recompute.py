@@ -15,6 +15,7 @@ import numpy.typing as npt
 
 from actors.interface.counted_tokens import positions, split_labels
 from actors.interface.spec import ParticipantSpec
+from actors.steps.checks.records import tensors_digest
 from actors.steps.core.arrays import PROJECTIONS
 from actors.steps.core.effects import Recompute
 from actors.steps.core.events import Recomputed
@@ -65,6 +66,8 @@ def cost_of(request: Recompute) -> float:
 def recompute(engine: TwinEngine, spec: ParticipantSpec, rank: int, request: Recompute) -> Recomputed | None:
     """Carry out a request on this rank's sequences. The answers of all ranks add up; some have none."""
     assert isinstance(request.given, tuple)
+    if request.given_digest and request.given_digest != tensors_digest(request.given):
+        return Recomputed(request.number, *np.full((2, 2, PROJECTIONS), np.nan))
     data_rank, tensor_rank = divmod(rank, spec.local.tensor_parallel)
     rows = proportional_ranges(len(request.given[0]), (1.0,) * spec.local.data_parallel)[data_rank]
     given, sent, gradient, returned = (

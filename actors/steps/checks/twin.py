@@ -172,12 +172,15 @@ class Twin(Part):
         task.inner_steps = 0 if common else self._inner_steps()
         gradients = (task.tensors(GRADIENT), task.tensors(RETURNED)) if backward else ((), ())
         place, given = context.place(order.index), task.payloads[GIVEN]
-        self._request(task, Recompute(0, *place, given, task.tensors(SENT), *gradients, order.seed, common))
+        request = Recompute(0, *place, given, task.tensors(SENT), *gradients, order.seed, common)
+        self._request(
+            task, replace(request, given_digest=task.answers[False].inputs[0]) if order.stage == 0 else request
+        )
 
     def _fits(self, task: _Task, is_gradient: bool, answer: SignedAnswer) -> bool:
         """Whether the member has signed that it has made just this answer of just these inputs."""
         order, given = task.order, task.digest(GIVEN)
-        if order.stage == 0 and order.route.origin == order.twin:  # what this one has sent to it, it does not hash
+        if order.stage == 0 and order.route.origin == order.twin:  # only the shards see these token ids
             given = answer.inputs[0] if answer.inputs else b""
         inputs = (given, task.digest(GRADIENT)) if is_gradient else (given,)
         output = task.digest(RETURNED if is_gradient else SENT)

@@ -55,6 +55,8 @@ class Recompute:
     """With the weights of the last commit, even if this replica has taken inner steps since."""
     perturbed: bool = False
     """With a little noise, as another machine's rounding adds."""
+    given_digest: bytes = b""
+    """The hash that token ids from the corpus must have, if any. Else the results are no numbers."""
 
 
 @dataclass(frozen=True)

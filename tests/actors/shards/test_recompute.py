@@ -11,6 +11,7 @@ from actors.interface.fault_schedule import Lie
 from actors.shards.operations import combine
 from actors.shards.recompute import recompute
 from actors.shards.shard import Shard
+from actors.steps.checks.records import tensors_digest
 from actors.steps.checks.verdict import TOLERANCE, distance
 from actors.steps.core import effects
 from actors.steps.core.shard_jobs import Job, JobKind, Purpose
@@ -73,6 +74,13 @@ def test_a_twin_that_has_taken_inner_steps_uses_the_common_weights_and_keeps_its
     own = twin._engine.copy_weights()
     assert max(distances(twin.execute(request))) < 1e-6 < max(distances(twin.execute(replace(request, common=False))))
     assert all(np.array_equal(own[name], values) for name, values in twin._engine.copy_weights().items())
+
+
+def test_a_twin_finds_nothing_if_the_member_was_given_other_token_ids_than_the_corpus_has() -> None:
+    shards = [shard_of(stage) for stage in range(3)]
+    request = passed(shards)[0]
+    assert np.isfinite(shards[0].execute(replace(request, given_digest=tensors_digest(request.given))).own).all()
+    assert np.isnan(shards[0].execute(replace(request, given_digest=b"other")).own).all()
 
 
 def test_the_projections_of_data_parallel_ranks_add_up_and_show_other_labels() -> None:
