@@ -47,9 +47,9 @@ class SignedItems:
         if start >= stop and not whole.common:
             return None
         first, items = whole.first + start, whole.items[start:stop]
-        proof, span = self._hashes.proof(first, first + len(items)), (low, high) if passes_on else None
+        proof, span = self._hashes.proof(first, first + len(items)), (low, high) if passes_on else (b"", b"")
         signed = (whole.author, whole.serial, whole.slot, whole.common, whole.count, whole.signature)
-        return Spread(*signed, first, items, proof, whole.level + 1, span)
+        return Spread(*signed, first, items, proof, whole.level + 1, *span)
 
     def narrowed(self, part: Spread) -> SignedItems:
         """Return one of its parts, to be divided again."""
@@ -95,7 +95,7 @@ class Envelopes:
         me, slot, serial = self._context.me.peer_id, self._context.decision.slot, self.serial()
         hashes = HashTree(len(items), 0, _leaves(items))
         signature = self._signatures.sign(self._text("spread", (serial, slot, common, len(items), hashes.root)))
-        spread = Spread(me, serial, slot, tuple(common), len(items), signature, 0, tuple(items), b"", 0, EVERY_TAG)
+        spread = Spread(me, serial, slot, tuple(common), len(items), signature, 0, tuple(items), b"", 0, *EVERY_TAG)
         return SignedItems(spread, hashes)
 
     def checked(self, one: Spread) -> SignedItems | None:

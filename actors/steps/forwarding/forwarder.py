@@ -72,23 +72,28 @@ class Forwarder(Part):
         """Return the effects of an event, with envelopes in place of the messages that need them."""
         context = self._context
         far = [place for place, effect in enumerate(effects) if type(effect) is Send and self._is_far(effect)]
-        if (
-            not context.timeouts.is_running(("forward",))
-            and context.is_large
-            and not (context.finished or context.failed)
-        ):
+        if far or self._confirms_now:
+            effects = self._with_envelopes(effects, far)
+        is_needed = (context.is_large or self._paths.has_unconfirmed) and not (context.finished or context.failed)
+        if is_needed and not context.timeouts.is_running(("forward",)):
             context.timeouts.after(context.now, ("forward",), context.setup.heartbeat_s, "")
-        if not (far or self._confirms_now):
-            return effects
-        taken = [told for place in far if isinstance(send := effects[place], Send) for told in self.intercept(send)]
-        sends = [one for one in taken if isinstance(one, Send) and self._is_far(one)]
-        wrapped = [*(one for one in taken if not (isinstance(one, Send) and self._is_far(one))), *self._wrapped(sends)]
+        return effects
+
+    def _with_envelopes(self, effects: list[Effect], far: Sequence[int]) -> list[Effect]:
+        """The envelopes take the place of the first far message, which is after a saved vote and before the end."""
+        sends: list[Send] = []
+        others: list[Effect] = []
+        for place in far:
+            send = effects[place]
+            assert isinstance(send, Send)
+            for told in self.intercept(send):
+                if isinstance(told, Send) and (told is send or self._is_far(told)):
+                    sends.append(told)
+                else:
+                    others.append(told)
         first, places = far[0] if far else 0, set(far)
-        return [
-            *effects[:first],
-            *wrapped,
-            *(one for at, one in enumerate(effects) if at >= first and at not in places),
-        ]
+        later = (effect for place, effect in enumerate(effects) if place >= first and place not in places)
+        return [*effects[:first], *others, *self._wrapped(sends), *later]
 
     def _is_far(self, send: Send) -> bool:
         """Whether a message needs an envelope."""
@@ -180,9 +185,9 @@ class Forwarder(Part):
     def _pass_down(self, signed: SignedItems, sender: str) -> Iterator[Send]:
         """Give each child what is for its range."""
         spread, paths, me = signed.spread, self._paths, self._context.me.peer_id
-        if spread.span is None:
+        if spread.low >= spread.high:
             return
-        reachable, spans = self._context.peers.reachable, self.tree.spans(spread.span, spread.level)
+        reachable, spans = self._context.peers.reachable, self.tree.spans((spread.low, spread.high), spread.level)
         for span in spans:
             if (part := signed.part(*span, passes_on=True)) is None:
                 continue
@@ -192,7 +197,7 @@ class Forwarder(Part):
             elif child:
                 yield Send(child, part)
         if not spans:
-            leaves = {*map(paths.peer_of, set(signed.tags)), *(self.tree.within(spread.span) if spread.common else ())}
+            leaves = {*map(paths.peer_of, set(signed.tags)), *(self.tree.within((spread.low, spread.high)) if spread.common else ())}
             for peer in sorted(leaves & reachable - {me, sender, spread.author}):
                 if (part := signed.for_peer(peer)) is not None:
                     yield Send(peer, part)

@@ -54,8 +54,9 @@ class Spread(Message):
     """Hashes that lead from these items to the root."""
     level: int
     """Of the receiver in the tree: 0 for a voter that spreads it for another member."""
-    span: tuple[bytes, bytes] | None
-    """The receiver passes it on to the tags from the first of these up to the second."""
+    low: bytes
+    high: bytes
+    """The receiver passes it on to the tags from `low` up to this one; both are empty if it is the last."""
 
 
 @dataclass(frozen=True)

@@ -114,6 +114,11 @@ class Paths:
             return member if member in reachable else ""
         return min((peer for peer in reachable - self._context.view.peers if tag_of(peer) == tag), default="")
 
+    @property
+    def has_unconfirmed(self) -> bool:
+        """Whether any envelope may have to be repeated."""
+        return bool(self._unconfirmed)
+
     def is_waiting_for(self, peer: str) -> bool:
         """Whether an envelope for a peer is not confirmed yet."""
         return any(one.to == peer for one in self._unconfirmed.values())

@@ -97,7 +97,7 @@ def test_a_forwarder_can_neither_change_nor_repeat_what_it_passes_on() -> None:
     name, send = next(
         (name, effect)
         for name, effect in reversed(seen)
-        if isinstance(message := getattr(effect, "message", None), Spread) and message.common and message.span is None
+        if isinstance(message := getattr(effect, "message", None), Spread) and message.common and not message.high
     )
     world.run(0.5)
     victim, forwarder, registry = world.nodes[send.to], world.named(name).peer, world.up()[0].core.forwarder._registry
