@@ -7,7 +7,7 @@ from functools import cached_property
 
 from actors.steps.consensus.commit_record import StepProfile, Traffic
 from actors.steps.consensus.decision import MemberReport
-from actors.steps.consensus.planned_route import RouteTable, SlowLink
+from actors.steps.consensus.planned_route import PlanNumber, RouteTable, SlowLink
 from actors.steps.schema.bitmap import from_bitmap
 from actors.steps.schema.message import ADDED, SlotMessage
 from actors.steps.schema.signed_sum import SignedSum
@@ -38,6 +38,16 @@ class ResendOrder(SlotMessage):
 
 
 @dataclass(frozen=True)
+class PackedRows:
+    """Rows of a `RouteTable` as bytes: the leader encodes each once, although it goes to a member of each stage."""
+
+    plans: tuple[PlanNumber, ...]
+    """Rows name their plan by its place here."""
+    train: bytes
+    validate: bytes
+
+
+@dataclass(frozen=True)
 class Plan(SlotMessage):
     """From the leader to all members: who computes which microbatches. It replaces earlier orders."""
 
@@ -57,6 +67,8 @@ class Plan(SlotMessage):
     """Workers that have held up this step -> their estimated tokens/s."""
     idle: bytes | None = field(default=None, metadata=ADDED)
     """In a member's part of a plan (`cut_orders.py`), in place of `workers`: a bitmap of the other members."""
+    rows: PackedRows | None = field(default=None, metadata=ADDED)
+    """In a member's part, in place of the rows of `routes`."""
 
 
 @dataclass(frozen=True)

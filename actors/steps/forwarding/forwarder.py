@@ -114,7 +114,7 @@ class Forwarder(Part):
         context = self._context
         if not self._owed:
             return False
-        is_due = context.now >= self._owed_since + context.setup.heartbeat_s * 1.25
+        is_due = context.now >= self._owed_since + context.setup.heartbeat_s
         return is_due or context.finished or context.paxos.proposer is None
 
     def _wrapped(self, sends: Sequence[Send]) -> Iterator[Send]:
@@ -197,7 +197,10 @@ class Forwarder(Part):
             elif child:
                 yield Send(child, part)
         if not spans:
-            leaves = {*map(paths.peer_of, set(signed.tags)), *(self.tree.within((spread.low, spread.high)) if spread.common else ())}
+            leaves = {
+                *map(paths.peer_of, set(signed.tags)),
+                *(self.tree.within((spread.low, spread.high)) if spread.common else ()),
+            }
             for peer in sorted(leaves & reachable - {me, sender, spread.author}):
                 if (part := signed.for_peer(peer)) is not None:
                     yield Send(peer, part)

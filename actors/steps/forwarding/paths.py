@@ -18,7 +18,7 @@ from actors.steps.forwarding.messages import Relayed, Serial
 from actors.steps.forwarding.tree import Tree, tag_of
 
 OVERDUE_HEARTBEATS = 3
-"""A path has failed if nothing comes back for this long. A leader confirms envelopes with its next heartbeat."""
+"""A path has failed if nothing comes back for this long. A leader confirms envelopes within two."""
 DIRECT = 4
 """The attempt that takes no forwarder. A dead leader is replaced before, so it does not get a link from everybody."""
 DETOUR_HEARTBEATS = 100
@@ -89,7 +89,7 @@ class Paths:
     def _sent(self, one: _Unconfirmed, *, repeats: bool = True) -> list[Send]:
         context = self._context
         one.hops, is_usual = self._hops(one.to, one.attempt)
-        one.sent_at, one.in_silence = context.now, context.now - self._tree_heard_at > self.overdue_s * 2 / 3
+        one.sent_at, one.in_silence = context.now, context.now - self._tree_heard_at > self.overdue_s * 5 / 6
         detour = not is_usual and context.me.peer_id not in self.tree.voters
         if detour:
             self._knowing.add(one.to)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Callable
 from dataclasses import replace
 
 from actors.steps.consensus.committed_view import CommittedView, Voter
-from actors.steps.consensus.leader_messages import Plan, StartAveraging
-from actors.steps.consensus.planned_route import ORIGIN
+from actors.steps.consensus.leader_messages import PackedRows, Plan, StartAveraging
+from actors.steps.consensus.planned_route import ORIGIN, RouteTable
 from actors.steps.schema.bitmap import from_bitmap, is_below, to_bitmap
 
 Rows = dict[int, tuple[int, ...]]
@@ -15,15 +16,18 @@ Rows = dict[int, tuple[int, ...]]
 
 def cut_plan(view: CommittedView, plan: Plan) -> Callable[[Voter], Plan]:
     """Return what gives each member the rows of the microbatches that begin at it or pass it."""
-    train, validate = _by_member(plan.routes.train), _by_member(plan.routes.validate)
+    whole, places = plan.routes, dict[tuple[int, ...], int]()
+    train, validate = _packed(whole.train, places), _packed(whole.validate, places)
+    plans = tuple((slot, ballot, number) for slot, ballot, number in places)
+    table = replace(whole, train={}, validate={}, first=next(iter(whole.train), -1), validates=bool(whole.validate))
     idle, reset = to_bitmap(view.route_indices(tuple(view.peers.difference(plan.workers)))), frozenset(plan.reset)
-    table = replace(plan.routes, first=next(iter(plan.routes.train), -1), validates=bool(plan.routes.validate))
 
     def part(member: Voter) -> Plan:
         peer, (number,) = member.peer_id, view.route_indices((member.peer_id,))
         return replace(
             plan,
-            routes=replace(table, train=train.get(number, {}), validate=validate.get(number, {})),
+            routes=table,
+            rows=PackedRows(plans, b"".join(train.get(number, ())), b"".join(validate.get(number, ()))),
             workers=(),
             idle=idle,
             reset=(peer,) if peer in reset else (),
@@ -34,12 +38,33 @@ def cut_plan(view: CommittedView, plan: Plan) -> Callable[[Voter], Plan]:
     return part
 
 
-def _by_member(rows: Rows) -> dict[int, Rows]:
-    found: dict[int, Rows] = {}
+def _row_format(stages: int) -> str:
+    """Microbatch, place of its plan, origin and replicas."""
+    return f"<IH{1 + stages}h"
+
+
+def _packed(rows: Rows, places: dict[tuple[int, ...], int]) -> dict[int, list[bytes]]:
+    """Return number of a member -> its rows. `places` gets the plans that they name."""
+    found: dict[int, list[bytes]] = {}
     for index, row in rows.items():
-        for number in row[ORIGIN:]:
-            found.setdefault(number, {})[index] = row
+        place, members = places.setdefault(row[:ORIGIN], len(places)), row[ORIGIN:]
+        packed = struct.pack(_row_format(len(members) - 1), index, place, *members)
+        for number in set(members):
+            found.setdefault(number, []).append(packed)
     return found
+
+
+def routes_of(plan: Plan, stages: int) -> RouteTable:
+    """Return the routes of a plan, whole or cut. Rows that cannot be read are left out."""
+    if (rows := plan.rows) is None:
+        return plan.routes
+    form = struct.Struct(_row_format(stages))
+
+    def unpacked(data: bytes) -> Rows:
+        found = form.iter_unpack(data[: len(data) - len(data) % form.size])
+        return {row[0]: rows.plans[row[1]] + row[2:] for row in found if row[1] < len(rows.plans)}
+
+    return replace(plan.routes, train=unpacked(rows.train), validate=unpacked(rows.validate))
 
 
 def workers_of(view: CommittedView, plan: Plan) -> frozenset[str]:

@@ -42,6 +42,8 @@ class LeaderBroadcast:
         self.order: Plan | StartAveraging | Accept | Prepare | None = None
         self._part: Callable[[Voter], Plan | StartAveraging] | None = None
         """Cuts the last order for a member."""
+        self._spread: Heartbeat | None = None
+        """The last heartbeat, if it went to all."""
         self.averages: dict[str, SignedSum] = {}
         """If voters may lie: what the holders of the proposed commit have signed."""
         self.elected: Prepare | None = None
@@ -127,10 +129,16 @@ class LeaderBroadcast:
         return True
 
     def heartbeat(self, *, wants_reports: bool, steps_down: bool) -> None:
-        """Send a heartbeat with the number of the last order."""
+        """Send a heartbeat with the number of the last order. Only every second that is the same takes the tree."""
         paxos = self._context.paxos
         number = self.number if self.number > self._first else 0
-        self._context.send_members(Heartbeat(paxos.slot, paxos.promised, number, wants_reports, steps_down))
+        heartbeat = Heartbeat(paxos.slot, paxos.promised, number, wants_reports, steps_down)
+        if self._context.is_large and heartbeat == self._spread:  # each costs every member a signature
+            self._spread = None
+            self._context.send_voters(heartbeat)
+        else:
+            self._spread = heartbeat
+            self._context.send_members(heartbeat)
 
     def announce(self, decided: Decided) -> None:
         """Send a decision to all members, and to those that it adds."""

@@ -29,7 +29,11 @@ class WorkPhase(Phase):
         self._checkpoint_saver = saver
 
     def enter(self) -> LeaderPhase:
-        """Plan."""
+        """Plan. In a large mesh that takes long, so a commit first leaves for the members, which can apply it."""
+        context = self._context
+        if context.is_large and context.now == context.times.decided_at:
+            context.timeouts.after(context.now, ("changes",), 0.0, "")
+            return self.name
         return self.consider()
 
     def consider(self) -> LeaderPhase:

@@ -21,7 +21,7 @@ from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event, on_message
 from actors.steps.core.shard_jobs import Tensors
 from actors.steps.core.step_state import StepContext
-from actors.steps.leadership.cut_orders import with_group, workers_of
+from actors.steps.leadership.cut_orders import routes_of, with_group, workers_of
 from actors.steps.leadership.leader_election import LeaderElection
 from actors.steps.member.self_report import SelfReport
 from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin
@@ -141,7 +141,7 @@ class PlanFollower(Part):
         context = self._context
         context.plan.workers = workers_of(context.view, plan)
         context.plan.interrupted = (context.plan.interrupted - context.peers.reachable) & context.plan.workers
-        context.adopt_plan(context.plan.last_order, plan.routes)
+        context.adopt_plan(context.plan.last_order, routes_of(plan, context.setup.stages))
         if not context.view.tolerated:  # a liar could lead all later microbatches past the other replicas of its stage
             context.speeds.slow_links = plan.slow_links
             self._worker.slowed_to(plan.slow_workers.get(context.me.peer_id, 0.0))

@@ -27,6 +27,8 @@ class MicrobatchOrigin(Part):
         self._queue: deque[Key] = deque()
         self._flying: dict[Key, PlannedRoute] = {}
         self._done: dict[Key, MicrobatchDone] = {}
+        self._untold: dict[Key, MicrobatchDone] = {}
+        """In a large mesh, the leader hears of several at once, since each envelope costs it a signature."""
         self._backoff = Backoff()
         self._unsent: dict[TokensOf, Key] = {}
         """Flying microbatches that wait for their tokens."""
@@ -40,6 +42,7 @@ class MicrobatchOrigin(Part):
                 self._landed(key)
             self._queue.clear()
             self._done.clear()
+            self._untold.clear()
             self._asked.clear()
             self._backoff = Backoff()
 
@@ -50,12 +53,23 @@ class MicrobatchOrigin(Part):
         for key in [key for key, route in self._flying.items() if mine.get(key) != route]:
             self._landed(key)
         self._queue.clear()
+        self._untold.clear()
         for key, route in mine.items():
             if key in self._done and self._done[key].route == route:
-                context.send(context.leader.peer_id, self._done[key])
+                self._untold[key] = self._done[key]
             elif key not in self._flying:
                 self._queue.append(key)
+        self.tell_leader()
         self._fill()
+
+    @on_timer("untold")
+    def tell_leader(self, timer: str = "", text: str = "") -> None:
+        """Report the microbatches that are done."""
+        context = self._context
+        context.timeouts.cancel(("untold",))
+        for done in self._untold.values():
+            context.send(context.leader.peer_id, done)
+        self._untold.clear()
 
     @on_event(TokensRead)
     def read(self, event: TokensRead) -> None:
@@ -84,8 +98,11 @@ class MicrobatchOrigin(Part):
         context.timeouts.done(context.now, ("origin", *key), self._depth())
         self._landed(key)
         done = MicrobatchDone(message.step_id, message.index, message.purpose, message.loss, message.route)
-        self._done[key] = done
-        context.send(context.leader.peer_id, done)
+        self._done[key] = self._untold[key] = done
+        if not (context.is_large and (self._flying or self._queue)):
+            self.tell_leader()
+        elif not context.timeouts.is_running(("untold",)):
+            context.timeouts.after(context.now, ("untold",), context.setup.heartbeat_s, "")
         self._fill()
 
     @on_timer("origin")

@@ -18,6 +18,7 @@ from actors.steps.core.named_manifests import manifests_to_name
 from actors.steps.core.round_bounds import has_local_steps
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.voter_choice import with_voters
+from actors.steps.planning.record_bounds import MAX_TEXT
 from actors.steps.schema.bitmap import to_bitmap
 
 
@@ -72,10 +73,13 @@ def step_decision(
 
 
 def _receipts(context: StepContext, order: StartAveraging, prepared: Mapping[str, ReadyToCommit]) -> dict[int, bytes]:
-    """Return the valid receipts, by number of the member that has signed."""
-    given = {peer: report.receipt for peer, report in prepared.items() if report.receipt}
+    """Return the valid receipts, by number of the member that has signed.
+
+    Those of a large mesh would take half a second, so they are left to `tessera verify`, which checks all in any case.
+    """
+    given = {peer: report.receipt for peer, report in prepared.items() if 0 < len(report.receipt) <= MAX_TEXT}
     stages = {member.peer_id: member.stage for member in context.view.members}
-    signers = context.proofs.signers(order.slot, order.work, stages, given)
+    signers = given.keys() if context.is_large else context.proofs.signers(order.slot, order.work, stages, given)
     return {number: given[peer] for number, peer in enumerate(stages) if peer in signers}
 
 

@@ -93,13 +93,19 @@ class LaneChoice(RouteChoice):
         holder = holders[stage] if self._stage_of.get(holders[stage]) == stage else ""
         if holder and self._flaws(before, holder)[:3] == (False, 0, False):
             return holder
+
+        def load(worker: str) -> float:
+            # A part of the load is random; else each worker would exchange activations with the same one only.
+            return (self._assigned[worker] + 1 + zlib.crc32(worker.encode(), index) / 2**33) / self.speeds[worker]
+
+        usual = min(self._lanes[stage][lane], key=load)
+        if not any(self._flaws(before, usual)):
+            return usual
         ranked = []
         for workers in self._outwards(stage, lane, before):
             for worker in workers:
-                # A part of the load is random; else each worker would exchange activations with the same one only.
-                load = self._assigned[worker] + 1 + zlib.crc32(f"{worker}/{index}".encode()) / 2**33
                 cut, late, slow, crowded = self._flaws(before, worker)
-                ranked.append((cut, late, slow, crowded and worker != holder, load / self.speeds[worker], worker))
+                ranked.append((cut, late, slow, crowded and worker != holder, load(worker), worker))
             if ranked and not any((best := min(ranked))[:4]):
                 return best[-1]
         best = min(ranked)

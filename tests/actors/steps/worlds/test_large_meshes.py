@@ -12,6 +12,7 @@ from actors.steps.consensus.membership_messages import Abort
 from actors.steps.core import effects, events
 from actors.steps.forwarding.messages import Spread
 from actors.steps.forwarding.paths import Paths
+from actors.steps.leadership.cut_orders import routes_of
 from actors.steps.leadership.leader_phase import LeaderPhase
 from orchestrator.simulation.committee.seeds import CommitteeWorld
 from orchestrator.simulation.large import seeds as large
@@ -76,7 +77,8 @@ def test_a_member_gets_its_own_rows_and_its_own_part_of_the_average() -> None:
     assert plans and averages and all(list(send.message.work) == [send.to] for send in averages)
     for send in plans:
         (own,) = world.newest.view.route_indices([send.to])
-        assert all(own in row[3:] for row in send.message.routes.train.values()) and not send.message.workers
+        rows = routes_of(send.message, 2).train.values()
+        assert 0 < len(rows) < 10 and all(own in row[3:] for row in rows) and not send.message.workers
 
 
 def test_a_new_leader_continues_the_routes_that_members_hold() -> None:
