@@ -42,6 +42,12 @@ class GossipView:
         present = [record for record in records if record.state is not MemberState.LEFT]
         return tuple(sorted(map(_member, present), key=lambda member: member.peer_id))
 
+    def member(self, peer_id: str) -> Member | None:
+        """Return another member; None if it is not among them."""
+        record = self._core.records.get(peer_id)
+        is_present = record is not None and peer_id not in self._core.departed and record.state is not MemberState.LEFT
+        return _member(record) if record is not None and is_present else None
+
 
 def _member(record: MemberRecord) -> Member:
     address = next((one.removeprefix("tcp:") for one in record.addresses if one.startswith("tcp:")), "")

@@ -103,7 +103,13 @@ class PeerLinks:
         """The gossip view of a participant has changed."""
         if not self._began:
             return
-        self._refresh()
+        member = self._gossip.view.member(peer_id)
+        if (
+            member is None
+            or not member.takes_part
+            or Peer(peer_id, member.name, member.address) != self._peers.get(peer_id)
+        ):
+            self._refresh()  # not for a new throughput or a suspicion, of which a large mesh has many
         departure = self._gossip.core.departed.get(peer_id)
         if departure is not None:
             evidence = "" if departure.statement is None else departure.statement.evidence.name.lower()

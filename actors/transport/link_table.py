@@ -45,8 +45,8 @@ class LinkTable:
         """None until they are known."""
         self.links: dict[str, PeerLink] = {}
         self.overlay = Overlay(frozenset())
-        self.active: list[PeerLink] = []
-        """Links that were not on standby a moment ago."""
+        self.active: dict[PeerLink, None] = {}
+        """Links that are not on standby, or were not a moment ago."""
         self.on_tick: Callable[[], None] = lambda: None
         self._silent: set[str] = set()
         self._loop = asyncio.get_running_loop()
@@ -83,7 +83,9 @@ class LinkTable:
                 self._close(self.links.pop(peer_id), "the peer is not a member")
         for peer_id, peer in members.items():
             if peer_id != self.own_id and peer_id not in self.links:
-                self.links[peer_id] = self._make_link(peer)
+                link = self.links[peer_id] = self._make_link(peer)
+                link.on_wake = self.active.setdefault
+                self.active[link] = None
         public = frozenset(peer_id for peer_id, peer in members.items() if peer.address)
         if public != self.overlay.public:
             self.overlay = Overlay(public, lambda peer_id: members[peer_id].name)
@@ -119,7 +121,9 @@ class LinkTable:
             due = self._loop.time() + interval
             await asyncio.sleep(interval)
             late = self._loop.time() - due
-            active = self.active = [link for link in self.links.values() if not link.on_standby]
+            for link in [link for link in self.active if link.on_standby or link.closed]:
+                del self.active[link]
+            active = list(self.active)
             if self.is_crowded:
                 kept = round(self._profile.max_links * (1 - GOSSIP_SHARE))
                 for link in sorted(active, key=lambda link: -link.used_at)[kept:]:

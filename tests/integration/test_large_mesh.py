@@ -1,4 +1,7 @@
-"""A run over real connections whose links form on demand. `TESSERA_MESH=10x4` gives it more stages and replicas."""
+"""A run over real connections whose links form on demand, and whose orders take a tree.
+
+`TESSERA_MESH=10x4` gives it more stages and replicas.
+"""
 
 from __future__ import annotations
 
@@ -7,12 +10,14 @@ import os
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from actors.interface.listen_address import NOWHERE, ListenAddress
 from actors.participant.process import ParticipantProcess
+from actors.steps.core.setup import StepSetup
 from actors.transport.connections.profile import PROFILES
 from actors.transport.security.identity import Identity, Owner, read_chain
 from actors.transport.security.vouchers import Voucher, renewal_for
@@ -56,9 +61,9 @@ async def listening(owner: Owner, folder: Path, stage: int | None, *, public: bo
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick")
 def test_homes_train_lose_the_leader_and_renew_a_newcomer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(PROFILES, BASE.profile, replace(PROFILES[BASE.profile], full_mesh=2))
+    monkeypatch.setitem(PROFILES, BASE.profile, replace(PROFILES[BASE.profile], full_mesh=2, max_links=6))
     monkeypatch.setattr("actors.participant.process.DRIVER_LEASE_S", 1e9)
-    monkeypatch.setattr("actors.steps.consensus.committed_view.MANY_MEMBERS", 2)
+    monkeypatch.setattr("actors.interface.spec.StepSetup", partial(StepSetup, max_links=6, committee_size=3))
     owner, count = Owner.create(tmp_path / "owner"), STAGES * REPLICAS
 
     async def run() -> None:

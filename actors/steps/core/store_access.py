@@ -44,7 +44,10 @@ def writers(context: StepContext, holders: Iterable[str]) -> dict[str, int]:
 
 def without_store(context: StepContext, stages: Mapping[str, int]) -> dict[int, list[str]]:
     """Return stage -> its participants, for the stages in which none of them has a store. `stages`: peer -> stage."""
-    saved = {stage for peer, stage in stages.items() if has_store(context, peer)}
+    saved: set[int] = set()
+    for peer, stage in stages.items():
+        if stage not in saved and has_store(context, peer):
+            saved.add(stage)
     unsaved = sorted(set(stages.values()) - saved)
     return {stage: [peer for peer in stages if stages[peer] == stage] for stage in unsaved}
 

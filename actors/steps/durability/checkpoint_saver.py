@@ -139,7 +139,7 @@ class CheckpointSaver(Part):
     def stores_changed(self) -> None:
         """Warn as soon as a stage has no replica with a store, and take over the parts of those without one."""
         context = self._context
-        if context.setup.checkpoint_interval:
+        if context.setup.checkpoint_interval and (context.paxos.is_voter or not context.is_large):  # who knows all
             stages = {member.peer_id: member.stage for member in context.view.members}
             warned, self._warned = self._warned, set(without_store(context, stages))
             if self._warned - warned:

@@ -124,6 +124,8 @@ class RoundProgress:
     def _work_s(self) -> float:
         """Estimate how long the slowest stage has computed for the complete steps."""
         context, setup = self._context, self._context.setup
+        if self.begun == 1:
+            return 0.0
         speeds = (
             sum(context.speeds.of(member.peer_id) for member in context.view.replicas(stage)) or 1.0
             for stage in range(setup.stages)

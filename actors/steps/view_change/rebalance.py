@@ -74,6 +74,8 @@ def due_move(context: StepContext, workers: Collection[str]) -> Move | None:
     if not all(speeds.values()):
         return None  # no replica could provide the state of an empty stage: the policy for lost stages applies
     slowest = min(speeds, key=lambda stage: (sum(speeds[stage].values()), stage))
+    if best_move(speeds, {member.peer_id: (slowest,) for member in members}) is None:
+        return None  # as in most steps; who may move takes much longer to find
     may = {
         member.peer_id: [slowest] if may_serve(context, member.peer_id, slowest) else []
         for member in members

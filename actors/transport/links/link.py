@@ -102,6 +102,8 @@ class PeerLink:
         self.closed = False
         self._reported_up = False
         """The last report to the owner was that the peer is up."""
+        self.on_wake: Callable[[PeerLink], None] = lambda link: None
+        """Called when the link ends its standby."""
         self._permanent = True
         self._surplus = False
         """This participant has too many links, and has used the others since this one."""
@@ -163,6 +165,7 @@ class PeerLink:
         self._liveness.on_up(self._loop.time())
         self._redial.silent = False
         self._redial.wanted.set()
+        self.on_wake(self)
         if not self._reported_up:
             self._reported_up = True
             self._host.peer_up(self)
@@ -253,6 +256,7 @@ class PeerLink:
         if self.on_standby:
             self._liveness.on_wanted(self._loop.time())
             self._redial.wanted.set()
+            self.on_wake(self)
 
     # Liveness
 
