@@ -24,7 +24,7 @@ from actors.steps.leadership.leader import Leader
 from actors.steps.leadership.leader_election import LeaderElection
 from actors.steps.member.roster_transfer import RosterTransfer
 from actors.steps.member.thin_messages import CARRIERS, ThinMessages
-from actors.steps.schema.message import AskingMessage, Message, SlotMessage, StepMessage
+from actors.steps.schema.message import AskingMessage, Channel, Message, SlotMessage, StepMessage
 from actors.steps.sender_rules import RULES, Rule
 from actors.steps.state_transfer.fetcher import StateFetcher
 
@@ -178,6 +178,8 @@ class Dispatcher:
             self._receive(event.peer, event.message, event.tensors)
             return
         match event:
+            case events.Computed() if not self._context.finished:  # and most others are these
+                self._handlers[events.Computed](event)
             case events.PeerUp(peer, name, ticket, presumed, capacity, group):
                 self._context.peers.groups[peer] = group or self._context.peers.groups.get(peer, "")
                 self._context.peers.capacities[peer] = capacity
@@ -241,7 +243,7 @@ class Dispatcher:
             handler = self._handlers[type(message)]
             if type(message) in CARRIERS and (message := self.thin_messages.whole(peer, message)) is None:
                 return
-            if message.channel.tensors:
+            if message.channel is not Channel.CONTROL:
                 handler(peer, message, payload)
             else:
                 handler(peer, message)
@@ -281,9 +283,10 @@ class Dispatcher:
 
     def _admits_work(self, peer: str, message: StepMessage, payload: Payload) -> bool:
         context = self._context
-        if message.step_id < context.step_id or context.finished:
+        ahead = message.step_id - context.step_id
+        if ahead < 0 or context.finished:
             context.ignore(f"{type(message).__name__.lower()} of an earlier step")
-        elif message.step_id > context.step_id or (message.needs_parameters and not context.ready):
+        elif ahead > 0 or (message.needs_parameters and not context.ready):
             self._reorder_buffer.keep(peer, message, payload)
         elif context.view.member(peer) is None:
             context.ignore("work from a participant without a vote")

@@ -92,6 +92,7 @@ class StepProtocol:
         process = ThisProcess(memory, spare, vote.restart_count + 1 if vote is not None else 0)
         proofs = DecisionProofs(setup.run_id, signatures, owner_signed, setup.config_hash)
         self._context = context = _begin(setup, me, members, vote, process, proofs, now)
+        self._seen: object = None
         self._kept_vote: object = None
         self._kept_view: object = None
 
@@ -233,6 +234,10 @@ class StepProtocol:
         which the run could go on.
         """
         context, paxos = self._context, self._context.paxos
+        seen = (paxos.decision, paxos.view, paxos.promised, context.saved.snapshots, context.saved.newest_checkpoint)
+        if seen == self._seen and not paxos.unsaved:  # as after nearly all events
+            return []
+        self._seen = seen
         view: object = paxos.view.number
         if not paxos.is_voter:
             saved = (context.saved.snapshots, context.saved.newest_checkpoint, context.timeline)

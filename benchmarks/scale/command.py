@@ -8,7 +8,8 @@ leader_mb_per_step_N, leader_cpu_s_per_step_N   the same of the participant that
 commit_s_N      from a step's last backward pass until all that worked know its commit; the average takes no bandwidth
 links_max_N     the most peers with which any participant has exchanged a message in one step
 
-Not in these: gossip, whose bytes stand beside them; TLS handshakes; writing votes; the headers of tensors.
+Beside them stand the bytes of gossip, and the time for adding the average, which has one chunk for each replica here
+and one for each megabyte in a real run. Not counted: TLS, writing votes, headers of tensors, and garbage collection.
 For 10,000, each figure f is extrapolated from the two largest sizes: f(N) = a + b N, and a + b sqrt(N) for links.
 """
 
@@ -27,7 +28,7 @@ from rich.console import Console
 from rich.table import Table
 
 from actors.membership.state.profile import MEMBERSHIP_PROFILES
-from benchmarks.scale.world import ScaleWorld, StepCosts
+from benchmarks.scale.world import AVERAGING, ScaleWorld, StepCosts
 from orchestrator.simulation.membership.world import MembershipWorld
 from orchestrator.simulation.network import Quality
 
@@ -73,8 +74,8 @@ def run(options: argparse.Namespace) -> dict[str, float]:
 
 
 def stages_for(participants: int) -> int:
-    """Return the layout: 4 x 4, 8 x 8, 8 x 32, 10 x 100."""
-    return 10 if participants >= 500 else min(8, math.isqrt(participants))
+    """Return the layout: 4 x 4, 8 x 8, 8 x 32, 8 x 125."""
+    return min(8, math.isqrt(participants))
 
 
 def measure(participants: int, steps: int) -> dict[str, float]:
@@ -104,6 +105,7 @@ def measure(participants: int, steps: int) -> dict[str, float]:
         "leader_cpu_s_per_step": mean(max(one.seconds.values()) for one in costs),
         "commit_s": mean(one.committed_at - one.computed_at for one in costs),
         "links_max": max(len(peers) for one in costs for peers in one.peers.values()),
+        "averaging_ms_per_participant_step": sum(one.work[kind] for one in costs for kind in AVERAGING) / each * 1e3,
         "new_links_per_participant_step": sum(one.new_links for one in costs) / each,
         "step_s": (world.costs[steps + 1].began_at - costs[0].began_at) / steps,
     }

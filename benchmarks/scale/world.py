@@ -44,6 +44,8 @@ MICROBATCHES = 2
 """Of a step, for each participant."""
 GOSSIP_S = (1.0, 3.0)
 """Until a participant hears of a change."""
+AVERAGING = (GradientSlice.__name__, events.GradientExported.__name__, events.Resumed.__name__)
+"""Events in which chunks of an average are sent and added."""
 
 Participant = Node[StepProtocol]
 clock = time.process_time
@@ -56,7 +58,7 @@ class StepCosts:
     sent: Counter[str] = field(default_factory=Counter)
     """Participant -> bytes of control messages."""
     seconds: Counter[str] = field(default_factory=Counter)
-    """Participant -> processor time."""
+    """Participant -> processor time, without that for chunks of the average: their number grows with the model."""
     peers: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
     """Participant -> those with which it has exchanged a message of any kind."""
     messages: Counter[str] = field(default_factory=Counter)
@@ -202,7 +204,7 @@ class ScaleWorld(World[StepProtocol]):
     def _spend(self, node: Participant, kind: str, seconds: float) -> None:
         if self.commits:
             costs, machine = self.costs[-1], self._machines[node.peer]
-            costs.seconds[node.peer] += seconds
+            costs.seconds[node.peer] += seconds * (kind not in AVERAGING)
             costs.work[kind] += seconds
             machine.processor = max(machine.processor, self.now) + seconds
 
