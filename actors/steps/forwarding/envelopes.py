@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from bisect import bisect_left, insort
+from bisect import bisect_left
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from functools import cache
@@ -66,20 +66,16 @@ class Envelopes:
     def __init__(self, context: StepContext, signatures: Signatures) -> None:
         self._context, self._signatures = context, signatures
         self._made = 0
-        self._seen: dict[str, list[Serial]] = {}
-        """Author -> the highest serials that have arrived, in order."""
+        self._seen: dict[str, list[tuple[int, ...]]] = {}
+        """Author -> the highest serials that have arrived, each with the place of an item, in order."""
 
     def serial(self) -> Serial:
         """Return that of a new envelope."""
         self._made += 1
         return self._context.me.generation, self._context.process.restart_count, self._made
 
-    def relayed(
-        self, serial: Serial, hops: Sequence[bytes], to: str, contents: Iterable[bytes], *, repeats: bool, detour: bool
-    ) -> Relayed:
-        """Return an envelope for one participant. `hops`: the forwarders."""
-        me, slot = self._context.me.peer_id, self._context.decision.slot
-        unsigned = Relayed(me, serial, slot, (*hops, tag_of(to)), tuple(contents), repeats, detour)
+    def signed(self, unsigned: Relayed, to: str) -> Relayed:
+        """Return an envelope of this participant for another one, with its signature."""
         return replace(unsigned, signature=self._signatures.sign(self._relayed_text(unsigned, to)))
 
     def is_signed(self, relayed: Relayed) -> bool:
@@ -88,7 +84,9 @@ class Envelopes:
         return self._signatures.verify(relayed.author, text, relayed.signature)
 
     def _relayed_text(self, one: Relayed, to: str) -> bytes:
-        return self._text("relayed", (one.serial, one.slot, one.path, one.contents, one.repeats, one.detour, to))
+        return self._text(
+            "relayed", (one.serial, one.slot, one.path, one.contents, one.repeats, one.attempt, one.detour, to)
+        )
 
     def spread(self, common: Sequence[bytes], items: Sequence[Item]) -> SignedItems:
         """Return an envelope for all members. `items` are ordered by tag."""
@@ -111,15 +109,19 @@ class Envelopes:
         head = f"tessera/{kind}/1\n{self._context.setup.run_id}\n".encode()
         return head + hashlib.blake2b(msgpack.packb(fields), digest_size=32).digest()
 
-    def is_new(self, author: str, serial: Serial) -> bool:
-        """Whether a checked envelope arrives for the first time, and from the author's newest process. Counts it."""
+    def is_new(self, author: str, serial: Serial, item: int = -1) -> bool:
+        """Whether a checked envelope, or an item of one, is new here and from the author's newest process.
+
+        Items count one by one: else a copy without them could take the place of the whole.
+        """
+        key = (*serial, item)
         seen, member = self._seen.setdefault(author, []), self._context.view.member(author)
-        place = bisect_left(seen, serial)
-        if seen and (seen[place : place + 1] == [serial] or serial[:2] < seen[-1][:2]):
+        place = bisect_left(seen, key)
+        if seen and (seen[place : place + 1] == [key] or serial[:2] < seen[-1][:2]):
             return False
         if (place == 0 and len(seen) == WINDOW) or (member is not None and serial[0] < member.generation):
             return False
-        insort(seen, serial)
+        seen.insert(place, key)
         del seen[:-WINDOW]
         return True
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from typing import TypeVar
 
 from actors.steps.consensus.messages import DecisionRequest
@@ -220,11 +221,15 @@ class Forwarder(Part):
             context.out += self._pass_down(signed, peer)
             if message.level == 0:
                 self._pass_aside(signed)
-        if message.author != me and self._envelopes.is_new(message.author, message.serial):
-            if by_tree and message.common and message.author in self.tree.voters:
+        mine, is_new = tag_of(me), partial(self._envelopes.is_new, message.author, message.serial)
+        contents = list(message.common if message.common and is_new() else ())
+        contents += [
+            one for place, (tag, one) in enumerate(message.items, message.first) if tag == mine and is_new(place)
+        ]
+        if contents and message.author != me:
+            if by_tree and message.author in self.tree.voters:
                 self._paths.tree_heard()
-            mine = [content for tag, content in message.items if tag == tag_of(me)]
-            self._open(message, (*message.common, *mine))
+            self._open(message, contents)
 
     def _pass_aside(self, signed: SignedItems) -> None:
         """Pass another member's envelope to those that are not below this voter."""
@@ -255,13 +260,11 @@ class Forwarder(Part):
             context.ignore("an envelope that its author has not signed")
 
     def _take(self, message: Relayed) -> None:
-        is_new = self._envelopes.is_new(message.author, message.serial)
-        if is_new or message.detour:  # a repeat shows that the confirmation was lost
-            self._paths.came(message)
+        self._paths.came(message)
         if message.repeats and message.serial[2] not in (owed := self._owed.setdefault(message.author, [])):
             owed.append(message.serial[2])
             self._owed_since = min(self._owed_since, self._context.now)
-        if is_new:
+        if self._envelopes.is_new(message.author, message.serial):
             self._open(message, message.contents)
 
     def _is_known(self, author: str) -> bool:
@@ -329,6 +332,7 @@ class Forwarder(Part):
     def peer_forgotten(self, peer: str) -> None:
         """Its envelopes are refused by their slot."""
         self._envelopes.forget(peer)
+        self._paths.forget(peer)
 
 
 def _batches(items: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]:

@@ -26,6 +26,8 @@ class Relayed(Message):
     """Encoded messages."""
     repeats: bool
     """The author tries other paths until it gets `Arrived`."""
+    attempt: int
+    """Paths that have failed before this one."""
     detour: bool
     """The author's usual path has failed: all that is for it should come back on this one."""
     signature: bytes = b""

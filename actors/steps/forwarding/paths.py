@@ -58,6 +58,8 @@ class Paths:
         """Voters that were sent something on the present detour."""
         self._back: dict[str, tuple[tuple[bytes, ...], float]] = {}
         """Participant on a detour -> the forwarders on the way to it, and until when."""
+        self._newest: dict[str, tuple[Serial, int]] = {}
+        """Author -> serial and attempt of its newest envelope."""
         self._tree_heard_at = context.now
 
     @property
@@ -93,7 +95,9 @@ class Paths:
         detour = not is_usual and context.me.peer_id not in self.tree.voters
         if detour:
             self._knowing.add(one.to)
-        envelope = self._envelopes.relayed(one.serial, one.hops, one.to, one.contents, repeats=repeats, detour=detour)
+        head, path = (context.me.peer_id, one.serial, context.decision.slot), (*one.hops, tag_of(one.to))
+        unsigned = Relayed(*head, path, tuple(one.contents), repeats, one.attempt, detour)
+        envelope = self._envelopes.signed(unsigned, one.to)
         return [Send(first, envelope)] if (first := self.peer_of(envelope.path[0])) else []
 
     def _hops(self, to: str, attempt: int) -> tuple[Sequence[bytes], bool]:
@@ -159,7 +163,7 @@ class Paths:
                 self._detour, self._knowing = _Detour(one.attempt, until, one.in_silence), {peer}
 
     def tree_heard(self) -> None:
-        """Something for all members has come down the tree."""
+        """Something has come down the tree."""
         self._tree_heard_at = self._context.now
         if self._detour.in_silence:
             self._detour = _Detour()
@@ -169,13 +173,20 @@ class Paths:
         return self._context.now < self._detour.until and voter not in self._knowing
 
     def came(self, envelope: Relayed) -> None:
-        """Note on which path an author wants its answers."""
-        context = self._context
+        """Note on which path an author wants its answers. A forwarder cannot change that by a replay."""
+        context, stamp = self._context, (envelope.serial, envelope.attempt)
+        if envelope.author in self._newest and stamp <= self._newest[envelope.author]:
+            return
+        self._newest[envelope.author] = stamp
         if envelope.detour:
             until = context.now + DETOUR_HEARTBEATS * context.setup.heartbeat_s
             self._back[envelope.author] = envelope.path[-2::-1], until
         else:
             self._back.pop(envelope.author, None)
+
+    def forget(self, peer: str) -> None:
+        """Drop what is kept about a peer that has gone."""
+        self._newest.pop(peer, None)
 
     def is_on_detour(self, peer: str) -> bool:
         """Whether a peer has asked for answers on another path."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
@@ -26,6 +27,8 @@ from actors.steps.view_change.view_change import next_view
 
 MAX_ORDERS = 1 << 32
 """Of one process in one slot."""
+SILENT_HEARTBEATS = 1.1
+"""So members of a large mesh hear from the leader about every second heartbeat."""
 STEP_DOWN_HEARTBEATS = 4
 """A leader that is stuck for this many heartbeats steps down, if another member may do better."""
 
@@ -42,8 +45,8 @@ class LeaderBroadcast:
         self.order: Plan | StartAveraging | Accept | Prepare | None = None
         self._part: Callable[[Voter], Plan | StartAveraging] | None = None
         """Cuts the last order for a member."""
-        self._spread: Heartbeat | None = None
-        """The last heartbeat, if it went to all."""
+        self._spread_at = -math.inf
+        """When an order or a heartbeat last went to all."""
         self.averages: dict[str, SignedSum] = {}
         """If voters may lie: what the holders of the proposed commit have signed."""
         self.elected: Prepare | None = None
@@ -62,7 +65,9 @@ class LeaderBroadcast:
         context, self._part = self._context, None
         if self._is_for_voters(order):
             context.send_voters(order)
-        elif context.cuts_orders and isinstance(order, Plan | StartAveraging):
+            return
+        self._spread_at = context.now
+        if context.cuts_orders and isinstance(order, Plan | StartAveraging):
             self._part = (
                 cut_plan(context.view, order) if isinstance(order, Plan) else cut_averaging(context.view, order)
             )
@@ -129,16 +134,18 @@ class LeaderBroadcast:
         return True
 
     def heartbeat(self, *, wants_reports: bool, steps_down: bool) -> None:
-        """Send a heartbeat with the number of the last order. Only every second that is the same takes the tree."""
-        paxos = self._context.paxos
+        """Send a heartbeat with the number of the last order.
+
+        One that takes the tree costs every member a signature, so it does only after a silence.
+        """
+        context, paxos = self._context, self._context.paxos
         number = self.number if self.number > self._first else 0
         heartbeat = Heartbeat(paxos.slot, paxos.promised, number, wants_reports, steps_down)
-        if self._context.is_large and heartbeat == self._spread:  # each costs every member a signature
-            self._spread = None
-            self._context.send_voters(heartbeat)
+        if context.is_large and context.now < self._spread_at + SILENT_HEARTBEATS * context.setup.heartbeat_s:
+            context.send_voters(heartbeat)
         else:
-            self._spread = heartbeat
-            self._context.send_members(heartbeat)
+            self._spread_at = context.now
+            context.send_members(heartbeat)
 
     def announce(self, decided: Decided) -> None:
         """Send a decision to all members, and to those that it adds."""

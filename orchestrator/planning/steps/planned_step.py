@@ -14,6 +14,9 @@ from statistics import fmean, median
 import numpy as np
 
 from actors.steps.averaging.ownership import sent_vectors, weights_for
+from actors.steps.consensus.committee import COMMITTEE_SIZE
+from actors.steps.consensus.decision import FEW
+from actors.steps.core.setup import StepSetup
 from actors.steps.pipeline.schedules import PipelineSchedule
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.steps.pipeline_simulation import (
@@ -58,6 +61,10 @@ def choose_routes(stages: Sequence[Sequence[int]], speeds: Sequence[float], micr
 
 UNLIMITED = 1e12
 """Bytes/s that stand for an unlimited link where rates are compared."""
+HEAD_BYTES, DETAIL_BYTES, ORDER_BYTES = 1200, 130, 1000
+"""Of a decision's head; and for each member, of a commit's details and of its orders (`scripts/bench scale`)."""
+FANOUT = 10
+"""`StepSetup.fanout`."""
 
 
 @dataclass(frozen=True)
@@ -74,7 +81,7 @@ class PlannedStep:
     update_s: float = 0.0
     """Longest time to export a gradient and to apply an update."""
     decision_bytes: float = 0.0
-    """The leader sends them to each other member twice: as its proposal, and when it is decided."""
+    """If all members vote, the leader sends them to each other one twice: as its proposal, and when it is decided."""
     round_steps: float = 1.0
     """Steps that share one average and one decision."""
     rounding_s: Sequence[float] = ()
@@ -96,7 +103,7 @@ class PlannedStep:
             for group, nbytes, least in zip(self.stages, self.gradient_bytes, rounding, strict=True)
         )
         delays = [replica.connection.delay_s for replica in self.replicas]
-        sent = 2 * self.decision_bytes * (len(self.replicas) - 1)
+        sent = leader_bytes(len(self.replicas), self.decision_bytes)
         decision_s = fmean(sent / replica.connection.up for replica in self.replicas)
         agreement = agreement_s(delays, self.round_steps) + decision_s / self.round_steps
         return StepForecast(self._pipeline(record), averaging, agreement + self.update_s)
@@ -188,13 +195,26 @@ def allreduce_s(group: Sequence[HomeConnection], nbytes: float, rounding_s: floa
     return max(moving_s, rounding_s) + 2 * max(one.delay_s for one in group)
 
 
+def leader_bytes(members: int, decision_bytes: float) -> float:
+    """Return what the leader sends in a step. `decision_bytes`: of a whole decision."""
+    if members <= COMMITTEE_SIZE:
+        return 2 * decision_bytes * (members - 1)
+    with_details = COMMITTEE_SIZE - 1 + (members - 1 if members <= FEW else 0)
+    heads = members - 1 if members <= StepSetup.max_links else COMMITTEE_SIZE - 1 + FANOUT
+    return with_details * (HEAD_BYTES + DETAIL_BYTES * members) + heads * HEAD_BYTES + ORDER_BYTES * (members - 1)
+
+
 def agreement_s(delays: Sequence[float], round_steps: float = 1.0) -> float:
     """Return how long orders and votes of a step travel, with these one-way delays of the participants.
 
     One after the other: the last microbatch's end to the leader, its order to average, all reports to the leader, its
     proposal, votes of more than half, the decision to the next leader, and its plan. The lead passes to another member
-    with every step, so its delay is the mean. Between two steps of a round, only the first and the last travel.
+    with every step, so its delay is the mean. Between two steps of a round, only the first and the last travel. In a
+    large mesh, the first three and the last also pass the forwarders of a tree.
     """
     if len(delays) == 1:
         return 0.0
-    return 2 * fmean(delays) + (3 * fmean(delays) + max(delays) + median(delays)) / round_steps
+    is_large = len(delays) > StepSetup.max_links
+    forwarders = math.ceil(math.log(len(delays) - COMMITTEE_SIZE, FANOUT)) - 1 if is_large else 0
+    passing = 2 * forwarders * fmean(delays)
+    return 2 * fmean(delays) + passing + (3 * fmean(delays) + passing + max(delays) + median(delays)) / round_steps

@@ -11,7 +11,7 @@ from benchmarks.plan.published import DENSE, SUBSPACE
 from orchestrator.planning.steps import planned_step
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.steps.pipeline_simulation import BoundaryBytes, StageReplica
-from orchestrator.planning.steps.planned_step import PlannedStep, agreement_s, allreduce_s, choose_routes
+from orchestrator.planning.steps.planned_step import PlannedStep, agreement_s, allreduce_s, choose_routes, leader_bytes
 
 
 def test_the_slowest_connection_decides_how_long_replicas_average() -> None:
@@ -51,6 +51,11 @@ def test_a_replica_whose_line_takes_three_times_as_long_as_its_device_gets_a_qua
     replicas = [StageReplica(0, 0.1), StageReplica(1, 1.0, slow), StageReplica(1, 1.0)]
     times = PlannedStep(replicas, 40, [BoundaryBytes(100, 100)], [0.0] * 2, ONE_F_ONE_B).forecast().pipeline
     assert times.computed_s[1:] == pytest.approx([10.0, 30.0], abs=1)
+
+
+def test_the_leader_of_a_thousand_sends_a_few_megabytes_through_two_forwarders() -> None:
+    assert 1e6 < leader_bytes(1000, 400e3) < 4e6
+    assert agreement_s([0.05] * 1000) == pytest.approx(agreement_s([0.05] * 64) + 4 * 2 * 0.05)
 
 
 def test_the_leader_uploads_a_decision_twice_to_each_other_member() -> None:

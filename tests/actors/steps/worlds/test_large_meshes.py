@@ -12,6 +12,7 @@ from actors.steps.consensus.membership_messages import Abort
 from actors.steps.core import effects, events
 from actors.steps.forwarding.messages import Spread
 from actors.steps.forwarding.paths import Paths
+from actors.steps.forwarding.tree import tag_of
 from actors.steps.leadership.cut_orders import routes_of
 from actors.steps.leadership.leader_phase import LeaderPhase
 from orchestrator.simulation.committee.seeds import CommitteeWorld
@@ -119,3 +120,13 @@ def test_a_stop_writes_a_checkpoint_and_ends_all_members(asked: int) -> None:
         world.give(node, events.SaveAndStop("enough"))
     world.until(lambda: len(world.failures) == 12, "all have ended")
     assert world.store.complete and set(world.failures.values()) == {"enough"}
+
+
+def test_a_copy_without_a_member_s_part_does_not_take_the_place_of_the_whole() -> None:
+    world = large_world()
+    victim, author = without_vote(world)[0], world.voters()[0].core.forwarder
+    common, own = (author._encoded(Heartbeat(99, 0, number, wants_reports=False)) for number in (1, 2))
+    signed = author._envelopes.spread([common], [(tag_of(victim.peer), own)])
+    for envelope in (signed.for_peer("nobody"), signed.for_peer(victim.peer)):
+        victim.core.forwarder.spread(without_vote(world)[1].peer, envelope)
+    assert [message.number for _, message in victim.core.context.unwrapped] == [1, 2]
