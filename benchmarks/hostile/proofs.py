@@ -7,8 +7,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from statistics import median
 
-from cryptography.exceptions import InvalidSignature
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from actors.messaging.registry import build_registry
 from actors.steps.consensus.commit_record import CommitRecord
@@ -16,6 +15,7 @@ from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.messages import Decided
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision
+from actors.transport.security.identity import is_signed
 
 STEPS = 50
 MICROBATCHES = 64
@@ -34,11 +34,7 @@ class Key:
 
     def verify(self, peer_id: str, body: bytes, signature: bytes) -> bool:
         """Return whether that peer signed `body`."""
-        try:
-            Ed25519PublicKey.from_public_bytes(bytes.fromhex(peer_id)).verify(signature, body)
-        except InvalidSignature:
-            return False
-        return True
+        return is_signed(peer_id, body, signature)
 
 
 class SignedSteps:

@@ -50,7 +50,7 @@ def options(parser: argparse.ArgumentParser) -> None:
     """Add the options."""
     parser.description, parser.formatter_class = __doc__, argparse.RawDescriptionHelpFormatter
     parser.add_argument("--participants", type=_at_least(4), nargs="+", default=SIZES, metavar="N")
-    parser.add_argument("--steps", type=_at_least(1), default=4, metavar="N", help="steps that are measured")
+    parser.add_argument("--steps", type=_at_least(1), metavar="N", help="steps to measure: 4, and 2 from 500 on")
     parser.add_argument("--no-gossip", action="store_true", help="leave out the bytes of gossip")
 
 
@@ -65,7 +65,9 @@ def _at_least(least: int) -> Callable[[str], int]:
 
 def run(options: argparse.Namespace) -> dict[str, float]:
     """Measure each size."""
-    found = {size: measure(size, options.steps) for size in sorted(set(options.participants))}
+    found = {
+        size: measure(size, options.steps or (4 if size < 500 else 2)) for size in sorted(set(options.participants))
+    }
     for size, figures in found.items() if not options.no_gossip else ():
         figures["gossip_kb_per_participant_step"] = gossip_bytes_per_s(size) * figures["step_s"] / 1e3
     if len(found) > 1 and max(found) < ON_PAPER:

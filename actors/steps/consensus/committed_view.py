@@ -3,10 +3,12 @@ changes it."""
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
+from operator import attrgetter
 
 from actors.steps.schema.digest import canonical, canonical_tuple, digest_of
 from actors.steps.schema.message import ADDED
@@ -81,8 +83,28 @@ class CommittedView:
     @cached_property
     def digest(self) -> bytes:
         """Stands for number, members and committee in signatures."""
-        parts = [canonical(self.number), canonical_tuple([member.canonical for member in self.members])]
+        parts = [canonical(self.number), canonical_tuple(self._canonical)]
         return digest_of(canonical_tuple([*parts, canonical(self.committee)] if self.committee else parts))
+
+    @cached_property
+    def _canonical(self) -> list[bytes]:
+        return [member.canonical for member in self.members]
+
+    def follow(self, before: CommittedView, gone: Sequence[Voter], come: Sequence[Voter]) -> None:
+        """Get what is computed from all members by changing that of an earlier view, which differs by these."""
+        by_id, by_stage, listed = before._by_id.copy(), before._by_stage.copy(), before._canonical.copy()
+        for member in reversed(gone):
+            del by_id[member.peer_id], listed[_place(before.members, member.peer_id)]
+            replicas = by_stage[member.stage]
+            place = _place(replicas, member.peer_id)
+            by_stage[member.stage] = replicas[:place] + replicas[place + 1 :]
+        for member in come:
+            by_id[member.peer_id] = member
+            listed.insert(_place(self.members, member.peer_id), member.canonical)
+            replicas = by_stage.get(member.stage, ())
+            place = _place(replicas, member.peer_id)
+            by_stage[member.stage] = (*replicas[:place], member, *replicas[place:])
+        vars(self).update(_by_id=by_id, _by_stage=by_stage, _canonical=listed)
 
     @cached_property
     def voting(self) -> tuple[Voter, ...]:
@@ -183,6 +205,11 @@ class CommittedView:
     def _number(self) -> dict[str, int]:
         return {member.peer_id: number for number, member in enumerate(self.members)}
 
+    @cached_property
+    def _seats(self) -> dict[str, int]:
+        """`_number` of those that may own ballot 0."""
+        return {peer: _place(self.members, peer) for peer in (self.leader, *self.committee) if peer in self._by_id}
+
     def ballot_owner(self, slot: int, ballot: int) -> Voter:
         """Return the member that may lead with this ballot, if it votes.
 
@@ -191,12 +218,16 @@ class CommittedView:
         """
         turn = slot // LONG_TURN if len(self.members) > MANY_MEMBERS else slot
         if self.committee:
-            turn = self._number.get(self.leader or self.committee[turn % len(self.committee)], 0)
+            turn = self._seats.get(self.leader or self.committee[turn % len(self.committee)], 0)
         return self.members[(turn + ballot) % len(self.members)] if self.members else NO_VOTER
 
     def turns(self, ballot: int) -> int:
         """Return about how many voters have had a ballot before this one."""
         return ballot * len(self.committee) // len(self.members) if self.committee else ballot
+
+
+def _place(members: Sequence[Voter], peer_id: str) -> int:
+    return bisect_left(members, peer_id, key=attrgetter("peer_id"))
 
 
 Route = tuple[str, ...]

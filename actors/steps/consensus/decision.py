@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+from bisect import bisect_left
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from itertools import compress
@@ -160,7 +162,7 @@ class Decision:
         peers = self.roster.each("members", "peer_id")
         ordered = all(map(lt, peers, peers[1:]))
         placed = all(0 <= stage < stages for stage in set(self.roster.each("members", "stage")))
-        seated = list(self.committee) == sorted(self.view.peers.intersection(self.committee))
+        seated = list(self.committee) == sorted({one for one in self.committee if _has(peers, one)})
         return bool(self.members) and ordered and placed and seated and plausible_rollbacks(self.rollbacks)
 
     @cached_property
@@ -256,12 +258,23 @@ class Decision:
         short = replace(self, record=summary(self.details.record), receipts={}, omitted_details=self.details.digest)
         return short.remember(**self._remembered("roster", "view", "head", "digest"))
 
+    def as_kept(self) -> Decision:
+        """Return it without details and without the tables of its view, which take more memory than all the rest."""
+        return replace(self.without_details()).remember(**self._remembered("roster", "head", "digest"))
+
     def follow(self, before: Decision) -> None:
         """Take over from an earlier decision what was computed there, as far as it is equal."""
         if "roster" not in vars(self):
             self.remember(roster=before.roster.with_values(vars(self)))
         if self.view == before.view:
             self.remember(view=before.view)
+
+    def follow_view(self, before: Decision) -> tuple[list[Voter], list[Voter]]:
+        """Return the members that have gone and come since an earlier decision. Both must have theirs in order."""
+        gone, come = self.roster.exchanged(before.roster, "members")
+        if self.view is not before.view and len(gone) + len(come) < len(self.members) / 2:
+            self.view.follow(before.view, gone, come)
+        return gone, come
 
     def __getstate__(self) -> dict[str, object]:
         """A driver gets the fields, without all that was computed from them."""
@@ -294,6 +307,11 @@ class Decision:
     def reference(self) -> str:
         """Stands for the decision in tickets: `slot:digest`."""
         return f"{self.slot}:{self.digest.hex()}"
+
+
+def _has(ordered: Sequence[str], peer: str) -> bool:
+    place = bisect_left(ordered, peer)
+    return place < len(ordered) and ordered[place] == peer
 
 
 def _group_by_peer(tickets: dict[str, str], groups: tuple[tuple[str, str], ...]) -> dict[str, str]:

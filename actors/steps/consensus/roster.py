@@ -102,21 +102,29 @@ class _Column:
         value: Any = dict(self.value) if form.is_dict else list(self.value)
         if min((*edit.dropped, *edit.added), default=0) < 0:
             raise ValueError("a place is negative")
+        attributes = {name: list(values) for name, values in self.attributes.items()}
         for place in sorted(set(edit.dropped), reverse=True):
             entry = entries.pop(place)
             del value[form.decode(entry)[0] if form.is_dict else place]
+            for values in attributes.values():
+                del values[place]
         for place, entry in sorted(edit.added.items()):
             item = form.decode(entry)
+            if place > len(entries):
+                raise ValueError("a place is beyond the end")
             entries.insert(place, entry)
+            around = entries[max(0, place - 1) : place + 2]
             if not form.is_dict:
                 value.insert(place, item)
-            elif item[0] in value:
-                raise ValueError("a key is there twice")
+            elif item[0] in value or around != sorted(around):
+                raise ValueError("a key is there twice, or not in order")
             else:
                 value[item[0]] = item[1]
-        if form.is_dict and entries != sorted(entries):
-            raise ValueError("the entries are not in order")
-        return _Column(self.name, form, value if form.is_dict else tuple(value), tuple(entries))
+            for name, values in attributes.items():
+                values.insert(place, getattr(item, name))
+        column = _Column(self.name, form, value if form.is_dict else tuple(value), tuple(entries))
+        column.attributes = {name: tuple(values) for name, values in attributes.items()}
+        return column
 
 
 class Roster:
@@ -153,7 +161,7 @@ class Roster:
         return {name: column.value for name, column in self._columns.items()}
 
     def each(self, name: str, attribute: str) -> tuple[Any, ...]:
-        """Return an attribute of each item of a field. It is kept for as long as the field stays."""
+        """Return an attribute of each item of a tuple. It is kept, also through changes."""
         column = self._columns[name]
         if attribute not in column.attributes:
             column.attributes[attribute] = tuple(map(attrgetter(attribute), column.value))
@@ -175,6 +183,16 @@ class Roster:
             edits = {new.name: new.edit_from(old) for old, new in pairs if old.digest != new.digest}
             self._change = RosterChange(base.digest, edits)
         return self._change
+
+    def exchanged(self, base: Roster, name: str) -> tuple[list[Any], list[Any]]:
+        """Return the items of a tuple that only another roster has, and those that only this one has."""
+        old, new = base._columns[name], self._columns[name]
+        if old.digest == new.digest:
+            return [], []
+        edit = self.change_from(base).edits[name]
+        return [old.value[place] for place in sorted({*edit.dropped})], [
+            new.value[place] for place in sorted(edit.added)
+        ]
 
     def changed(self, change: RosterChange) -> Roster:
         """Return the roster that a change of this one leads to. Raises RosterError."""

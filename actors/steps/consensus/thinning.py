@@ -31,14 +31,14 @@ def roster_for(head: Decision, known: Callable[[bytes], Roster | None]) -> Roste
     """Return the roster that a head names; `known` finds one by its digest. Raises RosterUnknownError, RosterError."""
     thin = head.thin
     assert thin is not None
-    roster = known(thin.roster)
-    if roster is None and thin.change is not None and (base := known(thin.change.base)) is not None:
+    if thin.change is not None and (base := known(thin.change.base)) is not None:
         roster = base.changed(thin.change)
         if roster.digest != thin.roster:
             raise RosterError("a change leads to another roster than its decision names")
-    if roster is None:
+        return roster
+    if (found := known(thin.roster)) is None:
         raise RosterUnknownError(thin.roster, thin.roster_bytes)
-    return roster
+    return found
 
 
 def restored(head: Decision, roster: Roster, reader: DetailsReader | None = None, *, check: bool = True) -> Decision:

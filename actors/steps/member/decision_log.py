@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from actors.run_events.planning import RolledBack, ViewChanged
 from actors.steps.consensus.commit_record import CommitRecord
+from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.messages import Accepted, Decided, DecisionRequest
 from actors.steps.consensus.proof import ProvenDecision
@@ -105,6 +106,7 @@ class DecisionLog(Part):
             return
         if context.finished or not context.paxos.on_decided(decision):
             return
+        gone, come = decision.follow_view(known)
         before = self._check.proven_before(view, message)
         for missed in before:
             if 0 <= known.slot < missed.decision.slot:
@@ -114,7 +116,7 @@ class DecisionLog(Part):
         context.out.append(DecisionTaken(message.proven))
         if decision.record is not None:
             self._committed(decision, decision.record)
-        self._note_change(known, decision)
+        self._note_change(known, decision, gone, come)
         if decision.finished:
             self._finish()
             return
@@ -161,21 +163,16 @@ class DecisionLog(Part):
     def _as_kept(self, proven: ProvenDecision) -> ProvenDecision:
         """Members that have missed a decision of a large run get no details."""
         is_large = len(proven.decision.members) > self._context.setup.few
-        return ProvenDecision(proven.decision.without_details(), proven.proof) if is_large else proven
+        return ProvenDecision(proven.decision.as_kept(), proven.proof) if is_large else proven
 
-    def _note_change(self, known: Decision, decision: Decision) -> None:
+    def _note_change(self, known: Decision, decision: Decision, gone: list[Voter], new: list[Voter]) -> None:
         """Note when members or their stages change."""
         context = self._context
         is_same = decision.roster is known.roster
-        if not is_same and (decision.members != known.members or decision.assignments != known.assignments):
+        if not is_same and (gone or new or decision.assignments != known.assignments):
             context.times.changed_step, context.times.changed_at = decision.step, context.now
         if decision.view_number != known.view_number and known.view_number > 0:
-            before, after = (
-                dict(zip(one.roster.each("members", "canonical"), one.members, strict=True))
-                for one in (known, decision)
-            )
-            left = tuple(one.name for one in sorted(before[key] for key in before.keys() - after.keys()))
-            new = sorted(after[key] for key in after.keys() - before.keys())
+            left = tuple(one.name for one in gone)
             joined, stages = tuple(one.name for one in new), tuple(one.stage for one in new)
             context.notify(ViewChanged(decision.view_number, len(decision.members), left, joined, stages))
 

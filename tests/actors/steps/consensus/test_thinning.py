@@ -5,6 +5,7 @@ from __future__ import annotations
 import pickle
 import zlib
 from dataclasses import replace
+from operator import attrgetter, methodcaller
 
 import pytest
 from hypothesis import given, settings
@@ -53,6 +54,19 @@ def test_a_driver_gets_a_decision_without_what_was_computed_from_it() -> None:
     assert pickle.loads(pickle.dumps(commit)).digest == digest
 
 
+def test_a_view_that_follows_on_another_equals_one_that_is_computed_anew() -> None:
+    first = large_view(20)
+    assert first.is_plausible(2)
+    change = change_after(change_after(first))
+    change = replace(change, members=(replace(change.members[0], generation=2, stage=1), *change.members[1:]))
+    taken = received(sent(change, first), first)
+    gone, come = taken.follow_view(first)
+    assert ({*gone}, {*come}) == ({*first.members} - {*change.members}, {*change.members} - {*first.members})
+    assert taken.roster.each("members", "stage") == tuple(one.stage for one in change.members)
+    for look in (attrgetter("digest", "peers"), methodcaller("replicas", 0), methodcaller("replicas", 1)):
+        assert look(taken.view) == look(change.view)
+
+
 def test_the_digest_covers_every_part() -> None:
     commit = commit_after(large_view(4))
     short, record = commit.without_details(), commit.record
@@ -94,7 +108,7 @@ def test_any_roster_is_reached_by_a_change_or_by_its_bytes(before, after) -> Non
         {"members": Edit((-1,))},
         {"members": Edit(added={0: b"\xc1"})},
         {"spares": Edit(added={0: b"\xd9\x01a"})},
-        {"tickets": Edit(added={9: b"\x92\xa1a\xa1b"})},
+        {"tickets": Edit(added={4: b"\x92\xa1a\xa1b"})},
         {"tickets": Edit(added={1: b"\x92\xa6home-0\xa1b"})},
     ],
     ids=["no field", "no place", "negative", "no entry", "encoded otherwise", "out of order", "key twice"],
