@@ -76,15 +76,15 @@ def _tally(line: Any) -> Tally:
         _typed(line["signer"], str),
         _typed(line["page"], str),
         _typed(line["number"], int),
-        tuple(Row(**row | {"witness": Witness(row["witness"])}) for row in rows),
+        tuple(Row(Witness(row.pop("witness")), **row) for row in rows),
         bytes.fromhex(line["signature"]),
     )
 
 
 def _typed(value: Any, kind: type) -> Any:
-    if type(value) is not kind or (kind is int and abs(value) >= 1 << 63):
+    if type(value) is not kind or (isinstance(value, int) and abs(value) >= 1 << 63):
         raise TypeError(f"{kind.__name__} expected")
-    if kind is str:
+    if isinstance(value, str):
         value.encode()  # half of a character cannot be signed
     return value
 

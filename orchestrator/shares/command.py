@@ -61,7 +61,7 @@ def show_shares(
     if not shares and not lineage.problems:
         why = " ".join(lineage.missing)
         raise LedgerError(f"Run {run.genesis.run_id} has no proven work with a weight, so there are no shares. {why}")
-    notes = [*_notes(lineage), *table.unused()]
+    notes = [*_notes(lineage), *table.doubts()]
     if others := [one.genesis.run_id for one, other in stated if other != rule]:
         notes.append(f"The rule is that of run {deciding.genesis.run_id}. Another was signed in {', '.join(others)}.")
     statement = Statement(lineage, rule, shares, amount, notes)

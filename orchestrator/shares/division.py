@@ -46,7 +46,7 @@ class Share:
 
 def stated_rule(run: CountedRun) -> SharesConfig | None:
     """Return the rule that a run's participants have signed; None if it has only defaults. Raises LedgerError."""
-    stated = run.stored.genesis.settings.get("shares")
+    stated = run.stored.genesis.settings.get("shares") if run.has_signed_settings else None
     try:
         return TypeAdapter(SharesConfig).validate_python(stated) if stated else None
     except ValidationError:

@@ -25,6 +25,8 @@ class CountedRun:
     steps: list[tuple[int, int]]
     """First and last of each range, from 1 as the progress counts them."""
     served: Served
+    has_signed_settings: bool
+    """Votes name their hash, so a run without a proven decision has none."""
 
 
 @dataclass
@@ -59,7 +61,8 @@ def lineage_of(runs: StoredRuns, last: StoredRun, checkpoint: CheckpointId | Non
     """
     lineage, present, chain = Lineage(), Ranges(), list[StoredRun]()
     run: StoredRun | None = last
-    end = limit = None if checkpoint is None else checkpoint.commit
+    limit = None if checkpoint is None else checkpoint.commit
+    end = max(last.reported_commit, last.resumed.commit if last.resumed else 0) if limit is None else limit
     while run is not None:
         counted = _count(run, lineage, None if checkpoint is None else checkpoint.timeline, limit)
         chain.append(run)
@@ -69,7 +72,6 @@ def lineage_of(runs: StoredRuns, last: StoredRun, checkpoint: CheckpointId | Non
         checkpoint, parent = run.resumed, runs.parent(run)
         if checkpoint is None:
             break
-        end = checkpoint.commit if end is None else end
         # A rollback may have returned to a checkpoint before the one with which the run has begun.
         limit = min(one for one in (limit, checkpoint.commit, *(a - 1 for a, _ in counted.steps)) if one is not None)
         if parent is None and limit:
@@ -80,7 +82,7 @@ def lineage_of(runs: StoredRuns, last: StoredRun, checkpoint: CheckpointId | Non
             )
         run = parent
     present.add(0)
-    present.add(max(end or 0, present.ranges()[-1][1]) + 1)
+    present.add(max(end, present.ranges()[-1][1]) + 1)
     if gaps := present.gaps():
         lineage.missing.insert(
             0, f"Nobody is credited for steps whose work no decision here proves: {ranges_text(gaps)}."
@@ -122,7 +124,8 @@ def _count(run: StoredRun, lineage: Lineage, timeline: int | None, limit: int | 
         if record is not None and record.tokens and (limit is None or record.commit <= limit):
             for step in range(record.step, record.commit):
                 steps.add(step + 1)
-    counted = CountedRun(run, members, contributions(proven, parameters_of(genesis), limit), steps.ranges(), served)
+    trained = contributions(proven, parameters_of(genesis), limit)
+    counted = CountedRun(run, members, trained, steps.ranges(), served, proven.decisions > 0)
     lineage.runs.append(counted)
     return counted
 

@@ -6,6 +6,7 @@ import csv
 import io
 import re
 import unicodedata
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from pathlib import Path
@@ -24,20 +25,26 @@ class Payees:
     path: str = ""
     rules: list[tuple[int, str, str]] = field(default_factory=list)
     """Line, participant and payee."""
-    _used: set[int] = field(default_factory=set)
+    _matched: dict[int, set[str]] = field(default_factory=dict)
+    """Line -> peer ids."""
 
     def of(self, run_id: str, name: str, peer_id: str) -> str:
         """Return the payee of a participant; empty without one. Raises ValueError if it has two."""
         found = [rule for rule in self.rules if _matches(rule[1].lower(), run_id.lower(), name.lower(), peer_id)]
-        self._used.update(line for line, _, _ in found)
+        for line, _, _ in found:
+            self._matched.setdefault(line, set()).add(peer_id)
         if other := next((rule for rule in found if rule[2] != found[0][2]), None):
             raise ValueError(f"{self.path}: lines {found[0][0]} and {other[0]} give {name} two payees. Keep one.")
         return found[0][2] if found else ""
 
-    def unused(self) -> list[str]:
-        """Return a sentence for each line that no participant has matched."""
-        lines = [rule for rule in self.rules if rule[0] not in self._used]
-        return [f"Line {line} of {self.path} names {who!r}, which is no contributor." for line, who, _ in lines]
+    def doubts(self) -> Iterator[str]:
+        """Yield a sentence for each line that has matched nobody, or by one name the keys of several runs."""
+        for line, who, _ in self.rules:
+            where, keys = f"Line {line} of {self.path} names {who!r}", len(self._matched.get(line, ()))
+            if not keys:
+                yield f"{where}, which is no contributor."
+            elif keys > 1 and not set(who) & set("*?[/"):
+                yield f"{where}, which {keys} keys are called. If they are not of one person, write RUN/{who}."
 
 
 def _matches(pattern: str, run_id: str, name: str, peer_id: str) -> bool:

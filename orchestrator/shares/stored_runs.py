@@ -89,12 +89,20 @@ class StoredRun:
 
     @cached_property
     def _report(self) -> Mapping[str, Any]:
-        """Not signed, so it only helps to find runs. Empty if a later run with this id has replaced it."""
+        """Not signed, so it only helps to find runs and gaps. Empty if a later run with this id has replaced it."""
         for path in self.ledgers:
             with contextlib.suppress(OSError, ValueError, RecursionError):
                 if path.name == NAME and isinstance(found := json.loads(path.with_name(REPORT).read_bytes()), dict):
-                    return {key: found.get(key) for key in ("started", "config")}
+                    last = found["steps"][-1:] if isinstance(found.get("steps"), list) else []
+                    return {"started": found.get("started"), "config": found.get("config"), "steps": last}
         return {}
+
+    @property
+    def reported_commit(self) -> int:
+        """Up to which its report says that it has trained; 0 if that is not known."""
+        with contextlib.suppress(LookupError, TypeError, ValueError, OverflowError):
+            return int(self._report["steps"][-1]["step"]) + 1
+        return 0
 
     def store(self, setting: str) -> str:
         """Return `url` or `resume` of its checkpoints, as the report has it; empty if that is not known."""

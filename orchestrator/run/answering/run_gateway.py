@@ -14,7 +14,7 @@ from typing import Any
 
 from actors.participant.storage.state_dir import owner_folder
 from actors.serving.config import AUTO, NO_API
-from actors.serving.requests import Reason
+from actors.serving.requests import Reason, RefusedError, ServedModel
 from actors.transport.connections.address import is_loopback, is_wildcard, join_address, split_optional_port
 from actors.transport.security.identity import Owner
 from actors.transport.wire.errors import IdentityError
@@ -39,6 +39,7 @@ log = logging.getLogger("tessera.gateway")
 NOTE = "gateway.json"
 """In the report's folder while the gateway listens: its URL and the model's name, for programs."""
 LOOPBACK, PORT = "127.0.0.1", 8000
+READY_S = 1.0
 LAST_S, CLOSE_S = 0.7, 3.0
 """Time for the last records, and for all of closing."""
 
@@ -100,11 +101,10 @@ class RunGateway:
             return
         serve, (host, port) = self._config.serve, listener.getsockname()[:2]
         guard = Guard(self._keys, needs_key=serve.require_keys or not is_loopback(host))
-        names = (model_name(self._config), self._config.run_id)
-        self._gateway = Gateway(
-            Offer(names, MeshModel(self._actors), self._ready_vocabulary, serve.max_requests), guard
-        )
+        names, model = (model_name(self._config), self._config.run_id), MeshModel(self._actors)
+        self._gateway = Gateway(Offer(names, model, self._ready_vocabulary, serve.max_requests), guard)
         await self._gateway.start(listener)
+        self._spawn("first answer", self._say_when_ready(model))
         near = ("::1" if ":" in host else LOOPBACK) if is_wildcard(host) else host
         self.proxy = PageProxy(near, port, "" if serve.require_keys else guard.own_key)
         url = f"http://{join_address(near, port)}/v1"
@@ -115,6 +115,14 @@ class RunGateway:
         if guard.needs_key and isinstance(self._keys, OwnKeys) and not self._keys.valid():
             option = f" --file {self._keys.file.path}" if serve.keys_file else ""
             self._say(f"There is no API key yet. Make one with `tessera keys new NAME{option}`.")
+
+    async def _say_when_ready(self, model: ServedModel) -> None:
+        while True:
+            await asyncio.sleep(READY_S)
+            with contextlib.suppress(RefusedError):
+                if self._is_launched and self._vocabulary is not None and not (await model.state()).problem:
+                    self._say("The API is ready for requests.")
+                    return
 
     def _ready_vocabulary(self) -> Vocabulary:
         if self._vocabulary is None:

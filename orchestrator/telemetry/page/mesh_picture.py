@@ -156,7 +156,7 @@ def _boundary(
     px, py = pill
     half = NODE_H / 2
     curves = [_curve((x, y + half), (px, py)) for x, y in before] + [_curve((px, py), (x, y + half)) for x, y in after]
-    label = f"{size(sent)}/step" if sent is not None else f"boundary {boundary}"
+    label = f"{size(sent)}/step" if sent is not None else "–"
     return tag(
         "g",
         tooltip(f"boundary {boundary}, between stages {boundary} and {boundary + 1}\nboth directions: {label}"),

@@ -158,6 +158,8 @@ def test_all_resumes_count_and_each_step_once(tmp_path, shares):
         assert sum(one["trained_tokens"] for one in answer["contributors"]) == 9 * 400 * 2
         assert sum(one["served_tokens"] for one in answer["contributors"]) == 200
         assert not answer["missing"] and any("given-up is left out" in note for note in answer["notes"])
+    (table := tmp_path / "payees.csv").write_text("participant,payee\nA,Ada\n")
+    assert "4 keys are called" in shares(first.report, "--payees", table)["notes"][-1]
     assert steps(shares(first.report, "--no-later")) == {"first": [[1, 5]]}
     moved = shutil.move(first.report, tmp_path / "elsewhere")
     missing = shares(serving.report)["missing"]
@@ -172,6 +174,16 @@ def test_a_run_id_that_was_used_again_keeps_the_records_of_both_runs(tmp_path, s
     served(trained(tmp_path, "run", range(3, 5), resumed=("run", 0, 3), first=1))
     answer = shares(old.report)
     assert [one["steps"] for one in answer["runs"]] == [[[1, 3]], [[4, 5]]] and answer["api_keys"][0]["requests"] == 2
+
+
+def test_decisions_that_are_missing_or_repeated_are_named(tmp_path, shares):
+    path = trained(tmp_path, "run", range(5)).report / "decisions.jsonl"
+    lines = path.read_text().splitlines(keepends=True)
+    path.write_text("".join(lines[:3] + lines[4:-1]))
+    assert shares(path)["missing"][0].endswith(": 2, 5.")
+    path.write_text("".join([*lines, lines[-1]]))
+    answer = shares(path, code=1)
+    assert steps(answer) == {"run": [[1, 5]]} and "comes after" in answer["problems"][0]
 
 
 def test_a_convicted_member_earns_nothing(tmp_path, shares):
