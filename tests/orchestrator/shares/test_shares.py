@@ -186,7 +186,8 @@ def test_decisions_that_are_missing_or_repeated_are_named(tmp_path, shares):
     assert steps(answer) == {"run": [[1, 5]]} and "comes after" in answer["problems"][0]
 
 
-def test_a_convicted_member_earns_nothing(tmp_path, shares):
+def test_a_convicted_member_earns_nothing(tmp_path, shares, monkeypatch):
+    monkeypatch.setattr("orchestrator.verification.convictions.convictions_error", lambda *_: "")  # needs no evidence
     run = trained(tmp_path, "run", range(2), convicted="A")
     served(run)
     answer = shares(run.report)
