@@ -5,7 +5,7 @@ scripts/bench membership [--nodes N] [--kill K] [--simulate] [--json PATH] [--re
 scripts/bench elastic [--steps N] [--json PATH], or with --grid, --partitions, --kills MINUTES, --memory FAILURES
 scripts/bench scale [--participants N ...] [--steps N] [--json PATH]
 scripts/bench checkpoint [--json PATH]
-scripts/bench cheating [--only cheats|local|honest] [--repeats N] [--share SHARE] [--json PATH]
+scripts/bench cheating [--only cost|cheats|honest|local] [--repeats N] [--share SHARE] [--json PATH]
 scripts/bench data [--mbytes N] [--only SHAPE ...] [--tokenizer NAME] [--json PATH]
 scripts/bench plan [--json PATH] [--only TEXT] [--no-runs]
 scripts/bench wan [--virtual] [--only FIGURE ...] [--set section.key=value ...] [--json PATH]

@@ -24,8 +24,8 @@ from sharding.plan.tensor_split import proportional_ranges
 
 Array = npt.NDArray[Any]
 Arrays = tuple[Array, ...]
-PERTURBATION = 0.01
-"""Relative noise that stands for another machine's rounding: about what bf16 adds in a stage."""
+PERTURBATION = 0.03
+"""Relative noise that stands for another machine's rounding: several times what bf16 adds in a layer."""
 
 
 class TwinEngine(Protocol):
@@ -85,7 +85,8 @@ def recompute(engine: TwinEngine, spec: ParticipantSpec, rank: int, request: Rec
         scale = 1.0 if counted is None else positions(train, Purpose.TRAIN) / counted
         backward = len(labels_BT) / train.microbatch_size / train.num_microbatches * scale
     seed = int.from_bytes(request.seed)
-    perturb = partial(_perturbed, np.random.default_rng([seed, data_rank])) if request.perturbed else None
+    noise = np.random.default_rng([seed, data_rank, *spec.name.encode()])  # or two twins would be unlucky together
+    perturb = partial(_perturbed, noise) if request.perturbed else None
     with engine.using_weights() if request.common else nullcontext():
         results = engine.recompute(request.step, x, labels_BT, backward, perturb)
     if tensor_rank:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sysconfig
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from functools import cache
 from pathlib import Path
@@ -15,6 +15,7 @@ import numpy as np
 from actors.interface.fault_schedule import Lie
 from actors.interface.spec import ParticipantSpec
 from actors.shards.recompute import cost_of
+from actors.shards.shard import Shard
 from actors.steps.checks.messages import CheckResult, Recorded
 from actors.steps.consensus.evidence import SignedAnswer, TwinFinding
 from actors.steps.core import effects
@@ -32,10 +33,10 @@ from sharding.local_config import LocalConfig
 STAGES = REPLICAS = 3
 MODEL = ModelConfig(vocab_size=128, hidden_size=64, num_layers=3, num_heads=2, num_kv_heads=2, intermediate_size=128)
 TRAIN = {"num_microbatches": 12, "microbatch_size": 2, "seq_len": 32, "local_snapshot_interval": 0}
-OPTIMIZER = OptimizerConfig("adamw", lr=3e-3, warmup_steps=8)
+OPTIMIZER = OptimizerConfig("adamw", lr=3e-3, warmup_steps=4)
 EXACT = AveragingConfig()
 ONE_DEVICE = LocalConfig(device="cpu", zero_stage=0, threads=1)
-COMPUTE_S = 1.0
+COMPUTE_S = 0.5
 """Of a microbatch at one stage. Links have a latency of 20 to 40 ms."""
 
 MakeEngine = Callable[[ParticipantSpec, EngineSpec], Any]
@@ -55,15 +56,22 @@ class SourceCode:
     def __init__(self, spec: ParticipantSpec) -> None:
         self._train = spec.train
 
+    def batch(self, step: int) -> Any:
+        """Return the token ids of all microbatches of a step."""
+        return self._drawn([step], self._train.microbatch_size * self._train.num_microbatches, 0.0, 0.9)
+
     def microbatch(self, step: int, index: int) -> Any:
-        """Return token ids [B, T + 1]. A step has the same ones with microbatches of any size."""
+        """Return token ids [B, T + 1]."""
         size = self._train.microbatch_size
-        return self._drawn([step], size * self._train.num_microbatches, 0.0, 0.9)[index * size : (index + 1) * size]
+        return self.batch(step)[index * size : (index + 1) * size]
+
+    def held_out(self, microbatches: int) -> Any:
+        """Return the token ids of so many held-out microbatches."""
+        return self._drawn([], self._train.microbatch_size * microbatches, 0.9, 1.0)
 
     def validation(self, index: int) -> Any:
-        """Return held-out ones."""
-        size = self._train.microbatch_size
-        return self._drawn([], size * self._train.validation_microbatches, 0.9, 1.0)[index * size : (index + 1) * size]
+        """Return those of one."""
+        return self.held_out(index + 1)[-self._train.microbatch_size :]
 
     def _drawn(self, seed: list[int], count: int, begin: float, end: float) -> Any:
         text, length = _text(), self._train.seq_len + 1
@@ -72,14 +80,22 @@ class SourceCode:
         return np.stack([text[start : start + length] for start in starts])
 
 
+def settings_of(spec: ParticipantSpec) -> EngineSpec:
+    """Return the settings of a participant's engine, on one device."""
+    sections = {name: getattr(spec, name) for name in ("model", "optimizer", "train", "codec", "averaging", "stage")}
+    return EngineSpec(**sections, local=ONE_DEVICE)
+
+
 def spec_of(
-    steps: int, share: float, averaging: AveragingConfig = EXACT, codec: CodecConfig = DENSE, validations: int = 0
+    steps: int, share: float, averaging: AveragingConfig = EXACT, codec: CodecConfig = DENSE
 ) -> ParticipantSpec:
-    """Return a run that ends with so many validation microbatches."""
-    validates = {"validate_every": steps if validations else 0, "validation_microbatches": max(1, validations)}
-    spec = base_spec(STAGES, REPLICAS, steps=steps, **TRAIN, **validates)
+    """Return a run without validations."""
+    spec = base_spec(STAGES, REPLICAS, steps=steps, validate_every=0, **TRAIN)
     consensus = ConsensusConfig(liars=1, check_share=share)
-    return replace(spec, model=MODEL, optimizer=OPTIMIZER, consensus=consensus, averaging=averaging, codec=codec)
+    layout = replace(spec.layout, rebalance=False)
+    return replace(
+        spec, layout=layout, model=MODEL, optimizer=OPTIMIZER, consensus=consensus, averaging=averaging, codec=codec
+    )
 
 
 @dataclass
@@ -97,16 +113,18 @@ class Seen:
     convicted: dict[str, int] = field(default_factory=dict)
     """Name -> the single step in which that was decided."""
     committed_at: dict[int, float] = field(default_factory=dict)
-    loss: float | None = None
-    """Of the last validation."""
+    commit: int = 0
+    shards: dict[str, Shard] = field(default_factory=dict)
+    """Name -> the shard of each participant that holds that commit at the end."""
 
 
 class CheckedRun(RuntimeWorld):
-    """Args:
-    seed: of keys, and thereby of the checks; of timing and routes.
-    spec: the run.
-    make: builds the engine of a participant.
-    layout: replicas of each stage.
+    """Nine homes.
+
+    Args:
+        seed: of keys, and thereby of the checks; of timing and routes.
+        spec: the run.
+        make: builds the engine of a participant.
     """
 
     def __init__(
@@ -114,16 +132,13 @@ class CheckedRun(RuntimeWorld):
         seed: int,
         spec: ParticipantSpec,
         make: MakeEngine = lambda spec, settings: StageEngine(settings),
-        layout: Sequence[int] = (REPLICAS,) * STAGES,
     ) -> None:
-        def engine(spec: ParticipantSpec, seed: int) -> Any:
-            sections = {name: getattr(spec, name) for name in ("model", "optimizer", "train", "codec", "averaging")}
-            return make(spec, EngineSpec(**sections, stage=spec.stage, local=ONE_DEVICE))
-
         self.seen = Seen()
         self._newest_step = 0
         self._cheat: tuple[str, Lie, int] | None = None
-        super().__init__(seed, layout, spec, compute_s=COMPUTE_S, engine=engine)
+        super().__init__(
+            seed, (REPLICAS,) * STAGES, spec, compute_s=COMPUTE_S, engine=lambda one, _: make(one, settings_of(one))
+        )
         self.watch = self._note
 
     def _add(self, name: str, stage: int, replica: int, **changes: Any) -> Home:
@@ -159,14 +174,21 @@ class CheckedRun(RuntimeWorld):
                     seen.convicted.setdefault(event.fields()["name"], self._newest_step)
             case effects.Committed(record):
                 seen.committed_at.setdefault(record.step, self.now)
-                seen.loss = record.validation_loss or seen.loss
 
-    def play(self, *, until_caught: bool = False) -> Seen:
-        """Let the run finish, or reach a conviction."""
+    def play(self, steps: int = 0) -> Seen:
+        """Let the run finish; with `steps`, only until a conviction, or until so many are committed."""
+        seen = self.seen
+
+        def has_ended() -> bool:
+            if not (steps and (seen.convicted or len(seen.committed_at) >= steps)):
+                return self.liveness.finished
+            parts = [home.participant for home in self.up() if home.participant and home.name not in seen.convicted]
+            return all(one.commit == len(seen.committed_at) for one in parts if one.is_admitted)
+
         with self:
-            self.until(
-                lambda: self.liveness.finished or (until_caught and bool(self.seen.convicted)),
-                1e5,
-                "the end of the run",
-            )
-        return self.seen
+            self.until(has_ended, 1e4, "the end of the run")
+            seen.commit = len(seen.committed_at)
+            for home in self.up():
+                if home.shards and home.participant and home.participant.commit == seen.commit:
+                    seen.shards[home.name] = home.shards._shard
+        return seen

@@ -1,4 +1,4 @@
-"""scripts/bench cheating [--only cheats|local|honest ...] [--repeats N] [--share SHARE]"""
+"""scripts/bench cheating [--only cost|cheats|honest|local ...] [--repeats N] [--share SHARE]"""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from orchestrator.config.loading import load
 from orchestrator.installation.import_path import ROOT
 
 HOME_CONFIG = ROOT / "cluster_configs" / "runs" / "mixed_homes.yaml"
-PARTS = ("cheats", "local", "honest")
+PARTS = ("cost", "cheats", "honest", "local")
 
 
 def options(command: argparse.ArgumentParser) -> None:
@@ -35,6 +35,7 @@ def run(given: argparse.Namespace) -> dict[str, float]:
     began, ranks, runs = time.process_time(), Ranks(), given.repeats
     figures, wrong = dict[str, float](), 0.0
     parts = {
+        "cost": (1, lambda advance: study.cost(share, advance)),
         "cheats": (len(CHEATS) * (runs + 1), lambda advance: study.cheated(share, runs, advance)),
         "local": (len(CHEATS), lambda advance: study.cheated_in_rounds(share, runs, advance)),
         "honest": (len(study.HONEST), lambda advance: study.honest(ranks, advance)),

@@ -19,8 +19,11 @@ from actors.steps.consensus.proof import Work
 from actors.steps.core.arrays import Float32
 from actors.steps.core.step_state import StepContext
 
-LEAST, MOST = 2.0, 8.0
-"""A part may be as large as all others together: but always this many times the largest, and never more than that."""
+LEAST, MOST = 3.0, 8.0
+"""A part may be as large as all others together: but always this many times the largest, and never more than that.
+Honest parts of a few microbatches are twice the largest in one step of twenty, and each refusal costs a step."""
+REFUTED = 4.0
+"""A part this many times as large as the average that others have computed in its place was none of it."""
 SMALL, ZERO = 1e-3, 1e-5
 """Shares of the others below which a part is computed again, and below which it counts against its sender."""
 SLACK = 1.5
@@ -218,5 +221,5 @@ class PartSizes:
         return [
             peer
             for peer, part in self._declared.items()
-            if self._is_absurd(part, self._history) and not ZERO * norm <= part.norm <= MOST / LEAST * norm
+            if self._is_absurd(part, self._history) and not ZERO * norm <= part.norm <= REFUTED * norm
         ]

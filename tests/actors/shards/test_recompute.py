@@ -15,10 +15,9 @@ from actors.steps.checks.records import tensors_digest
 from actors.steps.checks.verdict import TOLERANCE, distance
 from actors.steps.core import effects
 from actors.steps.core.shard_jobs import Job, JobKind, Purpose
-from benchmarks.cheating.checked_run import EXACT, ONE_DEVICE, SourceCode, spec_of
+from benchmarks.cheating.checked_run import EXACT, SourceCode, spec_of
+from benchmarks.cheating.plain_run import new_shard
 from sharding.config import DENSE, AveragingConfig, CodecConfig
-from sharding.engine.engine import EngineSpec, StageEngine
-from sharding.plan.partition import partition
 from tests.sharding.support.engines import one_rank
 
 __all__ = ["one_rank"]
@@ -27,10 +26,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("one_rank")]
 
 
 def shard_of(stage: int, averaging=EXACT, codec=DENSE) -> Shard:
-    spec = spec_of(8, 1.0, averaging, codec)
-    spec = replace(spec, stage=partition(spec.model, 3)[stage])
-    sections = {name: getattr(spec, name) for name in ("model", "optimizer", "train", "codec", "averaging", "stage")}
-    return Shard(spec, 0, StageEngine(EngineSpec(**sections, local=ONE_DEVICE)))
+    return new_shard(spec_of(8, 1.0, averaging, codec), stage)
 
 
 def passed(shards: list[Shard], index: int = 0) -> list[effects.Recompute]:
