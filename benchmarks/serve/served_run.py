@@ -38,7 +38,7 @@ class Completion:
 class ServedRun:
     """A run that answers."""
 
-    process: subprocess.Popen[bytes]
+    process: subprocess.Popen[Any]
     cluster: BenchCluster
     address: str = ""
 
@@ -64,7 +64,18 @@ class ServedRun:
         with ThreadPoolExecutor(len(prompts)) as clients:
             return list(clients.map(lambda prompt: self.complete(prompt, tokens), prompts))
 
-    def is_healthy(self) -> bool:
+    def wait(self, report: Path) -> bool:
+        """Wait until the run with this report folder answers; return False if it ends or takes too long."""
+        deadline = time.monotonic() + START_S
+        while self.process.poll() is None and time.monotonic() < deadline:
+            with contextlib.suppress(OSError, ValueError):
+                self.address = urlsplit(json.loads((report / "gateway.json").read_text())["url"]).netloc
+                if self._is_healthy():
+                    return True
+            time.sleep(0.5)
+        return False
+
+    def _is_healthy(self) -> bool:
         """Whether a request would find a route."""
         with contextlib.closing(http.client.HTTPConnection(self.address, timeout=ANSWER_S)) as connection:
             connection.request("GET", "/health")
@@ -105,17 +116,12 @@ def served(cluster: BenchCluster, run_id: str, source: str, *settings: str) -> I
     """Serve a model in four stages, and stop it at the end."""
     where = (f"ray.address={cluster.address}", f"telemetry.output={cluster.folder}", f"run_id={run_id}")
     command = [sys.executable, "-m", "orchestrator", "serve", source, *SETTINGS, *where, *settings]
-    log, note = cluster.folder / f"{run_id}.log", cluster.folder / run_id / "gateway.json"
+    log = cluster.folder / f"{run_id}.log"
     with log.open("wb") as output:
         run = ServedRun(subprocess.Popen(command, stdout=output, stderr=output, stdin=subprocess.DEVNULL), cluster)
     try:
-        deadline = time.monotonic() + START_S
-        while not (run.address and run.is_healthy()):
-            if run.process.poll() is not None or time.monotonic() > deadline:
-                raise SystemExit(f"{run_id} does not answer:\n{log.read_text()[-2000:]}")
-            time.sleep(0.5)
-            with contextlib.suppress(OSError, ValueError):
-                run.address = urlsplit(json.loads(note.read_text())["url"]).netloc
+        if not run.wait(cluster.folder / run_id):
+            raise SystemExit(f"{run_id} does not answer:\n{log.read_text()[-2000:]}")
         yield run
     finally:
         run.process.send_signal(signal.SIGTERM)

@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+import os
+import signal
+import subprocess
+
 import pytest
 
 from benchmarks.serve.measures import answer_with_kill
 from benchmarks.serve.peer import MODEL, Transformers, chat_prompts
-from benchmarks.serve.served_run import served
+from benchmarks.serve.served_run import ServedRun, served
+from orchestrator.cli.main import main
 from tests.hub import real_model
+from tests.system.conftest import HANGS_S, PACED, ROOT, committed, committed_steps, wait_for
+from tests.system.fork_server import FORKED
 
 pytestmark = [pytest.mark.system, pytest.mark.long]
 TOKENS = 24
@@ -25,3 +32,35 @@ def test_smollm2_in_four_stages_answers_as_transformers_alone_among_eight_and_af
     assert run.process.returncode == 130
     assert cluster.report("smollm2")["totals"]["outcome"] == "stopped"
     assert cluster.bench.count_orphans() == 0
+
+
+def test_a_sealed_run_answers_while_it_trains_and_is_then_served_with_two_ranks_and_a_guest(cluster, tmp_path):
+    same = ["layout.stages=2", "layout.replicas=1", "codec.name=dense", "optimizer.schedule=constant"]
+    sealed = [f"checkpoint.url={tmp_path / 'sealed'}", "checkpoint.trustees=[a,b,c]", "serve.while_training=true"]
+    owner = cluster.start("simulate", *same, *sealed, *PACED, "train.steps=100000", run_id="answers")
+    training, prompt = ServedRun(owner, cluster.bench), [104, 105, 32]
+    assert training.wait(cluster.output / "answers")
+    while committed(cluster.output, "answers") < 4:
+        assert len(training.complete(prompt, 3).ids) == 3
+    owner.send_signal(signal.SIGINT)
+    owner.communicate(timeout=HANGS_S)
+    losses = [step["loss"] for step in committed_steps(cluster.output, "answers")]
+    reference = cluster.reference(*same, f"train.steps={len(losses)}", run_id="answers")
+    assert losses == pytest.approx([step["loss"] for step in reference["steps"][: len(losses)]], abs=1e-5)
+
+    ranks = "local.overrides=[{who: stage-0, tensor_parallel: 2}, {who: stage-1, threads: 2}]"
+    with served(cluster.bench, "served", str(cluster.output / "answers"), "layout.stages=2", ranks) as run:
+        expected = run.complete(prompt, 12).ids
+        asking = [*FORKED, "-m", "orchestrator", "ticket", "served", "--address", cluster.address]
+        ticket = subprocess.check_output(asking, cwd=ROOT, text=True, timeout=HANGS_S).split()[2]
+        here = [f"telemetry.output={tmp_path}", "telemetry.wandb=disabled", f"ray.address={cluster.address}"]
+        joining, state = [*FORKED, "-m", "orchestrator", "join", ticket, *here], {"XDG_STATE_HOME": str(tmp_path)}
+        guest = ServedRun(subprocess.Popen(joining, cwd=ROOT, env=os.environ | state), cluster.bench)
+        cluster.started.append(guest.process)
+        assert guest.wait(tmp_path / "served")
+        run.until_all_answer(3)
+        assert [answer.ids for answer in guest.complete_all([prompt] * 8, 12)] == [expected] * 8
+        run.process.send_signal(signal.SIGINT)
+        wait_for(lambda: run.process.poll() is not None and guest.process.poll() is not None, "the end of both")
+    assert (run.process.returncode, cluster.bench.count_orphans()) == (130, 0)
+    assert main(["verify", str(cluster.output / "served")]) == 0
