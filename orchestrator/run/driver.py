@@ -49,7 +49,7 @@ from orchestrator.run.local.active_runs import ActiveRun
 from orchestrator.run.local.local_cluster import LocalCluster, has_this_project, worker_environment
 from orchestrator.run.local.ray_job import stop_grace_s, submission_id
 from orchestrator.run.local.run_claim import claim_name, claimed_run
-from orchestrator.run.monitor import RunMonitor
+from orchestrator.run.monitor import SERVING_POLL_INTERVAL_S, RunMonitor
 from orchestrator.run.participants.invitations import first_participants
 from orchestrator.run.participants.launcher import (
     LaunchedParticipant,
@@ -308,7 +308,7 @@ class Driver:
             started, first, telemetry, faults, churn, on_commit, renewal, is_told_to_leave, grace_s, removal
         )
         try:
-            outcome = monitor.wait_for_end()
+            outcome = monitor.wait_for_end(SERVING_POLL_INTERVAL_S) if config.serve.only else monitor.wait_for_end()
         except KeyboardInterrupt as interrupt:
             INTERRUPTED.set()
             if self._mode.is_guest:

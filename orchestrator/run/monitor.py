@@ -25,6 +25,8 @@ from orchestrator.telemetry.telemetry import Telemetry
 COMMIT_GAP_S = 5.0
 """How long to wait for a commit that only a lost participant may have seen, before it is skipped."""
 POLL_INTERVAL_S = 0.25
+SERVING_POLL_INTERVAL_S = 1.0
+"""In a run that only serves. It has no commits to show, and each poll interrupts the threads of a shard."""
 POLL_TIMEOUT_S = 0.5
 """How long one round of polling waits for answers. Those that are late are taken in a later round."""
 ABSENT_POLL_INTERVAL_S = 2.0
@@ -144,7 +146,7 @@ class RunMonitor:
         """When the first participant reported the end of the run."""
         self._no_quorum_since: float | None = None
 
-    def wait_for_end(self) -> str:
+    def wait_for_end(self, interval_s: float = POLL_INTERVAL_S) -> str:
         """Return `finished` or `stopped`, as the participants report it. Raises RunFailedError, StopRequestedError."""
         while True:
             self._poll()
@@ -163,7 +165,7 @@ class RunMonitor:
                 return "stopped"
             if phases == {"left"} and time.monotonic() - self._answered_at > END_GRACE_S:
                 return "stopped"  # their processes have ended, and the run continues at other sites
-            time.sleep(POLL_INTERVAL_S)
+            time.sleep(interval_s)
 
     def _end_is_reported(self) -> bool:
         """Whether all participants have reported the end, or one has long ago. If so, forward the last commits."""
