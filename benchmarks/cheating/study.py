@@ -19,7 +19,7 @@ from benchmarks.wan.sized_engine import SizedEngine
 from sharding.config import DENSE, AveragingConfig, CodecConfig
 from sharding.engine.engine import EngineSpec, StageEngine
 
-STEPS, BEGINS, PATIENCE = 120, 4, 60
+STEPS, BEGINS, PATIENCE = 100, 4, 60
 """Of a run; the step from which one member cheats; after how many more it counts as never caught."""
 COST_STEPS = 32
 LOCAL = AveragingConfig(interval=8, bits=4, growth=0.0)
@@ -76,18 +76,18 @@ def _unchecked_loss(spec: ParticipantSpec, lie: Lie | None = None, stage: int = 
 
 
 def cheated(share: float, runs: int, advance: Advance) -> Figures:
-    """Return the medians of so many runs for each cheat, and what the first one would have cost without checks."""
+    """Return the median of so many runs for each cheat, and the loss of the one in which it is caught last."""
     spec, figures, wrong = spec_of(STEPS, share), Figures(), 0
     loss = _unchecked_loss(spec)
     for lie in CHEATS:
-        found, losses = [], []
+        found = []
         for number in range(runs):
             found.append(_cheated(lie, number, spec))
-            losses.append(_final_loss(spec, *found[-1]))
             advance()
         figures[f"steps_until_caught_{lie}"], innocent = _caught(found)
-        figures[f"loss_excess_{lie}"] = statistics.median(losses) / loss - 1
-        figures[f"loss_excess_unchecked_{lie}"] = _unchecked_loss(spec, lie, int(found[0][1][1])) / loss - 1
+        seen, name = max(found, key=lambda one: one[0].commit)
+        figures[f"loss_excess_{lie}"] = _final_loss(spec, seen, name) / loss - 1
+        figures[f"loss_excess_unchecked_{lie}"] = _unchecked_loss(spec, lie, int(name[1])) / loss - 1
         wrong += innocent
         advance()
     names = ("steps_until_caught", "loss_excess", "loss_excess_unchecked")

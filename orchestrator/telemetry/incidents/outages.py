@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from actors.interface.fault_schedule import FaultKind, FaultTarget, parse
+from actors.interface.fault_schedule import CHEATS, FaultKind, FaultTarget, parse
 from actors.run_events.base import RunEvent, Severity
 from actors.run_events.driver import ParticipantAnswers, ParticipantKilled, ParticipantLost
 from actors.run_events.faults import FaultInjected
@@ -70,7 +70,9 @@ class Outages:
             case MemberDied(name=name) | MemberJoined(name=name) if reporter in self._open and reporter != name:
                 pass  # who is cut off misses all others
             case FaultInjected(participant=name, fault=fault) if name and parse(fault).what is FaultKind.LIE:
-                text = f"{name} lies about its {parse(fault).lie} (fault schedule)"
+                lie = parse(fault).lie
+                does = f"does wrong work from now on: {lie}" if lie in CHEATS else f"lies about its {lie}"
+                text = f"{name} {does} (fault schedule)"
                 self._history.add(Notice(at, Severity.WARNING, name, at, text=text))
             case FaultInjected(participant=name) if name:
                 self._fault(at, event)
