@@ -49,7 +49,7 @@ def test_a_sealed_run_answers_while_it_trains_and_is_then_served_with_two_ranks_
     assert losses == pytest.approx([step["loss"] for step in reference["steps"][: len(losses)]], abs=1e-5)
 
     ranks = "local.overrides=[{who: stage-0, tensor_parallel: 2}, {who: stage-1, threads: 2}]"
-    with served(cluster.bench, "served", str(cluster.output / "answers"), "layout.stages=2", ranks) as run:
+    with served(cluster.bench, "served", str(tmp_path / "sealed"), "layout.stages=2", ranks) as run:
         expected = run.complete(prompt, 12).ids
         asking = [*FORKED, "-m", "orchestrator", "ticket", "served", "--address", cluster.address]
         ticket = subprocess.check_output(asking, cwd=ROOT, text=True, timeout=HANGS_S).split()[2]
