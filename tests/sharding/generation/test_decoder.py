@@ -8,11 +8,14 @@ import numpy as np
 import pytest
 import torch
 
-from sharding.config import ModelConfig
+from sharding.config import ModelConfig, OptimizerConfig
 from sharding.generation.batch import NOT_FINITE, SamplingRule
+from sharding.generation.copies import CommitCopies
 from sharding.generation.token_choice import choose_tokens
 from sharding.local_config import LocalConfig
 from tests.sharding.generation.pipeline import answers, plain_answers, prompts_for, serving_engines
+from tests.sharding.support.engines import build_engine
+from tests.sharding.support.engines import one_rank as one_rank
 
 MODEL = ModelConfig(vocab_size=96, hidden_size=32, num_layers=4, num_heads=4, num_kv_heads=2, intermediate_size=48)
 PROMPTS = prompts_for(MODEL, 1, 2, 11, 70)
@@ -88,3 +91,19 @@ def test_a_token_depends_only_on_its_logits_its_seed_and_its_position():
     assert choose_tokens(logits[:5] * (1 + 1e-6), rules[:5], range(15, 20)) == drawn[15:]
     assert choose_tokens(logits, [SamplingRule(1.0, 0.9, seed=8)] * 20, range(20)) != drawn
     assert choose_tokens(torch.tensor([[0.0, float("nan")]]), rules[:1], [0]) == [NOT_FINITE]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("one_rank")
+def test_copies_of_adapters_keep_their_commit_and_share_the_frozen_weights():
+    model = replace(MODEL, **VARIANTS["lora"])
+    engine, commits = build_engine(OptimizerConfig(lr=0.5, warmup_steps=0), model=model), []
+    copies, ids = CommitCopies(engine, {}), np.array([PROMPTS[2]], np.int32)
+    for step in range(2):
+        engine.loss((step, 0), ids, ids, 1.0)
+        engine.apply(engine.export_gradient(), 1.0, step)
+        copies.keep(range(step + 1))
+        commits.append(plain_answers(model, PROMPTS[:3], 4, values=dict(engine.full_parameters())))
+    assert [answers([copies], PROMPTS[:3], 4, version=step) for step in range(2)] == commits
+    assert commits[0] != commits[1]
+    assert len({one.embedding.data_ptr() for one in copies._copies.values()}) == 1
