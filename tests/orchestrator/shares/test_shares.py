@@ -36,7 +36,8 @@ def trained(root, run_id, *timelines, resumed=None, first=0, settings=(), convic
     """Write `root/outputs/run_id` with these steps on each timeline. `resumed`: run, timeline and commit."""
 
     def plan(members):
-        slots, rollbacks, stages = iter(range(2, 99)), (), {one.name: one.stage for one in members}
+        slots = iter(range(3 if convicted else 2, 99))  # the decision with the evidence is left out
+        rollbacks, stages = (), {one.name: one.stage for one in members}
         barred = tuple(one.peer_id for one in members if one.name in convicted)
         for era, steps in enumerate(timelines):
             if era:
@@ -186,8 +187,7 @@ def test_decisions_that_are_missing_or_repeated_are_named(tmp_path, shares):
     assert steps(answer) == {"run": [[1, 5]]} and "comes after" in answer["problems"][0]
 
 
-def test_a_convicted_member_earns_nothing(tmp_path, shares, monkeypatch):
-    monkeypatch.setattr("orchestrator.verification.convictions.convictions_error", lambda *_: "")  # needs no evidence
+def test_a_convicted_member_earns_nothing(tmp_path, shares):
     run = trained(tmp_path, "run", range(2), convicted="A")
     served(run)
     answer = shares(run.report)
