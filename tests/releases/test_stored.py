@@ -239,3 +239,13 @@ def test_decisions_of_format_4_are_verified_from_the_first_that_the_guest_saw(ca
     assert main(["verify", str(FOLDER / "guest"), "--json"]) == 0
     answer = json.loads(capsys.readouterr().out)
     assert (answer["decisions"], answer["steps"], answer["trusted_decisions"]) == (12, 20, [20])
+
+
+def test_thin_decisions_are_verified_and_their_vote_file_opens(capsys) -> None:
+    assert main(["verify", str(FOLDER / "thin"), "--json"]) == 0
+    answer = json.loads(capsys.readouterr().out)
+    assert (answer["decisions"], answer["steps"], answer["finished"]) == (11, 4, True)
+    assert sum(one["microbatches"] for one in answer["contributions"]) == 4 * 68 * 2
+    vote, (_, proven) = AcceptorFile(FOLDER / "thin" / "vote" / "vote", "fixture").read(), read_ledger(FOLDER / "thin")
+    assert (vote.decision, vote.accepted.decision) == (proven[4].decision, proven[5].decision)
+    assert [one.decision for one in vote.view_changes] == [proven[0].decision, proven[2].decision]
