@@ -27,7 +27,7 @@ from orchestrator.simulation.steps.world import StepWorld
 from orchestrator.simulation.trace import Trace
 
 LAYOUTS = ((8,), (4, 4), (3, 3, 3), (7, 3), (6, 6), (4, 4, 4), (2, 9, 3), (5, 5, 5, 5))
-LARGE = {"max_links": 7, "committee_size": 3, "few": 0}
+LARGE: dict[str, Any] = {"max_links": 7, "committee_size": 3, "few": 0}
 """Forwarders have two children. A mesh of eight becomes small when it loses one."""
 MISDEEDS = ("withholds all", "withholds orders", "withholds reports", "delays", "changes", "repeats")
 MAX_STEP_S = 60.0

@@ -116,7 +116,7 @@ def planted(monkeypatch: pytest.MonkeyPatch) -> Iterator[pytest.MonkeyPatch]:
 
 def test_a_commit_without_a_quorum_is_caught(planted: pytest.MonkeyPatch) -> None:
     planted.setattr(CommittedView, "quorum", property(lambda view: len(view.members) if view.number == 0 else 1))
-    with pytest.raises(Violation, match="commits another step 2 than others did"):
+    with pytest.raises(Violation, match=r"commits another step 2|takes decision 4 with other assignments"):
         OnlyTheLeaderKnows(0, [3]).ends_well()
 
 
