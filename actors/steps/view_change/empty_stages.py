@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection
 
 from actors.steps.consensus.decision import NO_CHECKPOINT
@@ -57,9 +58,10 @@ def stages_to_restore(context: StepContext, member_reports: MemberReports) -> li
 
 
 def stand_in(context: StepContext, lost: Collection[int], leaving: Collection[str]) -> tuple[str, int] | None:
-    """Return a member, and the lost stage that it takes over because no newcomer has come for it.
+    """Return a member, and the lost stage that it takes over because too few newcomers have come for it.
 
-    It comes from the stage with the most members. As with all moves, there is one at a time.
+    Members come one at a time from the largest stage, until the stages are even. After the rollback all load a state
+    anyway, whereas a single replica would slow down the whole next step.
     """
     setup, view, assigned = context.setup, context.view, context.decision.assignments
     if not (lost and setup.rebalance):
@@ -68,15 +70,13 @@ def stand_in(context: StepContext, lost: Collection[int], leaving: Collection[st
     here = [[one.peer_id for one in view.replicas(stage) if one.peer_id in stays] for stage in range(setup.stages)]
     if any(len(assigned[peer]) > 1 for peer in coming) or sum(map(len, here)) + len(coming) < setup.stages:
         return None
-    awaited = {assigned[peer][-1] for peer in coming if has_store(context, peer)}
-    for stage in lost:
-        waited = context.now >= context.times.stage_lost_at[stage] + setup.min_timeout_s
-        if not waited or stage in awaited or any(has_store(context, peer) for peer in here[stage]):
+    sizes = Counter(assigned[peer][-1] for peer in coming if has_store(context, peer))
+    sizes.update(stage for stage, peers in enumerate(here) for peer in peers if has_store(context, peer))
+    for stage in sorted(lost, key=sizes.__getitem__):
+        if context.now < context.times.stage_lost_at[stage] + setup.min_timeout_s:
             continue
-        donors = [
-            peer for peers in sorted(here, key=len, reverse=True) if len(peers) > 1 + view.tolerated for peer in peers
-        ]
-        for peer in donors:
-            if has_store(context, peer) and may_serve(context, peer, stage):
-                return peer, stage
+        for peers in sorted(here, key=len, reverse=True):
+            for peer in peers if len(peers) > max(sizes[stage], view.tolerated) + 1 else ():
+                if assigned[peer][-1] != stage and has_store(context, peer) and may_serve(context, peer, stage):
+                    return peer, stage
     return None

@@ -41,6 +41,6 @@ def test_an_unattended_run_survives_losses_of_its_quorum_and_of_stages() -> None
     replay = Replay(lines, setting)
     result = replay.run()
     assert (result.outcome, result.removals, result.rollbacks, result.long_stalls) == ("", 2, 2, 0)
-    assert result.moves >= 1, "no newcomer comes for the first lost stage"
+    assert result.moves >= 2, "no newcomer comes for the first lost stage, so it gets half of the four that are left"
     assert 0 < result.repeated_steps <= 6 and result.too_few_s == 300
     assert max(replay.world.commit_times.values()) > 1200
