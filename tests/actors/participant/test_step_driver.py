@@ -26,6 +26,7 @@ class Parts:
     is_leader: bool = False
     step: int = 0
     context: Any = field(default_factory=lambda: SimpleNamespace(plan=SimpleNamespace(workers=())))
+    forwarder: Any = field(default_factory=SimpleNamespace)
     broken: bool = False
     faulty: bool = False
     reported: list[tuple[events.Event, str]] = field(default_factory=list)
