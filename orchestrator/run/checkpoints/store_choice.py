@@ -8,6 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from actors.serving.config import ServeConfig
 from checkpoint.catalog import CheckpointState, catalog
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.errors import CheckpointError
@@ -72,7 +73,8 @@ def _with(config: RunConfig, **changes: Any) -> RunConfig:
 def _training(config: RunConfig) -> dict[str, object]:
     """Return the settings that decide what is trained."""
     codec = dataclasses.replace(config.codec, calibration_steps=[])
-    config = dataclasses.replace(config, shares=SharesConfig())
+    unchecked = dataclasses.replace(config.consensus, check_share=0.0)
+    config = dataclasses.replace(config, shares=SharesConfig(), serve=ServeConfig(), consensus=unchecked)
     return shared_values(dataclasses.replace(config, checkpoint=CheckpointConfig(), codec=codec))
 
 

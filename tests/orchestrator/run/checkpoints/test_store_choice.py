@@ -36,7 +36,8 @@ def test_the_same_command_continues_a_stopped_training_and_begins_another_after_
     first = start(tmp_path)
     url = first.checkpoint.url
     train(first, 7)
-    again = start(tmp_path, "run_id=again", "telemetry.progress=lines").checkpoint
+    beside = ["telemetry.progress=lines", "consensus.check_share=0.02", "serve.while_training=true"]
+    again = start(tmp_path, "run_id=again", *beside).checkpoint
     assert (again.url, again.resume) == (url, url)
     for other in ("optimizer.lr=0.1", "emulate.up_mbps=1", "faults=[kill leader at step 5]"):
         chosen = start(tmp_path, other).checkpoint
