@@ -197,6 +197,8 @@ class ScaleWorld(World[StepProtocol]):
         began = clock()
         found = node.core.handle(self.now, event)
         self._spend(node, type(getattr(event, "message", event)).__name__, clock() - began)
+        if not self.commits:  # the first view is hashed member by member, once in a run
+            assert node.core.context.view.digest
         for effect in found:
             self.perform(node, effect)
         self.arm(node)
