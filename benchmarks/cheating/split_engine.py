@@ -24,8 +24,11 @@ def _serve(rank: int, rendezvous: str, connection: Connection, parents: list[Con
         inherited.close()
     engines: dict[int, StageEngine] = {}
     stack = ExitStack()
-    while (call := connection.recv()) is not None:
-        number, name, arguments, named = call
+    while True:
+        try:
+            number, name, arguments, named = connection.recv()
+        except EOFError:
+            return
         result = None
         if name == "build":
             spec = arguments[0]
