@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from contextlib import AbstractContextManager, nullcontext
 
 import numpy as np
@@ -37,7 +38,7 @@ class Cheater:
             case Lie.ZEROS:
                 return np.zeros_like(values)
             case Lie.NOISE:  # of the right size
-                return self._noise.standard_normal(values.shape, np.float32) * np.sqrt(np.square(values).mean())
+                return self._noise.standard_normal(values.shape, np.float32) * math.sqrt(np.square(values).mean())
             case Lie.FLIP:
                 return -values
             case Lie.REPLAY:

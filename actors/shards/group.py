@@ -54,7 +54,8 @@ class JobResult:
     times: ShardTimes = ShardTimes()
     """Of the shard that has worked the longest since the start."""
     size: float = -1.0
-    """See `Computed`."""
+    """See `Computed`, also for the next field."""
+    turn: float = -1.0
 
 
 @dataclass(frozen=True)

@@ -143,7 +143,7 @@ class RayShardGroup:
         tensors = tuple(np.concatenate(parts) for parts in zip(*(result.tensors for result in results), strict=True))
         loss = sum(result.loss * len(mine) for result, mine in zip(results, sequences, strict=True))
         seconds, size = max(result.seconds for result in results), max(result.size for result in results)
-        return JobResult(tensors, loss / sequences[-1].stop, seconds, times, size)
+        return JobResult(tensors, loss / sequences[-1].stop, seconds, times, size, results[0].turn)
 
     async def submit(self, operation: Operation) -> Answer:
         """Carry out an operation on all devices; return their common answer."""

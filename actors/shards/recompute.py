@@ -35,6 +35,8 @@ class TwinEngine(Protocol):
     """Whether passes set `received_size`."""
     received_size: float
     """Root mean square of the activation or gradient that the last pass has got; negative if it has got none."""
+    received_turn: float
+    """See `Computed.turn`."""
     distort: Callable[[Array, bool], Array] | None
     """Fault injection: changes what leaves the stage. Its second argument says whether that is a gradient."""
 

@@ -217,9 +217,9 @@ class Shard:
         self._cheater: Cheater | None = None
 
     @property
-    def received_size(self) -> float:
-        """Of the last job; see `Computed`."""
-        return self._twin.received_size if self._checks else -1.0
+    def received(self) -> tuple[float, float]:
+        """Size and turn of what the last job has got; see `Computed`."""
+        return (self._twin.received_size, self._twin.received_turn) if self._checks else (-1.0, -1.0)
 
     def compute(self, job: Job, tensors: Arrays) -> tuple[Arrays, float]:
         """Run a job on this rank's slice of the microbatch; return tensors and loss.

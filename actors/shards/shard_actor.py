@@ -127,7 +127,7 @@ class ShardActor:
             out, loss = self._shard.compute(job, tensors)
         with self._stopwatch.during(ACTIVITIES[job.kind]):  # by now, it has waited for the GPU
             self._pace(job, began + self._stopwatch.seconds[Activity.CODEC] - codec_s)
-        return JobResult(out, loss, time.perf_counter() - began, self._times(), self._shard.received_size)
+        return JobResult(out, loss, time.perf_counter() - began, self._times(), *self._shard.received)
 
     def generate(self, batch: Batch) -> np.ndarray:
         """Compute a batch of generation."""

@@ -268,7 +268,11 @@ class ShardSupervisor:
             if group is self._group:
                 self._profiler.computed(job, result)
                 lines = self._profiler.line_seconds()
-                self._tell(events.Computed(job, result.tensors, result.loss, result.seconds, *lines, size=result.size))
+                self._tell(
+                    events.Computed(
+                        job, result.tensors, result.loss, result.seconds, *lines, size=result.size, turn=result.turn
+                    )
+                )
 
         self._jobs += 1
         self._idle.clear()

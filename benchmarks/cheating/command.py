@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import gc
 import time
+from collections.abc import Callable
 
 from rich.console import Console
 from rich.progress import Progress
@@ -34,7 +35,7 @@ def run(given: argparse.Namespace) -> dict[str, float]:
     gc.freeze()  # DeepSpeed collects garbage for each engine
     began, ranks, runs = time.process_time(), Ranks(), given.repeats
     figures, wrong = dict[str, float](), 0.0
-    parts = {
+    parts: dict[str, tuple[int, Callable[[study.Advance], study.Figures]]] = {
         "cost": (1, lambda advance: study.cost(share, advance)),
         "cheats": (len(CHEATS) * (runs + 1), lambda advance: study.cheated(share, runs, advance)),
         "local": (len(CHEATS), lambda advance: study.cheated_in_rounds(share, runs, advance)),

@@ -50,7 +50,8 @@ class Ranks:
 
     def __init__(self) -> None:
         self._folder = tempfile.TemporaryDirectory()
-        fork, self._connections, self._processes = multiprocessing.get_context("fork"), [], []
+        self._connections: list[Connection] = []
+        fork, self._processes = multiprocessing.get_context("fork"), []
         for rank in range(RANKS):
             ours, theirs = fork.Pipe()
             process = fork.Process(
@@ -93,7 +94,7 @@ class SplitEngine:
         return self._all(name, *arguments, **named)[0]
 
     def __getattr__(self, name: str) -> Any:
-        is_value = name in ("counted", "parameters_count", "received_size")
+        is_value = name in ("counted", "parameters_count", "received_size", "received_turn")
         return self._first(name) if is_value else partial(self._first, name)
 
     def export_gradient(self, out: Any = None) -> Any:

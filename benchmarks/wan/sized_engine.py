@@ -25,7 +25,7 @@ class SizedEngine:
         self._rng, self._hash = np.random.default_rng(seed), "initial"
         self.parameters_count = self._layout.length
         self.counted: set[Key] = set()
-        self.measures, self.received_size = False, -1.0
+        self.measures, self.received_size, self.received_turn = False, -1.0, -1.0
 
     def forward(self, key: Key, x: Arrays, keep: bool, labels_BT: Array | None = None) -> Arrays:
         """Return an activation's message."""

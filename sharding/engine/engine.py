@@ -198,6 +198,9 @@ class StageEngine:
         """See `keep_gradient`."""
         self.measures, self.received_size = False, -1.0
         """Whether passes measure the root mean square of the activation or gradient that they get, and the last one."""
+        self.received_turn = -1.0
+        """1 less the cosine between the last activation's mean over its tokens and those before it."""
+        self._usual_mean: Tensor | None = None
         self.distort: Callable[[Array, bool], Array] | None = None
         """Fault injection: changes what leaves the stage. Its second argument says whether that is a gradient."""
         hashed = self._named if self._common is None else self._common
@@ -266,19 +269,29 @@ class StageEngine:
         """Return the stage's input, the message that brought it, and what is known about it."""
         received = x if isinstance(x, tuple) else (x,)
         known = self._codecs.known(labels_BT)
-        self.received_size = -1.0
+        self.received_size = self.received_turn = -1.0
         if self.spec.stage.embedding:
             return self._tokens(received[0]), received, known
         codec = self._codecs.before.using(coding).forward
         with self.stopwatch.during(Activity.CODEC):
             x_BTD = codec.decode(received, self.device, known)
         self._measure(codec, x_BTD)
+        if self.measures:
+            self._measure_turn(self._codecs.sent_channels(codec, x_BTD.detach()))
         return x_BTD.requires_grad_(True), received, known
 
     def _measure(self, codec: Codec, x_BTD: Tensor) -> None:
         if self.measures:
             x_BTK = self._codecs.sent_channels(codec, x_BTD.detach())
             self.received_size = float(torch.linalg.vector_norm(x_BTK, dtype=torch.float32)) / math.sqrt(x_BTK.numel())
+
+    def _measure_turn(self, x_BTK: Tensor) -> None:
+        mean_K = torch.nn.functional.normalize(x_BTK.mean((0, 1), dtype=torch.float32).nan_to_num(0, 0, 0), dim=0)
+        usual_K = self._usual_mean
+        if usual_K is None or usual_K.shape != mean_K.shape:
+            usual_K = mean_K
+        self.received_turn = 1 - float(torch.cosine_similarity(mean_K, usual_K, 0).clamp(max=1))
+        self._usual_mean = usual_K.lerp(mean_K, 0.25)
 
     def _leaving(self, x_BTD: Tensor, is_gradient: bool) -> Tensor:
         distort = self.distort

@@ -63,7 +63,8 @@ class Record:
     waiting: list[CheckOrder] = field(default_factory=list)
     """Checks that need `gradient`, which is not here yet."""
     size: float = -1.0
-    """Of the input; see `Computed`."""
+    """Of the input; see `Computed`, also for the next field."""
+    turn: float = -1.0
 
     @property
     def nbytes(self) -> int:
@@ -142,6 +143,7 @@ class Records(Part):
         """Keep what leaves for a neighbour; return what travels with it."""
         context, record = self._context, self._open[index]
         left = Crossing(tensors, tensors_digest(tensors))
+        inputs: tuple[bytes, ...]
         if backward:
             record.returned, inputs, cause = left, (record.given.digest, record.gradient.digest), record.gradient
             self._close(index)

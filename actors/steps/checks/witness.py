@@ -15,7 +15,7 @@ from itertools import combinations
 
 from actors.steps.checks.convictions import Convictions
 from actors.steps.checks.disputes import Disputes
-from actors.steps.checks.history import Losses, Sizes
+from actors.steps.checks.history import Losses, Repeats, Sizes, Turns
 from actors.steps.checks.messages import CheckOrder, CheckRequest, CheckResult
 from actors.steps.checks.part_accusations import PartAccusations
 from actors.steps.checks.records import Record, Records
@@ -80,6 +80,7 @@ class Witness(Part, PassWatch):
         super().__init__(context)
         self._records, self._convictions, self._disputes, self._parts = records, convictions, disputes, parts
         self._activations, self._gradients, self._losses = Sizes(), Sizes(), Losses()
+        self._turns, self._repeats = Turns(), Repeats()
         self._checks: dict[bytes, _Check] = {}
         """Open ones, by their seed."""
         self._watched: dict[str, int] = {}
@@ -97,7 +98,7 @@ class Witness(Part, PassWatch):
                 context.timeouts.cancel(("check", seed))
             self._checks.clear()
         if change.stage_changed or change.convicts:
-            self._activations, self._gradients, self._losses = Sizes(), Sizes(), Losses()
+            self._activations, self._gradients, self._losses, self._turns = Sizes(), Sizes(), Losses(), Turns()
         for until in (self._watched, self._silent):
             for peer in [peer for peer, step in until.items() if step <= context.step]:
                 del until[peer]
@@ -130,12 +131,12 @@ class Witness(Part, PassWatch):
             return ()
         record, kind = self._records.under_way(message.index), event.job.kind
         if kind is not JobKind.BACKWARD:
-            record.size = event.size
+            record.size, record.turn = event.size, event.turn
         answers = self._records.sign(message.index, event.tensors, inner_steps, backward=kind is not JobKind.FORWARD)
         if kind is not JobKind.FORWARD:
             stage, last = message.stage, self._context.last_stage
             if stage > 0:
-                seen = [(self._activations, record.size), (self._losses, loss)]
+                seen = [(self._activations, record.size), (self._turns, record.turn), (self._losses, loss)]
                 self._choose(message.index, record, stage - 1, seen, at_random=True)
             if stage < last:
                 self._choose(
@@ -163,6 +164,7 @@ class Witness(Part, PassWatch):
         drawn = hashlib.blake2b(repr((context.step_id, index, route.plan, stage)).encode(), key=self._secret).digest()
         chance, seed = int.from_bytes(drawn[:6]) / 2**48, drawn[-SEED_BYTES:]
         chosen = at_random and chance < self._share(route.replicas[stage], index)
+        chosen |= self._repeats.is_repeat((record.given if stage < context.me.stage else record.gradient).answer)
         if not (chosen or unusual or self._parts.doubts_inputs) or seed in self._checks:
             return
         if len(self._checks) >= MAX_OPEN:

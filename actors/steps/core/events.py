@@ -107,6 +107,8 @@ class Computed:
     """The same for the downlink."""
     size: float = -1.0
     """Root mean square of the activation or gradient that the job has got; negative if it was not measured."""
+    turn: float = -1.0
+    """1 less the cosine between that activation's mean over its tokens and those before it; negative likewise."""
 
 
 @dataclass(frozen=True)

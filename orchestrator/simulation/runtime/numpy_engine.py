@@ -62,7 +62,7 @@ class NumpyEngine:
         self._stash: dict[Key, Pass] = {}
         self.commit = 0
         """Commit of the parameters."""
-        self.measures, self.received_size = False, -1.0
+        self.measures, self.received_size, self.received_turn = False, -1.0, -1.0
         self.distort: Callable[[Array, bool], Array] | None = None
         self.discard()
 

@@ -156,7 +156,7 @@ class NumpyShardGroup:
                 self._times = replace(times, forward=times.forward + busy)
             else:
                 self._times = replace(times, backward=times.backward + busy)
-            return JobResult(*self._shard.compute(job, tensors), busy, self._times, self._shard.received_size)
+            return JobResult(*self._shard.compute(job, tensors), busy, self._times, *self._shard.received)
 
         return self._do(seconds, compute)
 

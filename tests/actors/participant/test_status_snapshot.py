@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from dataclasses import dataclass, field, replace
-from types import SimpleNamespace
+from types import MappingProxyType, SimpleNamespace
 from typing import Any
 
 import pytest
@@ -69,6 +69,9 @@ class Context:
     proofs = proofs_of("p0")
     plan = SimpleNamespace(losses=())
     step = 7
+    decision = SimpleNamespace(convicted=())
+    disputes = MappingProxyType({})
+    name = str
 
     def lost_votes(self) -> dict[str, str]:
         """By identity."""
