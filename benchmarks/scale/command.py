@@ -8,8 +8,8 @@ leader_mb_per_step_N, leader_cpu_s_per_step_N   the same of the participant that
 commit_s_N      from a step's last backward pass until all that worked know its commit; the average takes no bandwidth
 links_max_N     the most peers with which any participant has exchanged a message in one step
 
-Beside them stand the bytes of gossip, and the time for adding the average, which has one chunk for each replica here
-and one for each megabyte in a real run. Not counted: TLS, writing votes, headers of tensors, and garbage collection.
+Beside them stand the bytes of idle gossip, and the time for adding the average, which has one chunk for each replica
+here and one for each megabyte in a real run. Not counted: TLS, writing votes, headers of tensors, garbage collection.
 For 10,000, each figure f is extrapolated from the two largest sizes: f(N) = a + b N, and a + b sqrt(N) for links.
 """
 
@@ -126,7 +126,7 @@ def _show(title: str, costs: Sequence[StepCosts], each: int) -> None:
 
 
 def gossip_bytes_per_s(members: int) -> float:
-    """Return what a member of an idle mesh sends with the profile `wan`."""
+    """Return what a member sends in an idle minute with the profile `wan`. `bench membership` has deaths, too."""
     world = MembershipWorld(1, members, MEMBERSHIP_PROFILES["wan"], Quality(0.05, 0.0), count_bytes=True)
     world.run(GOSSIP_S)
     return world.bytes / GOSSIP_S / members

@@ -298,8 +298,7 @@ class ScaleWorld(World[StepProtocol]):
                 costs = self.costs[-1]
                 costs.computed_at = max(costs.computed_at, max(machine.shards, self.now) + seconds)
             case effects.ExportGradient():
-                vector = self._vector[: None if self.commits else 1].copy()  # the first step is not measured
-                values = KeptGradient(effect.number, 1.0) if effect.alone else vector
+                values = KeptGradient(effect.number, 1.0) if effect.alone else self._vector.copy()
                 answer = events.GradientExported(effect.step, effect.number, values, frozenset(machine.counted))
             case effects.ApplyUpdate():
                 machine.counted.clear()
