@@ -33,7 +33,7 @@ class WorkDisputed(RunEvent):
 
 @event("work-disputed", Severity.ERROR)
 class PartDisputed(WorkDisputed):
-    """The parts of a stage's only two replicas differ far more in size than honest ones usually do."""
+    """Two parts differ far more in size than honest ones usually do, and nothing proves why."""
 
     template = (
         "{witness} reports in step {step} that the parts of {name} and {others} in their average differ greatly in "

@@ -36,7 +36,7 @@ class PartAccusations(Part):
 
     def __init__(self, context: StepContext, convictions: Convictions, disputes: Disputes) -> None:
         super().__init__(context)
-        self._convictions, me = convictions, context.me.peer_id
+        self._convictions, self._disputes, me = convictions, disputes, context.me.peer_id
         self.sizes = PartSizes(context, self._accuse, lambda peer: disputes.report(peer, (me,), of_parts=True))
         self._refuted: Counter[str] = Counter()
         self._findings: dict[str, dict[str, PartFinding]] = {}
@@ -74,8 +74,9 @@ class PartAccusations(Part):
 
     @on_message(InputsDisputed)
     def excused(self, peer: str, message: InputsDisputed) -> None:
-        """Nothing is proven by the sender's parts so far. They are still left out."""
-        self._refuted.pop(peer, None)
+        """Nothing is proven by the sender's parts so far. They are still left out, and the owner is told."""
+        if self._refuted.pop(peer, 0):
+            self._disputes.report(peer, (self._context.me.peer_id,), of_parts=True)
 
     def _accuse(self, peer: str) -> None:
         context, me = self._context, self._context.me

@@ -9,12 +9,13 @@ import numpy as np
 from blake3 import blake3
 
 from actors.steps.checks.messages import CheckOrder, Recorded, RecordMissing, RecordRequest
-from actors.steps.checks.verdict import is_signed, signed
+from actors.steps.checks.verdict import STEPS_APART, is_signed, signed
 from actors.steps.consensus.evidence import SignedAnswer
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
 from actors.steps.core.effects import ReadTokens
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_message
+from actors.steps.core.round_bounds import has_local_steps
 from actors.steps.core.shard_jobs import Payload, Purpose, Tensors, TokensOf
 from actors.steps.core.step_state import StepContext
 from actors.steps.pipeline.messages import Backward, Forward
@@ -134,10 +135,17 @@ class Records(Part):
                 return None
             output = answer.inputs[-1]
         first = message.signed[0]
-        if first.inner_steps and not context.setup.averaging.has_local_steps:
+        if first.inner_steps > self._most_inner_steps(message.index):
             return None
         has_input = len(stages) == 2 or (way < 0 and route.origin != first.peer)
         return first if has_input == bool(first.inputs[-1]) else None
+
+    def _most_inner_steps(self, index: int) -> int:
+        """With more, a replica could claim weights that no twin's can be compared with."""
+        context = self._context
+        if not has_local_steps(context.setup, context.step):
+            return 0
+        return max(len(context.plan.losses), index // context.setup.num_microbatches) + STEPS_APART
 
     def sign(self, index: int, tensors: Tensors, inner_steps: int, *, backward: bool) -> tuple[SignedAnswer, ...]:
         """Keep what leaves for a neighbour; return what travels with it."""

@@ -28,6 +28,10 @@ LOCAL_TOLERANCE, LOCAL_FACTOR = 1.1, 10.0
 directions then, which is 1.41 for unrelated ones; and the factor by which the sizes may differ."""
 SPREADS = 2.0
 """A result may also be this many times as far away as the twin's own moves with other rounding."""
+STEPS_APART = 2
+"""A twin's inner steps may differ from the member's by so many, and a quarter."""
+OPPOSITE, ABSURD = (1.8, 2.1), 7.0
+"""Distances that no number of inner steps explains: of opposite directions, and above a factor of 50 in size."""
 MARGIN = 2.0
 """An answer has to be this many times as far from the twins as they are from each other."""
 
@@ -87,13 +91,19 @@ def is_finding(proofs: DecisionProofs, answer: SignedAnswer, finding: TwinFindin
     return whole and finding.answer == digest(answer) and is_signed(proofs, finding.twin, finding)
 
 
+def _is_comparable(answer: SignedAnswer, finding: TwinFinding) -> bool:
+    found = difference(answer, finding)
+    is_near = abs(finding.inner_steps - answer.inner_steps) <= STEPS_APART + answer.inner_steps // 4
+    return is_near or OPPOSITE[0] < found < OPPOSITE[1] or found > ABSURD
+
+
 def are_conclusive(answer: SignedAnswer, findings: Sequence[TwinFinding]) -> bool:
     """Whether twins that had come about as far in the round agree with each other, and not with the answer."""
     local = any(is_local(answer, one) for one in findings)
     apart = max(distance(one.own, other.own, of_directions=local) for one, other in combinations(findings, 2))
     return all(
         one.seed == findings[0].seed
-        and abs(one.inner_steps - answer.inner_steps) <= 1 + answer.inner_steps // 4
+        and _is_comparable(answer, one)
         and differs(answer, one)
         and difference(answer, one) > MARGIN * apart
         for one in findings

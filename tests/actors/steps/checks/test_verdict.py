@@ -91,6 +91,11 @@ def test_a_leader_cannot_convict_by(what: str) -> None:
     assert "does not prove" in convictions_error(proofs("x"), KNOWN, convicting(WORTHLESS[what]))
 
 
+@pytest.mark.parametrize("claimed", [0 * TRUE, -TRUE, 100 * TRUE])
+def test_no_number_of_inner_steps_excuses_zeros_or_a_flipped_sign(claimed) -> None:
+    assert proves(proofs("x"), KNOWN, against(claimed, inner_steps=1, finding={"inner_steps": 30}))
+
+
 def test_evidence_holds_for_one_run_and_needs_more_twins_than_may_lie() -> None:
     assert not proves(proofs("x", "another run"), KNOWN, against())
     assert not proves(proofs("x"), replace(KNOWN, liars=2), against())

@@ -17,6 +17,7 @@ from actors.steps.checks.verdict import signed
 from actors.steps.core.effects import Send
 from actors.steps.core.setup import ConsensusConfig
 from actors.steps.pipeline.messages import Backward, Forward
+from actors.steps.pipeline.stage_worker import StageWorker
 from orchestrator.simulation.steps import exact_model, seeds
 from orchestrator.simulation.steps.seeds import SETTLE_S, local_steps, names_of
 from orchestrator.simulation.steps.shards import MAX_BUILD_S
@@ -132,6 +133,13 @@ def test_what_is_not_signed_is_not_computed() -> None:
     world = meddling(checked((3, 2), 0.01, "s0r0", steps=3), forge)
     assert convicted(world) == []
     assert not world.decided[2].counted.get("s0r0")
+
+
+def test_an_answer_that_claims_more_inner_steps_than_the_round_has_had_is_not_computed(monkeypatch) -> None:
+    monkeypatch.setattr(StageWorker, "inner_steps", property(lambda self: 99 * (self._context.me.name == "s0r0")))
+    world = checked((3, 1), 0.01, "s0r0", steps=4, averaging=AveragingConfig(2, growth=0.0))
+    assert convicted(world) == []
+    assert not any(record.counted.get("s0r0") for record in world.decided.values())
 
 
 def test_a_twin_that_never_answers_delays_a_step_by_one_timeout_at_most() -> None:
