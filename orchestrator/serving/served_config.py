@@ -25,6 +25,7 @@ NO_TRAINING = ("serve.only=true", "checkpoint.url=", "checkpoint.keep_model=fals
 NO_DATA = (f"data.source={NO_CORPUS}", "data.mix=[]", "codec.name=dense", "codec.overrides=[]")
 """So the config file of the training can be used as it is."""
 TOKENIZER = ("tokenizer", "tokenizer_revision", "tokenizer_hash", "vocab_size", "num_ids", "fingerprint")
+NO_RESUME = {"resume": "", "resume_commit": None, "resume_timeline": None, "skip_steps": 0}
 SHORTEST = 2
 """`train.seq_len` of a pretrained model, so that its own context counts."""
 
@@ -49,13 +50,13 @@ def served_config(
         commit: of the checkpoint; None for the newest good one.
         base: where the pretrained model of a fine-tuning is now.
     """
-    given: Given = {} if path is None else from_file(path)
-    given |= {key: value for override in overrides for key, value in from_argument(override).items()}
-    named = ("checkpoint.resume", "checkpoint.url", "model.pretrained")
-    source = source or next((str(given[key]) for key in named if given.get(key)), "")
-    if not source:
-        raise ConfigError("Name what to serve: a run's output folder, its checkpoints, or a pretrained model.")
-    if commit is None and isinstance(chosen := given.get("checkpoint.resume_commit"), int):
+    arguments = {key: value for override in overrides for key, value in from_argument(override).items()}
+    given = ({} if path is None else from_file(path)) | arguments
+    source = source or str(arguments.get("checkpoint.resume") or _named_source(given))
+    is_resumed = source == given.get("checkpoint.resume") != given.get("checkpoint.url")
+    if commit is None and isinstance(
+        chosen := (given if is_resumed else arguments).get("checkpoint.resume_commit"), int
+    ):
         commit = chosen
     run = ""
     if not is_model(source):
@@ -65,12 +66,22 @@ def served_config(
         raise ConfigError(f"{source} is a model, and no folder of checkpoints. Leave --commit and --base out.")
     else:
         train = {"seq_len": SHORTEST, "local_snapshot_interval": 0}  # its files are its snapshot
-        layer = {"model": {"pretrained": source, "lora_rank": 0}, "train": train, "checkpoint": {"resume": ""}}
+        layer = {"model": {"pretrained": source, "lora_rank": 0}, "train": train, "checkpoint": NO_RESUME}
     if "layout.replicas" not in given:
         layer.setdefault("layout", {})["replicas"] = 1
     config = load(path, [*overrides, *NO_TRAINING, *NO_DATA], layers=[verbatim(layer)])
     is_taken = bool(run) and config.run_id == run and config.mesh.mode.is_whole  # its report would be replaced
     return dataclasses.replace(config, run_id=f"{run}-serve") if is_taken else config
+
+
+def _named_source(given: Given) -> str:
+    """Return what the settings of a training make, and only without that what they begin with. Raises ConfigError."""
+    if given.get("checkpoint.keep_model") and not given.get("checkpoint.url"):
+        raise ConfigError("Name what to serve: the run's output folder, or the one that it printed after `Model:`.")
+    for key in ("checkpoint.url", "checkpoint.resume", "model.pretrained"):
+        if given.get(key):
+            return str(given[key])
+    raise ConfigError("Name what to serve: a run's output folder, its checkpoints, or a pretrained model.")
 
 
 def _of_checkpoint(found: Found, given_base: str, given: Collection[str]) -> dict[str, dict[str, Any]]:

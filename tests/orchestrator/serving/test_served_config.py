@@ -64,7 +64,8 @@ def test_a_model_of_transform_is_served_in_another_layout_without_its_corpus():
     )
     Path("corpus.txt").unlink()
     Path("run.yaml").write_text(
-        "run_id: a-run\ndata: {source: corpus.txt}\ncheckpoint: {url: kept}\nlayout: {stages: 3}"
+        "run_id: a-run\ndata: {source: corpus.txt}\n"
+        "checkpoint: {url: kept, resume: older, resume_commit: 1}\nlayout: {stages: 3}"
     )
     config, specs = resolved("", path="run.yaml")
     assert (len(specs), config.run_id, config.checkpoint.url, max_context(specs[0])) == (3, "a-run-serve", "", 24)
@@ -99,6 +100,7 @@ def test_adapters_are_served_with_their_base_and_a_full_fine_tuning_without_it(c
     [
         (["serve"], "Name what to serve"),
         (["serve", "layout.stages=2"], "Name what to serve"),
+        (["serve", "model.pretrained=a/b", "checkpoint.keep_model=true"], "Name what to serve"),
         (["serve", "nothing-there"], "no such folder"),
         (["simulate", "serve.only=true", "local.data_parallel=2"], "tensor_parallel"),
         (["simulate", "serve.only=true", "checkpoint.url=x"], "no checkpoints"),
