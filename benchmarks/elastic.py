@@ -45,7 +45,8 @@ def options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--unattended",
         action="store_true",
-        help="with --trace: a store, rollback, and removal of lost voters after two minutes",
+        help="with --trace: a store, rollback, and removal of lost voters after two minutes, by an owner whose "
+        "own machine is never lost",
     )
     parser.add_argument("--hours", type=float, default=0.0, help="with --trace: replay only this many hours")
     parser.add_argument("--join", action="store_true", help="a participant joins, with a large state and slow links")

@@ -94,8 +94,8 @@ def watch_voters(
                 status = connection.status()
             except ConfigError:
                 if not connection.actors():
-                    say(f"Run {connection.run_id} has no participants here any more, so it is not watched.")
-                    return 0
+                    say("The run has no participants here any more. If it continues elsewhere, it is not watched.")
+                    return 1
                 if answers:  # Ray may restart them
                     say("No participant here answers. Nobody is removed until one does.")
                 answers = False

@@ -40,7 +40,7 @@ def own_keys(store: Store, manifest: Manifest) -> tuple[bytes, ...]:
     if not opens_alone(manifest):
         raise SealedError(
             f"checkpoint {manifest.id.folder} is sealed and needs {manifest.seal.needed}: `tessera export` asks for "
-            "their consent, and `tessera serve` runs the model without opening all of it in one place."
+            "their consent, and `tessera serve` runs the model with one stage for each participant."
         )
     own, wanted = KeyFolder.load(OWNER).key, load_keys(store, manifest)
     return wanted.combine({wanted.number_of(own.public): wanted.shares_of(own)})
