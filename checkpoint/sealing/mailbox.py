@@ -76,14 +76,15 @@ def document(kind: str, fields: JsonObject) -> bytes:
 
 
 def open_document(kind: str, data: bytes) -> Fields:
-    """Return the fields of a `document`. Mail and editors may have changed its white space. Raises MalformedError."""
+    """Return the fields of a `document`. Mail may have broken its line, and put text around it. Raises MalformedError."""
     try:
-        value = json.loads(data)
+        text = data.decode(json.detect_encoding(data), "replace")
+        value = json.loads(text[text.find("{") : text.rfind("}") + 1].replace("\r", "").replace("\n", ""))
     except (ValueError, RecursionError):
         raise MalformedError("it is not JSON, or not whole") from None
     if not isinstance(value, dict) or value.pop("format", None) != f"tessera-{kind}":
         raise MalformedError("it is another kind of file")
-    fields = Fields(value, "it")
+    fields = Fields(value, "the file")
     if (version := fields.integer("version", 0, 1 << 31)) != VERSION:
         raise VersionMismatchError(version, VERSION)
     return fields

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import textwrap
 from pathlib import Path
 
 import pytest
@@ -85,7 +86,8 @@ def test_approvals_by_files_are_for_one_request_checkpoint_and_recipient(tessera
     sealed("ada", "bo", "cy", threshold=2, steps=3)
     assert "does not approve this export" in tessera("owner", "export", "sealed", "model", "--commit", "3", *both)[1]
     assert "1 of the 2 needed" in tessera("owner", "export", "sealed", "model", *both[:2])[1]
-    Path("bo.yes").write_bytes(b"\xef\xbb\xbf" + Path("bo.yes").read_bytes().replace(b"\n", b"\r\n"))
+    mailed = "\r\n".join(["Grüße!", "```", *textwrap.wrap(Path("bo.yes").read_text(), 72), "```"])
+    Path("bo.yes").write_text(mailed, "utf-16")
     assert tessera("owner", "export", "sealed", "model", *both)[0] == 0
     assert files("model") == files("expected"), "of the checkpoint that was approved, not of the newest"
     assert tessera("owner", "export", "sealed", "again", *both)[0] == 2
