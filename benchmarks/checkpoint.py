@@ -21,15 +21,33 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from statistics import median
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from unittest.mock import patch
 
 import psutil
 
 from benchmarks.testbed.cluster import bench_cluster, step_durations
 from benchmarks.testbed.cpu_usage import CpuUsage
+from checkpoint.catalog import newest_good
+from checkpoint.commit import commit, finalize_stage
+from checkpoint.format.manifest import Manifest
+from checkpoint.format.names import CheckpointId, PartPlace
+from checkpoint.format.receipts import StageReceipt
+from checkpoint.format.seal import SEALED_VERSION, SealTerms
+from checkpoint.load import load_keys
+from checkpoint.reader import Reader, bytes_needed, open_checkpoint
+from checkpoint.sealing.keys import PrivateKey
+from checkpoint.storage.store import Store
+from checkpoint.write_part import write_part
+from orchestrator.config.loading import load
+from orchestrator.config.run_config import RunConfig
 from orchestrator.trustee.key_folder import KeyFolder
+from sharding.plan.layer_shares import LayerShares
+from sharding.plan.partition import partition
 from sharding.train_config import TrainConfig
+
+if TYPE_CHECKING:
+    from sharding.engine.engine import StageEngine
 
 INTERVAL, STEPS = 3, 12
 STEP_S = 10.0
@@ -53,41 +71,38 @@ SETTINGS = [
     "telemetry.progress=lines",
     "telemetry.ray_metrics=false",
 ]
-REPEATS = 9
+REPEATS = 7
 TRUSTEES = ("ada", "bo", "cy")
 
 
 def options(parser: argparse.ArgumentParser) -> None:
     """Add the options of this benchmark."""
+    parser.add_argument("--only", choices=("speed",), help="without the run, which takes eight minutes on two cores")
     parser.add_argument("set", nargs="*", metavar="section.key=value")
 
 
 def run(given: argparse.Namespace) -> dict[str, float]:
     """Run the benchmark."""
+    if given.only:
+        with tempfile.TemporaryDirectory(prefix="tessera-bench-") as folder:
+            return _alone(Path(folder) / "checkpoints", given.set)
     cpu = CpuUsage()
     with (
         tempfile.TemporaryDirectory() as state,
-        patch.dict(os.environ, XDG_STATE_HOME=state),
-        bench_cluster(3000) as bench,
+        patch.dict(os.environ, XDG_STATE_HOME=state),  # a sealed run makes its owner a key
+        bench_cluster(object_store_mb=3000) as bench,
     ):
         url = bench.folder / "checkpoints"
         saving = [f"checkpoint.url={url}", f"checkpoint.interval={INTERVAL}", "checkpoint.keep_last=2"]
-        keys = [KeyFolder.load_or_create(str(bench.folder / name)).key for name in TRUSTEES]
-        saving.append(f"checkpoint.trustees=[{','.join(str(key.public) for key in keys)}]")
+        saving.append(f"checkpoint.trustees=[{','.join(str(key.public) for key in _trustees(url))}]")
         with cpu:
             report = bench.run("simulate", [*SETTINGS, *saving, *given.set], "saves", seconds=1500)
         bench.count_orphans()
-        alone = subprocess.run(
-            [sys.executable, "-m", "benchmarks.checkpoint", str(url), *SETTINGS, *given.set],
-            stdout=subprocess.PIPE,
-            text=True,
-            check=True,
-        )
+        figures = _alone(url, given.set)
     times = dict(enumerate(step_durations(report, 0), 1))
     saves = [seconds for step, seconds in times.items() if step % INTERVAL == 0]
     others = [seconds for step, seconds in times.items() if step % INTERVAL and step > 1]
     completed = [event for event in report["events"] if "tensor_bytes" in event["data"]]
-    figures: dict[str, float] = json.loads(alone.stdout.splitlines()[-1])
     return {
         "state_mb": figures.pop("state_mb"),
         "checkpoints": float(len(completed)),
@@ -98,30 +113,41 @@ def run(given: argparse.Namespace) -> dict[str, float]:
     }
 
 
+def _trustees(url: Path) -> list[PrivateKey]:
+    return [KeyFolder.load_or_create(str(url.parent / name)).key for name in TRUSTEES]
+
+
+def _alone(url: Path, settings: list[str]) -> dict[str, float]:
+    command = [sys.executable, "-m", "benchmarks.checkpoint", str(url), *SETTINGS, *settings]
+    figures: dict[str, float] = json.loads(subprocess.check_output(command, text=True).splitlines()[-1])
+    return figures
+
+
+def _write_start(store: Store, config: RunConfig, trustees: list[PrivateKey]) -> None:
+    """Write a sealed checkpoint of a new model, in place of that of a run."""
+    keys, id, stages = tuple(str(key.public) for key in trustees), CheckpointId(0, 0), []
+    seal = SealTerms(keys[0], "bench", "bench", keys, 2, LayerShares.of(config.model, config.layout).shares, 0.5)
+    for stage in range(4):
+        engine = _engine(config, 4, stage)
+        inventory = engine.state_inventory()
+        part = write_part(store, PartPlace(id, stage, 0, 1, "bench"), inventory, engine.named_state(), seal=seal)
+        stages.append(finalize_stage(store, id, stage, [part], inventory, seal))
+    commit(store, Manifest(id, "bench", 0, tuple(stages), "", version=SEALED_VERSION, seal=seal))
+
+
+def _engine(config: RunConfig, stages: int, stage: int) -> StageEngine:
+    from sharding.engine.engine import EngineSpec, StageEngine
+
+    part, train = partition(config.model, stages)[stage], TrainConfig(steps=STEPS)
+    return StageEngine(EngineSpec(model=config.model, stage=part, optimizer=config.optimizer, train=train))
+
+
 def measure_alone(url: str, settings: list[str]) -> dict[str, float]:
     """Write and read one stage of the newest checkpoint in this process."""
-    from checkpoint.catalog import newest_good
-    from checkpoint.format.manifest import Manifest
-    from checkpoint.format.names import CheckpointId, PartPlace
-    from checkpoint.format.receipts import StageReceipt
-    from checkpoint.load import load_keys
-    from checkpoint.reader import Reader, bytes_needed, open_checkpoint
-    from checkpoint.storage.store import Store
-    from checkpoint.write_part import write_part
-    from orchestrator.config.loading import load
-    from sharding.engine.engine import EngineSpec, StageEngine
-    from sharding.plan.partition import partition
-
-    config = load(None, [*settings, "model.vocab_size=256"])
-
-    def engine(stages: int, stage: int) -> StageEngine:
-        part = partition(config.model, stages)[stage]
-        train = TrainConfig(steps=STEPS)
-        return StageEngine(EngineSpec(model=config.model, stage=part, optimizer=config.optimizer, train=train))
-
-    store = Store.open(url)
+    config, store, trustees = load(None, [*settings, "model.vocab_size=256"]), Store.open(url), _trustees(Path(url))[:2]
+    if not store.folders():
+        _write_start(store, config, _trustees(Path(url)))
     manifest, _ = newest_good(store)
-    trustees = [KeyFolder.load(str(Path(url).parent / name)).key for name in TRUSTEES[:2]]
 
     def restore(target: StageEngine, saved: Manifest) -> Reader:
         """A sealed one takes the trustees' decryption of their shares, too, but not the wait for them."""
@@ -133,7 +159,7 @@ def measure_alone(url: str, settings: list[str]) -> dict[str, float]:
         target.load_named_state(reader.read(target.state_inventory()))
         return reader
 
-    mine = engine(4, 1)
+    mine = _engine(config, 4, 1)
     size = bytes_needed(mine.state_inventory())
     restore(mine, manifest)
     seconds: dict[str, list[float]] = defaultdict(list)
@@ -164,7 +190,7 @@ def measure_alone(url: str, settings: list[str]) -> dict[str, float]:
     def speed(of: str, over: str) -> float:
         return median(other / own for own, other in zip(seconds[of], seconds[over], strict=True))
 
-    other = engine(3, 1)
+    other = _engine(config, 3, 1)
     return {
         "state_mb": manifest.tensor_bytes / 1e6,
         "write_utilisation": speed("plain write", "raw write"),
