@@ -44,7 +44,7 @@ class CheckpointConfig:
     held_out: str = ""
     """Ranges of tokens that stay held out after resuming with a corpus that has changed. The launcher sets it."""
     trustees: list[str] = field(default_factory=list)
-    """Seal the checkpoints for these trustees: public keys from `tessera trustee new`, or names of keys that this
+    """Seal the checkpoints for these trustees: public keys from `tessera trustee key`, or names of keys that this
     machine makes and keeps; `owner` is yours. Empty: whoever can read `url` can read the model, unless the run resumes
     a sealed checkpoint, whose trustees it keeps."""
     threshold: Annotated[int, Interval(ge=0, le=MAX_TRUSTEES)] = 0

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import secrets
 from dataclasses import replace
 from typing import TYPE_CHECKING
@@ -18,6 +19,8 @@ from checkpoint.storage.store import Store
 
 if TYPE_CHECKING:
     from torch import Tensor
+SEALED_FILE = re.compile(r"-[0-9a-f]{8}-[0-9]{5}\.distcp$")
+"""How the name of a sealed data file ends."""
 
 
 class SealedPartWriter(PartWriter):

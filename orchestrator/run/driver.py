@@ -77,7 +77,7 @@ from orchestrator.run.resolve import resolve_config
 from orchestrator.run.scheduled_churn import ScheduledChurn
 from orchestrator.run.stopping import last_checkpoint_limit_s, wait_for_stop
 from orchestrator.run.trying_out import show_model_in_use
-from orchestrator.trustee.sealed_run import played_trustees, readers
+from orchestrator.trustee.sealed_run import played_trustees, readers, without_driver
 from sharding.parts import REGISTERED
 
 if TYPE_CHECKING:
@@ -317,14 +317,21 @@ class Driver:
             if not isinstance(interrupt, TerminatedError | StopRequestedError) and self._wants_to_detach():
                 telemetry.detach()
                 self._say(f"Run {config.run_id} continues. Stop it with `tessera stop {config.run_id}`.")
+                self._hand_over(config)
                 self._detach(config, 0)
             self._stop(config, monitor, is_job=isinstance(interrupt, TerminatedError) and bool(submission_id()))
             raise
-        self.is_outlived = outcome == "stopped" and monitor.all_have_left and not self._mode.is_guest
+        self.is_outlived = outcome == "stopped" and not self._mode.is_guest and monitor.all_have_left
+        if self.is_outlived:
+            self._hand_over(config)
         if outcome == "finished":
             faults.check_complete()
             churn.check_complete()
         return outcome
+
+    def _hand_over(self, config: RunConfig) -> None:
+        for line in without_driver(config.checkpoint):
+            self._say(line)
 
     def _wants_to_detach(self) -> bool:
         """Ask after Ctrl+C whether the run should continue. Without a terminal, Ctrl+C stops the run."""

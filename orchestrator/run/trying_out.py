@@ -10,8 +10,11 @@ from typing import TYPE_CHECKING
 from rich.console import Console
 from rich.text import Text
 
+from checkpoint.catalog import newest_good
+from checkpoint.storage.store import Store
 from orchestrator.config.run_config import RunConfig
 from orchestrator.output.shareable import shareable
+from orchestrator.trustee.consent import opens_alone
 
 if TYPE_CHECKING:
     from orchestrator.export.generation import TextModel
@@ -28,7 +31,8 @@ def show_model_in_use(config: RunConfig, console: Console) -> None:
     With prompts, this process loads the whole model, as `tessera generate` does. No participant does.
     """
     url = config.checkpoint.url
-    if config.telemetry.prompts:
+    opens = _opens_here(url)
+    if config.telemetry.prompts and opens:
         try:
             _show_texts(url, config.telemetry.prompts, bool(config.model.pretrained_hash), console)
         except ValueError as error:
@@ -36,8 +40,18 @@ def show_model_in_use(config: RunConfig, console: Console) -> None:
         except KeyboardInterrupt:  # the run is finished, and its model is kept
             console.print()
     command, place = os.environ.get(COMMAND_VARIABLE, "tessera"), shlex.quote(shareable(url) if "://" in url else url)
-    console.print(Text(f"Let it write: {command} generate {place} --prompt '...'"), soft_wrap=True)
+    use = f"generate {place} --prompt '...'" if opens else f"serve {place}"
+    console.print(Text(f"Let it write: {command} {use}"), soft_wrap=True)
     console.print(Text(f"Export it:    {command} export {place} my-model"), soft_wrap=True)
+
+
+def _opens_here(url: str) -> bool:
+    """Whether the model is plain, or the user needs no other trustee for it."""
+    try:
+        manifest, _ = newest_good(Store.open(url))
+        return manifest.seal is None or opens_alone(manifest)
+    except ValueError:  # the commands say what is wrong
+        return True
 
 
 def _show_texts(url: str, prompts: Sequence[str], is_pretrained: bool, console: Console) -> None:

@@ -5,15 +5,19 @@ from __future__ import annotations
 import contextlib
 import json
 import logging
+import shlex
 import threading
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
+from checkpoint.catalog import catalog
 from checkpoint.config import CheckpointConfig
+from checkpoint.format.errors import StoreError
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.seal import key_name
 from checkpoint.load import load_manifest
+from checkpoint.sealed_writer import SEALED_FILE
 from checkpoint.sealing.keys import PublicKey
 from checkpoint.storage.store import Store
 from orchestrator.config.loading import config_hash
@@ -141,7 +145,44 @@ def readers(settings: CheckpointConfig) -> str:
             "Checkpoints are not sealed: whoever can read their folder, such as every founding site, can read the "
             "whole model. checkpoint.trustees seals them."
         )
-    here = [one for one in played_keys() if str(one.key.public) in settings.trustees]
+    line = _sealed_readers(settings)
+    with contextlib.suppress(StoreError):  # the run says what is wrong with its store
+        for url in _stores(settings):
+            if plain := plain_checkpoints(url):
+                line += f" But {url} has checkpoints that anybody there can read, such as {plain[0]}: delete them."
+    return line
+
+
+def plain_checkpoints(url: str) -> list[str]:
+    """Return the folders of a store's checkpoints that are not sealed, the newest first. Raises StoreError."""
+    store, found = Store.open(url), []
+    for one in catalog(store):
+        if one.manifest is None:  # of an unfinished one, only the writers' names tell
+            is_plain = any(
+                not SEALED_FILE.search(path) for path in store.files(one.id.folder) if path.endswith(".distcp")
+            )
+        else:
+            is_plain = one.manifest.seal is None
+        found += [one.id.folder] * is_plain
+    return found
+
+
+def without_driver(settings: CheckpointConfig) -> list[str]:
+    """Return what the user has to start when a run goes on without the driver that has played trustees."""
+    here = _played(settings) if settings.is_sealed and settings.url else []
+    if not here:
+        return []
+    owner = "" if [str(one.key.public) for one in here] == [settings.owner] else f" --owner {settings.owner}"
+    commands = [f"  tessera trustee run {one.key.name} {shlex.quote(settings.url)}{owner}" for one in here]
+    return ["The trustees of this machine end with this command. A rollback needs them:", *commands]
+
+
+def _played(settings: CheckpointConfig) -> list[KeyFolder]:
+    return [one for one in played_keys() if str(one.key.public) in settings.trustees]
+
+
+def _sealed_readers(settings: CheckpointConfig) -> str:
+    here = _played(settings)
     needed, names = settings.trustees_needed, ", ".join(map(key_name, settings.trustees))
     if len(here) == len(settings.trustees) == 1:
         return (

@@ -7,7 +7,6 @@ import os
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from checkpoint.catalog import catalog
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.errors import StoreError
 from checkpoint.storage.run_claims import check_writable
@@ -15,6 +14,7 @@ from checkpoint.storage.store import Store
 from checkpoint.storage.urls import local_path
 from orchestrator.config.run_config import RunConfig
 from orchestrator.output.shareable import shareable
+from orchestrator.trustee.sealed_run import plain_checkpoints
 from orchestrator.trustee.stored_runs import StoredRuns
 
 URL, RESUME = "checkpoint.url", "checkpoint.resume"
@@ -32,8 +32,7 @@ def store_settings(settings: CheckpointConfig, say: Callable[[str], object]) -> 
     }
     found = {f"checkpoint.{name}": value for name, value in changed.items()}
     try:
-        is_sealed = all(one.manifest is None or one.manifest.seal for one in catalog(Store.open(settings.url)))
-        why = "" if is_sealed else "it has checkpoints that are not sealed"
+        why = "it has checkpoints that are not sealed" if plain_checkpoints(settings.url) else ""
     except StoreError as error:
         why = str(error).rstrip(".")
     if why or settings.keep_model:

@@ -96,9 +96,9 @@ class Scene:
         monkeypatch.setattr(driver, "RunMonitor", self._monitor)
 
     def _monitor(self, *_: object) -> object:
-        return types.SimpleNamespace(wait_for_end=self.results.pop(0), has_ended=self.has_stopped)
+        return types.SimpleNamespace(wait_for_end=self.results.pop(0), has_ended=self.has_stopped, all_have_left=False)
 
-    def _launch(self, config: RunConfig, report: object, show_phase: object, started: list[Any]) -> None:
+    def _launch(self, config: RunConfig, report: object, show_phase: object, started: list[Any], *_: object) -> None:
         self.launched.append(config)
         self.participants.append(Participant())
         started.append(self.participants[-1])
@@ -393,7 +393,7 @@ def test_a_finished_run_whose_final_parameters_are_not_saved_is_not_a_success(
                 telemetry.report(event, "amber-bear")
             return "finished"
 
-        return types.SimpleNamespace(wait_for_end=wait_for_end)
+        return types.SimpleNamespace(wait_for_end=wait_for_end, all_have_left=False)
 
     monkeypatch.setattr(driver, "RunMonitor", monitor)
     assert scene.run("train.steps=20")[0] == code

@@ -17,7 +17,7 @@ from orchestrator.run.participants.founding import genesis_of
 from orchestrator.run.participants.guest_store import store_settings, with_store_if_there
 from orchestrator.run.participants.invitations import read_founding, write_invitation
 from orchestrator.trustee.key_folder import KeyFolder, TrusteeError, own_public_key, played_keys
-from orchestrator.trustee.sealed_run import announce, readers
+from orchestrator.trustee.sealed_run import announce, readers, without_driver
 from orchestrator.trustee.stored_runs import StoredRuns
 from tests.checkpoint.support.small_checkpoint import save
 from tests.orchestrator.run.test_invitations import HOMES, TWO
@@ -70,6 +70,8 @@ def test_a_run_says_who_can_read_its_model() -> None:
     )
     said = readers(resolved("checkpoint.url=kept", f"checkpoint.trustees=[owner,{ADA}]").checkpoint)
     assert "2 of the trustees owner, ada" in said and f"--owner {own_public_key()}" in said
+    alone = resolved("checkpoint.url=kept", "checkpoint.trustees=owner").checkpoint
+    assert without_driver(alone)[1:] == ["  tessera trustee run owner kept"]
 
 
 def test_an_invited_site_shows_trustees_who_owns_the_run(site: RunConfig) -> None:
@@ -97,6 +99,9 @@ def test_no_ticket_names_a_store_with_plain_checkpoints(site: RunConfig, tmp_pat
     assert not store_settings(plain.checkpoint, said.append)
     save(Store.open(site.checkpoint.url), CheckpointId(0, 1))
     assert "checkpoint.url" not in store_settings(site.checkpoint, said.append) and "not sealed" in said[-1]
+    assert "anybody there can read, such as t0000-c0000000001" in readers(site.checkpoint)
+    Store.open(site.checkpoint.url).delete([CheckpointId(0, 1).manifest])
+    assert "checkpoint.url" not in store_settings(site.checkpoint, said.append), "an unfinished one is readable, too"
     (ticket := issue(plain, tmp_path)).settings.update({"checkpoint.url": plain.checkpoint.url})
     with pytest.raises(ConfigError, match="No honest one does"):
         joining_config(ticket, prepare(ticket), [])
