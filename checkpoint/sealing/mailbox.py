@@ -76,7 +76,7 @@ def document(kind: str, fields: JsonObject) -> bytes:
 
 
 def open_document(kind: str, data: bytes) -> Fields:
-    """Return the fields of a `document`. Mail may have broken its line, and put text around it. Raises MalformedError."""
+    """Return the fields of a `document`. Mail may have wrapped it, or put text around it. Raises MalformedError."""
     try:
         text = data.decode(json.detect_encoding(data), "replace")
         value = json.loads(text[text.find("{") : text.rfind("}") + 1].replace("\r", "").replace("\n", ""))

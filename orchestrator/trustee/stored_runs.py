@@ -25,7 +25,7 @@ from checkpoint.format.strict_json import MalformedError
 from checkpoint.sealing import mailbox
 from checkpoint.sealing.keys import PublicKey
 from checkpoint.storage.store import Store
-from checkpoint.storage.user_folders import checked_name
+from checkpoint.storage.user_folders import UnusableFolderError, checked_name
 from orchestrator.ledger.genesis import Genesis, fingerprint
 from orchestrator.verification.proven_run import Checker, DecisionChain
 from sharding.config import LayoutConfig, ModelConfig
@@ -110,14 +110,17 @@ class StoredRuns:
         """By path."""
 
     def named(self, run_id: str) -> list[StoredRun]:
-        """Return the runs of an id. A resume with the same invitation has the same one. Raises ValueError."""
-        paths = mailbox.listed(self.store, mailbox.run_folder(checked_name(run_id, "The run id")), GENESIS)
+        """Return the runs of an id. A resume with the same invitation has the same one."""
+        try:
+            paths = mailbox.listed(self.store, mailbox.run_folder(checked_name(run_id, "The run id")), GENESIS)
+        except UnusableFolderError:  # of a forged manifest or request
+            return []
         for path in paths:
             if path not in self._runs:
                 data = mailbox.read(self.store, path)
                 try:
                     self._runs[path] = StoredRun(self.store, data, self.signatures)
-                except (ValueError, TypeError, AttributeError):  # anybody may have put it there
+                except (ValueError, TypeError, AttributeError, RecursionError):  # anybody may have put it there
                     self._runs[path] = None
         return [run for path in paths if (run := self._runs[path]) is not None and run.genesis.run_id == run_id]
 

@@ -83,6 +83,7 @@ def test_a_manifest_that_the_run_has_not_named_is_not_opened(trained: Training) 
     later = replace(manifest, id=CheckpointId(0, 5))
     shutil.copytree(Path(trained.url, manifest.id.folder), Path(trained.url, later.id.folder))
     assert "is named by no decision of its run and signed by no member" in str(runs.doubt(later, str))
+    assert runs.doubt(replace(later, run="../x", seal=replace(later.seal, run="../x")), str) is not None
     plain = replace(later, seal=None, version=2)
     assert "is not sealed for you" in str(runs.doubt(plain, lambda: manifest.seal.owner))
 
