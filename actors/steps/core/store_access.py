@@ -1,7 +1,7 @@
 """Which participants can use the run's checkpoint store. Pure functions.
 
 A guest, which has come with a ticket, usually cannot unless the store is sealed, and neither can a site without
-`checkpoint.url`. Each participant says which it is when a link forms.
+`checkpoint.url`. Each participant says which it is when a link forms; in a large mesh, by `StoreAccess`.
 """
 
 from __future__ import annotations

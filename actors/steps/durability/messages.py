@@ -73,3 +73,10 @@ class Halted(Message):
     """The newest decision."""
     lost_stages: tuple[int, ...] = ()
     """Stages of which no member holds the commit."""
+
+
+@dataclass(frozen=True)
+class StoreAccess(Message):
+    """In a large mesh, where few links form: whether the sender can use the store, if others would guess wrong."""
+
+    has_store: bool

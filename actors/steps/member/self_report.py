@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import math
 
 from actors.run_events.participant import JoinDenied
 from actors.steps.consensus.decision import MemberReport
@@ -12,11 +12,14 @@ from actors.steps.consensus.messages import DecisionRequest
 from actors.steps.core.effects import Departed
 from actors.steps.core.part import Part, on_message, on_timer
 from actors.steps.core.step_state import StepContext
-from actors.steps.core.store_access import has_store, is_guest
+from actors.steps.core.store_access import has_store, is_guest, writers
+from actors.steps.durability.messages import StoreAccess
 from actors.steps.pipeline.stage_worker import StageWorker
 
 MOST_TOLD = 16
 """Unusable checkpoints that a report lists."""
+STORE_TIMEOUTS = 3
+"""Minimum timeouts between two `StoreAccess` to all, if the view has changed; else ten times as many."""
 REVIEW_HEARTBEATS = 0.25
 ASKED = 3
 """Replicas that a joiner asks besides a committee, and other participants if it knows of no voter that it can reach."""
@@ -34,6 +37,8 @@ class SelfReport(Part):
         """Members that the last report has called unreachable."""
         self._requests = 0
         self._told_of_store: set[str] = set()
+        self._store_told = (-math.inf, -1)
+        """When and in which view all were last told whether this member has a store."""
         self._denied = ""
         self._denied_by: set[str] = set()
         """Participants that say that a request will always be denied."""
@@ -91,6 +96,7 @@ class SelfReport(Part):
     def peer_lost(self, peer: str) -> None:
         """Tell the leader whom this member cannot reach."""
         context = self._context
+        self._told_of_store.discard(peer)
         if context.is_large:
             self._review_soon(peer)
         elif context.paxos.is_admitted and peer != context.leader.peer_id and context.view.member(peer) is not None:
@@ -118,7 +124,7 @@ class SelfReport(Part):
         context = self._context
         if context.paxos.is_admitted:
             context.timeouts.cancel(("join",))
-            self._tell_of_store([context.leader.peer_id])
+            self._tell_of_store()
             record, held = context.decision.record, context.held
             is_outdated = (
                 held.reads_tokens and record is not None and held.data_ok != (context.me.name in record.sources)
@@ -167,8 +173,8 @@ class SelfReport(Part):
             context.timeouts.after(context.now, ("join",), context.setup.heartbeat_s, "")
             for peer in self._to_ask():
                 context.send(peer, request)
-            if isinstance(request, StageRequest):
-                self._tell_of_store(voter.peer_id for voter in context.view.voting)
+            if (word := self._store_access()) is not None:
+                context.send_voters(word)
 
     def _to_ask(self) -> list[str]:
         """Return all that can be reached, or among many the voters and a few others, in turn."""
@@ -183,17 +189,38 @@ class SelfReport(Part):
         asked = (context.some_of(peers, ASKED, self._requests) for peers in (replicas, others))
         return sorted({*voters}.union(*asked))
 
-    def _tell_of_store(self, voters: Iterable[str]) -> None:
-        """In a large mesh, no link tells voters that a guest has a store, or that another member has none."""
-        context = self._context
-        if not context.is_large:
-            return
+    def _store_access(self) -> StoreAccess | None:
+        """Return what others have to be told in a large mesh; None if `has_store` guesses it, or nobody has a store."""
+        context, is_sealed = self._context, self._context.setup.checkpoint.is_sealed
         own = has_store(context, context.me.peer_id)
-        for voter in sorted(set(voters) - self._told_of_store):
-            is_host = context.paxos.is_admitted and not is_guest(context, context.me.peer_id)
-            if own != is_host and (own or context.saved.newest_checkpoint[1] >= 0):
-                self._told_of_store.add(voter)
-                context.send(voter, DecisionRequest(context.decision.slot, own))
+        if not (context.is_large and (own or is_sealed or context.saved.newest_checkpoint[1] >= 0)):
+            return None
+        is_guessed = context.paxos.is_admitted and own == (is_sealed or not is_guest(context, context.me.peer_id))
+        return None if is_guessed else StoreAccess(own)
+
+    def _tell_of_store(self) -> None:
+        """Tell the leader, and all if they count on this member to write. Again later, as they join and restart."""
+        context = self._context
+        if (word := self._store_access()) is None:
+            return
+        (told_at, told_in), me = self._store_told, context.me.peer_id
+        timeouts = STORE_TIMEOUTS if told_in != context.view.number else 10 * STORE_TIMEOUTS
+        if context.now >= told_at + timeouts * context.setup.min_timeout_s and (
+            context.setup.checkpoint.is_sealed
+            or me in writers(context, (one.peer_id for one in context.view.replicas(context.me.stage)))
+        ):
+            self._store_told = (context.now, context.view.number)
+            context.send_members(word)
+        elif context.leader.peer_id not in self._told_of_store:
+            self._told_of_store.add(context.leader.peer_id)
+            context.send(context.leader.peer_id, word)
+
+    @on_message(StoreAccess)
+    def store_access(self, peer: str, message: StoreAccess) -> None:
+        """A participant says whether it can use the store."""
+        if self._context.peers.stores.get(peer) != message.has_store:
+            self._context.peers.stores[peer] = message.has_store
+            self._context.everyone.stores_changed()
 
     def _request(self) -> StageRequest | DecisionRequest | AdmissionRequest | None:
         """Return what this participant has to ask for next; None if it wants no vote."""

@@ -130,3 +130,16 @@ def test_a_copy_without_a_member_s_part_does_not_take_the_place_of_the_whole() -
     for envelope in (signed.for_peer("nobody"), signed.for_peer(victim.peer)):
         victim.core.forwarder.spread(without_vote(world)[1].peer, envelope)
     assert [message.number for _, message in victim.core.context.unwrapped] == [1, 2]
+
+
+@pytest.mark.slow
+def test_checkpoints_go_on_when_only_guests_with_a_store_hold_a_stage() -> None:
+    world = large_world((1, 9), checkpoint_interval=2, num_microbatches=9)
+    guest = world.arrive("guest")
+    world.peers.tickets[guest.peer] = "ticket"
+    world.peers.review()
+    world.until(lambda: any("guest" in record.counted for record in world.decided.values()), "the guest works")
+    world.lose([world.named("s0r0")])
+    since = world.newest.step + 2
+    world.until(lambda: world.newest.step > since + 4, "further steps")
+    assert guest.core.stage == 0 and world.newest.newest_checkpoint[1] > since
