@@ -86,7 +86,7 @@ STORIES: dict[str, Callable[..., Counter[str]]] = {
     "steps": partial(steps.one, layouts=LAYOUTS, **LARGE),
     "aimed": partial(aimed.one, layouts=LAYOUTS, **LARGE),
     "elastic": partial(elastic.one, layouts=LAYOUTS[1:6], **LARGE),
-    "lies": partial(lies.one, layouts=LAYOUTS[:6], **LARGE | {"committee_size": 4}),
+    "lies": partial(partial(lies.one, layouts=LAYOUTS[:6], **LARGE), committee_size=4),
     "forwarders": forwarders,
 }
 
