@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from actors.faults.inject import FaultHook
 from actors.faults.trigger import step_of
@@ -88,7 +88,7 @@ class StepDriver:
         if protocol.context.plan.workers and not protocol.finished:
             faults.in_step(protocol.step, leads=protocol.is_leader)
 
-    def _with_faults(self, effect: Effect, *, leads: bool = False) -> list[Effect]:
+    def _with_faults(self, effect: Effect, *, leads: bool = False) -> Sequence[Effect]:
         """Let the faults happen that are due before an effect; return what is carried out in its place."""
         self._faults.before(effect, step_of(effect, self.protocol.step), leads=leads)
         return self._faults.instead(effect, self.protocol.context)

@@ -45,7 +45,7 @@ class Forwarder(Part):
 
     def __init__(self, context: StepContext, signatures: Signatures, kinds: Iterable[type[Message]]) -> None:
         super().__init__(context)
-        self._registry = registry_of(tuple(kinds))
+        self._registry = registry_of(tuple(kinds))  # type: ignore[arg-type]  # classes can be hashed
         self._envelopes = Envelopes(context, signatures)
         self._paths = Paths(context, self._envelopes)
         self._owed: dict[str, list[int]] = {}

@@ -29,6 +29,7 @@ from orchestrator.simulation.trace import Trace
 LAYOUTS = ((8,), (4, 4), (3, 3, 3), (7, 3), (6, 6), (4, 4, 4), (2, 9, 3), (5, 5, 5, 5))
 LARGE: dict[str, Any] = {"max_links": 7, "committee_size": 3, "few": 0}
 """Forwarders have two children. A mesh of eight becomes small when it loses one."""
+WITH_LIARS: dict[str, Any] = {**LARGE, "committee_size": 4}
 MISDEEDS = ("withholds all", "withholds orders", "withholds reports", "delays", "changes", "repeats")
 MAX_STEP_S = 60.0
 """Less than the timeouts of lost work, so it is the other paths that bring a step to its end."""
@@ -86,7 +87,7 @@ STORIES: dict[str, Callable[..., Counter[str]]] = {
     "steps": partial(steps.one, layouts=LAYOUTS, **LARGE),
     "aimed": partial(aimed.one, layouts=LAYOUTS, **LARGE),
     "elastic": partial(elastic.one, layouts=LAYOUTS[1:6], **LARGE),
-    "lies": partial(partial(lies.one, layouts=LAYOUTS[:6], **LARGE), committee_size=4),
+    "lies": partial(lies.one, layouts=LAYOUTS[:6], **WITH_LIARS),
     "forwarders": forwarders,
 }
 

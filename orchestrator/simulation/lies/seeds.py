@@ -71,9 +71,8 @@ def build(
             super().__init__(*given, **named)
             self.forwarder.intercept = partial(meddle, self.context.me.name)
 
-    world = StepWorld(
-        seed, layout, quality, Trace(), Protocol, meddle=meddle, liar=name, **{"few": few_for(seed)} | setup
-    )
+    settings: dict[str, Any] = {"few": few_for(seed), **setup}
+    world = StepWorld(seed, layout, quality, Trace(), Protocol, meddle=meddle, liar=name, **settings)
     peers, names = [member.peer_id for member in world.members], [member.name for member in world.members]
     liar = RandomLiar(rng, peers, names, kinds, rng.choice([0.02, 0.1, 0.3]), partial(_signed, world.named(name)))
     honest = [one for one in names if one != name]
