@@ -10,6 +10,7 @@ links_max_N     the most peers with which any participant has exchanged a messag
 
 Beside them stand the bytes of idle gossip, and the time for adding the average, which has one chunk for each replica
 here and one for each megabyte in a real run. Not counted: TLS, writing votes, headers of tensors, garbage collection.
+The run has no liars, no checks of work and no relays, and links for gossip are not among the links.
 For 10,000, each figure f is extrapolated from the two largest sizes: f(N) = a + b N, and a + b sqrt(N) for links.
 """
 
@@ -95,6 +96,8 @@ def measure(participants: int, steps: int) -> dict[str, float]:
         world.run(max(2.0, 2 * (world.now - world.costs[steps].computed_at)))  # the last commit reaches the others
     finally:
         gc.enable()
+    if not any(admitted):
+        raise SystemExit(f"No newcomer was admitted within {steps} steps, so a join is not measured. Raise --steps.")
     costs, each = world.costs[1 : steps + 1], steps * participants
     _show(f"{participants} participants in {world.setup.stages} stages, each in a step", costs, each)
     sys.stderr.write(
@@ -102,7 +105,7 @@ def measure(participants: int, steps: int) -> dict[str, float]:
     )
     return {
         "control_kb_per_participant_step": sum(one.sent.total() for one in costs) / each / 1e3,
-        "cpu_ms_per_participant_step": sum(one.seconds.total() for one in costs) / each * 1e3,
+        "cpu_ms_per_participant_step": sum(sum(one.seconds.values()) for one in costs) / each * 1e3,
         "leader_mb_per_step": mean(max(one.sent.values()) for one in costs) / 1e6,
         "leader_cpu_s_per_step": mean(max(one.seconds.values()) for one in costs),
         "commit_s": mean(one.committed_at - one.computed_at for one in costs),
@@ -115,7 +118,7 @@ def measure(participants: int, steps: int) -> dict[str, float]:
 
 def _show(title: str, costs: Sequence[StepCosts], each: int) -> None:
     messages, nbytes, work = (
-        sum((getattr(one, name) for one in costs), Counter[str]()) for name in ("messages", "nbytes", "work")
+        sum((Counter(getattr(one, name)) for one in costs), Counter[str]()) for name in ("messages", "nbytes", "work")
     )
     table = Table("message or event", "messages", "kB", "ms", title=title)
     for kind in sorted(work.keys() | nbytes.keys(), key=lambda kind: (-nbytes[kind], -work[kind])):

@@ -57,14 +57,14 @@ class StepCosts:
 
     sent: Counter[str] = field(default_factory=Counter)
     """Participant -> bytes of control messages."""
-    seconds: Counter[str] = field(default_factory=Counter)
+    seconds: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
     """Participant -> processor time, without that for chunks of the average: their number grows with the model."""
     peers: defaultdict[str, set[str]] = field(default_factory=lambda: defaultdict(set))
     """Participant -> those with which it has exchanged a message of any kind."""
     messages: Counter[str] = field(default_factory=Counter)
     """This and the next two are by kind of message or event."""
     nbytes: Counter[str] = field(default_factory=Counter)
-    work: Counter[str] = field(default_factory=Counter)
+    work: defaultdict[str, float] = field(default_factory=lambda: defaultdict(float))
     new_links: int = 0
     began_at: float = 0.0
     computed_at: float = 0.0
@@ -180,7 +180,7 @@ class ScaleWorld(World[StepProtocol]):
             self._tell(node, rng.uniform(*GOSSIP_S), events.PeerLost(lost.peer, "gossip reports it dead", gone=True))
             self.kernel.after(rng.uniform(*GOSSIP_S), self._announce, node, newcomer)
             self.kernel.after(GOSSIP_S[0], self._announce, newcomer, node)
-        self.kernel.after(GOSSIP_S[1], self._connect, newcomer.peer, rng.choice(others).peer, self.now + GOSSIP_S[1])
+        self._connect(newcomer.peer, rng.choice(others).peer, self.now + GOSSIP_S[1])
 
     def _announce(self, node: Participant, other: Participant) -> None:
         if node.condition is Condition.UP and other.condition is Condition.UP:

@@ -368,6 +368,11 @@ class StageWorker(Part):
             self.tokens_per_s, self._tokens = tokens_per_s, self._context.setup.tokens_per_microbatch
             self._busy, self._uploading, self._downloading = self._tokens / tokens_per_s, 0.0, 0.0
 
+    def confirms(self, counted: Work) -> bool:
+        """Whether what was counted here has come from, and gone to, those who have counted it in the stages beside."""
+        seen, me = self.seen_work(), self._context.me.peer_id
+        return seen is not None and all({*seen[peer]} <= {*counted.get(peer, ())} for peer in seen.keys() - {me})
+
     def seen_work(self) -> Work | None:
         """Return what its receipt is about; None if it does not know the route of all that it has counted."""
         if not self.counted.keys() <= self._passed.keys():
