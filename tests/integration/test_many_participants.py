@@ -9,8 +9,11 @@ from statistics import median
 import pytest
 
 from actors.interface.listen_address import ListenAddress
+from actors.interface.spec import MIN_TIMEOUT_S
 from actors.interface.status import RunPhase
+from actors.membership.state.profile import MEMBERSHIP_PROFILES
 from actors.participant.process import ParticipantProcess
+from actors.transport.connections.profile import PROFILES
 from actors.transport.security.identity import Owner
 from orchestrator.simulation.runtime.numpy_model import CountingTokens, base_spec, reference
 from sharding.plan.partition import partition
@@ -18,6 +21,22 @@ from tests.actors.transport.helpers import figure
 from tests.integration.test_participant_process import quick  # noqa: F401
 
 STEPS, DEATH, MAX_LINKS = 20, 8, 64
+SILENCE_S = 600.0
+
+
+@pytest.fixture
+def patient(monkeypatch):
+    """All share one core, so silence means nothing. A death still shows: the machine refuses connections."""
+    silences = dict.fromkeys(("silence_s", "redial_s", "connect_s", "handshake_s", "dial_s", "standby_s"), SILENCE_S)
+    monkeypatch.setitem(PROFILES, "wan", replace(PROFILES["wan"], ping_s=30.0, idle_ping_s=60.0, **silences))
+    silences = dict.fromkeys(("ack_timeout_s", "suspicion_s", "diverged_s"), SILENCE_S)
+    gossip = replace(MEMBERSHIP_PROFILES["wan"], probe_interval_s=20.0, probe_timeout_s=2 * SILENCE_S, **silences)
+    monkeypatch.setitem(MEMBERSHIP_PROFILES, "wan", gossip)
+    monkeypatch.setitem(MIN_TIMEOUT_S, "wan", SILENCE_S)
+    monkeypatch.setattr("actors.transport.dialer.CONNECT_S", SILENCE_S)
+    monkeypatch.setattr("actors.steps.leadership.leader_election.LEADER_HEARTBEATS", SILENCE_S / 2)
+    monkeypatch.setattr("actors.participant.process.DRIVER_LEASE_S", 1e9)
+    monkeypatch.setattr("ray.util.get_node_ip_address", lambda: "127.0.0.1")
 
 
 def links(process):
@@ -29,22 +48,21 @@ def links(process):
 
 @pytest.mark.long
 @pytest.mark.connected
-@pytest.mark.usefixtures("quick")
+@pytest.mark.usefixtures("quick", "patient")
 @pytest.mark.parametrize(("stages", "replicas"), [(4, 16), (2, 40)], ids=["64", "80 on grids"])
-def test_they_commit_twenty_steps_through_the_death_of_their_leader(stages, replicas, tmp_path, monkeypatch):
-    monkeypatch.setattr("actors.participant.process.DRIVER_LEASE_S", 1e9)
-    base = base_spec(stages, replicas, steps=STEPS, num_microbatches=2 * replicas, validate_every=0)
+def test_they_commit_twenty_steps_through_the_death_of_their_leader(stages, replicas, tmp_path):
+    base = base_spec(stages, replicas, steps=STEPS, num_microbatches=2 * replicas, local_snapshot_interval=0)
     base = replace(base, profile="wan", address=ListenAddress("127.0.0.1"), tokens=lambda: CountingTokens(base))
     base = replace(base, layout=replace(base.layout, rebalance=False))
     owner, processes, most = Owner.create(tmp_path / "owner"), {}, {}
 
     async def until(holds):
-        async with asyncio.timeout(900):
+        async with asyncio.timeout(1500):
             while not holds():
                 for name, one in processes.items():
                     assert not one._runtime.failure
                     most[name] = tuple(map(max, most.get(name, (0, 0)), map(len, links(one))))
-                await asyncio.sleep(0.1)
+                await asyncio.sleep(1.0)
 
     def records():
         return next(iter(processes.values())).poll(0, 0, 0).records
