@@ -63,7 +63,7 @@ class WorkPhase(Phase):
         if failure := slot.lost_stage.unusable_checkpoint(missing, reports):
             context.fail(failure.reason, damaged_checkpoint=failure.damaged_checkpoint)
             return self.name
-        if context.step == context.setup.first_commit and self._still_building():
+        if (context.step == context.setup.first_commit or (not missing and self._reloads())) and self._still_building():
             slot.pause(PauseReason.STARTING, silent=True)
             context.timeouts.after(context.now, ("start",), context.setup.min_timeout_s, "")
             return self.name
@@ -86,6 +86,12 @@ class WorkPhase(Phase):
         for peer in sorted(context.peers.stopping & context.peers.reachable):
             context.send(peer, word)
         return self.name
+
+    def _reloads(self) -> bool:
+        """Whether the step begins from a checkpoint. An early plan would use only the first replica to load."""
+        context = self._context
+        returned = context.decision.resumed_from
+        return returned is not None and returned[1] == context.step and not context.plan.routes
 
     def _still_building(self) -> bool:
         context, reports = self._context, self._slot.member_reports
