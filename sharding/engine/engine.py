@@ -418,6 +418,11 @@ class StageEngine:
             yield
         finally:
             self._named.load_parameters(lambda name, _: own[name])
+            self._drop_graphs()
+
+    def _drop_graphs(self) -> None:
+        """The weights are written to, so `backward` has to repeat the forward passes that are in flight."""
+        self._activations = {key: replace(one, y=one.y.detach()) for key, one in self._activations.items()}
 
     # One step
 
@@ -524,7 +529,7 @@ class StageEngine:
             return None
         self._weights.finish()
         with self.stopwatch.during(Activity.OPTIMIZER):
-            self._activations = {key: replace(one, y=one.y.detach()) for key, one in self._activations.items()}
+            self._drop_graphs()
             flat, scale = self._accumulator.export(), spec.num_microbatches / fresh
             norm = self._accumulator.norm(flat) * scale
             self._named.set_step_count(spec.codec_steps.updates_before(step))

@@ -67,9 +67,11 @@ def test_a_twin_that_has_taken_inner_steps_uses_the_common_weights_and_keeps_its
     shards = [shard_of(stage, AveragingConfig(4, growth=0.0)) for stage in range(3)]
     request, twin = passed(shards)[1], shards[1]
     twin.execute(effects.InnerStep(3))
-    own = twin._engine.copy_weights()
+    own, flying = twin._engine.copy_weights(), Job(JobKind.FORWARD, 1, 0, Purpose.TRAIN, ())
+    twin.compute(flying, request.given)
     assert max(distances(twin.execute(request))) < 1e-6 < max(distances(twin.execute(replace(request, common=False))))
     assert all(np.array_equal(own[name], values) for name, values in twin._engine.copy_weights().items())
+    assert twin.compute(replace(flying, kind=JobKind.BACKWARD), request.gradient)[0]
 
 
 def test_a_twin_finds_nothing_if_the_member_was_given_other_token_ids_than_the_corpus_has() -> None:
