@@ -6,7 +6,7 @@ import math
 import statistics
 from collections import deque
 
-from actors.steps.consensus.evidence import SignedAnswer
+from actors.steps.core.shard_jobs import Tensors
 
 KEPT, FEWEST = 32, 6
 """Values that are remembered, of all senders together, and how many it takes to judge."""
@@ -16,7 +16,8 @@ DEVIATIONS = 4.0
 """A loss is unusual this many standard deviations above their mean."""
 TURN, TURN_FACTOR = 0.5, 1.5
 """The mean of an activation is unusual if it has turned this far, and this many times as far as the remembered ones."""
-KEPT_DIGESTS = 256
+KEPT_SAMPLES, SAMPLED = 256, 256
+"""Results that are remembered, and about how many values of each."""
 
 
 class Sizes:
@@ -46,20 +47,20 @@ class Turns(Sizes):
 
 
 class Repeats:
-    """The hashes of the last answers: one that comes again for other inputs may be replayed."""
+    """Samples of the last results: one that comes again for another microbatch may be replayed."""
 
     def __init__(self) -> None:
-        self._inputs: dict[bytes, tuple[bytes, ...]] = {}
+        self._seen: dict[bytes, tuple[int, int]] = {}
 
-    def is_repeat(self, answer: SignedAnswer | None) -> bool:
-        """Remember an answer; return whether its result has come before."""
-        if answer is None:
-            return False
-        before = self._inputs.pop(answer.output, None)
-        about = self._inputs[answer.output] = (*answer.inputs, f"{answer.step_id}/{answer.index}".encode())
-        if len(self._inputs) > KEPT_DIGESTS:
-            del self._inputs[next(iter(self._inputs))]
-        return before not in (None, about)
+    def is_repeat(self, tensors: Tensors, microbatch: tuple[int, int]) -> bool:
+        """Remember the largest tensor of a message, as its labels may be fresh; return whether it has come before."""
+        values = max(tensors, key=lambda array: array.nbytes).reshape(-1)
+        sample = values[:: len(values) // SAMPLED | 1].tobytes()
+        before = self._seen.pop(sample, microbatch)
+        self._seen[sample] = microbatch
+        if len(self._seen) > KEPT_SAMPLES:
+            del self._seen[next(iter(self._seen))]
+        return before != microbatch
 
 
 class Losses(Sizes):

@@ -21,8 +21,8 @@ from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_message
 from actors.steps.core.step_state import StepContext
 
-REFUTATIONS = 3
-"""In a row, after which a replica is accused."""
+REFUTATIONS, LOCAL_REFUTATIONS = 3, 2
+"""In a row, after which a replica is accused. Local steps are clipped, so their parts have no spikes."""
 
 
 class PartAccusations(Part):
@@ -56,7 +56,9 @@ class PartAccusations(Part):
             for peer in self.sizes.committed(decision.averages.get(context.me.stage, "")):
                 if peer not in decision.holders:
                     self._refuted[peer] += 1
-                    if self._refuted[peer] >= REFUTATIONS:
+                    if self._refuted[peer] >= (
+                        LOCAL_REFUTATIONS if context.setup.averaging.has_local_steps else REFUTATIONS
+                    ):
                         self._accuse(peer)
         if change.ends_work or change.stage_changed:
             self.sizes.forget_step(with_history=change.stage_changed)

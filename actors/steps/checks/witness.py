@@ -164,7 +164,8 @@ class Witness(Part, PassWatch):
         drawn = hashlib.blake2b(repr((context.step_id, index, route.plan, stage)).encode(), key=self._secret).digest()
         chance, seed = int.from_bytes(drawn[:6]) / 2**48, drawn[-SEED_BYTES:]
         chosen = at_random and chance < self._share(route.replicas[stage], index)
-        chosen |= self._repeats.is_repeat((record.given if stage < context.me.stage else record.gradient).answer)
+        result = record.given if stage < context.me.stage else record.gradient
+        chosen |= self._repeats.is_repeat(result.tensors, (context.step_id, index))
         if not (chosen or unusual or self._parts.doubts_inputs) or seed in self._checks:
             return
         if len(self._checks) >= MAX_OPEN:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import math
 
+import numpy as np
 import pytest
 
 from actors.steps.checks.history import Losses, Repeats, Sizes, Turns
-from actors.steps.consensus.evidence import SignedAnswer
 
 
 @pytest.mark.parametrize(
@@ -27,5 +27,5 @@ def test_values_are_judged_by_those_before(kind, usual, unusual) -> None:
 
 def test_a_result_may_only_come_again_for_the_same_microbatch() -> None:
     repeats = Repeats()
-    answers = [SignedAnswer("a", 3, index, 0, 0, (b"",), b"result") for index in (0, 0, 1)]
-    assert [repeats.is_repeat(answer) for answer in answers] == [False, False, True]
+    messages = [((np.arange(999.0), np.array([index])), (3, index)) for index in (0, 0, 1)]
+    assert [repeats.is_repeat(*message) for message in messages] == [False, False, True]
