@@ -149,6 +149,8 @@ class ParticipantRuntime:
             capacity=self._memory,
             version=SOFTWARE,
         )
+        self.serving: ServingDriver | None = None
+        """None in a run that answers no requests, and while gossip reports a stored revocation."""
         self.gossip = GossipDriver(
             member,
             StatementSigner(spec.run_id, crypto, crypto.credential),
@@ -168,7 +170,6 @@ class ParticipantRuntime:
         self.accounts = AccountsDriver(spec, self.transport.peer_id, crypto, self._peers, clock, self._is_member)
         parts = ServingParts(self.transport, self._peers, self.shards, event_log, self.accounts.handle)
         self.serving = ServingDriver(spec, parts, clock, self._broken, device) if spec.serve.answers else None
-        """None in a run that answers no requests."""
         self._faults = make_faults(spec, self)
         endpoint.receiver.connect(
             Destinations(self.gossip, self._peers, self._admission, self._current_step_id, self.handle)
