@@ -203,8 +203,9 @@ def opened(here: ParticipantSpec) -> Told:
     """With a protocol in slot 31 and view 4."""
     heard: list[events.Event] = []
     reported: list[RunEvent] = []
-    decision, view = SimpleNamespace(slot=31), SimpleNamespace(number=4)
-    participant: Any = SimpleNamespace(context=SimpleNamespace(decision=decision, view=view))
+    decision, view = SimpleNamespace(slot=31, held_before=(), assignments={}), SimpleNamespace(number=4)
+    context = SimpleNamespace(decision=decision, view=view, setup=SimpleNamespace(layers=None))
+    participant: Any = SimpleNamespace(context=context)
     return Told(RunCheckpoints(here, participant, heard.append, reported.append, RECORDS), heard, reported)
 
 
@@ -216,6 +217,7 @@ def test_a_commit_is_reported_to_the_protocol_and_to_the_user(tmp_path: Path) ->
     assert isinstance(completed, CheckpointCompleted) and completed.folder == "t0001-c0000000010"
     assert completed.kind == "checkpoint"
     assert load_manifest(Store.open(str(tmp_path)), CheckpointId(1, 10)).protocol == {
+        "holdings": [],
         "slot": 31,
         "view": 4,
         "loss": RECORDS[10].loss,

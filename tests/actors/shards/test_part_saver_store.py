@@ -121,7 +121,7 @@ def test_an_error_costs_only_the_part(tmp_path: Path, monkeypatch: pytest.Monkey
     lock, engine = threading.Lock(), Engine(0, 5)
     saver = PartSaver(engine, lock)
 
-    def broken(*given: Any) -> Any:
+    def broken(*given: Any, **named: Any) -> Any:
         raise error
 
     with monkeypatch.context() as context:

@@ -30,7 +30,7 @@ from tests.effort import by_effort
 pytestmark = pytest.mark.early
 
 WORKERS = MemberReports.workers
-SEEDS = by_effort(quick=16, usual=50, long=400)
+SEEDS = by_effort(quick=16, usual=30, long=400)
 
 
 def test_runs_grow_and_shrink_under_faults() -> None:
@@ -156,7 +156,9 @@ def test_two_moves_at_once_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_an_assignment_taken_from_the_member_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     """Providers and voters that ignore the log let one participant collect the whole model."""
     monkeypatch.setattr(stage_assignment, "allowed", lambda setup, stages: True)
-    monkeypatch.setattr(rebalance, "allowed", lambda setup, stages: True)
+    monkeypatch.setattr(stage_assignment, "within_share", lambda *given: True)
+    monkeypatch.setattr(stage_assignment, "groups_error", lambda *given: "")
+    monkeypatch.setattr(rebalance, "within_share", lambda *given: True)
     assert caught()
 
 

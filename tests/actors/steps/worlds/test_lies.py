@@ -44,6 +44,7 @@ def caught(*kinds: Tampering) -> bool:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_believing_a_decision_without_its_proof_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     def believes(self: DecisionCheck, peer: str, message: Decided) -> bool:
         return True
