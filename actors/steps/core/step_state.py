@@ -97,16 +97,12 @@ class KnownPeers:
     """See `PeerUp`."""
     presumed: set[str] = field(default_factory=set)
     """Reachable ones whose link has not formed yet; see `PeerUp`."""
-    contacts: dict[str, float] = field(default_factory=dict)
-    """In a large mesh: peer -> when its link has formed or brought a message of its own, if that was lately."""
     gone: dict[str, str] = field(default_factory=dict)
     """Peers that the mesh holds dead, or that left -> why."""
     names: dict[str, str] = field(default_factory=dict)
     """Names of peers, for messages: those that are not in the committed view, too."""
     tickets: dict[str, str] = field(default_factory=dict)
     """Tickets with which peers have come, by their certificates; none for those that the owner has invited itself."""
-    groups: dict[str, str] = field(default_factory=dict)
-    """The site or delegate in each certificate that was seen; empty for none."""
     generations: dict[str, int] = field(default_factory=dict)
     """Newest generation of each peer that asked to be admitted."""
     stores: dict[str, bool] = field(default_factory=dict)
@@ -115,6 +111,10 @@ class KnownPeers:
     """Members that stop the run, once they are enough. A leader then begins no more steps."""
     answered: dict[str, tuple[int, int | None, float]] = field(default_factory=dict)
     """Peer -> slot and view of its last request for decisions that had a large answer, and when that was sent."""
+    contacts: dict[str, float] = field(default_factory=dict)
+    """In a large mesh: peer -> when its link has formed or brought a message of its own, if that was lately."""
+    groups: dict[str, str] = field(default_factory=dict)
+    """The site or delegate in each certificate that was seen; empty for none."""
 
     def forget(self, peer: str) -> None:
         """Drop all about a peer that has gone. If it returns, it is announced again."""
@@ -226,8 +226,6 @@ class StepContext:
     plan: FollowedPlan = field(default_factory=FollowedPlan)
     saved: SavedStates = field(default_factory=SavedStates)
     times: DecisionTimes = field(default_factory=DecisionTimes)
-    kept_details: KeptDetails = field(default_factory=KeptDetails)
-    """Written by `DecisionLog`."""
     now: float = 0.0
     finished: bool = False
     """Whether the closing decision is known."""
@@ -239,18 +237,20 @@ class StepContext:
     """Ballot -> the first signed proposal that was seen in this slot. Written by `signed_proposals`."""
     proven_liars: dict[str, Equivocation] = field(default_factory=dict)
     """Leaders that have made two proposals with one ballot -> the proof. Written by `signed_proposals`."""
-    evidence: dict[str, Evidence] = field(default_factory=dict)
-    """Participants whose work is proven wrong, and that no decision has convicted yet. Written by `Convictions`."""
-    disputes: dict[str, tuple[int, tuple[str, ...]]] = field(default_factory=dict)
-    """Member -> a step in which other replicas have disagreed with it, and those. Written by `Disputes`."""
     out: list[Effect] = field(default_factory=list)
     """Effects of the event that is being handled."""
     inbox: list[tuple[object, Payload]] = field(default_factory=list)
     """Messages to this participant itself, handled within the same event."""
-    unwrapped: deque[tuple[str, object]] = field(default_factory=deque)
-    """Messages that an envelope has brought, with their authors; handled within the same event."""
     ignored: Counter[str] = field(default_factory=Counter)
     """Messages that changed nothing, by reason."""
+    kept_details: KeptDetails = field(default_factory=KeptDetails)
+    """Written by `DecisionLog`."""
+    evidence: dict[str, Evidence] = field(default_factory=dict)
+    """Participants whose work is proven wrong, and that no decision has convicted yet. Written by `Convictions`."""
+    disputes: dict[str, tuple[int, tuple[str, ...]]] = field(default_factory=dict)
+    """Member -> a step in which other replicas have disagreed with it, and those. Written by `Disputes`."""
+    unwrapped: deque[tuple[str, object]] = field(default_factory=deque)
+    """Messages that an envelope has brought, with their authors; handled within the same event."""
 
     @property
     def decision(self) -> Decision:

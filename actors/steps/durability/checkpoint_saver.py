@@ -70,12 +70,12 @@ class CheckpointProgress:
     """Complete stages -> receipt."""
     unable: set[str] = field(default_factory=set)
     """Holders that have lost the commit."""
-    told: dict[int, set[str]] = field(default_factory=dict)
-    """In a large mesh: part -> those that have been told of it."""
     turn: int = 0
     """How often a holder whose turn it was has not acted in time."""
     sealing: bool = False
     committing: bool = False
+    told: dict[int, set[str]] = field(default_factory=dict)
+    """In a large mesh: part -> those that have been told of it."""
 
     @property
     def writers(self) -> list[str]:
