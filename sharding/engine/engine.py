@@ -28,7 +28,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from sharding.codecs.base import Array, Arrays, Codec, Known
+from sharding.codecs.base import Array, Arrays, Known
 from sharding.codecs.learning_steps import collects_sums
 from sharding.codecs.shared_memory import share_memory
 from sharding.config import DENSE, CodecConfig
@@ -41,6 +41,7 @@ from sharding.engine.host_stash import HostStash
 from sharding.engine.named_state import NamedState, SliceAddress, StateSlice
 from sharding.engine.parameter_hash import ParameterHash
 from sharding.engine.process_group import import_deepspeed, join_group
+from sharding.engine.received_measures import UsualDirection, root_mean_square
 from sharding.engine.stage_codecs import Messages, StageCodecs
 from sharding.engine.weight_update import WeightUpdate, groups_by_name
 from sharding.measurement.device import peak_flops, peak_memory, synchronize
@@ -200,7 +201,7 @@ class StageEngine:
         """Whether passes measure the root mean square of the activation or gradient that they get, and the last one."""
         self.received_turn = -1.0
         """1 less the cosine between the last activation's mean over its tokens and those before it."""
-        self._usual_mean: Tensor | None = None
+        self._direction = UsualDirection()
         self.distort: Callable[[Array, bool], Array] | None = None
         """Fault injection: changes what leaves the stage. Its second argument says whether that is a gradient."""
         hashed = self._named if self._common is None else self._common
@@ -247,7 +248,8 @@ class StageEngine:
             microbatch = replace(microbatch, y=self._engine.module(microbatch.x))
         with self.stopwatch.during(Activity.CODEC):
             g_BTD = after.decode_gradient(gradient, microbatch.y, microbatch.sent, microbatch.known)
-        self._measure(after.backward, g_BTD)
+        if self.measures:
+            self.received_size = root_mean_square(self._codecs.sent_channels(after.backward, g_BTD.detach()))
         return self._differentiate(key, microbatch, g_BTD, gradient)
 
     def loss(self, key: Key, x: Array | Arrays, labels_BT: Array, weight: float) -> LossResult:
@@ -275,23 +277,10 @@ class StageEngine:
         codec = self._codecs.before.using(coding).forward
         with self.stopwatch.during(Activity.CODEC):
             x_BTD = codec.decode(received, self.device, known)
-        self._measure(codec, x_BTD)
-        if self.measures:
-            self._measure_turn(self._codecs.sent_channels(codec, x_BTD.detach()))
-        return x_BTD.requires_grad_(True), received, known
-
-    def _measure(self, codec: Codec, x_BTD: Tensor) -> None:
         if self.measures:
             x_BTK = self._codecs.sent_channels(codec, x_BTD.detach())
-            self.received_size = float(torch.linalg.vector_norm(x_BTK, dtype=torch.float32)) / math.sqrt(x_BTK.numel())
-
-    def _measure_turn(self, x_BTK: Tensor) -> None:
-        mean_K = torch.nn.functional.normalize(x_BTK.mean((0, 1), dtype=torch.float32).nan_to_num(0, 0, 0), dim=0)
-        usual_K = self._usual_mean
-        if usual_K is None or usual_K.shape != mean_K.shape:
-            usual_K = mean_K
-        self.received_turn = 1 - float(torch.cosine_similarity(mean_K, usual_K, 0).clamp(max=1))
-        self._usual_mean = usual_K.lerp(mean_K, 0.25)
+            self.received_size, self.received_turn = root_mean_square(x_BTK), self._direction.add(x_BTK)
+        return x_BTD.requires_grad_(True), received, known
 
     def _leaving(self, x_BTD: Tensor, is_gradient: bool) -> Tensor:
         distort = self.distort
