@@ -71,7 +71,9 @@ def start(data):
 def test_pieces_and_batches_give_the_ids_of_whole_documents(kind, monkeypatch):
     library = trained(kind, ("<unk>", "[UNK]"))
     whole = ["".join(TEXTS), "a", "".join(TEXTS).replace(" ", ""), "a" * 999 + " " * 999 + "1234567" * 200, TEXTS[0]]
-    expected = [library.encode(text).ids for text in whole]
+    # Reading JSON changes the last bit of some scores of Unigram, which decides ties. Users have the file, too.
+    loaded = tokenizers.Tokenizer.from_str(library.to_str())
+    expected = [loaded.encode(text).ids for text in whole]
     library.enable_padding(length=50)
     library.enable_truncation(20)
     tokenizer = SubwordTokenizer(library.to_str(), kind)
