@@ -89,6 +89,14 @@ class CheckpointAbandoned(RunEvent):
         )
 
 
+@event("checkpoint")
+class CheckpointSuperseded(RunEvent):
+    """The run stops before this checkpoint is complete, and writes a newer one."""
+
+    commit: int
+    template = "the checkpoint of commit {commit} is not completed, because the run stops with a newer one"
+
+
 @event("checkpoint", Severity.WARNING)
 class StoreNotShared(RunEvent):
     """The folder that `checkpoint.keep_model` has chosen is not on all machines, so the run has no store."""

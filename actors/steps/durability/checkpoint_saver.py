@@ -22,6 +22,7 @@ from actors.run_events.checkpoints import (
     CheckpointDelayed,
     CheckpointElsewhere,
     CheckpointNotWritten,
+    CheckpointSuperseded,
     PartTakenOver,
     StageWithoutStore,
     StoreFailed,
@@ -76,6 +77,8 @@ class CheckpointProgress:
     committing: bool = False
     told: dict[int, set[str]] = field(default_factory=dict)
     """In a large mesh: part -> those that have been told of it."""
+    for_stop: bool = False
+    """It is written because the run stops, not because its interval has passed."""
 
     @property
     def writers(self) -> list[str]:
@@ -169,7 +172,7 @@ class CheckpointSaver(Part):
         if due:
             self._assign(writers(context, decision.holders))
 
-    def _assign(self, holders: dict[str, int]) -> None:
+    def _assign(self, holders: dict[str, int], *, for_stop: bool = False) -> None:
         """These participants write the checkpoint of the step under way, unless that is impossible."""
         context, place = self._context, self._place(self._context.step)
         self._assigned = place
@@ -177,14 +180,14 @@ class CheckpointSaver(Part):
             context.saved.failed_checkpoint = max(context.saved.failed_checkpoint, place)
             context.notify(CheckpointNotWritten(context.step, why))
         else:
-            self._due = CheckpointProgress(place, holders, holders.get(context.me.peer_id, -1))
+            self._due = CheckpointProgress(place, holders, holders.get(context.me.peer_id, -1), for_stop=for_stop)
 
     def save_now(self) -> None:
         """Write a checkpoint of the newest commit, unless one was due anyway. All members must know the same view."""
         context, place = self._context, self._place(self._context.step)
         if not context.setup.checkpoint_interval or place == self._assigned or place <= context.saved.newest_checkpoint:
             return
-        self._assign(writers(context, (member.peer_id for member in context.view.members)))
+        self._assign(writers(context, (member.peer_id for member in context.view.members)), for_stop=True)
         if context.ready:
             self.parameters_ready()
         else:
@@ -209,7 +212,7 @@ class CheckpointSaver(Part):
         if due.place <= context.saved.newest_checkpoint or due.stage != context.me.stage:
             return
         if due is not self._now:
-            self._give_up()
+            self._give_up(due)
             self._now = due
             self._await("parts")
         self._write(due, due.writers.index(context.me.peer_id))
@@ -261,9 +264,11 @@ class CheckpointSaver(Part):
         """Return the holders that may complete this stage, or the checkpoint, also after a few more have failed."""
         return sorted({*progress.writers[: 2 * COLLECTORS], *list(progress.holders)[: 2 * COLLECTORS]})
 
-    def _give_up(self) -> None:
+    def _give_up(self, newer: CheckpointProgress) -> None:
         """Abandon an incomplete checkpoint."""
-        if self._now is not None:
+        if self._now is not None and newer.for_stop:
+            self._context.notify(CheckpointSuperseded(self._now.place[1]))
+        elif self._now is not None:
             missing = tuple(stage for stage in range(self._context.setup.stages) if stage not in self._now.stages)
             self._context.notify(CheckpointAbandoned(self._now.place[1], missing))
         self.forget()

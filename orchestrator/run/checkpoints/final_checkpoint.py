@@ -114,6 +114,8 @@ def _how_to_continue(config: RunConfig, url: str) -> str:
     takes_newest = settings.resume == settings.url and settings.resume_commit is None and not settings.skip_steps
     if config.mesh.mode.is_whole and (settings.keep_model or not settings.resume or takes_newest):
         return "The same command continues the training."
+    if config.mesh.mode.is_whole and settings.resume == settings.url:  # a participant's config always names a commit
+        return "The same command continues the training, if it has no checkpoint.resume_commit or skip_steps."
     return f"To continue the training, set checkpoint.resume={url}."
 
 

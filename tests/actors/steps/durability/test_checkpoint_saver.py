@@ -238,3 +238,14 @@ def test_a_checkpoint_that_is_incomplete_when_the_next_begins_is_abandoned() -> 
     (note,) = [effect.event.sentence for effect in whole.out if isinstance(effect, Notify)]
     assert "commit 3 is abandoned: the next one was due before its manifest was written" in note
     assert notes(whole) == ["checkpoint"]
+
+
+def test_a_stop_that_overtakes_a_checkpoint_does_not_blame_the_interval() -> None:
+    one, made = saving()
+    decide(one, made, STEP + 1)
+    hold(one, made, STEP + 1)
+    clear(one)
+    made.save_now()
+    (note,) = [effect.event.sentence for effect in one.out if isinstance(effect, Notify)]
+    assert note == "the checkpoint of commit 3 is not completed, because the run stops with a newer one"
+    assert tasks(one) == [SavePart(0, STEP + 1, 0, 2)]
