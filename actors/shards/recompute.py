@@ -77,9 +77,11 @@ def recompute(engine: TwinEngine, spec: ParticipantSpec, rank: int, request: Rec
         for arrays in (request.given, request.sent, request.gradient, request.returned)
     )
     x, labels_BT, counted = split_labels(given)
-    y, passed_on = (sent[: len(x) - len(given)], sent[len(x) - len(given) :]) if sent else ((), ())
+    labels = slice(len(x) - len(given), None)
+    y = sent[: labels.start]
+    # Of all sequences, since it decides whether there is a backward pass, in which the ranks wait for each other.
     keeps_labels = not sent or (
-        sent[-1].ndim == given[-1].ndim and all(map(np.array_equal, passed_on, given[len(x) :]))
+        sent[-1].ndim == given[-1].ndim and all(map(np.array_equal, request.sent[labels], request.given[labels]))
     )
     backward: tuple[Arrays, Arrays] | float | None = (y, gradient) if returned and keeps_labels else None
     if spec.stage.head:

@@ -91,3 +91,8 @@ def test_the_projections_of_data_parallel_ranks_add_up_and_show_other_labels() -
     assert np.allclose(parts.own, whole.own, atol=1e-4) and distances(parts) == pytest.approx([2, 2], abs=1e-3)
     relabelled = replace(honest, sent=(*honest.sent[:-1], honest.sent[-1][::-1]))
     assert distances(twin.execute(relabelled))[0] > TOLERANCE
+    labels_BT = honest.sent[-1].copy()
+    labels_BT[0, 0] ^= 1
+    one_label = replace(honest, sent=(*honest.sent[:-1], labels_BT))
+    claims = [recompute(twin._engine, spec, rank, one_label).claimed for rank in (0, 1)]
+    assert all(np.isnan(one[0]).any() and not one[1].any() for one in claims), "no rank has a backward pass alone"
