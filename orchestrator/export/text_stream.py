@@ -8,6 +8,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 INCOMPLETE = "\ufffd"
 CONTEXT = 4
 """Tokens of the prompt that are decoded again. Some tokenizers drop the space with which a text begins."""
+MAX_BYTES = 4
+"""Of a character."""
 _CONTROL = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
 
 
@@ -21,6 +23,10 @@ class TextDecoder:
 
     def __init__(self, decode: Callable[[Sequence[int]], str], before: Sequence[int] = ()) -> None:
         self._decode, self._shown, self._waiting = decode, list(before[-CONTEXT:]), list[int]()
+        for count in range(CONTEXT, CONTEXT + MAX_BYTES):  # a part of a character would spoil the bytes that follow
+            if not decode(context := list(before[-count:])).startswith(INCOMPLETE):
+                self._shown = context
+                break
 
     def add(self, token: int) -> str:
         """Return the new text; none while it ends in a part of a character."""
@@ -33,7 +39,7 @@ class TextDecoder:
 
     def rest(self) -> str:
         """Return the whole characters that still wait after the last token."""
-        return self._new_text().removesuffix(INCOMPLETE)
+        return self._new_text().rstrip(INCOMPLETE)
 
     def _new_text(self) -> str:
         return self._decode(self._shown + self._waiting)[len(self._decode(self._shown)) :]

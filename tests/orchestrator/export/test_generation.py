@@ -9,6 +9,7 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
+import tokenizers
 import torch
 import transformers
 
@@ -58,6 +59,15 @@ def test_text_comes_in_whole_characters_without_control_codes():
     assert [piece for piece in pieces if piece] == ["ü", "[", "2", "J", "東", "\n", "🙂", "\t", "\ufffdx"]
 
 
+def test_a_tokenizer_with_byte_fallback_keeps_characters_at_both_ends():
+    """It replaces all bytes of a sequence that is not valid as a whole."""
+
+    def decode(ids):
+        return tokenizers.decoders.ByteFallback().decode([f"<0x{one:02X}>" for one in ids])
+
+    assert "".join(text_pieces([*"🙂".encode(), *"🙂".encode()[:2]], decode, list("🙂\n".encode()))) == "🙂"
+
+
 @pytest.mark.slow
 def test_a_chat_is_answered_as_by_transformers_before_and_after_the_training(capsys, monkeypatch):
     monkeypatch.setattr(generation, "PROMPT_PIECE", 7)
@@ -70,7 +80,7 @@ def test_a_chat_is_answered_as_by_transformers_before_and_after_the_training(cap
 
     def expected(folder, prompt):
         text = tokenizer.decode(greedy(loaded(folder), prompt, 16), skip_special_tokens=True)
-        return without_control_codes(text).removesuffix("\ufffd").removesuffix("\n") + "\n"
+        return without_control_codes(text).rstrip("\ufffd").removesuffix("\n") + "\n"
 
     assert expected("out", ids) != expected("base", ids)
     for folder, source in (("out", ["kept"]), ("out", ["out"]), ("base", ["kept", "--before"]), ("base", ["base"])):
