@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import platform
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
+from functools import cache
 from typing import Literal
 
 BF16_CAPABILITY = (8, 0)
@@ -31,6 +33,12 @@ def describe_devices(devices: Iterable[Device]) -> str:
     listed = list(devices)
     names = (name if count == 1 else f"{count} x {name}" for name, count in Counter(d.name for d in listed).items())
     return f"{' + '.join(names)}, {listed[0].compute_type}" if listed else ""
+
+
+@cache
+def may_pin() -> bool:
+    """Whether memory can be pinned. Under WSL there is so little of it that allocations fail."""
+    return "microsoft" not in platform.release().lower()
 
 
 class UnusableGpuError(RuntimeError):

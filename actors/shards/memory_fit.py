@@ -14,9 +14,10 @@ from actors.interface.serving_setup import max_context
 from actors.interface.spec import ParticipantSpec, step_setup
 from actors.serving.messages import MAX_VERSIONS
 from actors.steps.pipeline.schedules import schedule_of
+from sharding.devices import BF16_CAPABILITY
 from sharding.generation.batch import cache_bytes_per_token
 from sharding.generation.memory import serving_memory
-from sharding.measurement.nvidia import find_driver
+from sharding.measurement.nvidia import Card, find_driver
 from sharding.plan.memory import Duties, MemoryEstimate, Microbatches, estimate_memory
 from sharding.plan.partition import StageSpec
 from sharding.sections import Sections
@@ -29,16 +30,18 @@ class FreeMemory:
     machine: int
     gpus: tuple[int, ...] = ()
     """Of each GPU."""
+    has_bf16: bool = True
+    """Whether all of them have tensor cores for it. Else `local.dtype=auto` may mean fp32."""
 
 
 def free_memory() -> FreeMemory:
     """Ask the operating system, and NVIDIA's driver if there is one."""
-    gpus: tuple[int, ...] = ()
+    cards: tuple[Card, ...] = ()
     if (driver := find_driver()) is not None:
         # Some versions of Ray hide all GPUs from an actor that has reserved none.
         cards = driver.visible_cards() if os.environ.get("CUDA_VISIBLE_DEVICES") else driver.cards
-        gpus = tuple(card.free_bytes for card in cards if card.free_bytes is not None)
-    return FreeMemory(estimate_available_memory(), gpus)
+    gpus = tuple(card.free_bytes for card in cards if card.free_bytes is not None)
+    return FreeMemory(estimate_available_memory(), gpus, all(card.capability >= BF16_CAPABILITY for card in cards))
 
 
 @dataclasses.dataclass(frozen=True)
@@ -55,9 +58,8 @@ class Shortage:
 def participant_memory(spec: ParticipantSpec) -> MemoryEstimate:
     """Return what each shard of a participant needs."""
     on_gpu, serve = spec.needs.gpus > 0, spec.serve
-    training = (
-        None if serve.only else stage_memory(spec, spec.stage, on_gpu=on_gpu, checkpoints=bool(spec.checkpoint.url))
-    )
+    duties = {"checkpoints": bool(spec.checkpoint.url), "checks": spec.consensus.check_share > 0}
+    training = None if serve.only else stage_memory(spec, spec.stage, on_gpu=on_gpu, **duties)
     if training is not None and not serve.while_training:
         return training
     per_token = cache_bytes_per_token(spec.model, spec.stage, spec.local)
@@ -65,18 +67,20 @@ def participant_memory(spec: ParticipantSpec) -> MemoryEstimate:
     return serving_memory(spec, spec.stage, caches, on_gpu=on_gpu, training=training, copies=MAX_VERSIONS)
 
 
-def stage_memory(run: Sections, stage: StageSpec, *, on_gpu: bool, checkpoints: bool = False) -> MemoryEstimate:
+def stage_memory(
+    run: Sections, stage: StageSpec, *, on_gpu: bool, checkpoints: bool = False, checks: bool = False
+) -> MemoryEstimate:
     """Return what each shard of a stage needs with these settings."""
     train, layout = run.train, run.layout
     flying = min(schedule_of(train).in_flight(layout.stages), math.ceil(train.num_microbatches / layout.replicas))
     work = Microbatches(train.microbatch_size, train.seq_len, flying, schedule_of(train).weights_apart)
-    duties = Duties(True, layout.replicas, run.averaging, train.local_snapshot_interval > 0, checkpoints)
+    duties = Duties(True, layout.replicas, run.averaging, train.local_snapshot_interval > 0, checkpoints, checks)
     return estimate_memory(run.model, stage, run.optimizer, run.local, work, on_gpu=on_gpu, duties=duties)
 
 
 def shortage(group: Sequence[ParticipantSpec], free: FreeMemory) -> Shortage | None:
     """Return what is too small for these participants, or None."""
-    estimates = [(spec, participant_memory(spec)) for spec in group]
+    estimates = [(spec, participant_memory(spec if free.has_bf16 else _on_old_cards(spec))) for spec in group]
     cards, taken = sorted(free.gpus, reverse=True), 0.0
     for spec, estimate in sorted(estimates, key=lambda one: -one[1].gpu.total) if cards else ():
         # At best, the largest shards get the emptiest cards. With unlike shares, the estimate is that of the largest.
@@ -86,6 +90,11 @@ def shortage(group: Sequence[ParticipantSpec], free: FreeMemory) -> Shortage | N
             return Shortage(estimate.gpu.total, available, "a GPU")
     needed = sum(estimate.machine.total * spec.local.world_size for spec, estimate in estimates)
     return Shortage(needed, free.machine, "the memory") if needed > free.machine else None
+
+
+def _on_old_cards(spec: ParticipantSpec) -> ParticipantSpec:
+    dtype = spec.local.compute_type(spec.model.dtype, has_bf16=False) if spec.needs.gpus else spec.local.dtype
+    return dataclasses.replace(spec, local=dataclasses.replace(spec.local, dtype=dtype))
 
 
 def stage_capacity(spec: ParticipantSpec, free: FreeMemory) -> int:

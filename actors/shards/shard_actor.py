@@ -118,7 +118,7 @@ class ShardActor:
     def _explaining_memory(self, *, in_pass: bool = False) -> AbstractContextManager[None]:
         from sharding.engine.device_choice import explaining_memory
 
-        return explaining_memory(self._local, in_pass=in_pass)
+        return explaining_memory(self._local, in_pass=in_pass, serves=self._spec.serve.only)
 
     def run(self, job: Job, tensors: tuple[np.ndarray, ...]) -> JobResult:
         """Run a job on this rank's slice of a microbatch."""

@@ -29,7 +29,7 @@ from orchestrator.telemetry.format.text import size
 from sharding.codecs.coefficients.filling import filling
 from sharding.config import ModelConfig
 from sharding.model.initial_values import InitialValues
-from sharding.model.kv_cache import KVCache
+from sharding.model.kv_cache import KVCache, growing_attention
 from sharding.model.sampling import Sampling
 from sharding.model.stage import Stage, build_stage
 from sharding.plan.partition import whole_stage
@@ -130,7 +130,8 @@ class TextModel:
             for layer, kept in self.kept.items()
         ]
         try:
-            logits_BTV: Tensor = self.module(recent[:, first - len(ids) :], cache)
+            with growing_attention():
+                logits_BTV: Tensor = self.module(recent[:, first - len(ids) :], cache)
         finally:
             for hook in hooks:
                 hook.remove()

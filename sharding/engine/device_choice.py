@@ -89,12 +89,13 @@ def is_out_of_memory(error: BaseException) -> bool:
 
 
 @contextmanager
-def explaining_memory(local: LocalConfig, *, in_pass: bool = False) -> Iterator[None]:
+def explaining_memory(local: LocalConfig, *, in_pass: bool = False, serves: bool = False) -> Iterator[None]:
     """Turn a lack of memory into a DeviceMemoryError that names remedies.
 
     Args:
         local: the settings of the shard, whose device is cpu or cuda.
         in_pass: a forward or backward pass is computed. The error is then a PassMemoryError.
+        serves: the shard only answers requests.
     """
     try:
         yield
@@ -105,10 +106,11 @@ def explaining_memory(local: LocalConfig, *, in_pass: bool = False) -> Iterator[
         useful = {
             "local.activation_checkpointing=true": in_pass and not local.activation_checkpointing,
             "a smaller train.microbatch_size": in_pass,
+            "a smaller serve.cache_mb": serves,
             "local.dtype=auto": on_gpu and local.dtype in ("model", "fp32"),
-            "local.zero_stage=3": local.data_parallel > 1 and local.zero_stage < 3,
-            "local.offload=cpu": on_gpu and local.offload == "none",
-            "local.offload=disk": not on_gpu and local.offload != "disk",
+            "local.zero_stage=3": not serves and local.data_parallel > 1 and local.zero_stage < 3,
+            "local.offload=cpu": not serves and on_gpu and local.offload == "none",
+            "local.offload=disk": not serves and not on_gpu and local.offload != "disk",
             "a larger card by CUDA_VISIBLE_DEVICES": on_gpu and _has_unlike_cards(),
         }
         remedies = "".join(f"{remedy}, " for remedy, helps in useful.items() if helps)

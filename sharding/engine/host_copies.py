@@ -6,21 +6,15 @@ torch keeps them for the next copy, and gives none out again before the bus is d
 
 from __future__ import annotations
 
-import platform
 from collections.abc import Iterator
-from functools import cache
 
 import torch
 from torch import Tensor
 
+from sharding.devices import may_pin
+
 BLOCK = 1 << 22
 """Elements that are copied at once: 16 MiB of fp32, a millisecond on the bus."""
-
-
-@cache
-def may_pin() -> bool:
-    """Whether memory can be pinned. Under WSL there is so little of it that allocations fail."""
-    return "microsoft" not in platform.release().lower()
 
 
 def host_blocks(values: Tensor) -> Iterator[Tensor]:

@@ -27,7 +27,7 @@ from sharding.dtypes import DTYPES
 from sharding.generation.batch import NO_TOKEN, Array, Batch, NewSequence
 from sharding.generation.token_choice import choose_tokens
 from sharding.generation.weights import DecoderWeights, LayerWeights
-from sharding.model.kv_cache import capacity_for
+from sharding.model.kv_cache import capacity_for, growing_attention
 from sharding.model.rotary import Scaling, rotary_tables
 from sharding.parallel.group import TensorParallelGroup
 from sharding.plan.partition import StageSpec
@@ -112,9 +112,10 @@ class StageDecoder:
             x_RD = self._embed(weights, on_device(batch.ids, self._device).long())
         else:
             x_RD = self._codec.decode((batch.inputs,), self._device)
-        for index, (layer, layer_weights) in enumerate(zip(self._stage.layers, weights.layers, strict=True)):
-            x_RD = self._layer(self._filled(x_RD, pieces, ids), layer_weights, index, pieces, angles)
-            x_RD = x_RD[:, : self._kept[layer]] if layer in self._kept else x_RD
+        with growing_attention():
+            for index, (layer, layer_weights) in enumerate(zip(self._stage.layers, weights.layers, strict=True)):
+                x_RD = self._layer(self._filled(x_RD, pieces, ids), layer_weights, index, pieces, angles)
+                x_RD = x_RD[:, : self._kept[layer]] if layer in self._kept else x_RD
         for piece in pieces:
             piece.sequence.tokens += piece.rows.stop - piece.rows.start
             piece.sequence.recent = (piece.sequence.recent + ids[piece.rows])[-len(WEIGHTS) :]

@@ -6,9 +6,11 @@ Legend: B batch, K key/value heads, T new tokens, S all tokens so far, H head si
 from __future__ import annotations
 
 from collections import defaultdict
+from contextlib import AbstractContextManager
 
 import torch
 from torch import Tensor
+from torch.nn.attention import SDPBackend, sdpa_kernel
 
 FIRST_CAPACITY = 64
 
@@ -16,6 +18,11 @@ FIRST_CAPACITY = 64
 def capacity_for(tokens: int) -> int:
     """Return for how many tokens room is made. It doubles, so a token is copied once on average."""
     return max(FIRST_CAPACITY, 1 << (tokens - 1).bit_length())
+
+
+def growing_attention() -> AbstractContextManager[None]:
+    """Attend without cuDNN, which torch prefers on some cards. It builds a plan for each new length of a cache."""
+    return sdpa_kernel([SDPBackend.FLASH_ATTENTION, SDPBackend.EFFICIENT_ATTENTION, SDPBackend.MATH])
 
 
 class LayerCache:

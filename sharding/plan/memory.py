@@ -76,6 +76,8 @@ class Duties:
     """Whether it writes them."""
     checkpoints: bool = False
     """The same."""
+    checks: bool = False
+    """Whether it computes the microbatches of others again."""
 
 
 @dataclass(frozen=True)
@@ -188,6 +190,7 @@ def _outside_the_engine(weights: int, moments: int, local: LocalConfig, duties: 
         snapshot = max(min(snapshot, COPIED_AT_ONCE), snapshot - round(SNAPSHOT_PATIENCE_S * DISK_BYTES_PER_S))
     return MemoryParts(
         imports=IMPORTS + duties.control_process * CONTROL_PROCESS // local.world_size,
+        working=duties.checks * local_steps * weights,  # each rank puts its weights aside, to use those of the commit
         averaging=round(vectors * weights + common) // local.world_size,
         saving=(snapshot + checkpoint) // local.world_size,
     )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from sharding.devices import may_pin
 from sharding.local_config import LocalConfig
 
 BUCKET_SIZE = 250_000
@@ -79,7 +80,7 @@ def deepspeed_config(local: LocalConfig, dtype: str, parameters: int = 0) -> dic
     if local.offload != "none":
         zero["offload_optimizer"] = {"device": "cpu", "pin_memory": False}  # see `host_copies`
         if local.zero_stage == 3:
-            zero["offload_param"] = {"device": "cpu"}
+            zero["offload_param"] = {"device": "cpu", "pin_memory": may_pin()}
     config = {
         "train_micro_batch_size_per_gpu": 1,
         "gradient_accumulation_steps": 1,

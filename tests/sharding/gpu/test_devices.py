@@ -122,3 +122,11 @@ def test_the_doctor_computes_a_product_on_each_card():
     ((texts, flops),) = on_gpus(examine, card=Card("T4", (7, 5), 16 * 10**9, visible=2))
     assert len(texts) == 2 and texts[0].startswith("T4, 16") and texts[0].endswith("fastest in fp32")
     assert flops == 2 * 2 * 8**3
+
+
+def test_a_shard_that_only_serves_is_not_advised_to_offload():
+    from sharding.engine.device_choice import explaining_memory
+
+    advice = r"Use a smaller serve\.cache_mb, more layout\.stages"
+    with pytest.raises(DeviceMemoryError, match=advice), explaining_memory(LocalConfig(device="cpu"), serves=True):
+        raise MemoryError

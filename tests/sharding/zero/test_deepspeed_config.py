@@ -65,3 +65,9 @@ def test_common_settings_are_accepted() -> None:
         "aio": {"block_size": 1048576},
     }
     check_values(LocalConfig(deepspeed=given), "local.deepspeed")
+
+
+def test_offloaded_parameters_are_not_pinned_under_wsl(monkeypatch):
+    monkeypatch.setattr("sharding.zero.deepspeed_config.may_pin", lambda: False)
+    zero = deepspeed_config(LocalConfig(zero_stage=3, offload="cpu"), "fp32")["zero_optimization"]
+    assert not zero["offload_param"]["pin_memory"] and not zero["offload_optimizer"]["pin_memory"]

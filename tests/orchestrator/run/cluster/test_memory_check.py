@@ -15,7 +15,7 @@ from orchestrator.run.cluster.machines import Machine, room_for
 from orchestrator.run.cluster.memory_check import GIB, TooLittleMemoryError, check_memory
 from orchestrator.run.cluster.shard_resources import choose_resources
 from orchestrator.run.participants.specs import initial_specs
-from sharding.plan.partition import unassigned_stage
+from sharding.plan.partition import trained_parameters, unassigned_stage
 from tests.hub import loadable
 
 RUNS = Path(__file__).resolve().parents[4] / "cluster_configs" / "runs"
@@ -105,3 +105,17 @@ def test_each_run_config_fits_its_machines(path: Path) -> None:
         free[name] = dataclasses.replace(one, free_cpus=one.free_cpus - used[0], free_gpus=one.free_gpus - used[1])
         places.append(name)
     check_memory(group, places, {name: memory for name, (_, memory) in machines.items()})
+
+
+def test_auto_means_fp32_on_cards_without_bf16() -> None:
+    one, in_fp32 = (specs("layout.stages=1", f"local.dtype={dtype}")[0] for dtype in ("auto", "fp32"))
+    one, in_fp32 = (dataclasses.replace(x, needs=dataclasses.replace(x.needs, gpus=1.0)) for x in (one, in_fp32))
+    new, old = (shortage([one], FreeMemory(64 * GIB, (GIB,), has_bf16)).needed for has_bf16 in (True, False))
+    assert new == participant_memory(one).gpu.total != old == participant_memory(in_fp32).gpu.total
+
+
+def test_a_twin_with_local_steps_needs_room_for_a_copy_of_its_weights() -> None:
+    common = ["layout.stages=2", "layout.replicas=3", "averaging.interval=4"]
+    plain, checked = (specs(*common, f"consensus.check_share={share}")[0] for share in (0, 0.02))
+    more = participant_memory(checked).machine.total - participant_memory(plain).machine.total
+    assert more == 4 * trained_parameters(plain.model, plain.stage)
