@@ -30,6 +30,8 @@ SLACK = 1.5
 """Factor for rounding, between what is declared and what arrives."""
 HISTORY = 8
 """Own committed parts that count as further replicas."""
+MIN_KNOWN = 3
+"""Parts, own earlier ones included, from which a replica of a grid estimates the largest possible sum."""
 MEASURED_STEPS = 100
 """For how long rounded slices are measured after an average was larger than its parts."""
 
@@ -58,6 +60,7 @@ class PartSizes:
         self._history: deque[PartSize] = deque(maxlen=HISTORY)
         self._measured_until = -1
         self._group: tuple[str, ...] = ()
+        self._on_grid = False
         self._counts: dict[str, int] = {}
         """Of the group's microbatches, if the leader's order has all."""
         self._total = 0
@@ -82,12 +85,13 @@ class PartSizes:
 
     # One round
 
-    def begin(self, group: tuple[str, ...], own: PartSize, work: Work, total: int) -> None:
+    def begin(self, group: tuple[str, ...], own: PartSize, work: Work, total: int, *, on_grid: bool = False) -> None:
         """The own part is exported, for a round with `total` microbatches. `work` may leave other replicas out."""
         me = self._context.me.peer_id
         counts = {peer: len(work[peer]) for peer in group if peer in work}
         self._counts, self._total = counts if sum(counts.values()) == total else {}, total
         self._group_sizes.add(len(group))
+        self._on_grid = on_grid
         self._group, self._parts, self._declared[me] = group, {me: own}, own
         self._measured.clear()
         self._chunks.clear()
@@ -119,7 +123,7 @@ class PartSizes:
     @property
     def measures_rounded(self) -> bool:
         """Whether it is worth decoding rounded slices a second time."""
-        return self._context.step < self._measured_until
+        return self._on_grid or self._context.step < self._measured_until
 
     def measure(self, peer: str, chunk: int, values: Float32, *, is_sum: bool) -> None:
         """Add a slice to what has come from its sender."""
@@ -128,6 +132,30 @@ class PartSizes:
             with np.errstate(invalid="ignore"):
                 wide = values.astype(np.float64)
                 self._measured[peer, is_sum] += float(np.dot(wide, wide))
+
+    def overflows(self, peer: str) -> bool:
+        """Whether a replica of a grid has sent more than all parts of the stage can add up to.
+
+        Nobody there knows all parts. The first receiver has to refuse such a slice, or it is blamed for passing it on.
+        """
+        if not self._on_grid or self._is_repeated or not math.isfinite(self.own.norm):
+            return False
+        known = [one for other, one in self._parts.items() if other != peer and one.count] + list(self._history)
+        if len(known) < MIN_KNOWN or not self._knows_whole_rounds(known):
+            return False
+        squares = max(self._measured.get((peer, is_sum), 0.0) for is_sum in (False, True))
+        return math.sqrt(squares) > SLACK * max(largest_like(one, self._total) for one in known) + 1e-20
+
+    @property
+    def _is_repeated(self) -> bool:
+        """In a grid, a spike that is repeated lands in another row, which has not seen the first one."""
+        return len(self._parts) < len(self._group) and len(self._group_sizes) > 2
+
+    def _knows_whole_rounds(self, known: Iterable[PartSize]) -> bool:
+        """Whether these parts say how large one can be. That of a replica which has come late in a round does not."""
+        if not self._context.setup.averaging.has_local_steps or len(self._history) > 1:
+            return True
+        return any(2 * one.count * len(self._group) >= self._total for one in known)
 
     def refused(self, squares: float | None = None) -> tuple[str, ...] | None:
         """Return None if the round may continue; else the replica that spoils it, if that is known.
@@ -148,22 +176,26 @@ class PartSizes:
         for peer in dict.fromkeys((largest[0], *working[:1], *working[-1:])):  # only they can stand out
             if peer != me and len(self._group) > 2 and self._stands_out(peer):
                 return self._refuse(peer)
-            if peer != me and len(self._group) == 2 and self._is_absurd(self._parts[peer], [self.own, *self._history]):
+            if peer != me and len(self._group) == 2 and self._differs_absurdly(self._parts[peer]):
                 self._dispute(peer)
         return None if squares is None else self._exceeding(math.sqrt(squares))
+
+    def _differs_absurdly(self, part: PartSize) -> bool:
+        known = [self.own, *self._history]
+        return self._is_absurd(part, known) and (part.norm < self.own.norm or self._knows_whole_rounds(known))
 
     def _stands_out(self, peer: str) -> bool:
         part = self._parts[peer]
         others = [one for other, one in self._parts.items() if other != peer and one.count]
         known, repeated = [*others, *self._history], [norm for other, norm in self._refused.items() if other != peer]
-        # In a grid, a spike that is repeated lands in another row, which has not seen the first one.
-        if not known or (len(self._parts) < len(self._group) and len(self._group_sizes) > 2):
+        if not known or self._is_repeated:
             return False
         largest = max(largest_like(one, part.count) for one in known)
         together = sum(largest_like(one, part.count) for one in others)
         limit = max(LEAST * largest, min(together, MOST * largest), LEAST * max(repeated, default=0.0))
         is_small = part.norm < SMALL * min(smallest_like(one, part.count) for one in known)
-        return part.norm > limit or (is_small and not repeated)
+        is_large = part.norm > limit and (math.isinf(part.norm) or self._knows_whole_rounds(known))
+        return is_large or (is_small and not repeated)
 
     def _exceeding(self, norm: float) -> tuple[str, ...] | None:
         """An average is at most as large as its parts together. If it is larger, measure the slices to see why."""
@@ -173,7 +205,7 @@ class PartSizes:
         if not norm > SLACK * (sum(one.norm for one in parts) + allowed) + 1e-20:
             return None
         self._measured_until = context.step + context.setup.averaging.interval + MEASURED_STEPS
-        if len(parts) < len(self._group):  # those who get the other parts judge them
+        if len(parts) < len(self._group):  # those who get the other parts judge them, and see `overflows`
             return None
         owners = {peer: squares for (peer, is_sum), squares in self._measured.items() if is_sum}
         return (max(owners, key=lambda peer: owners[peer]),) if owners else ()

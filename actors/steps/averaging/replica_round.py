@@ -170,11 +170,12 @@ class ReplicaRound(Part):
             return
         group = order.groups[context.me.stage]
         format_ = format_of_step(context.setup, context.me.stage, order.step, len(values), len(group))
-        self._judged = None
+        self._judged, grid = None, grid_of(context, len(group))
         if self.sizes is not None and not context.setup.codec_steps.calibrates(order.step):
             self._judged = self.sizes, format_
             own = PartSize(len(order.work.get(context.me.peer_id, ())), math.sqrt(squares))
-            self.sizes.begin(group, own, order.work, order.length * context.setup.num_microbatches)
+            total = order.length * context.setup.num_microbatches
+            self.sizes.begin(group, own, order.work, total, on_grid=grid is not None)
         self._reduce = AllReduce(
             group,
             context.me.peer_id,
@@ -184,7 +185,7 @@ class ReplicaRound(Part):
             key=order.step,
             weights=order.weights_of(context.me.stage),
             signed=order.signed,
-            grid=grid_of(context, len(group)),
+            grid=grid,
         )
         text = f"step {context.step}: averaging of stage {context.me.stage} got stuck at {context.me.name}"
         context.timeouts.start(context.now, ("reduce",), "reduce", text)
@@ -264,9 +265,11 @@ class ReplicaRound(Part):
             return True
         (sizes, format_), chunk = self._judged, message.chunk
         are_all_known = sizes.declare(peer, message.part)
-        is_measured = message.phase is not AllReducePhase.PARTIAL and (sizes.measures_rounded or not format_.rounds)
+        is_measured = sizes.measures_rounded or not format_.rounds
         if is_measured and 0 <= chunk < reduce.chunks and format_.fits(chunk, array):
-            sizes.measure(peer, chunk, format_.values(chunk, array), is_sum=message.phase is AllReducePhase.GATHER)
+            sizes.measure(peer, chunk, format_.values(chunk, array), is_sum=message.phase is not AllReducePhase.SCATTER)
+            if sizes.overflows(peer):
+                return not self._refuses((peer,))
         return not (are_all_known and self._refuses(sizes.refused()))
 
     def _refuses(self, culprits: tuple[str, ...] | None) -> bool:

@@ -250,6 +250,7 @@ class StageWorker(Part):
         if new and plan is not None:
             self.passes += zlib.crc32(f"{index}/{plan}".encode())
             self._inner_steps.count()
+            self._inner_steps.was_exported |= self.paused  # the export that follows moves the weights
             self._end_step_if_done()
         self._queue.start()
 

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from actors.interface.fault_schedule import CHEATS, Lie, parse_all
-from actors.steps.averaging.messages import GradientSlice
+from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.checks.disputes import Disputes
 from actors.steps.checks.messages import Accusation, CheckRequest, CheckResult, Recorded, RecordRequest
 from actors.steps.checks.verdict import signed
@@ -189,3 +189,19 @@ def test_random_faults_break_no_step_and_convict_nobody(interval: int, monkeypat
     for seed in range(by_effort(quick=2, usual=4, long=150)):
         reached += seeds.one(seed, consensus=ConsensusConfig(seed % 2, 0.5), **local_steps(seed, interval))
     assert reached["ended: all committed"]
+
+
+@pytest.mark.usefixtures("even_gradients")
+@pytest.mark.parametrize("phase", [AllReducePhase.PARTIAL, AllReducePhase.GATHER])
+def test_an_oversized_sum_in_a_grid_is_not_committed(phase: AllReducePhase) -> None:
+    inflated = []
+
+    def inflate(send: Send, context: Any) -> list[Send]:
+        if not (isinstance(send.message, GradientSlice) and send.message.phase is phase and context.step == 3):
+            return [send]
+        inflated.append(send)
+        return [replace(send, payload=(send.payload[0] * 1e6 + 1e12,))]
+
+    world = meddling(checked((9,), 0.001, "s0r1", liars=0, num_microbatches=18, averaging_links=4), inflate)
+    assert convicted(world) == [] and inflated
+    assert world.decided[3].grad_norm < 1.1 * world.decided[2].grad_norm and not world.decided[3].counted.get("s0r1")
