@@ -26,6 +26,8 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 
 Unreachable = Mapping[str, Collection[str]]
 """Worker -> peers that it cannot reach, as it reports."""
+MANY_REPORTS = 3
+"""A worker that so many others cannot reach, and that reports nobody itself, is taken for dead."""
 
 
 def find_route(stages: Sequence[Collection[str]], unreachable: Unreachable) -> tuple[str, ...]:
@@ -62,11 +64,14 @@ def disconnected(
     for number, stage in enumerate(stages):
         needed = set(stage).union(*_beside(stages, number)) if strict else set(stage)
         pairs += [(worker, other) for worker in stage for other in unreachable[worker] if other in needed]
-    rank = _rank(pairs, corpus)
-    route = set(find_route([sorted(stage, key=rank) for stage in stages], unreachable))
-    if not route:
+    # After a mass loss the living have more conflicts than the dead, and hundreds cannot be excluded one by one.
+    rank, reported = _rank(pairs, corpus), Counter(peer for _, peer in pairs)
+    dead = {peer for peer, count in reported.items() if count >= MANY_REPORTS and not unreachable[peer]}
+    preferred = [sorted(stage, key=lambda one: (one not in corpus, one in dead, rank(one))) for stage in stages]
+    if not (route := set(find_route(preferred, unreachable))):
         return set()
-    found: set[str] = set()
+    found = dead - route
+    pairs = [pair for pair in pairs if found.isdisjoint(pair)]
     while pairs:
         found.add(max({worker for pair in pairs for worker in pair} - route, key=_rank(pairs, corpus)))
         pairs = [pair for pair in pairs if found.isdisjoint(pair)]

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.planning.member_reports import MAX_RESETS, MemberReports
+from actors.steps.routing.connected_workers import disconnected
 from tests.actors.steps.support.builders import context_of, decision_of, report_of, survey_of, voters
 
 THREE = voters(a=0, b=0, c=0)
@@ -169,3 +170,9 @@ def test_the_remaining_replicas_reach_each_other_and_there_is_at_least_one(cuts:
     for peer in found.disconnected:
         met = [other for other in left if other in cuts.get(peer, "") or peer in cuts.get(other, "")]
         assert met or len(found.disconnected) > 1, f"{peer} is left out for nothing"
+
+
+def test_after_a_mass_loss_only_the_dead_are_excluded() -> None:
+    living, dead = ([f"{kind}{number}" for number in range(count)] for kind, count in (("a", 4), ("b", 12)))
+    reports = dict.fromkeys(living, dead) | dict.fromkeys(dead, ())
+    assert disconnected([living + dead], reports, living + dead) == set(dead)
