@@ -17,7 +17,7 @@ from actors.run_events.base import RunEvent
 from actors.run_events.removals import RISK
 from orchestrator.config.run_config import ConfigError
 from orchestrator.output.standard_streams import can_ask
-from orchestrator.run.participants.voter_removal import UnattendedRemoval, send_removal
+from orchestrator.run.participants.voter_removal import ENDED, UnattendedRemoval, send_removal
 from orchestrator.run.run_connection import connect, load_owner
 
 WARNING = f"Only continue if these participants are lost for good. {RISK}"
@@ -101,6 +101,8 @@ def watch_voters(
                 answers = False
             else:
                 answers = True
+                if status.phase in ENDED:  # perhaps only for that participant
+                    status = next((one for one in connection.statuses() if one.phase not in ENDED), status)
                 remove(status)
         say(f"Run {connection.run_id} has {status.phase}.")
     return 0

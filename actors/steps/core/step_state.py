@@ -348,7 +348,9 @@ class StepContext:
         return {voter.peer_id for voter in self.view.voting if self._has_restarted(voter)}
 
     def _has_restarted(self, member: Voter) -> bool:
-        return self.view.number != 0 and self.peers.generations.get(member.peer_id, -1) > member.generation
+        is_me = member.peer_id == self.me.peer_id
+        generation = self.me.generation if is_me else self.peers.generations.get(member.peer_id, -1)
+        return self.view.number != 0 and generation > member.generation
 
     def lost_votes(self) -> dict[str, str]:
         """Voters whose vote is missing -> why."""

@@ -17,6 +17,10 @@ from actors.transport.security.identity import Owner
 from actors.transport.wire.errors import IdentityError
 from orchestrator.config.run_config import RunConfig
 
+ENDED = ("finished", "failed", "stopped", "left")
+ANSWER_S = 1.0
+"""For the status of all participants that can be reached from here."""
+
 
 def send_removal(owner: Owner, run_id: str, view_number: int, voters: Mapping[str, int], actors: Iterable[Any]) -> None:
     """Sign a removal, and give it to these MeshActors, which pass it on."""
@@ -52,10 +56,27 @@ class UnattendedRemoval:
 
     def __call__(self, status: MeshStatus) -> None:
         """Sign and send the removal that is due, if any."""
+        if status.phase not in ENDED and _votes(status) < status.quorum:  # that participant alone may be cut off
+            others = [one for one in _statuses(self._actors()) if one.phase not in ENDED]
+            status = max([status, *others], key=lambda one: (one.committed_view, _votes(one)))
         due = self._watch.look(self._clock(), status.committed_view, status.quorum, status.votes, status.non_voters)
-        if due is not None and status.phase not in ("finished", "failed", "stopped", "left"):
+        if due is not None and status.phase not in ENDED:
             send_removal(self._owner, status.run_id, due.view_number, due.voters, self._actors())
             self._report(RemovalSigned(due.view_number, tuple(member.name for member in due.lost), self._after_s))
+
+
+def _votes(status: MeshStatus) -> int:
+    return sum(not vote.lost for vote in status.votes)
+
+
+def _statuses(actors: Iterable[Any]) -> list[MeshStatus]:
+    import ray
+
+    calls, found = [actor.status.remote() for actor in actors], []
+    for call in ray.wait(calls, num_returns=len(calls), timeout=ANSWER_S)[0] if calls else ():
+        with contextlib.suppress(ray.exceptions.RayError):
+            found.append(ray.get(call))
+    return found
 
 
 def removal_by_setting(

@@ -17,7 +17,8 @@ from orchestrator.cli import remove_voters
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
-from orchestrator.run.participants.voter_removal import removal_by_setting
+from orchestrator.run.participants import voter_removal
+from orchestrator.run.participants.voter_removal import UnattendedRemoval, removal_by_setting
 from tests.orchestrator.telemetry.runs import participants, status
 
 
@@ -68,6 +69,14 @@ def test_a_removal_is_due_when_the_quorum_has_been_missing_for_long(periods, exp
 PAUSED = replace(status(participants(2, 2), 3, 9), committed_view=5, votes=votes("a", "b"), quorum=2)
 
 
+@pytest.fixture(autouse=True)
+def others(monkeypatch) -> list:
+    """What the other participants of the cluster report."""
+    statuses = []
+    monkeypatch.setattr(voter_removal, "_statuses", lambda actors: statuses)
+    return statuses
+
+
 def actor_and_calls():
     calls = []
     return SimpleNamespace(remove_voters=SimpleNamespace(remote=lambda *given: calls.append(given))), calls
@@ -99,7 +108,8 @@ def test_a_driver_removes_only_by_its_setting_and_with_the_owners_key(tmp_path: 
 
 def test_the_command_states_the_risk_and_watches_until_the_end(tmp_path: Path, monkeypatch, capsys) -> None:
     (actor, calls), owner = actor_and_calls(), Owner.create(tmp_path)
-    answers = [PAUSED, PAUSED, None, *[PAUSED] * 200, replace(PAUSED, phase=RunPhase.FINISHED)]
+    failed, finished = (replace(PAUSED, phase=phase) for phase in (RunPhase.FAILED, RunPhase.FINISHED))
+    answers = [PAUSED, failed, None, *[PAUSED] * 200, finished]
 
     def answer():
         if (found := answers.pop(0)) is None:
@@ -107,12 +117,26 @@ def test_the_command_states_the_risk_and_watches_until_the_end(tmp_path: Path, m
         return found
 
     connection = SimpleNamespace(run_id=PAUSED.run_id, status=answer, actors=lambda: {"a": actor})
+    connection.statuses = lambda: answers[-2:]
     monkeypatch.setattr(remove_voters, "connect", lambda *given, **named: contextlib.nullcontext(connection))
     monkeypatch.setattr(remove_voters, "LOOK_INTERVAL_S", 0.0)
     assert main(["remove-voters", "run", "--after", "0.000001s", "--owner", str(tmp_path), "--yes"]) == 0
     assert calls == [signed(owner)]
     printed = capsys.readouterr().out
     assert "two models" in printed and "without b" in printed and "has finished" in printed
+
+
+def test_one_participant_that_is_cut_off_gets_no_removal(tmp_path: Path, others) -> None:
+    (actor, calls), owner = actor_and_calls(), Owner.create(tmp_path)
+    look = UnattendedRemoval(owner, 1e-9, lambda: [actor], lambda event: None)
+    others.append(replace(PAUSED, votes=votes("ab", "")))
+    for _ in range(3):
+        look(PAUSED)
+    assert not calls
+    others[0] = replace(others[0], phase=RunPhase.LEFT)
+    for _ in range(3):
+        look(PAUSED)
+    assert calls == [signed(owner)]
 
 
 def test_times_are_read_with_their_unit() -> None:
