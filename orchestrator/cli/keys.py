@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import shlex
 import sys
 
 import psutil
@@ -36,8 +37,16 @@ def keys_command(options: argparse.Namespace, console: Console) -> int:
     elif options.action != "list":
         for run in filter(None, map(ActiveRun.read, runs_folder().glob("*.json"))):
             if not run.is_guest and not psutil.pid_exists(run.driver):
-                text = f"Run {run.run_id} has no driver. If it still answers, `tessera keys list --run {run.run_id}`"
-                sys.stderr.write(f"{text} tells its gateways.\n")
+                command = [
+                    "tessera",
+                    "keys",
+                    "list",
+                    "--run",
+                    run.run_id,
+                    *["--file", options.file] * bool(options.file),
+                ]
+                text = f"Run {run.run_id} has no driver. If it still answers with this file of keys"
+                sys.stderr.write(f"{text}, `{shlex.join(command)}` tells its gateways.\n")
     return 0
 
 
@@ -69,4 +78,4 @@ def _tell(options: argparse.Namespace, file: KeyFile) -> None:
 
         if keys.number not in asyncio.run(answers()):
             raise ConfigError(f"No participant of run {run.run_id} has taken the keys. Does it answer requests?")
-    sys.stderr.write(f"Run {run.run_id} has the keys.\n")
+    sys.stderr.write(f"Run {run.run_id} has the keys of {file.path}, and no others.\n")

@@ -64,6 +64,9 @@ def show_shares(
     notes = [*_notes(lineage), *table.doubts()]
     if others := [one.genesis.run_id for one, other in stated if other != rule]:
         notes.append(f"The rule is that of run {deciding.genesis.run_id}. Another was signed in {', '.join(others)}.")
+    if rule != SharesConfig() and (newer := [one.stored for one in lineage.runs if one.stored.order > deciding.order]):
+        names = ", ".join(one.genesis.run_id for one in newer)
+        notes.append(f"The rule of run {deciding.genesis.run_id} holds on: only defaults were signed in {names}.")
     statement = Statement(lineage, rule, shares, amount, notes)
     if form == "json":
         sys.stdout.write(json.dumps(statement.to_json(), indent=1) + "\n")
@@ -95,7 +98,7 @@ def _find(runs: StoredRuns, places: Sequence[str]) -> tuple[StoredRun, Checkpoin
             f"{places[0]} is neither a run nor its checkpoints. Name the folder of a report, such as outputs/RUN."
         ) from None
     runs.search([Path(TelemetryConfig().output), *Path(found.url).absolute().parents[:2]])
-    if (run := runs.writer(found.manifest.id, found.manifest.run)) is None:
+    if (run := runs.writer(found.manifest.id, found.manifest.run, manifest=found.manifest)) is None:
         raise LedgerError(f"Run {found.manifest.run} has written this checkpoint. Name the folder of its report, too.")
     return run, found.manifest.id
 

@@ -94,6 +94,8 @@ def lineage_of(runs: StoredRuns, last: StoredRun, checkpoint: CheckpointId | Non
                 lineage.left_out.append(other)
             else:
                 _count(other, lineage, None, None)
+    for path, why in runs.unreadable.items():
+        lineage.missing.append(f"If run {path.parent.name} has worked for this model, that is not counted: {why}")
     return lineage
 
 

@@ -50,7 +50,8 @@ class Payees:
 def _matches(pattern: str, run_id: str, name: str, peer_id: str) -> bool:
     if _KEY.fullmatch(pattern) and peer_id.startswith(pattern):
         return True
-    return any(text == pattern or fnmatchcase(text, pattern) for text in (name, f"{run_id}/{name}"))
+    text = f"{run_id}/{name}" if "/" in pattern else name  # or `lab_*` would be everybody of the run `lab_2`
+    return text == pattern or fnmatchcase(text, pattern)
 
 
 def read_payees(path: str) -> Payees:

@@ -7,7 +7,7 @@ import heapq
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, lru_cache
 from itertools import groupby, islice, repeat
 from pathlib import Path
 from typing import Any
@@ -16,9 +16,11 @@ from cryptography import x509
 
 from actors.run_events.driver import ResumedFromCheckpoint
 from actors.steps.consensus.proof import ProvenDecision
+from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.load import load_manifest
 from checkpoint.storage.store import Store
+from orchestrator.config.loading import config_hash, from_yaml
 from orchestrator.export.places import REPORT, nearby
 from orchestrator.ledger.genesis import Genesis, LedgerError
 from orchestrator.ledger.ledger_file import NAME, Ledger
@@ -126,11 +128,24 @@ class StoredRun:
                         data = line["data"]
                         if data["commit"] == self.resumed.commit and data["run"]:
                             return str(data["run"])
+        return "" if self.resumed_manifest is None else self.resumed_manifest.run
+
+    @cached_property
+    def resumed_manifest(self) -> Manifest | None:
+        """Of its first checkpoint, if that is on this machine."""
         for url in self.resumed_stores:
             with contextlib.suppress(ValueError):
                 assert self.resumed is not None
-                return load_manifest(Store.open(url), self.resumed).run
-        return ""
+                return load_manifest(Store.open(url), self.resumed)
+        return None
+
+
+@lru_cache(256)
+def _saved_hash(config: str) -> str:
+    """Return the hash of the settings in a manifest; empty if this version cannot read them."""
+    with contextlib.suppress(ValueError):
+        return config_hash(from_yaml(config))
+    return ""
 
 
 def _slot(numbered: tuple[int, ProvenDecision]) -> int:
@@ -143,6 +158,8 @@ class StoredRuns:
     def __init__(self) -> None:
         self._runs: dict[RunIdentity, StoredRun] = {}
         self._searched: set[Path] = set()
+        self.unreadable: dict[Path, str] = {}
+        """Ledgers that a search has found -> what is wrong."""
 
     def __iter__(self) -> Iterator[StoredRun]:
         return iter(list(self._runs.values()))
@@ -166,8 +183,10 @@ class StoredRuns:
                 found += 1
                 if path not in self._searched:
                     self._searched.add(path)
-                    with contextlib.suppress(LedgerError, OSError):  # if the model needs it, it is named as missing
+                    try:
                         self.add(path.parent, path.name)
+                    except (LedgerError, OSError) as error:
+                        self.unreadable[path] = str(error)
         return found
 
     def parent(self, run: StoredRun) -> StoredRun | None:
@@ -178,10 +197,16 @@ class StoredRuns:
         if (resumed := run.resumed) is None:
             return None
         self.search(Path(store).parent for store in run.resumed_stores)
-        return self.writer(resumed, run.resumed_run, run)
+        return self.writer(resumed, run.resumed_run, run, run.resumed_manifest)
 
-    def writer(self, checkpoint: CheckpointId, run_id: str, child: StoredRun | None = None) -> StoredRun | None:
-        """Return the run that has written a checkpoint. Without its id, it is one with the child's store or folder."""
+    def writer(
+        self, checkpoint: CheckpointId, run_id: str, child: StoredRun | None = None, manifest: Manifest | None = None
+    ) -> StoredRun | None:
+        """Return the run that has written a checkpoint. Without its id, it is one with the child's store or folder.
+
+        The settings in its manifest choose among trainings that have had the same id.
+        """
+        saved_hash = _saved_hash(manifest.config) if manifest is not None else ""
 
         def fits(one: StoredRun) -> bool:
             first_timeline = max(one.first_timeline, one.resumed.timeline + 1 if one.resumed else 0)
@@ -197,6 +222,7 @@ class StoredRuns:
             return is_near and one.order <= child.order
 
         def rank(one: StoredRun) -> tuple[object, ...]:
-            return child is None or one.order <= child.order, one.first_timeline, one.order
+            is_earlier = child is None or one.order <= child.order
+            return one.genesis.config_hash == saved_hash, is_earlier, one.first_timeline, one.order
 
         return max(filter(fits, self), key=rank, default=None)

@@ -19,10 +19,12 @@ from actors.serving.requests import Ending, RouteEnded
 from actors.steps.consensus.decision import Decision
 from actors.transport.security.identity import Identity
 from orchestrator.cli.main import main
+from orchestrator.export.places import find_checkpoint
 from orchestrator.gateway.keys import KeyFile
 from orchestrator.ledger.genesis import Genesis
 from orchestrator.ledger.serving_file import RunIdentity, add_tallies
 from orchestrator.shares.division import divided, read_amount
+from orchestrator.shares.stored_runs import StoredRuns
 from orchestrator.verification.served_tokens import Members, served_tokens
 from tests.actors.steps.support.builders import commit_record
 from tests.orchestrator.verification.signed_run import COUNTED, SignedRun
@@ -211,6 +213,28 @@ def test_payees_join_keys_and_their_names_stay_text(tmp_path, capsys):
     assert "@x\\x1b[/b]" in text and "[bold]\\x1b[2J" in text and "\x1b" not in text
     table.write_text("participant,payee\nA,one\n*,other\n")
     assert main(command) == 2 and "two payees" in capsys.readouterr().err
+
+
+def test_a_pattern_of_names_does_not_match_the_id_of_the_run(tmp_path, shares):
+    run, table = trained(tmp_path, "a_2", range(1)), tmp_path / "payees.csv"
+    table.write_text("participant,payee\na*,The lab\n")
+    assert set(column(shares(run.report, "--payees", table), "share")) == {"The lab", "B", "C", "D"}
+
+
+def test_a_resume_whose_ledger_cannot_be_read_is_named(tmp_path, shares):
+    first = trained(tmp_path, "first", range(2), settings=["shares.serving_weight=9"])
+    second = trained(tmp_path, "second", range(2, 4), resumed=("first", 0, 2), first=1)
+    assert "only defaults were signed in second" in shares(first.report)["notes"][-1]
+    (second.report / "decisions.jsonl").write_text("damaged\n")
+    assert "If run second has worked for this model" in shares(first.report)["missing"][0]
+
+
+def test_a_checkpoint_belongs_to_the_training_with_its_settings_if_two_have_its_id(tmp_path):
+    runs, manifest = StoredRuns(), find_checkpoint(str(RELEASES / "4e95974" / "checkpoints")).manifest
+    writer = runs.add(RELEASES / "4e95974")
+    later = runs.add(trained(tmp_path, manifest.run, range(9)).report)
+    assert runs.writer(manifest.id, manifest.run) is later
+    assert runs.writer(manifest.id, manifest.run, manifest=manifest) is writer
 
 
 def test_stored_serving_records_and_api_keys_open():
