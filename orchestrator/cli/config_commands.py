@@ -81,11 +81,12 @@ def _invite(config: RunConfig, folder: Path, addresses: list[str], console: Cons
     from orchestrator.run.participants.invitations import write_invitation
     from orchestrator.run.participants.site_shares import invitation_notes
     from orchestrator.run.resolve import resolve_config
+    from orchestrator.trustee.sealed_run import invitation_readers
 
     config = resolve_config(config, console)
     members = write_invitation(config, folder, addresses, sites)
     for member in members:
         console.print(f"{member.name}: stage {member.stage}, {member.address}", markup=False, highlight=False)
-    for note in invitation_notes(config, members, sites):
+    for note in (*invitation_notes(config, members, sites), *invitation_readers(config)):
         console.print(note, markup=False, highlight=False, soft_wrap=True)
     return 0

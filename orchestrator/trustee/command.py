@@ -89,7 +89,13 @@ def _approve(folder: KeyFolder, options: argparse.Namespace, say: Say, console: 
     for one in (one for one in found if code in ("", one.request.code)):
         for line in one.lines():
             say(line)
-        approval = one.approval(key, allows_unproven=options.allow_unproven).to_bytes()
+        try:
+            approval = one.approval(key, allows_unproven=options.allow_unproven).to_bytes()
+        except ValueError as error:
+            if code or len(found) == 1:
+                raise
+            say(f"This request cannot be approved: {error}")
+            continue
         if not (code or _confirms(console, say, one.request.code)):
             continue
         approved += 1

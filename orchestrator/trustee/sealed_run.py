@@ -116,12 +116,14 @@ def announce(config: RunConfig, genesis: Genesis | None) -> None:
 
 @contextlib.contextmanager
 def played_trustees(config: RunConfig, *, is_chosen: bool) -> Iterator[None]:
-    """Answer for the trustees whose keys this machine keeps, and only to this run. Its user has chosen its settings.
+    """Answer for the trustees whose keys this machine keeps, and only to this run, if it is the user's own.
+
+    The settings of another owner's run are not this user's consent: they may name other trustees, or a larger share.
 
     is_chosen: the user has named the checkpoint to resume from.
     """
     settings = config.checkpoint
-    if not settings.is_sealed or config.mesh.mode.is_guest:
+    if not settings.is_sealed or config.mesh.mode.is_guest or not _is_own(settings):
         yield
         return
     policy = Policy(frozenset({PublicKey.parse(settings.owner)}), 1.0, True, is_chosen, config_hash(config))
@@ -167,18 +169,34 @@ def plain_checkpoints(url: str) -> list[str]:
     return found
 
 
+def invitation_readers(config: RunConfig) -> list[str]:
+    """Return who can read the model of a run to which this machine has invited, and what it has to run for that."""
+    settings = config.checkpoint
+    if not (settings.is_sealed and settings.url):
+        return []
+    keys = _own_keys(settings)
+    settings = replace(settings, trustees=[keys.get(one, one) for one in settings.trustees], owner=keys[OWNER])
+    commands = without_driver(settings)[1:]
+    needed = ["Unless this machine is a site of the run, a resume or rollback needs this here:"] * bool(commands)
+    return [readers(settings), *needed, *commands]
+
+
 def without_driver(settings: CheckpointConfig) -> list[str]:
     """Return what the user has to start when a run goes on without the driver that has played trustees."""
     here = _played(settings) if settings.is_sealed and settings.url else []
     if not here:
         return []
     owner = "" if [str(one.key.public) for one in here] == [settings.owner] else f" --owner {settings.owner}"
-    commands = [f"  tessera trustee run {one.key.name} {shlex.quote(settings.url)}{owner}" for one in here]
+    commands = [f"  tessera trustee run {one.key.name} {shlex.join(_stores(settings))}{owner}" for one in here]
     return ["The trustees of this machine end with this command. A rollback needs them:", *commands]
 
 
 def _played(settings: CheckpointConfig) -> list[KeyFolder]:
-    return [one for one in played_keys() if str(one.key.public) in settings.trustees]
+    return [one for one in played_keys() if str(one.key.public) in settings.trustees] if _is_own(settings) else []
+
+
+def _is_own(settings: CheckpointConfig) -> bool:
+    return settings.owner == own_public_key()
 
 
 def _sealed_readers(settings: CheckpointConfig) -> str:

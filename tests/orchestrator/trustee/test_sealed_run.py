@@ -16,6 +16,7 @@ from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.founding import genesis_of
 from orchestrator.run.participants.guest_store import store_settings, with_store_if_there
 from orchestrator.run.participants.invitations import read_founding, write_invitation
+from orchestrator.trustee import sealed_run
 from orchestrator.trustee.key_folder import KeyFolder, TrusteeError, own_public_key, played_keys
 from orchestrator.trustee.sealed_run import announce, readers, without_driver
 from orchestrator.trustee.stored_runs import StoredRuns
@@ -117,3 +118,15 @@ def test_a_key_is_made_once_and_a_damaged_or_readable_one_is_refused() -> None:
     path.chmod(0o644)
     with pytest.raises(TrusteeError, match="chmod 600"):
         KeyFolder.load("keys/ada")
+
+
+def test_the_keys_of_a_site_do_not_answer_for_the_run_of_another_owner(site: RunConfig, monkeypatch) -> None:
+    resolved("checkpoint.trustees=[owner]")  # an own training, before
+    monkeypatch.setattr(sealed_run, "Trustee", lambda *given: pytest.fail("a key is played"))
+    with sealed_run.played_trustees(site, is_chosen=True):
+        assert played_keys() and not without_driver(site.checkpoint)
+
+
+def test_an_invitation_says_who_can_read_the_model_and_what_its_trustee_runs() -> None:
+    lines = sealed_run.invitation_readers(load(None, [*TWO, "checkpoint.trustees=[owner]", "checkpoint.url=/store"]))
+    assert "Keep a copy of" in lines[0] and lines[-1] == "  tessera trustee run owner /store"
