@@ -78,7 +78,7 @@ class RunCheckpoints:
 
     def _write_marks(self, marks: set[str]) -> None:
         if marks - self._marks:
-            store = Store.open(self.spec.checkpoint.url, PATIENT)
+            store = Store.open(self.spec.checkpoint.url or self.spec.checkpoint.resume, PATIENT)
             self._marks = self._marks or stored_marks(store)
             write_marks(store, sorted(marks - self._marks))
             self._marks |= marks
@@ -225,6 +225,8 @@ def _clean_up(spec: ParticipantSpec, store: Store, newest: CheckpointId, kept: C
     policy = _policy(spec)
     found = recent_catalog(store, policy)
     others = {one.id for one in found if one.manifest is not None and one.manifest.run != spec.run_id}
+    if spec.mesh.mode.has_other_sites and spec.checkpoint.resumed:  # a site that restarts reads its manifest
+        others.add(spec.checkpoint.resumed)
     return len(clean_up(store, policy, time.time(), busy={newest, *kept, *others}).removed)
 
 

@@ -116,7 +116,7 @@ class ParticipantRuntime:
         self.log, self.transport = event_log, endpoint.transport
         self._clock, self._crypto = clock, crypto
         folder = Path(spec.folder) if spec.folder else None
-        self._storage = StableStorage(folder, spec.run_id, spec.name, event_log.add)
+        self._storage = StableStorage(folder, spec.run_id, spec.name, event_log.add, spec.checkpoint.first_timeline)
         self._first_stage = spec.stage.index
         """With which the run has begun; -1 for a participant that joins."""
         self._acceptor_state = self._storage.acceptor_state()

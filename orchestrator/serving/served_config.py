@@ -67,9 +67,14 @@ def served_config(
     else:
         train = {"seq_len": SHORTEST, "local_snapshot_interval": 0}  # its files are its snapshot
         layer = {"model": {"pretrained": source, "lora_rank": 0}, "train": train, "checkpoint": NO_RESUME}
-    if "layout.replicas" not in given:
+    if "layout.replicas" not in given and not given.get("mesh.invitation_dir"):  # `invite` has the usual default
         layer.setdefault("layout", {})["replicas"] = 1
     config = load(path, [*overrides, *NO_TRAINING, *NO_DATA], layers=[verbatim(layer)])
+    if run and config.run_id == run and config.mesh.mode.has_other_sites:  # its votes and its report would be used
+        raise ConfigError(
+            f"This invitation is that of the training. Make another with `tessera invite ... run_id={run}-serve --out "
+            "FOLDER`, and serve with that run_id and folder."
+        )
     is_taken = bool(run) and config.run_id == run and config.mesh.mode.is_whole  # its report would be replaced
     return dataclasses.replace(config, run_id=f"{run}-serve") if is_taken else config
 

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable
 from pathlib import Path
 
@@ -24,7 +25,8 @@ from actors.steps.consensus.messages import Accept, Accepted, Decided, Endorsed,
 ACCEPTOR = "vote"
 """File in the participant's folder: what it has promised and accepted."""
 BEGAN = "began"
-"""File in the participant's folder: the run has begun, so a restarted process joins it and does not begin another."""
+"""File in the participant's folder: the run has begun, so a restarted process joins it and does not begin another.
+It holds the run's first timeline, since a resume of an invited run has the same folder and id. Empty: any."""
 BINDING = (Prepare, Promise, Accept, Endorsed, Accepted, Heartbeat)
 """Messages that the next process has to know of. Without heartbeats, a leader that cannot propose is replaced."""
 
@@ -37,14 +39,22 @@ class StableStorage:
         run_id: the state of another run is ignored.
         name: of the participant.
         report: called with events for the user.
+        first_timeline: of the run. What an earlier one has left is deleted.
     """
 
-    def __init__(self, folder: Path | None, run_id: str, name: str, report: Callable[[RunEvent], None]) -> None:
+    def __init__(
+        self, folder: Path | None, run_id: str, name: str, report: Callable[[RunEvent], None], first_timeline: int = 0
+    ) -> None:
         self._name, self._report = name, report
         self._acceptor = AcceptorFile(folder / ACCEPTOR, run_id) if folder is not None else None
         self._began = folder / BEGAN if folder is not None else None
         self._begun = self._reported = False
         self._unsaved: AcceptorState | None = None
+        self._first_timeline = first_timeline
+        with contextlib.suppress(OSError, ValueError):  # it is missing, or names no timeline
+            if self._began is not None and int(self._began.read_text()) < first_timeline:
+                self.forget()
+                self._began.unlink()
 
     @property
     def stale(self) -> bool:
@@ -63,6 +73,9 @@ class StableStorage:
         try:
             self._began.touch(mode=0o600)
             self._begun = True
+            with contextlib.suppress(OSError):  # an empty file fits on a full disk, and counts, too
+                if not self._began.stat().st_size:
+                    self._began.write_text(str(self._first_timeline))
         except OSError as error:
             if not self._reported:
                 self._report(RunStartNotSaved(self._name, str(error)))

@@ -9,7 +9,7 @@ from actors.steps.core.effects import RecordHoldings
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part
 from actors.steps.core.step_state import StepContext
-from actors.steps.core.store_access import has_store
+from actors.steps.core.store_access import has_store, is_guest
 
 WRITERS = 3
 """Members that write the record, or more if as many may lie. It is lost only if all of them fail with the run."""
@@ -39,10 +39,14 @@ class HoldingRecord(Part):
 
     def _write(self) -> None:
         context = self._context
-        if not (self._is_due and context.setup.checkpoint_interval and context.view.number > 0):
+        setup = context.setup
+        # A run that only serves has no store of its own. Its founders write to that of its checkpoint.
+        serves_guests = not setup.trains and setup.resumed_timeline >= 0 and bool(context.decision.tickets)
+        if not (self._is_due and (setup.checkpoint_interval or serves_guests) and context.view.number > 0):
             return
         here = (one.peer_id for one in context.view.members if one.peer_id in context.peers.reachable)
-        writers = islice((peer for peer in here if has_store(context, peer)), WRITERS + context.setup.liars)
+        able = (peer for peer in here if (not is_guest(context, peer) if serves_guests else has_store(context, peer)))
+        writers = islice(able, WRITERS + setup.liars)
         if context.me.peer_id in writers:
             self._is_due = False
             context.out.append(RecordHoldings(holdings_of(context.decision, context.setup.layers).entries))

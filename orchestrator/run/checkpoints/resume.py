@@ -7,14 +7,21 @@ from collections.abc import Callable
 from functools import partial
 
 from actors.run_events.base import RunEvent
-from actors.run_events.driver import CheckpointSkipped, NothingToResume, ResumedFromCheckpoint, SamplesSkipped
+from actors.run_events.driver import (
+    CheckpointSkipped,
+    NothingToResume,
+    OtherSitesAwaited,
+    ResumedFromCheckpoint,
+    SamplesSkipped,
+)
 from checkpoint.catalog import CatalogEntry, CheckpointState, checkpoint_ids, inspect, newest_good, next_timeline
 from checkpoint.config import CheckpointConfig
-from checkpoint.format.errors import CheckpointError, NoCheckpointError
+from checkpoint.format.errors import CheckpointError, NoCheckpointError, StoreError
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.load import load_manifest
-from checkpoint.storage.run_claims import is_own, read_claims
+from checkpoint.storage.claim_lease import has_run_out
+from checkpoint.storage.run_claims import RunClaim, is_own, read_claims
 from checkpoint.storage.store import Store
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.checkpoints.calibration import with_calibration
@@ -48,6 +55,13 @@ def resolve_checkpoint(
         return config
     _check_choice(settings)
     is_resumed = bool(settings.resume) and not _begins_here(settings)
+    if is_resumed and (claim := _other_sites(config, report_event, skip)) is not None:
+        start = CheckpointId.parse(claim.resumed)
+        timeline, commit = (start.timeline, start.commit) if start else (None, None)
+        settings = dataclasses.replace(settings, resume_timeline=timeline, resume_commit=commit)
+        if not start:
+            is_resumed, settings = False, dataclasses.replace(settings, resume="")
+        config = dataclasses.replace(config, checkpoint=settings)
     if is_resumed:
         config = _resume(config, report_event, skip)
         settings = config.checkpoint
@@ -59,6 +73,29 @@ def resolve_checkpoint(
         settings = _with_first_timeline(config, settings)
     config = dataclasses.replace(config, checkpoint=settings)
     return config if is_resumed else with_trustees(config, None)
+
+
+def _other_sites(
+    config: RunConfig, report_event: Callable[[RunEvent], None], skip: frozenset[CheckpointId]
+) -> RunClaim | None:
+    """Return the claim of an invited run that goes on at other sites, and has begun with another checkpoint.
+
+    This site has to rejoin it as it began. With a newer checkpoint it would take the store from the others.
+    """
+    if not (config.mesh.mode.has_other_sites and config.checkpoint.url) or skip:
+        return None
+    try:
+        store = Store.open(config.checkpoint.url)
+        if (claim := read_claims(store).get(config.run_id)) is None:
+            return None
+        chosen = _resume(config, lambda event: None, skip).checkpoint.resumed
+        if chosen == CheckpointId.parse(claim.resumed):
+            return None
+        if has_run_out(store, claim, lambda text: report_event(OtherSitesAwaited(text))):
+            return None
+        return read_claims(store).get(config.run_id)  # another site may have resumed meanwhile
+    except StoreError as error:
+        raise ConfigError(f"checkpoint.url={config.checkpoint.url}: {error}") from None
 
 
 def _check_choice(settings: CheckpointConfig) -> None:

@@ -56,3 +56,15 @@ def test_without_a_folder_nothing_is_saved() -> None:
     kept.begin()
     kept.forget()
     assert not kept.began and kept.acceptor_state() is None and said == []
+
+
+def test_a_resume_in_the_same_folder_begins_anew(tmp_path: Path) -> None:
+    storage(tmp_path)[0].save(VOTE)
+    resumed = StableStorage(tmp_path, "run", "one", pytest.fail, first_timeline=1)
+    assert not resumed.began
+    resumed.begin()
+    assert resumed.acceptor_state() is None, "not the vote of the earlier run"
+    resumed.save(VOTE)
+    assert StableStorage(tmp_path, "run", "one", pytest.fail, first_timeline=1).acceptor_state() == VOTE
+    (tmp_path / BEGAN).write_text("")  # as release 4e959748 has left it
+    assert StableStorage(tmp_path, "run", "one", pytest.fail, first_timeline=5).acceptor_state() == VOTE

@@ -194,6 +194,25 @@ def test_sites_of_an_invited_run_begin_with_the_same_timeline(tmp_path: Path) ->
         assert start(late).first_timeline == 0
 
 
+@pytest.mark.parametrize("lives", [True, False])
+def test_a_site_that_restarts_rejoins_its_run_as_long_as_others_go_on(tmp_path: Path, monkeypatch, lives: bool) -> None:
+    url = str(tmp_path / "store")
+    monkeypatch.setattr("orchestrator.run.checkpoints.resume.has_run_out", lambda *given: not lives)
+
+    def begins() -> tuple[CheckpointId | None, int]:
+        site = config(url, "mesh.invitation_dir=/invitation", f"checkpoint.resume={url}", run_id="a-run")
+        return site.checkpoint.resumed, start(site).first_timeline
+
+    assert begins() == (None, 0)
+    save(Store.open(url), CheckpointId(0, 10))
+    assert begins() == ((None, 0) if lives else (CheckpointId(0, 10), 1))
+    monkeypatch.setattr("orchestrator.run.checkpoints.resume.has_run_out", lambda *given: True)
+    assert begins() == (CheckpointId(0, 10), 1)
+    save(Store.open(url), CheckpointId(1, 20))
+    monkeypatch.setattr("orchestrator.run.checkpoints.resume.has_run_out", lambda *given: not lives)
+    assert begins() == ((CheckpointId(0, 10), 1) if lives else (CheckpointId(1, 20), 2))
+
+
 def test_a_disk_without_room_for_one_checkpoint_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The smallest preset has 1.5 million parameters, which take 4 bytes each, and AdamW's averages 8."""
     monkeypatch.setattr(Store, "free_bytes", lambda self: 10_000_000)
