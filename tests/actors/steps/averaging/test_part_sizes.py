@@ -13,7 +13,7 @@ from tests.actors.steps.support.parts import context
 def judged(*parts: PartSize) -> tuple[tuple[str, ...] | None, list[str]]:
     """Return whom the replica with the first part refuses, and whose part it disputes."""
     disputed, group = [], ("s0a", "s0b", "s0c")[: len(parts)]
-    one = context("s0a", (len(parts),), num_microbatches=16, averaging=AveragingConfig(32, growth=0.0))
+    one = context("s0a", (len(parts),), steps=99, num_microbatches=16, averaging=AveragingConfig(32, growth=0.0))
     sizes = PartSizes(one, pytest.fail, disputed.append)
     sizes.begin(group, parts[0], {}, sum(one.count for one in parts))
     for peer, part in zip(group[1:], parts[1:], strict=True):
