@@ -92,14 +92,6 @@ class NothingToResume(RunEvent):
 
 
 @event("checkpoint", Severity.INFO)
-class OtherSitesAwaited(RunEvent):
-    """A site that starts does not know yet whether its invited run goes on elsewhere."""
-
-    text: str
-    template = "{text}"
-
-
-@event("checkpoint", Severity.INFO)
 class SettingChanged(RunEvent):
     """The run resumes with another value of a setting than the run that wrote the checkpoint."""
 

@@ -104,7 +104,7 @@ def run(config: RunConfig, command_line: str, *, local: bool, console: Console, 
     say = functools.partial(console.print, highlight=False, markup=False, soft_wrap=True)
     news: list[RunEvent] = []
     config = with_store(resolve_config(config, console, news.append), say)
-    start = resolve_checkpoint(config, news.append)
+    start = resolve_checkpoint(config, news.append, say=say)
     config = dataclasses.replace(config, codec=start.codec)  # with the steps that calibrate, for the run's length
     if local and config.mesh.mode.is_whole and (config.model.lora_rank or start.checkpoint.resumed is None):
         fetch_weights(config)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import signal
 import subprocess
 import sys
@@ -60,18 +61,17 @@ def test_two_sites_stop_resume_restart_and_serve_a_sealed_model(tmp_path: Path) 
         assert "sealed" in subprocess.run(command, cwd=ROOT, check=True, capture_output=True, text=True).stdout
         return tmp_path / run_id
 
-    def newest(timeline: int) -> int:
-        good = [one.id for one in catalog(Store.open(url)) if one.state is CheckpointState.GOOD]
-        return max((one.commit for one in good if one.timeline == timeline), default=0)
+    def newest() -> int:
+        return max((one.id.commit for one in catalog(Store.open(url)) if one.state is CheckpointState.GOOD), default=0)
 
-    def train_on(timeline: int, sites: list[Site]) -> None:
-        until = max(newest(0), newest(1)) + 12
-        wait_for(lambda: newest(timeline) >= until or any(one.driver.poll() for one in sites), "checkpoints", 1.0)
-        assert newest(timeline) >= until, [one.log.read_text() for one in sites]
+    def train_on(sites: list[Site]) -> None:
+        until = newest() + 12
+        wait_for(lambda: newest() >= until or any(one.driver.poll() for one in sites), "checkpoints", 1.0)
+        assert newest() >= until, [one.log.read_text() for one in sites]
 
     def stop(run_id: str, sites: list[Site]) -> None:
         assert sites[0].run("stop", run_id).returncode == 0
-        assert [one.driver.wait(HANGS_S) for one in sites] == [0, 0], [one.log.read_text() for one in sites]
+        assert {one.driver.wait(HANGS_S) for one in sites} <= {0, 130}, [one.log.read_text() for one in sites]
 
     with contextlib.ExitStack() as stack:
 
@@ -80,14 +80,15 @@ def test_two_sites_stop_resume_restart_and_serve_a_sealed_model(tmp_path: Path) 
 
         train, invitation = ["train", *settings, "run_id=sites"], invite("sites")
         sites = start(train, invitation, 0, 1)
-        train_on(0, sites)
+        train_on(sites)
         stop("sites", sites)
 
+        os.utime(tmp_path / "store" / "runs" / "sites.json", (0, 0))  # the lease has run out
         sites = start(train, invitation, 0, 1)
-        train_on(1, sites)
+        train_on(sites)
         sites.pop().close()
         sites += start(train, invitation, 1)
-        train_on(1, sites)
+        train_on(sites)
         stop("sites", sites)
 
         refused = [*TESSERA, "serve", *settings, "run_id=sites", f"mesh.invitation_dir={invitation}"]

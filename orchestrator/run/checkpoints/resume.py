@@ -7,13 +7,7 @@ from collections.abc import Callable
 from functools import partial
 
 from actors.run_events.base import RunEvent
-from actors.run_events.driver import (
-    CheckpointSkipped,
-    NothingToResume,
-    OtherSitesAwaited,
-    ResumedFromCheckpoint,
-    SamplesSkipped,
-)
+from actors.run_events.driver import CheckpointSkipped, NothingToResume, ResumedFromCheckpoint, SamplesSkipped
 from checkpoint.catalog import CatalogEntry, CheckpointState, checkpoint_ids, inspect, newest_good, next_timeline
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.errors import CheckpointError, NoCheckpointError, StoreError
@@ -40,6 +34,7 @@ def resolve_checkpoint(
     config: RunConfig,
     report_event: Callable[[RunEvent], None] = lambda event: None,
     skip: frozenset[CheckpointId] = frozenset(),
+    say: Callable[[str], None] = lambda text: None,
 ) -> RunConfig:
     """Return the config with the exact checkpoint to resume from, and the timeline that the run begins with.
 
@@ -47,6 +42,7 @@ def resolve_checkpoint(
         config: of the run.
         report_event: receives the choice, newer checkpoints that cannot be used, and settings that have changed.
         skip: checkpoints that turned out to be damaged.
+        say: called with a sentence for the user before a wait of more than a moment.
 
     Raises ConfigError if no checkpoint can be used, if it does not fit the settings, or if a store cannot be read.
     """
@@ -55,7 +51,7 @@ def resolve_checkpoint(
         return config
     _check_choice(settings)
     is_resumed = bool(settings.resume) and not _begins_here(settings)
-    if is_resumed and (claim := _other_sites(config, report_event, skip)) is not None:
+    if is_resumed and not skip and (claim := _other_sites(config, say)) is not None:
         start = CheckpointId.parse(claim.resumed)
         timeline, commit = (start.timeline, start.commit) if start else (None, None)
         settings = dataclasses.replace(settings, resume_timeline=timeline, resume_commit=commit)
@@ -75,23 +71,19 @@ def resolve_checkpoint(
     return config if is_resumed else with_trustees(config, None)
 
 
-def _other_sites(
-    config: RunConfig, report_event: Callable[[RunEvent], None], skip: frozenset[CheckpointId]
-) -> RunClaim | None:
+def _other_sites(config: RunConfig, say: Callable[[str], None]) -> RunClaim | None:
     """Return the claim of an invited run that goes on at other sites, and has begun with another checkpoint.
 
     This site has to rejoin it as it began. With a newer checkpoint it would take the store from the others.
     """
-    if not (config.mesh.mode.has_other_sites and config.checkpoint.url) or skip:
+    if not (config.mesh.mode.has_other_sites and config.checkpoint.url):
         return None
     try:
         store = Store.open(config.checkpoint.url)
         if (claim := read_claims(store).get(config.run_id)) is None:
             return None
-        chosen = _resume(config, lambda event: None, skip).checkpoint.resumed
-        if chosen == CheckpointId.parse(claim.resumed):
-            return None
-        if has_run_out(store, claim, lambda text: report_event(OtherSitesAwaited(text))):
+        chosen = _resume(config, lambda event: None, frozenset()).checkpoint.resumed
+        if chosen == CheckpointId.parse(claim.resumed) or has_run_out(store, claim, say):
             return None
         return read_claims(store).get(config.run_id)  # another site may have resumed meanwhile
     except StoreError as error:
