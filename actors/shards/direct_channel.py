@@ -1,13 +1,14 @@
-"""A socket from a MeshActor to its only shard, for batches of generation.
+"""A socket from a MeshActor to one of its shards, for the calls that run in order.
 
-Each token passes every stage, and a Ray call takes milliseconds of processor time. Both ends are processes of one
-participant, and the socket has a name only in a private folder until they are connected, so it carries pickles as Ray
-does.
+A Ray call takes milliseconds of processor time in three processes, for each microbatch and each token. Both ends are
+processes of one participant, and the socket has a name only in a private folder until they are connected, so it carries
+pickles as Ray does.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 import pickle
 import shutil
@@ -15,22 +16,36 @@ import socket
 import struct
 import tempfile
 import threading
-from collections.abc import Callable
+import traceback
+from collections import deque
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from typing import Any
 
-from actors.interface.errors import reason
-from actors.shards.group import Array, ShardFailedError
-from sharding.generation.batch import Batch
+from actors.interface.errors import innermost_cause, is_explained, reason
+from actors.shards.group import ShardFailedError
 
 LENGTH = struct.Struct("<Q")
+SMALL = 32 << 10
+"""Bytes of a message that a socket's buffer takes at once."""
 
 
-def _frame(value: object) -> bytes:
+class ChannelClosedError(Exception):
+    """The process at the other end has ended."""
+
+
+def _pieces(value: object) -> tuple[bytes, ...]:
     data = pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
-    return LENGTH.pack(len(data)) + data
+    header = LENGTH.pack(len(data))
+    return (header + data,) if len(data) <= SMALL else (header, data)
 
 
-def listen(generate: Callable[[Batch], Array]) -> str:
-    """Answer the batches of one connection in a thread; return the socket's path. Empty: this system has no room."""
+def listen(target: object, *, overlaps: bool) -> str:
+    """Call the methods of an object for one connection, in a thread; return the socket's path. Empty: it has no room.
+
+    overlaps: further threads read the next call and write the last result meanwhile. Each delays a call a little.
+    """
     folder, server = tempfile.mkdtemp(prefix="tessera-"), socket.socket(socket.AF_UNIX)
     try:
         server.bind(path := os.path.join(folder, "shard"))
@@ -44,38 +59,112 @@ def listen(generate: Callable[[Batch], Array]) -> str:
         with server:
             connection, _ = server.accept()
         shutil.rmtree(folder, ignore_errors=True)
-        with connection, connection.makefile("rb") as reader:
-            while header := reader.read(LENGTH.size):
-                batch = pickle.loads(reader.read(LENGTH.unpack(header)[0]))
-                try:
-                    connection.sendall(_frame(generate(batch)))
-                except Exception as error:  # as text: the other process could not import torch's errors
-                    connection.sendall(_frame(reason(error)))
+        with connection, ThreadPoolExecutor(1, "results") as writer, contextlib.suppress(OSError):
+            send = partial(writer.submit, connection.sendall) if overlaps else connection.sendall
+            for call in _read_ahead(connection) if overlaps else iter(partial(_read, connection), b""):
+                for piece in _answer(target, call):
+                    send(piece)
 
-    threading.Thread(target=serve, name="generate", daemon=True).start()
+    threading.Thread(target=serve, name="calls", daemon=True).start()
     return path
 
 
-class DirectChannel:
-    """The MeshActor's end. It carries one batch at a time."""
+def _read(connection: socket.socket) -> bytes:
+    """Return the next message; nothing at the end."""
+    header = _exactly(connection, LENGTH.size)
+    return header and _exactly(connection, LENGTH.unpack(header)[0])
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader, self._writer = reader, writer
+
+def _exactly(connection: socket.socket, count: int) -> bytes:
+    data = connection.recv(count, socket.MSG_WAITALL)
+    while 0 < len(data) < count:  # a signal has come between
+        more = connection.recv(count - len(data), socket.MSG_WAITALL)
+        data = more and data + more
+    return data
+
+
+def _read_ahead(connection: socket.socket) -> Iterator[bytes]:
+    with ThreadPoolExecutor(1, "arguments") as reader:
+        coming = reader.submit(_read, connection)
+        while call := coming.result():
+            coming = reader.submit(_read, connection)
+            yield call
+
+
+def _answer(target: object, call: bytes) -> tuple[bytes, ...]:
+    """Return the result and the error of a call. Only our own errors keep their class: others may need torch."""
+    try:
+        method, arguments = pickle.loads(call)
+        return _pieces((getattr(target, method)(*arguments), None, ""))
+    except BaseException as error:  # a library may raise a panic, or exit
+        text, said = traceback.format_exc(), ShardFailedError(reason(error))
+        with contextlib.suppress(Exception):  # not every error can be made again from its arguments
+            said = pickle.loads(pickle.dumps(innermost_cause(error))) if is_explained(error) else said
+        return _pieces((None, said, text))
+
+
+class DirectChannel(asyncio.BufferedProtocol):
+    """The MeshActor's end. Calls are answered in their order."""
+
+    _transport: asyncio.Transport
+
+    def __init__(self) -> None:
+        self._waiting: deque[asyncio.Future[Any]] = deque()
+        self._buffer, self._filled, self._is_header = bytearray(LENGTH.size), 0, True
 
     @classmethod
     async def open(cls, path: str) -> DirectChannel:
         """Connect to what `listen` has returned. Raises OSError."""
-        return cls(*await asyncio.open_unix_connection(path))
+        return (await asyncio.get_running_loop().create_unix_connection(cls, path))[1]
 
-    async def generate(self, batch: Batch) -> Array:
-        """Return the result of a batch. Raises ShardFailedError; EOFError or OSError if the shard's process died."""
-        self._writer.write(_frame(batch))
-        header = await self._reader.readexactly(LENGTH.size)
-        result: Array | str = pickle.loads(await self._reader.readexactly(LENGTH.unpack(header)[0]))
-        if isinstance(result, str):
-            raise ShardFailedError(result)
-        return result
+    def call(self, method: str, *arguments: object) -> asyncio.Future[Any]:
+        """Start a call. Its future raises an error of ours, ShardFailedError for any other, or ChannelClosedError."""
+        answer = asyncio.get_running_loop().create_future()
+        answer.add_done_callback(lambda done: done.cancelled() or done.exception())  # its caller may be gone by then
+        if self._transport.is_closing():
+            answer.set_exception(ChannelClosedError())
+            return answer
+        for piece in _pieces((method, arguments)):
+            self._transport.write(memoryview(piece))
+        self._waiting.append(answer)
+        return answer
 
     def close(self) -> None:
         """Close the socket."""
-        self._writer.close()
+        self._transport.abort()
+
+    # Called by asyncio
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """It is connected."""
+        assert isinstance(transport, asyncio.Transport)
+        self._transport = transport
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        """Return the place of the next bytes."""
+        return memoryview(self._buffer)[self._filled :]
+
+    def buffer_updated(self, nbytes: int) -> None:
+        """Bytes were read."""
+        self._filled += nbytes
+        if self._filled < len(self._buffer):
+            return
+        data, was_header = self._buffer, self._is_header
+        self._buffer = bytearray(LENGTH.unpack(data)[0] if was_header else LENGTH.size)
+        self._filled, self._is_header = 0, not was_header
+        if was_header:
+            return
+        result, error, remote_traceback = pickle.loads(data)
+        if (answer := self._waiting.popleft()).cancelled():
+            return
+        if error is None:
+            answer.set_result(result)
+        else:
+            error.add_note(remote_traceback)
+            answer.set_exception(error)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Fail all calls."""
+        while self._waiting:
+            if not (answer := self._waiting.popleft()).cancelled():
+                answer.set_exception(ChannelClosedError())

@@ -22,7 +22,7 @@ class ShardLostError(Exception):
 
 
 class ShardFailedError(Exception):
-    """One of several shards raised an error; the message names the shard and the error."""
+    """A shard raised a library's error, or one of several raised any; the message names it."""
 
 
 @dataclass(frozen=True)
@@ -94,8 +94,8 @@ class GeneratingGroup(Protocol):
 class ShardGroup(Protocol):
     """Jobs and operations run one at a time, in the order in which they are awaited.
 
-    All of them may raise ShardLostError. For other errors they raise ShardFailedError with several devices, and the
-    error itself with one.
+    All of them may raise ShardLostError. For other errors they raise ShardFailedError; a single device's errors of
+    our own keep their class.
     """
 
     async def build(self) -> BuiltStage:

@@ -21,7 +21,7 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 from actors.interface.errors import reason
 from actors.interface.shard_needs import ShardNeeds
 from actors.interface.spec import NAMESPACE, ParticipantSpec
-from actors.shards.direct_channel import DirectChannel
+from actors.shards.direct_channel import ChannelClosedError, DirectChannel
 from actors.shards.group import Array, BuiltStage, JobResult, ShardFailedError, ShardLostError
 from actors.shards.operations import WRITES, Answer, Operation, combine, rank_ranges
 from actors.shards.shard_actor import ShardActor
@@ -94,7 +94,8 @@ class RayShardGroup:
         """Held while calls begin, which takes long where a fetched average is copied."""
         self._closed = False
         self._on_lost = on_lost
-        self._channel: DirectChannel | None = None
+        self._channels: dict[int, DirectChannel] = {}
+        """By rank. One without it gets Ray's calls."""
         suffix = f".{number}" if number else ""
         self._actors = [
             cast(Any, ShardActor)
@@ -112,12 +113,12 @@ class RayShardGroup:
     async def build(self) -> BuiltStage:
         """Build the stage on every device."""
         self._watching = [asyncio.create_task(self._watch(rank)) for rank in range(len(self._actors))]
-        built: list[BuiltStage] = await self._answers([actor.build.remote() for actor in self._actors])
-        self._gradient_length = sum(one.gradient_length for one in built)
-        if self._spec.serve.only and len(self._actors) == 1:  # several ranks need one order of all their calls
-            (path,) = await self._answers([self._actors[0].listen.remote()])
+        for rank, path in enumerate(await self._answers([actor.listen.remote() for actor in self._actors])):
             with contextlib.suppress(OSError):  # Ray's calls do it, too, and report the shard's death
-                self._channel = await DirectChannel.open(path) if path else None
+                if path and not self._closed:
+                    self._channels[rank] = await DirectChannel.open(path)
+        built: list[BuiltStage] = await self._answers(self._call_all("build"))
+        self._gradient_length = sum(one.gradient_length for one in built)
         processes = tuple(process for one in built for process in one.processes)
         peak_flops = sum(one.peak_flops for one in built)
         devices = tuple(device for one in built for device in one.devices)
@@ -131,10 +132,10 @@ class RayShardGroup:
         sequences = proportional_ranges(len(tensors[0]), weights) if tensors else (range(0),) * len(weights)
         calls = []
         async with self._order:
-            for rank, actor in enumerate(self._actors):
+            for rank in range(len(self._actors)):
                 mine = sequences[rank // self._tensor_parallel]
                 part = tuple(array[mine.start : mine.stop] for array in tensors)
-                calls.append(actor.run.remote(job, part))
+                calls.append(self._call(rank, "run", job, part))
         answers: list[JobResult] = await self._answers(calls)
         results = answers[:: self._tensor_parallel]
         times = max((answer.times for answer in answers), key=lambda times: times.total)
@@ -162,20 +163,15 @@ class RayShardGroup:
 
     async def generate(self, batch: Batch) -> Array:
         """Compute a batch of generation."""
-        if self._channel is not None:
-            try:
-                return await self._channel.generate(batch)
-            except (EOFError, OSError):
-                raise ShardLostError(self._lost(0)) from None
         async with self._order:
-            calls = [actor.generate.remote(batch) for actor in self._actors[: self._tensor_parallel]]
+            calls = [self._call(rank, "generate", batch) for rank in range(self._tensor_parallel)]
         result: Array = (await self._answers(calls))[0]
         return result
 
     async def keep_versions(self, versions: tuple[int, ...]) -> None:
         """Copy and drop weights for answers."""
         async with self._order:
-            calls = [actor.keep_versions.remote(versions) for actor in self._actors]
+            calls = self._call_all("keep_versions", versions)
         await self._answers(calls)
 
     async def _shared_vector(self, operation: Operation) -> Float32 | None:
@@ -198,16 +194,25 @@ class RayShardGroup:
 
     def _execute(self, operation: Operation, vector: Float32 | None) -> list[Any]:
         if vector is None:
-            return [actor.execute.remote(operation) for actor in self._actors]
+            return self._call_all("execute", operation)
         if isinstance(operation, ApplyUpdate):
             operation = dataclasses.replace(operation, average=np.empty(0, np.float32))
         parts = [self._vectors.part(vector, elements) for elements in rank_ranges(len(vector), len(self._actors))]
-        return [actor.execute.remote(operation, part) for actor, part in zip(self._actors, parts, strict=True)]
+        return [self._call(rank, "execute", operation, part) for rank, part in enumerate(parts)]
+
+    def _call(self, rank: int, method: str, *arguments: object) -> Any:
+        """Start one of the calls that a shard runs in their order; return an awaitable."""
+        if rank in self._channels:
+            return self._channels[rank].call(method, *arguments)
+        return getattr(self._actors[rank], method).remote(*arguments)
+
+    def _call_all(self, method: str, *arguments: object) -> list[Any]:
+        return [self._call(rank, method, *arguments) for rank in range(len(self._actors))]
 
     async def inventory(self) -> list[Any]:
         """Deprecated: return `ShardActor.inventory` of each device."""
         deprecated("inventory")
-        return await self._answers([actor.inventory.remote() for actor in self._actors])
+        return await self._answers(self._call_all("inventory"))
 
     def slow_down(self, factor: float, seconds: float) -> None:
         """Fault injection: for `seconds`, jobs take `factor` times as long."""
@@ -228,7 +233,7 @@ class RayShardGroup:
         for one in others:
             one.cancel()
         for rank, error in enumerate(errors):
-            if isinstance(error, ray.exceptions.RayActorError):
+            if isinstance(error, ray.exceptions.RayActorError | ChannelClosedError):
                 raise ShardLostError(self._lost(rank)) from None
         for rank, error in enumerate(errors):
             if error is not None and len(calls) == 1:
@@ -252,8 +257,8 @@ class RayShardGroup:
         """Free the devices."""
         self._closed = True
         self._vectors.shrink()
-        if self._channel is not None:
-            self._channel.close()
+        for channel in self._channels.values():
+            channel.close()
         for task in self._watching:
             task.cancel()
         for actor in self._actors:

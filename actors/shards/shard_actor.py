@@ -144,8 +144,8 @@ class ShardActor:
             self._generator.keep(versions)
 
     def listen(self) -> str:
-        """Take batches over a socket, too; see `direct_channel.listen`."""
-        return direct_channel.listen(self.generate)
+        """Take the calls without a concurrency group over a socket from now on; see `direct_channel.listen`."""
+        return direct_channel.listen(self, overlaps=not self._spec.serve.only)
 
     def _times(self) -> ShardTimes:
         seconds = {str(activity): seconds for activity, seconds in self._stopwatch.seconds.items()}

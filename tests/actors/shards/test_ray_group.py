@@ -56,6 +56,9 @@ class LocalShard(ShardClass):  # type: ignore[misc]
         count = engine.parameters_count
         return BuiltStage(engine.parameter_hash(), count, count, engine.state_inventory(), (os.getpid(),))
 
+    def listen(self) -> str:
+        return ""
+
     def _times(self) -> ShardTimes:
         return ShardTimes()
 
@@ -117,7 +120,11 @@ def group(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[..., tupl
     return make
 
 
-def test_a_microbatch_is_shared_by_the_ranks_and_its_results_are_joined(group: Any) -> None:
+@pytest.mark.parametrize("way", ["Ray", "socket"])
+def test_a_microbatch_is_shared_by_the_ranks_and_its_results_are_joined(group: Any, way: str, monkeypatch) -> None:
+    if way == "socket":
+        monkeypatch.delattr(LocalShard, "listen")
+
     async def scene() -> None:
         shards, _ = group()
         built = await shards.build()

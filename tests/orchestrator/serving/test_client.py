@@ -7,16 +7,12 @@ from dataclasses import replace
 from itertools import count
 from unittest.mock import Mock
 
-import numpy as np
 import pytest
 
 from actors.participant.gateway_socket import GatewaySocket
 from actors.serving.events import Answered, Refused
 from actors.serving.requests import Finish, Hop, Reason, RefusedError, Request, Update
-from actors.shards import direct_channel
-from actors.shards.group import ShardFailedError
 from orchestrator.serving.client import MeshModel
-from sharding.generation.batch import Batch
 
 REQUEST = Request((1, 2), 3, (9,), 0.5, 0.9, 4, 2**63 - 1, "ann")
 
@@ -89,16 +85,3 @@ def test_a_refusal_keeps_its_reason_and_a_wrong_secret_asks_nothing(changes, rea
     with pytest.raises(RefusedError) as refused:
         with_model([entry], lambda model: anext(model.generate(REQUEST)), **changes)
     assert (refused.value.reason, len(entry.asked)) == (reason, not changes)
-
-
-def test_a_shard_answers_batches_over_its_socket_and_reports_errors_as_text():
-    async def run():
-        channel = await direct_channel.DirectChannel.open(direct_channel.listen(lambda batch: batch.ids + 1))
-        try:
-            with pytest.raises(ShardFailedError, match="NoneType"):
-                await channel.generate(Batch())
-            return await channel.generate(Batch(ids=np.arange(100_000)))
-        finally:
-            channel.close()
-
-    assert (asyncio.run(run()) == np.arange(1, 100_001)).all()

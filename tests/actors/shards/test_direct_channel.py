@@ -1,0 +1,61 @@
+"""Calls over the socket to a shard: their order, their errors, and the end of its process."""
+
+from __future__ import annotations
+
+import asyncio
+import operator
+import threading
+
+import numpy as np
+import pytest
+
+from actors.shards.direct_channel import ChannelClosedError, DirectChannel, listen
+from actors.shards.group import ShardFailedError
+from sharding.devices import PassMemoryError
+
+
+class TwoPartError(Exception):
+    """Pickle cannot make it again."""
+
+    __module__ = "sharding.devices"
+
+    def __init__(self, one, other):
+        super().__init__(f"{one} and {other}")
+
+
+class Target:
+    def __init__(self):
+        self.total, self.released = np.zeros(1 << 19), threading.Event()
+
+    def add(self, values):
+        self.total += values
+        return self.total  # the next call changes it
+
+    def fail(self, kind):
+        raise {"own": PassMemoryError("Use less."), "odd": TwoPartError("a", "b"), "exit": SystemExit(3)}[kind]
+
+    def wait(self):
+        self.released.wait()
+
+
+@pytest.mark.parametrize("overlaps", [False, True])
+def test_calls_run_in_their_order_and_errors_end_none_but_their_own(overlaps):
+    async def scene():
+        channel = await DirectChannel.open(listen(target := Target(), overlaps=overlaps))
+        calls = [channel.call("add", np.ones(1 << 19)) for _ in range(4)]
+        calls.pop(1).cancel()
+        calls += [channel.call("fail", kind) for kind in ("own", "odd", "exit")] + [channel.call("add", "text")]
+        found = await asyncio.gather(*calls, return_exceptions=True)
+        unanswered = channel.call("wait")
+        channel.close()
+        for call in (unanswered, channel.call("wait")):
+            with pytest.raises(ChannelClosedError):
+                await call
+        target.released.set()
+        return found
+
+    *sums, own, odd, ended, other = asyncio.run(scene())
+    assert list(map(operator.methodcaller("mean"), sums)) == [1, 3, 4]
+    assert (type(own), str(own)) == (PassMemoryError, "Use less.") and "in fail" in own.__notes__[0]
+    assert [type(one) for one in (odd, ended, other)] == [ShardFailedError] * 3
+    assert (str(odd), str(ended)) == ("a and b", "SystemExit: 3")
