@@ -27,6 +27,8 @@ COMMIT_GAP_S = 5.0
 POLL_INTERVAL_S = 0.25
 SERVING_POLL_INTERVAL_S = 1.0
 """In a run that only serves. It has no commits to show, and each poll interrupts the threads of a shard."""
+POLLS_PER_STEP = 8
+"""Long steps are polled less often, but not less than such a run: each poll takes processor time from the shards."""
 POLL_TIMEOUT_S = 0.5
 """How long one round of polling waits for answers. Those that are late are taken in a later round."""
 ABSENT_POLL_INTERVAL_S = 2.0
@@ -140,6 +142,8 @@ class RunMonitor:
         self._answered_at = time.monotonic()
         self._order = CommitOrder(first_commit)
         self._status_at = 0.0
+        self._step_s = 0.0
+        """Of the newest commit."""
         self._round_step = 0
         """The step under way in a round of local steps, of which no commit tells yet."""
         self._ended_at: float | None = None
@@ -165,7 +169,7 @@ class RunMonitor:
                 return "stopped"
             if phases == {"left"} and time.monotonic() - self._answered_at > END_GRACE_S:
                 return "stopped"  # their processes have ended, and the run continues at other sites
-            time.sleep(interval_s)
+            time.sleep(max(interval_s, min(self._step_s / POLLS_PER_STEP, SERVING_POLL_INTERVAL_S)))
 
     def _end_is_reported(self) -> bool:
         """Whether all participants have reported the end, or one has long ago. If so, forward the last commits."""
@@ -266,6 +270,7 @@ class RunMonitor:
     def _forward_commits(self, *, skip_gaps: bool = False) -> None:
         """Forward commits in order; see `CommitOrder.due`."""
         for record in self._order.due(time.monotonic(), skip_gaps=skip_gaps):
+            self._step_s = record.seconds
             self._telemetry.commit(record)
             self._check_commit(record)
 
