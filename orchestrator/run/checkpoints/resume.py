@@ -225,5 +225,7 @@ def _with_first_timeline(config: RunConfig, settings: CheckpointConfig) -> Check
         and claim.resumed == (settings.resumed.folder if settings.resumed else "")
     ):
         return dataclasses.replace(settings, first_timeline=claim.first_timeline)
+    if config.mesh.mode.has_other_sites and claim is not None:  # so that sites know that their votes are old
+        unused = max(unused, claim.first_timeline + 1)
     above_resumed = settings.resumed.timeline + 1 if settings.resumed else 0
     return dataclasses.replace(settings, first_timeline=max(unused, above_resumed, settings.first_timeline))

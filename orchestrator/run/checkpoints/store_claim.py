@@ -96,6 +96,9 @@ def _check_free(store: Store, config: RunConfig, claims: dict[str, RunClaim], sa
     others = [claim for claim in claims.values() if not (invited and claim.run == config.run_id)]
     if why := why_in_use(store, config, say, others):
         raise _refusal(config, why)
+    if invited and claims[config.run_id].resumed and not config.checkpoint.resume:  # it would begin at step 0
+        continue_it = f"To rejoin or continue it, set checkpoint.resume={config.checkpoint.url}"
+        raise _refusal(config, f"run {config.run_id} has resumed from a checkpoint. {continue_it}")
     found = [one for one in catalog(store) if one.state is not CheckpointState.UNFINISHED]
     if found and not invited and not _continues(store, config.checkpoint):
         continue_it = f"To continue that training, set checkpoint.resume={config.checkpoint.url}"

@@ -213,6 +213,17 @@ def test_a_site_that_restarts_rejoins_its_run_as_long_as_others_go_on(tmp_path: 
     assert begins() == ((CheckpointId(0, 10), 1) if lives else (CheckpointId(1, 20), 2))
 
 
+def test_an_invited_run_that_has_resumed_does_not_begin_again_over_its_checkpoints(tmp_path: Path, monkeypatch) -> None:
+    url, invited = str(tmp_path / "store"), "mesh.invitation_dir=/invitation"
+    monkeypatch.setattr("orchestrator.run.checkpoints.resume.has_run_out", lambda *given: True)
+    for commit in (10, 20):
+        save(Store.open(url), CheckpointId(0, commit))
+    resumes = [[invited, f"checkpoint.resume={url}", f"checkpoint.resume_commit={commit}"] for commit in (20, 20, 10)]
+    assert [start(config(url, *settings)).first_timeline for settings in resumes] == [1, 1, 2]
+    with pytest.raises(ConfigError, match=r"has resumed from a checkpoint\. To rejoin or continue it, set checkpoint"):
+        start(config(url, invited))
+
+
 def test_a_disk_without_room_for_one_checkpoint_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The smallest preset has 1.5 million parameters, which take 4 bytes each, and AdamW's averages 8."""
     monkeypatch.setattr(Store, "free_bytes", lambda self: 10_000_000)
