@@ -210,6 +210,11 @@ class PartSizes:
         owners = {peer: squares for (peer, is_sum), squares in self._measured.items() if is_sum}
         return (max(owners, key=lambda peer: owners[peer]),) if owners else ()
 
+    def refuse_sum(self, peer: str) -> tuple[str, ...]:
+        """Tell the user of a replica that `overflows`; return it as the culprit."""
+        self._context.notify(PartRefused(self._context.step, self._context.named(peer)))
+        return (peer,)
+
     def _refuse(self, peer: str) -> tuple[str, ...]:
         context = self._context
         if peer not in self._refused:

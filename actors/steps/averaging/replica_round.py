@@ -269,7 +269,7 @@ class ReplicaRound(Part):
         if is_measured and 0 <= chunk < reduce.chunks and format_.fits(chunk, array):
             sizes.measure(peer, chunk, format_.values(chunk, array), is_sum=message.phase is not AllReducePhase.SCATTER)
             if sizes.overflows(peer):
-                return not self._refuses((peer,))
+                return not self._refuses(sizes.refuse_sum(peer))
         return not (are_all_known and self._refuses(sizes.refused()))
 
     def _refuses(self, culprits: tuple[str, ...] | None) -> bool:

@@ -67,7 +67,9 @@ def disconnected(
     # After a mass loss the living have more conflicts than the dead, and hundreds cannot be excluded one by one.
     rank, reported = _rank(pairs, corpus), Counter(peer for _, peer in pairs)
     dead = {peer for peer, count in reported.items() if count >= MANY_REPORTS and not unreachable[peer]}
-    preferred = [sorted(stage, key=lambda one: (one not in corpus, one in dead, rank(one))) for stage in stages]
+    if dead.issuperset(workers.intersection(corpus)):  # nobody else could begin a microbatch
+        dead -= set(corpus)
+    preferred = [sorted(stage, key=lambda one: (one in dead, rank(one))) for stage in stages]
     if not (route := set(find_route(preferred, unreachable))):
         return set()
     found = dead - route

@@ -176,3 +176,4 @@ def test_after_a_mass_loss_only_the_dead_are_excluded() -> None:
     living, dead = ([f"{kind}{number}" for number in range(count)] for kind, count in (("a", 4), ("b", 12)))
     reports = dict.fromkeys(living, dead) | dict.fromkeys(dead, ())
     assert disconnected([living + dead], reports, living + dead) == set(dead)
+    assert disconnected([living + dead, ["c"]], reports | {"c": ()}, ["b0", "c"]) == set(dead), "also with the corpus"

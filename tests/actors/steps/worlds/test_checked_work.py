@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 from actors.interface.fault_schedule import CHEATS, Lie, parse_all
+from actors.run_events.checks import PartRefused
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.checks.disputes import Disputes
 from actors.steps.checks.messages import Accusation, CheckRequest, CheckResult, Recorded, RecordRequest
@@ -203,5 +204,5 @@ def test_an_oversized_sum_in_a_grid_is_not_committed(phase: AllReducePhase) -> N
         return [replace(send, payload=(send.payload[0] * 1e6 + 1e12,))]
 
     world = meddling(checked((9,), 0.001, "s0r1", liars=0, num_microbatches=18, averaging_links=4), inflate)
-    assert convicted(world) == [] and inflated
+    assert convicted(world) == [] and inflated and world.notes[PartRefused.kind]
     assert world.decided[3].grad_norm < 1.1 * world.decided[2].grad_norm and not world.decided[3].counted.get("s0r1")
