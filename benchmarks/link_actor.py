@@ -70,13 +70,17 @@ class LinkActor:
 
     async def shard_round_trip(self, size: int, times: int) -> float:
         """Return the median seconds of a call to a shard actor with a tensor of `size` bytes, without computation."""
+        from actors.shards.direct_channel import DirectChannel
+
         shard = EchoActor.remote()  # type: ignore[attr-defined]
+        channel = await DirectChannel.open(await shard.listen.remote())
         array = np.zeros(size // 4, np.float32)
         seconds = []
         for _ in range(times):
             began = time.perf_counter()
-            await shard.echo.remote(array)
+            await channel.call("echo", array)
             seconds.append(time.perf_counter() - began)
+        channel.close()
         return median(seconds)
 
     # TransportEvents
@@ -117,6 +121,12 @@ class LinkActor:
 @ray.remote(num_cpus=0)
 class EchoActor:
     """Takes the place of a ShardActor, without computation."""
+
+    def listen(self) -> str:
+        """Take calls as a shard that trains does."""
+        from actors.shards.direct_channel import listen
+
+        return listen(self, overlaps=True)
 
     def echo(self, array: np.ndarray) -> np.ndarray:
         """Return a copy of the tensor."""

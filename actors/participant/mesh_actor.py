@@ -42,7 +42,7 @@ class MeshActor:
         context = ray.get_runtime_context()
         me = context.current_actor
         self._spec = spec
-        self._loop = asyncio.new_event_loop()
+        self._loop = asyncio.SelectorEventLoop()  # not uvloop, which Ray installs if it is there
         self._process = ParticipantProcess(spec, lambda: ray.kill(me, no_restart=True))
         threading.Thread(target=self._loop.run_forever, name="mesh", daemon=True).start()
         self._listen_for_signals()

@@ -21,7 +21,7 @@ from collections import deque
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from actors.interface.errors import innermost_cause, is_explained, reason
 from actors.shards.group import ShardFailedError
@@ -46,12 +46,13 @@ def listen(target: object, *, overlaps: bool) -> str:
 
     overlaps: further threads read the next call and write the last result meanwhile. Each delays a call a little.
     """
-    folder, server = tempfile.mkdtemp(prefix="tessera-"), socket.socket(socket.AF_UNIX)
+    folder, server = "", socket.socket(socket.AF_UNIX)
     try:
+        folder = tempfile.mkdtemp(prefix="tessera-")
         server.bind(path := os.path.join(folder, "shard"))
-    except OSError:  # the path is too long
+    except OSError:  # the disk is full, or the path too long
         server.close()
-        shutil.rmtree(folder)
+        shutil.rmtree(folder, ignore_errors=True)
         return ""
     server.listen(1)
 
@@ -137,8 +138,7 @@ class DirectChannel(asyncio.BufferedProtocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """It is connected."""
-        assert isinstance(transport, asyncio.Transport)
-        self._transport = transport
+        self._transport = cast(asyncio.Transport, transport)
 
     def get_buffer(self, sizehint: int) -> memoryview:
         """Return the place of the next bytes."""

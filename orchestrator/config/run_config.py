@@ -36,7 +36,7 @@ class RayConfig:
     dashboard: bool = False
     """Start the Ray dashboard with a local cluster. It needs about 300 MB of memory."""
     object_store_mb: Annotated[int, Interval(ge=75, le=10_000_000), Unit("MiB")] = 256
-    """Size of a local cluster's object store. Activations pass through it; gradients and states do not."""
+    """Size of a local cluster's object store. Only reports and other answers of participants pass through it."""
     gpus_per_shard: Annotated[float, Interval(ge=0, le=1)] = 0.0
     """Part of a GPU that Ray reserves for each shard (local device); with 0.5, two shards share one. If 0: a whole GPU
     where enough are free, else an equal part of the free ones, and none with `local.device=cpu`. Set 1 if the cluster

@@ -59,3 +59,10 @@ def test_calls_run_in_their_order_and_errors_end_none_but_their_own(overlaps):
     assert (type(own), str(own)) == (PassMemoryError, "Use less.") and "in fail" in own.__notes__[0]
     assert [type(one) for one in (odd, ended, other)] == [ShardFailedError] * 3
     assert (str(odd), str(ended)) == ("a and b", "SystemExit: 3")
+
+
+@pytest.mark.parametrize("name", ["missing", "long" * 30])
+def test_without_room_for_a_socket_there_is_none(tmp_path, monkeypatch, name):
+    (tmp_path / ("long" * 30)).mkdir()
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path / name))
+    assert listen(Target(), overlaps=True) == "" and not list(tmp_path.glob("*/*"))
