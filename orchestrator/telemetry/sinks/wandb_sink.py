@@ -41,6 +41,7 @@ class WandbSink:
         if mode not in MODES:
             raise ValueError(f"telemetry.wandb={mode} must be one of {', '.join(MODES)}.")
         os.environ.setdefault("WANDB_ERROR_REPORTING", "false")  # its reports go to its makers, also when it is offline
+        os.environ.setdefault("WANDB_DISABLE_WEAVE", "true")  # it advertises that product if openai is imported
         self._folder = folder
         training = str(config.get("checkpoint", {}).get("url") or run_id).rstrip("/")
         self._id_file = folder.parent / IDS / hashlib.sha256(training.encode()).hexdigest()[:32]

@@ -14,6 +14,7 @@ import types
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import pytest
@@ -352,6 +353,7 @@ def test_wandb_offline_needs_no_network_key_or_terminal(
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     monkeypatch.setattr(sys, "stdin", io.StringIO())
     monkeypatch.setattr(wandb_sink, "CLOSE_S", 30.0)
+    monkeypatch.setitem(sys.modules, "openai", sys.modules.get("openai", ModuleType("openai")))
     run = tmp_path / "run"
     play(open_telemetry(run, TelemetryConfig(progress="lines", ray_metrics=False, wandb="offline")))
     assert [record.message for record in caplog.records if record.name == wandb_sink.log.name] == []
