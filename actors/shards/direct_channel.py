@@ -61,10 +61,12 @@ def listen(target: object, *, overlaps: bool) -> str:
             connection, _ = server.accept()
         shutil.rmtree(folder, ignore_errors=True)
         with connection, ThreadPoolExecutor(1, "results") as writer, contextlib.suppress(OSError):
-            send = partial(writer.submit, connection.sendall) if overlaps else connection.sendall
             for call in _read_ahead(connection) if overlaps else iter(partial(_read, connection), b""):
                 for piece in _answer(target, call):
-                    send(piece)
+                    if overlaps:
+                        writer.submit(connection.sendall, piece)
+                    else:
+                        connection.sendall(piece)
 
     threading.Thread(target=serve, name="calls", daemon=True).start()
     return path
