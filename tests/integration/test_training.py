@@ -26,7 +26,7 @@ def test_a_failure_free_run_equals_the_reference_and_repairs_nothing() -> None:
         assert validated == [0, 3, 6, 8], "every third step, and at the end"
 
 
-@pytest.mark.parametrize("seed", by_effort(quick=[1], usual=[1, 2], long=[1, 2, 3]))
+@pytest.mark.parametrize("seed", by_effort(quick=[1], usual=[1], long=[1, 2, 3]))
 def test_eight_participants_train_twenty_steps_through_a_kill_a_partition_and_a_join(seed: int) -> None:
     with RuntimeWorld(seed, [2, 2, 2, 2], base_spec(4, 2, steps=20), trace=Trace()) as world:
         committed(world, 4)

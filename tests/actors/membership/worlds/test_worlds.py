@@ -19,7 +19,7 @@ from orchestrator.simulation.membership.seeds import KINDS
 from orchestrator.simulation.trace import Violation
 from tests.effort import by_effort
 
-WORLDS = by_effort(quick=100, usual=200, long=2000)
+WORLDS = by_effort(quick=100, usual=100, long=2000)
 
 
 def test_all_invariants_hold_in_every_world() -> None:

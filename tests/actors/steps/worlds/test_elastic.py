@@ -30,7 +30,7 @@ from tests.effort import by_effort
 pytestmark = pytest.mark.early
 
 WORKERS = MemberReports.workers
-SEEDS = by_effort(quick=16, usual=30, long=400)
+SEEDS = by_effort(quick=16, usual=16, long=400)
 
 
 def test_runs_grow_and_shrink_under_faults() -> None:

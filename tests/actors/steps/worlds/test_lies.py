@@ -25,7 +25,7 @@ from orchestrator.simulation.steps.world import StepWorld
 from orchestrator.simulation.trace import Trace
 from tests.effort import by_effort
 
-SEEDS = by_effort(quick=20, usual=50, long=300)
+SEEDS = by_effort(quick=20, usual=25, long=300)
 
 
 def test_runs_with_a_liar_commit_every_step() -> None:

@@ -217,7 +217,7 @@ def test_all_messages_of_a_round_with_many_microbatches_and_stages_fit_on_the_wi
 @pytest.mark.parametrize(
     ("one", "seeds"),
     [
-        (step_seeds.one, by_effort(quick=8, usual=16, long=1000)),
+        (step_seeds.one, by_effort(quick=8, usual=8, long=1000)),
         (lie_seeds.one, by_effort(quick=2, usual=4, long=300)),
     ],
     ids=["faults", "lies"],

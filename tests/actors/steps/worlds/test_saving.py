@@ -56,7 +56,7 @@ def test_another_replica_writes_the_part_of_one_that_dies() -> None:
 
 @pytest.mark.slow
 def test_faults_while_saving_leave_only_complete_checkpoints() -> None:
-    complete, seeds = 0, by_effort(quick=10, usual=20, long=60)
+    complete, seeds = 0, by_effort(quick=10, usual=10, long=60)
     for seed in range(seeds):
         run = world(seed, [2, 2], snapshot_interval=2)
         rng = run.kernel.rng

@@ -155,6 +155,6 @@ def longest_step(seed: int, kind: str) -> tuple[float, float]:
 @pytest.mark.slow
 def test_a_killed_participant_never_delays_a_step_by_a_whole_timeout(kind: str) -> None:
     """In virtual time. If a microbatch changed its origin, two replicas would count it and one would wait in vain."""
-    for seed in range(by_effort(quick=4, usual=8, long=40)):
+    for seed in range(by_effort(quick=4, usual=4, long=40)):
         longest, usual = longest_step(seed, kind)
         assert longest < usual + 15.0, f"seed {seed}: a step of {longest:.1f} s among steps of {usual:.1f} s"

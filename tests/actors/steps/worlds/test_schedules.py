@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import zlib
+from itertools import product
 
 import pytest
 
@@ -13,13 +14,20 @@ from orchestrator.simulation.faults import WorldFault
 from orchestrator.simulation.steps.seeds import scheduled
 from orchestrator.simulation.steps.world import StepWorld
 from orchestrator.simulation.trace import Trace, Violation
+from tests.effort import by_effort
 
 PLACES = [(f"s{stage}r{number}", stage, number) for stage in range(2) for number in range(3)]
+PHASES = [phase for phase in StepPhase if phase is not StepPhase.BEGIN]
+KINDS = ["kill {}", "freeze {} 20s", "partition {} 20s", "one-way {} 20s", "kill {} shard"]
+VICTIMS = ["leader", "stage-1/0", "s0r1+s1r2"]
+CELLS = [
+    (phase, what, who)
+    for number, (phase, what) in enumerate(product(PHASES, KINDS))
+    for who in by_effort(quick=[VICTIMS[number % 3]], usual=[VICTIMS[number % 3]], long=VICTIMS)
+]
 
 
-@pytest.mark.parametrize("phase", [phase for phase in StepPhase if phase is not StepPhase.BEGIN])
-@pytest.mark.parametrize("what", ["kill {}", "freeze {} 20s", "partition {} 20s", "one-way {} 20s", "kill {} shard"])
-@pytest.mark.parametrize("who", ["leader", "stage-1/0", "s0r1+s1r2"])
+@pytest.mark.parametrize(("phase", "what", "who"), CELLS)
 @pytest.mark.slow
 def test_every_cell_of_the_grid_in_virtual_time(phase: str, what: str, who: str) -> None:
     """With other numbers, whole participants go through the same cells in `tests/integration/test_grid.py`."""

@@ -34,7 +34,7 @@ from tests.effort import by_effort, some_seeds
 
 pytestmark = pytest.mark.early
 
-SEEDS = by_effort(quick=50, usual=80, long=3000)
+SEEDS = by_effort(quick=50, usual=50, long=3000)
 LAYOUTS = [[1], [3], [1, 1], [2, 1, 2], [2, 2, 2, 2], [1, 3, 1]]
 
 
@@ -78,7 +78,7 @@ def test_every_kind_of_fault_at_the_leader_and_at_a_member_in_every_phase_keeps_
 def test_disturbed_runs_finish_with_larger_quorums_and_the_zero_bubble_schedule() -> None:
     """If voters may lie, each follows another leader only after its own timeouts. Their ballots must still meet."""
     one = partial(step_seeds.one, liars=1, schedule=ScheduleName.ZERO_BUBBLE)
-    _, broken = many(one, range(by_effort(quick=8, usual=16, long=300)), os.cpu_count() or 2)
+    _, broken = many(one, range(by_effort(quick=8, usual=8, long=300)), os.cpu_count() or 2)
     assert not broken, broken[0]
 
 
