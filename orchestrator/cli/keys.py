@@ -37,16 +37,9 @@ def keys_command(options: argparse.Namespace, console: Console) -> int:
     elif options.action != "list":
         for run in filter(None, map(ActiveRun.read, runs_folder().glob("*.json"))):
             if not run.is_guest and not psutil.pid_exists(run.driver):
-                command = [
-                    "tessera",
-                    "keys",
-                    "list",
-                    "--run",
-                    run.run_id,
-                    *["--file", options.file] * bool(options.file),
-                ]
+                which = f" --file {shlex.quote(options.file)}" if options.file else ""
                 text = f"Run {run.run_id} has no driver. If it still answers with this file of keys"
-                sys.stderr.write(f"{text}, `{shlex.join(command)}` tells its gateways.\n")
+                sys.stderr.write(f"{text}, `tessera keys list --run {run.run_id}{which}` tells its gateways.\n")
     return 0
 
 

@@ -16,10 +16,9 @@ from actors.steps.consensus.membership_messages import removal_text
 from actors.transport.security.identity import Owner
 from actors.transport.wire.errors import IdentityError
 from orchestrator.config.run_config import RunConfig
+from orchestrator.run.run_connection import SHORT_ANSWER_S, answers_in_time
 
 ENDED = ("finished", "failed", "stopped", "left")
-ANSWER_S = 1.0
-"""For the status of all participants that can be reached from here."""
 
 
 def send_removal(owner: Owner, run_id: str, view_number: int, voters: Mapping[str, int], actors: Iterable[Any]) -> None:
@@ -70,13 +69,7 @@ def _votes(status: MeshStatus) -> int:
 
 
 def _statuses(actors: Iterable[Any]) -> list[MeshStatus]:
-    import ray
-
-    calls, found = [actor.status.remote() for actor in actors], []
-    for call in ray.wait(calls, num_returns=len(calls), timeout=ANSWER_S)[0] if calls else ():
-        with contextlib.suppress(ray.exceptions.RayError):
-            found.append(ray.get(call))
-    return found
+    return answers_in_time([actor.status.remote() for actor in actors], SHORT_ANSWER_S)
 
 
 def removal_by_setting(
