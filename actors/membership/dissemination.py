@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 
 from actors.membership.state.context import MembershipContext
 from actors.membership.state.messages import Gossip
 
 _MAX_GOSSIP_BYTES = 4096
 """Bytes of updates in one gossip message."""
+_LINKS_PER_RECEIVER = 3
+"""With fewer, a member would send most statements to those that have them."""
 
 
 class Dissemination:
@@ -17,6 +20,8 @@ class Dissemination:
     def __init__(self, context: MembershipContext) -> None:
         self._context = context
         self.next_at = math.inf
+        self.linked: Sequence[str] = ()
+        """See `Tick`."""
 
     def schedule(self) -> None:
         """Start the timer, because broadcasts are queued."""
@@ -29,14 +34,12 @@ class Dissemination:
         self.next_at = self._context.now
 
     def due(self) -> None:
-        """Send updates to `fanout` random members that are not suspected."""
+        """Send updates to `fanout` members that are not suspected."""
         context, profile = self._context, self._context.profile
         if context.now < self.next_at:
             return
         max_transmits = profile.max_transmits(context.member_count)
-        suspects = context.suspicions
-        candidates = context.random_members(profile.fanout + min(len(suspects), 2 * profile.fanout))
-        for peer in [peer for peer in candidates if peer not in suspects][: profile.fanout]:
+        for peer in self._receivers():
             updates = context.broadcasts.take(_MAX_GOSSIP_BYTES, max_transmits)
             if not updates:
                 break
@@ -44,3 +47,18 @@ class Dissemination:
         if not context.table.live:
             context.broadcasts.clear()
         self.next_at = context.now + profile.gossip_s if len(context.broadcasts) else math.inf
+
+    def _receivers(self) -> list[str]:
+        """Members with a link are preferred, because most bytes after a mass loss are broadcasts.
+
+        One is chosen from all, so that those with few links, such as joiners, do not hear everything late.
+        """
+        context, fanout = self._context, self._context.profile.fanout
+        suspects = context.suspicions
+        anywhere = context.random_members(fanout + min(len(suspects), 2 * fanout))
+        chosen = [peer for peer in anywhere if peer not in suspects][:fanout]
+        linked = [peer for peer in self.linked if peer not in suspects and context.table.is_live(peer)]
+        if near := min(fanout - 1, len(linked) // _LINKS_PER_RECEIVER):
+            chosen = list(dict.fromkeys((*context.rng.sample(linked, near), *chosen)))[:fanout]
+            context.rng.shuffle(chosen)  # the first one gets the newest statements
+        return chosen

@@ -189,7 +189,9 @@ class Membership:
             if now >= self._next_at:
                 self._run_due()
         else:
-            if not isinstance(event, Tick):
+            if isinstance(event, Tick):
+                self._dissemination.linked = event.linked
+            else:
                 self._on_event(event)
             self._run_due()
         if context.broadcasts.queue:

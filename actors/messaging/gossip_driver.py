@@ -6,10 +6,10 @@ import asyncio
 import json
 import logging
 import random
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Protocol, runtime_checkable
 
 from actors.interface.clock import SYSTEM_CLOCK, Clock
 from actors.membership.membership import Membership
@@ -41,6 +41,14 @@ class GossipTransport(Protocol):
         """Send to the member of this run that answers at an address."""
 
 
+@runtime_checkable
+class KnowsLinks(Protocol):
+    """A `GossipTransport` over which some members are nearer than others."""
+
+    def linked(self) -> Sequence[str]:
+        """Return the members to which a message costs no new connection and no relay."""
+
+
 class GossipDriver:
     """Drives a `Membership`. Everything runs in one event loop.
 
@@ -70,6 +78,7 @@ class GossipDriver:
         rng: random.Random | None = None,
         broken: Callable[[events.Event, Exception], None] = lambda event, error: None,
     ) -> None:
+        self._linked: Callable[[], Sequence[str]] = links.linked if isinstance(links, KnowsLinks) else tuple
         self._on_broken = broken
         self._folder = folder
         self._links, self._signer = links, signer
@@ -209,7 +218,7 @@ class GossipDriver:
         if self._loop.time() < self.core.next_deadline():
             self._set_timer()
             return
-        self._handle(events.Tick())
+        self._handle(events.Tick(self._linked()))
 
     # State on disk
 

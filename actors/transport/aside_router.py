@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import bisect
 import random
 import time
 from collections.abc import Callable, Container, Sequence
@@ -35,38 +34,48 @@ class Envelopes:
     Args:
         identity: of this participant.
         run_id: of the run.
+        max_hops: of an envelope.
     """
 
-    def __init__(self, identity: Identity, run_id: str) -> None:
-        self._identity, self._run_id = identity, run_id
+    def __init__(self, identity: Identity, run_id: str, max_hops: int = MAX_HOPS) -> None:
+        self._identity, self._run_id, self._max_hops = identity, run_id, max_hops
         self._number = 0
-        self._opened: dict[str, list[int]] = {}
-        """Sender -> the highest numbers that have arrived, in order."""
+        self._opened: dict[str, dict[int, int]] = {}
+        """Sender -> the highest numbers that have arrived -> how many more times each is admitted."""
         self._work: dict[str, WorkRate] = {}
 
     def seal(self, to: str, message: Aside) -> Envelope:
         """Return a message of this participant in an envelope."""
         self._number = max(self._number + 1, time.time_ns() // 1000)  # higher than those of an earlier process
-        unsigned = Envelope(self._identity.peer_id, to, self._number, LINK_MESSAGES.encode(message), b"", MAX_HOPS)
+        content = LINK_MESSAGES.encode(message)
+        unsigned = Envelope(self._identity.peer_id, to, self._number, content, b"", self._max_hops)
         return replace(unsigned, signature=self._identity.sign(self._signed(unsigned)))
 
     def check(self, envelope: Envelope) -> None:
         """Raise WireError unless its sender has made it."""
-        if len(envelope.content) > MAX_CONTENT or not 0 <= envelope.hops_left < MAX_HOPS:
+        if len(envelope.content) > MAX_CONTENT or not 0 <= envelope.hops_left < self._max_hops:
             raise WireError("bad-envelope", "it is too long, or its way is")
         if not is_signed(envelope.sender, self._signed(envelope), envelope.signature):
             raise WireError("bad-envelope", f"{envelope.sender[:8]} has not signed it")
 
-    def admits(self, envelope: Envelope, now: float) -> bool:
-        """Whether a checked envelope is new here, and its sender has not sent too many. Counts it."""
-        numbers = self._opened.setdefault(envelope.sender, [])
-        if envelope.number in numbers or (len(numbers) == WINDOW and envelope.number < numbers[0]):
-            return False
-        bisect.insort(numbers, envelope.number)
-        del numbers[:-WINDOW]
+    def admits(self, envelope: Envelope, now: float, times: int = 1) -> bool:
+        """Whether a checked envelope has come at most these `times`, and its sender has not sent too many. Counts it.
+
+        Only the first time costs the sender, since others can repeat an envelope.
+        """
+        left = self._opened.setdefault(envelope.sender, {})
+        if envelope.number in left:
+            left[envelope.number] -= 1
+            return left[envelope.number] >= 0
+        if len(left) == WINDOW:
+            if envelope.number < (lowest := min(left)):
+                return False
+            del left[lowest]
         work = self._work.setdefault(envelope.sender, WorkRate())
         if work.spend(0.0, now):
+            left[envelope.number] = 0
             return False
+        left[envelope.number] = times - 1
         work.spend(WORK + len(envelope.content) / BYTES_PER_WORK, now)
         return True
 
@@ -115,6 +124,10 @@ class AsideRouter:
             return False  # others may not know this participant, and then take no envelope from it
         return self.tell(peer_id, LinkGossip(data))
 
+    def linked(self) -> list[str]:
+        """Return the members that gossip reaches over a link, if it cannot have a connection to all others."""
+        return self.table.answering() if self.table.is_crowded else []
+
     def surplus(self, connected: Sequence[str], most: int) -> list[str]:
         """Return the first of the members with a gossip connection, so that `most` peers remain with any connection."""
         table = self.table
@@ -131,9 +144,11 @@ class AsideRouter:
         try:
             self.envelopes.check(envelope)
             source = envelope.sender
-            if not self.envelopes.admits(envelope, asyncio.get_running_loop().time()):
+            passes = envelope.to != self.table.own_id
+            times = self.table.overlay.max_passes if passes else 1
+            if not self.envelopes.admits(envelope, asyncio.get_running_loop().time(), times):
                 return
-            if envelope.to != self.table.own_id:
+            if passes:
                 self._pass_on(envelope)
             elif isinstance(message := LINK_MESSAGES.decode(envelope.content), Aside):
                 self.deliver(sender.peer, message)
@@ -144,11 +159,12 @@ class AsideRouter:
         table = self.table
         if envelope.to not in table.links or not envelope.hops_left:
             return False
-        hops = table.overlay.next_hops(table.own_id, envelope.to, table.quiet_s, self._random)
-        envelope = replace(envelope, hops_left=envelope.hops_left - 1)
-        for link in (table.links[hop] for hop in hops):
+        linked = (link.peer.peer_id for link in table.active if not link.closed)
+        hops = table.overlay.route(table.own_id, envelope.to, envelope.via, linked, table.quiet_s, self._random)
+        for peer, via in hops:
+            link, copy = table.links[peer], replace(envelope, hops_left=envelope.hops_left - 1, via=via)
             if link.up:
-                link.tell(envelope)
+                link.tell(copy)
             else:
-                self.dial(link.peer, envelope)
+                self.dial(link.peer, copy)
         return bool(hops)

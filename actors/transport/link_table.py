@@ -3,22 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
+import random
 from collections.abc import Callable, Iterator, Mapping
 
 from actors.transport.connections.address import on_loopback
 from actors.transport.connections.connection import SHUTDOWN_S, Connection
+from actors.transport.connections.messages import RelayFull
 from actors.transport.connections.profile import LinkProfile
 from actors.transport.connections.refusals import Refusals
 from actors.transport.links.link import PeerLink
+from actors.transport.overlay.kept_links import KeptLinks, overlay_of
 from actors.transport.overlay.routes import Overlay
 from actors.transport.wire.schema import Lane
 from actors.transport.wire.values import Peer
 
+logger = logging.getLogger("tessera.transport")
+
 MAX_WITHOUT_HELLO = 4
 """Connections of one peer whose hello has not arrived: both lanes, and both again after a break."""
-GOSSIP_SHARE = 3 / 16
-"""Of `max_links`, which links leave to gossip and to those that are about to form."""
+WARN_S = 3600.0
+"""Between two warnings that this relay has too many links."""
 
 
 def keeps_link(before: Peer | None, now: Peer) -> bool:
@@ -49,6 +55,8 @@ class LinkTable:
         """Links that are not on standby, or were not a moment ago."""
         self.on_tick: Callable[[], None] = lambda: None
         self._silent: set[str] = set()
+        self._kept = KeptLinks(own_id, profile.max_links, random.Random())
+        self._warned_at = -math.inf
         self._loop = asyncio.get_running_loop()
         self._closing: set[asyncio.Task[None]] = set()
         self._ticker = self._loop.create_task(self._tick())
@@ -66,6 +74,10 @@ class LinkTable:
     def is_linked(self, peer_id: str) -> bool:
         """Whether the link to a member is up."""
         return peer_id in self.links and self.links[peer_id].up
+
+    def answering(self) -> list[str]:
+        """Return the members whose links are up and not silent."""
+        return [link.peer.peer_id for link in self.active if link.up and not (link.is_silent or link.closed)]
 
     def quiet_s(self, peer_id: str) -> float:
         """Return the seconds since a member has sent anything over its link; infinite unless this is up."""
@@ -87,13 +99,19 @@ class LinkTable:
                 link.on_wake = self.active.setdefault
                 self.active[link] = None
         public = frozenset(peer_id for peer_id, peer in members.items() if peer.address)
-        if public != self.overlay.public:
-            self.overlay = Overlay(public, lambda peer_id: members[peer_id].name)
+        names = {peer_id: members[peer_id].name for peer_id in public}
+        self.overlay = overlay_of(public, len(self.links) + 1, self._profile.max_links, names.__getitem__, self.overlay)
         self._choose_permanent()
         return [peer_id for peer_id, link in self.links.items() if link.on_standby]
 
+    def on_full(self, peer_id: str) -> None:
+        """A relay has too many links. That to it closes, unless it is in use or no other relay has room."""
+        self._kept.on_full(self.overlay, peer_id, self._loop.time())
+        self._choose_permanent()
+        self.links[peer_id].on_unwanted()
+
     def _choose_permanent(self) -> None:
-        kept = self.overlay.permanent_links(self.own_id, self._silent) if self.is_large else self.links
+        kept = self._kept.permanent(self.overlay, self._silent) if self.is_large else self.links
         for peer_id, link in self.links.items():
             link.set_permanent(permanent=peer_id in kept)
 
@@ -125,9 +143,7 @@ class LinkTable:
                 del self.active[link]
             active = list(self.active)
             if self.is_crowded:
-                kept = round(self._profile.max_links * (1 - GOSSIP_SHARE))
-                for link in sorted(active, key=lambda link: -link.used_at)[kept:]:
-                    link.give_up_place()
+                self._give_up_surplus(active)
                 self.on_tick()
             for link in active:
                 if late > interval:
@@ -136,6 +152,21 @@ class LinkTable:
             if (silent := {link.peer.peer_id for link in active if link.is_silent}) != self._silent:
                 self._silent = silent
                 self._choose_permanent()
+
+    def _give_up_surplus(self, active: list[PeerLink]) -> None:
+        now = self._loop.time()
+        used_at = {link.peer.peer_id: link.used_at for link in active}
+        surplus = self._kept.surplus(self.overlay, used_at, self._silent, now)
+        if self._kept.expire(now) or surplus.refused:
+            self._choose_permanent()
+        for peer_id in surplus.refused:
+            self.links[peer_id].tell(RelayFull())
+        for peer_id in surplus.closing:
+            self.links[peer_id].give_up_place()
+        if surplus.staying and len(active) > self._profile.max_links and now >= self._warned_at + WARN_S:
+            self._warned_at = now
+            why = f"only {len(self.overlay.public)} of {len(self.links) + 1} members have an address"
+            logger.warning("this relay has %d links, since %s; others can get one with mesh.map_port", len(active), why)
 
 
 class OpenConnections:

@@ -27,6 +27,7 @@ from actors.transport.connections.messages import (
     Hello,
     LinkGossip,
     Refusal,
+    RelayFull,
     Renewal,
 )
 from actors.transport.connections.peer_usage import MAX_KEPT, PeerUsage, PeerUsages
@@ -41,6 +42,7 @@ from actors.transport.link_table import LinkTable, OpenConnections
 from actors.transport.links.busy_time import SentCounter, TransferTime
 from actors.transport.links.link import PeerLink
 from actors.transport.links.uplink_scheduler import UplinkScheduler
+from actors.transport.overlay.rings import MAX_RING_HOPS
 from actors.transport.relay.relayed import RelayedConnections
 from actors.transport.security.identity import Identity
 from actors.transport.security.tls import TlsContexts
@@ -90,7 +92,7 @@ class TcpTransport:
         self.transfers = TransferTime()
         self._table = LinkTable(self._peer_id, profile, self._make_link)
         self._links = self._table.links
-        envelopes = Envelopes(identity, run_id)
+        envelopes = Envelopes(identity, run_id, MAX_RING_HOPS)
         self.asides = AsideRouter(self._table, envelopes, self._dial_envelope, self._take_aside, self._refusals)
         self._gossip: GossipLinks | None = None
         if gossip is not None:
@@ -265,6 +267,8 @@ class TcpTransport:
     def _take_aside(self, sender: Peer, message: Aside) -> None:
         if isinstance(message, Renewal):
             self.on_renewal(message.certificate)
+        elif isinstance(message, RelayFull):
+            self._table.on_full(sender.peer_id)
         elif not isinstance(message, LinkGossip):
             self.relayed.on_message(sender, message)
         elif self._gossip is not None:

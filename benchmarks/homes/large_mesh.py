@@ -12,7 +12,8 @@ from collections.abc import Mapping, Sequence
 from itertools import combinations, pairwise
 
 from actors.membership.state.profile import MEMBERSHIP_PROFILES
-from actors.transport.overlay.routes import Overlay
+from actors.transport.connections.profile import LinkProfile
+from actors.transport.overlay.kept_links import overlay_of
 from benchmarks.testbed.netlab.nat import FULL_CONE, PORT_RESTRICTED, SYMMETRIC
 from orchestrator.simulation.membership.nat_world import NatWorld
 
@@ -29,20 +30,22 @@ def needs_relay(one: str, other: str) -> bool:
     return SYMMETRIC in (one, other) and {one, other} <= {SYMMETRIC, PORT_RESTRICTED}
 
 
-def _routers(members: int, rng: random.Random) -> list[str]:
+def draw_routers(members: int, rng: random.Random) -> list[str]:
+    """Return the kind of router of each member."""
     return rng.choices(list(SHARES), list(SHARES.values()), k=members)
 
 
 def simulated_mesh(members: int, seed: int) -> dict[str, float]:
     """Run the membership protocol, first undisturbed and then through the death of relays."""
     rng = random.Random(seed)
-    public = {number for number, kind in enumerate(_routers(members, rng)) if kind == PUBLIC}
+    public = {number for number, kind in enumerate(draw_routers(members, rng)) if kind == PUBLIC}
     world = NatWorld(seed, members, MEMBERSHIP_PROFILES["wan"], public)
     world.run(QUIET_S)
     homes = world.nodes.keys() - world.public
     figures = {
         "home_degree_max": max(len(world.neighbours[home]) for home in homes),
-        "relay_degree_max": max(len(world.neighbours[relay]) for relay in world.public),
+        "relay_degree_max": max(len(world.links_of(relay)) for relay in world.public),
+        "relay_dials_per_s_max": max(world.dialled[relay] for relay in world.public) / QUIET_S,
         "relay_gossip_bytes_per_s_max": max(world.forwarded.values()) / QUIET_S,
     }
     for relay in rng.sample(sorted(world.public), max(1, round(DEAD_SHARE * len(public)))):
@@ -58,8 +61,9 @@ def simulated_mesh(members: int, seed: int) -> dict[str, float]:
 def mesh_graph(members: int, seed: int) -> dict[str, float]:
     """Count permanent links, and those of a step in which each member has one partner in each neighbouring stage."""
     rng = random.Random(seed)
-    routers = {rng.randbytes(32).hex(): kind for kind in _routers(members, rng)}
-    overlay = Overlay(frozenset(peer for peer, kind in routers.items() if kind == PUBLIC))
+    routers = {rng.randbytes(32).hex(): kind for kind in draw_routers(members, rng)}
+    public = frozenset(peer for peer, kind in routers.items() if kind == PUBLIC)
+    overlay = overlay_of(public, members, LinkProfile.max_links, str)
     links = {frozenset((peer, relay)) for peer in routers for relay in overlay.relays_of(peer)}
     degrees = Counter(peer for link in links for peer in link)
     homes = [peer for peer in routers if peer not in overlay.public]

@@ -7,10 +7,11 @@ cpu_ms_per_participant_step_N       the protocol, signatures, and encoding and d
 leader_mb_per_step_N, leader_cpu_s_per_step_N   the same of the participant that has the most in a step
 commit_s_N      from a step's last backward pass until all that worked know its commit; the average takes no bandwidth
 links_max_N     the most peers with which any participant has exchanged a message in one step
+links_max_with_relays_N     above 64: that step's links and those for gossip, if a tenth of the members have an address
 
 Beside them stand the bytes of idle gossip, and the time for adding the average, which has one chunk for each replica
 here and one for each megabyte in a real run. Not counted: TLS, writing votes, headers of tensors, garbage collection.
-The run has no liars, no checks of work and no relays, and links for gossip are not among the links.
+The run has no liars and no checks of work, and its messages take no relay.
 For 10,000, each figure f is extrapolated from the two largest sizes: f(N) = a + b N, and a + b sqrt(N) for links.
 """
 
@@ -29,6 +30,7 @@ from rich.console import Console
 from rich.table import Table
 
 from actors.membership.state.profile import MEMBERSHIP_PROFILES
+from benchmarks.scale.relays import with_relays
 from benchmarks.scale.world import AVERAGING, ScaleWorld, StepCosts
 from orchestrator.simulation.membership.world import MembershipWorld
 from orchestrator.simulation.network import Quality
@@ -103,17 +105,19 @@ def measure(participants: int, steps: int) -> dict[str, float]:
     sys.stderr.write(
         f"{sum(admitted)} of {len(admitted)} newcomers were admitted; {time.process_time() - began:.0f} s\n"
     )
-    return {
+    busiest = max((one.peers for one in costs), key=lambda peers: max(map(len, peers.values())))
+    figures = {
         "control_kb_per_participant_step": sum(one.sent.total() for one in costs) / each / 1e3,
         "cpu_ms_per_participant_step": sum(sum(one.seconds.values()) for one in costs) / each * 1e3,
         "leader_mb_per_step": mean(max(one.sent.values()) for one in costs) / 1e6,
         "leader_cpu_s_per_step": mean(max(one.seconds.values()) for one in costs),
         "commit_s": mean(one.committed_at - one.computed_at for one in costs),
-        "links_max": max(len(peers) for one in costs for peers in one.peers.values()),
+        "links_max": max(map(len, busiest.values())),
         "averaging_ms_per_participant_step": sum(one.work[kind] for one in costs for kind in AVERAGING) / each * 1e3,
         "new_links_per_participant_step": sum(one.new_links for one in costs) / each,
         "step_s": (world.costs[steps + 1].began_at - costs[0].began_at) / steps,
     }
+    return figures | (with_relays(busiest) if participants > world.setup.max_links + 1 else {})
 
 
 def _show(title: str, costs: Sequence[StepCosts], each: int) -> None:

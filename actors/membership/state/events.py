@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -77,6 +78,9 @@ class Revoke:
 @dataclass(slots=True)
 class Tick:
     """A deadline may have passed."""
+
+    linked: Sequence[str] = ()
+    """Members to which a message costs no new connection and no relay; none if all cost the same."""
 
 
 Event = Received | LinkBroken | Unreachable | Hint | Join | Update | Leave | Revoke | Tick

@@ -100,6 +100,11 @@ class DialRequest:
 
 
 @dataclass(frozen=True)
+class RelayFull:
+    """The sender has too many links. The receiver is to keep one to another relay instead."""
+
+
+@dataclass(frozen=True)
 class LinkGossip:
     """A message of the gossip protocol, to a participant that others cannot connect to."""
 
@@ -124,6 +129,8 @@ class Envelope:
     content: bytes
     signature: bytes
     hops_left: int
+    via: str = ""
+    """The relay of the receiver to which this copy is on its way. Like `hops_left`, it is not signed."""
 
 
 @dataclass(frozen=True)
@@ -154,7 +161,8 @@ LINK_MESSAGES.message(kind="link.answer", lane=Lane.CONTROL)(RelayAnswer)
 LINK_MESSAGES.message(kind="link.envelope", lane=Lane.CONTROL)(Envelope)
 LINK_MESSAGES.message(kind="link.renewal", lane=Lane.CONTROL)(Renewal)
 LINK_MESSAGES.message(kind="link.dial", lane=Lane.CONTROL)(DialRequest)
+LINK_MESSAGES.message(kind="link.full", lane=Lane.CONTROL)(RelayFull)
 LINK_MESSAGES.message(kind="link.observed", lane=Lane.CONTROL)(Observed)
 
-Aside = RelayCall | RelayAnswer | DialRequest | LinkGossip | Renewal
+Aside = RelayCall | RelayAnswer | DialRequest | RelayFull | LinkGossip | Renewal
 """Messages that a link carries for other parts of the transport."""

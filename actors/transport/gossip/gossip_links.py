@@ -65,6 +65,9 @@ class GossipDetour(Protocol):
     def tell_gossip(self, peer_id: str, data: bytes, *, has_address: bool) -> bool:
         """Send gossip, unless a connection to the member's address is the better way; return whether it was sent."""
 
+    def linked(self) -> list[str]:
+        """Return the members that gossip reaches over a link, if it cannot have a connection to all others."""
+
     def surplus(self, connected: Sequence[str], most: int) -> list[str]:
         """Return the first of the members with a gossip connection, so that `most` peers remain with any connection."""
 
@@ -126,6 +129,10 @@ class GossipLinks:
             self._write(connections[0], FrameKind.DATA, data)
         elif len(data) > MAX_OVER_LINK or not self._detour.tell_gossip(peer_id, data, has_address=bool(addresses)):
             self._dial(peer_id, peer_id, addresses, FrameKind.DATA, data)
+
+    def linked(self) -> list[str]:
+        """Return the members to which a message costs no new connection and no relay; none if all cost the same."""
+        return self._detour.linked()
 
     def pass_on(self, peer: Peer, envelope: Envelope) -> None:
         """Send an envelope to a member with an address."""

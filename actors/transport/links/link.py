@@ -226,13 +226,18 @@ class PeerLink:
 
     @property
     def used_at(self) -> float:
-        """When a message was last sent or received; infinite if the link is kept anyway."""
-        return math.inf if self._permanent else self._used_at
+        """When a message was last sent or received."""
+        return self._used_at
 
     def give_up_place(self) -> None:
         """Close the connections soon, unless either side uses them."""
-        if not self._surplus and self._loop.time() - self.used_at >= _SURPLUS_S:
+        if not (self._surplus or self._permanent) and self._loop.time() - self._used_at >= _SURPLUS_S:
             self._surplus, self._pinged_at = True, -math.inf
+
+    def on_unwanted(self) -> None:
+        """The peer does not need this link. It closes now, unless this side does."""
+        self._surplus = True
+        self._stand_by_if_unused()
 
     @property
     def _unused(self) -> bool:
@@ -326,8 +331,7 @@ class PeerLink:
             if isinstance(message, LinkPing):
                 self._send_unsequenced(LinkPong(message.sent_at, *self._received()))
                 if message.unused:
-                    self._surplus = True
-                    self._stand_by_if_unused()
+                    self.on_unwanted()
             elif isinstance(message, LinkPong):
                 self._update_rtt(message.sent_at)
         elif isinstance(message, Goodbye):

@@ -2,6 +2,7 @@
 
 Each member keeps links to a few relays: members with an address. Rendezvous hashing (Thaler and Ravishankar, 1998)
 chooses them, so all who know the members also know their relays, and a change of one relay moves only its own links.
+Here, relays dial each other. With more members than one may have links, they pass messages on instead; see `rings`.
 """
 
 from __future__ import annotations
@@ -10,7 +11,8 @@ import hashlib
 import heapq
 import math
 import random
-from collections.abc import Callable, Set
+from collections.abc import Callable, Iterable, Set
+from typing import NamedTuple
 
 RELAYS = 3
 """Of each member. With fewer, it is cut off when they die together; with more, each relay has more links."""
@@ -22,6 +24,14 @@ less, homes dial others between two probes."""
 _MAX_CACHED = 1 << 15
 
 
+class Hop(NamedTuple):
+    """Where a copy of a message goes next."""
+
+    peer: str
+    via: str
+    """The relay of its receiver to which it is on its way; empty if none is chosen."""
+
+
 class Overlay:
     """The relays of all members.
 
@@ -30,34 +40,54 @@ class Overlay:
         name_of: returns the name in a member's certificate. Names are hashed, because members choose their keys.
     """
 
+    max_passes = 1
+    """Of an envelope through one relay."""
+
     def __init__(self, public: frozenset[str], name_of: Callable[[str], str] = str) -> None:
         self.public = public
         self._by_name = {name_of(relay): relay for relay in sorted(public)}
-        self._relays: dict[str, tuple[str, ...]] = {}
+        self._candidates: dict[str, tuple[str, ...]] = {}
+
+    def candidates(self, member: str) -> tuple[str, ...]:
+        """Return the relays to which a member may keep links, those that it prefers first."""
+        if member not in self._candidates:
+            if len(self._candidates) >= _MAX_CACHED:
+                self._candidates.clear()
+            self._candidates[member] = self._choose(member)
+        return self._candidates[member]
+
+    def _choose(self, member: str) -> tuple[str, ...]:
+        return self._highest(member, {member})
 
     def relays_of(self, member: str) -> tuple[str, ...]:
         """Return the members to which this one keeps links."""
-        if member not in self._relays:
-            if len(self._relays) >= _MAX_CACHED:
-                self._relays.clear()
-            self._relays[member] = self._highest(member, {member})
-        return self._relays[member]
+        return self.candidates(member)
 
-    def permanent_links(self, member: str, silent: Set[str]) -> set[str]:
-        """Return the relays of a member, and those that follow the `silent` ones if these are dead.
+    def permanent_links(self, member: str, silent: Set[str], full: Iterable[str] = ()) -> set[str]:
+        """Return the relays of a member, and those that follow the `silent` ones if these are dead. None is `full`.
 
         A home that has lost all its relays learns of their death last. The others then look for it at the next ones.
         """
         relays = set(self.relays_of(member))
         return relays.union(self._highest(member, {member, *silent})) if relays & silent else relays
 
-    def _highest(self, member: str, without: Set[str]) -> tuple[str, ...]:
+    def _highest(self, member: str, without: Set[str], count: int = RELAYS) -> tuple[str, ...]:
         weights = ((_weight(member, name), relay) for name, relay in self._by_name.items() if relay not in without)
-        return tuple(relay for _, relay in heapq.nlargest(RELAYS, weights))
+        return tuple(relay for _, relay in heapq.nlargest(count, weights))
 
     def answering_relays(self, here: str, quiet_s: Callable[[str], float]) -> list[str]:
         """Return the relays of a member that it has just heard from; see `next_hops`."""
-        return [relay for relay in self.relays_of(here) if quiet_s(relay) < MAX_QUIET_S]
+        return [relay for relay in self.candidates(here) if quiet_s(relay) < MAX_QUIET_S]
+
+    def route(
+        self, here: str, to: str, via: str, linked: Iterable[str], quiet_s: Callable[[str], float], rng: random.Random
+    ) -> list[Hop]:
+        """Return where the copies of a message go next; see `next_hops`.
+
+        via: with which it has arrived.
+        linked: at least the members to which the link is up.
+        """
+        return [Hop(peer, "") for peer in self.next_hops(here, to, quiet_s, rng)]
 
     def next_hops(self, here: str, to: str, quiet_s: Callable[[str], float], rng: random.Random) -> list[str]:
         """Return the members that take a message next. Each has a link to this one, or an address.

@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from dataclasses import replace
-from itertools import permutations
+from itertools import pairwise, permutations, product
 from pathlib import Path
 from unittest import mock
 
 import pytest
 
 from actors.transport.connections.profile import LinkProfile
+from actors.transport.overlay.kept_links import LEAVE_S
 from actors.transport.wire.values import LinkState, Peer
 from tests.actors.transport.gossip.gossiping import GossipNode, in_loop, talkers
 from tests.actors.transport.helpers import QUICK, Note, soon
-from tests.actors.transport.virtual import passes
+from tests.actors.transport.virtual import passes, virtually
 
 LARGE = replace(QUICK, full_mesh=2, standby_s=1.0, ping_s=0.5)
 
@@ -28,13 +29,17 @@ async def mesh(folder: Path, homes: int, public: int, profile: LinkProfile = LAR
             home.transport.relayed.hidden, home.address = True, ""
         members = {one.peer: Peer(one.peer, one.peer[:8], one.address.removeprefix("tcp:")) for one in nodes}
         on_standby = [node.transport.set_members(members) for node in nodes]
-        assert len(on_standby[0]) == len(nodes) - 1 - min(3, public)
+        assert len(nodes) > profile.max_links or len(on_standby[0]) == len(nodes) - 1 - min(3, public)
         await passes(4.0)
         yield nodes
 
 
 def state(one: GossipNode, other: GossipNode) -> LinkState:
     return next(link.state for link in one.transport.links() if link.peer_id == other.peer)
+
+
+def connected(node: GossipNode) -> set[str]:
+    return {link.peer_id for link in node.transport.links() if link.up} | node.links._links.keys()
 
 
 @pytest.mark.slow
@@ -136,4 +141,41 @@ async def test_gossip_with_all_takes_only_the_places_that_links_leave(tmp_path: 
             ann.links.send(other.peer, (other.address,), b"%d" % number)
             assert await other.hears(b"%d" % number) == ann.peer
         await passes(1.0)
-        assert len({link.peer_id for link in ann.transport.links() if link.up} | ann.links._links.keys()) == 10
+        assert len(connected(ann)) == 10
+
+
+async def all_hear_each_other(nodes: list[GossipNode], pairs: Iterable[tuple[GossipNode, GossipNode]]) -> None:
+    for node in nodes:
+        node.heard.gossip.clear()
+    for number, (one, other) in enumerate(pairs):
+        one.links.send(other.peer, (other.address,) if other.address else (), b"%d" % number)
+        assert await other.hears(b"%d" % number) == one.peer
+
+
+@pytest.mark.slow
+@in_loop
+async def test_homes_leave_a_full_relay_and_are_found_at_the_next(tmp_path: Path) -> None:
+    async with mesh(tmp_path, 21, 5, replace(LARGE, idle_ping_s=1.0, silence_s=5.0, max_links=20)) as nodes:
+        homes, relays = nodes[:21], nodes[21:]
+        busy = max(relays, key=lambda relay: len(connected(relay)))
+        partners = [home for home in homes if home.peer not in connected(busy)]
+        for _ in range(4):
+            for home in partners:
+                await home.transport.send(busy.peer, Note("work"), deadline=soon())
+            await passes(0.5)
+        assert {home.peer for home in partners} <= connected(busy) and len(connected(busy)) <= 20
+        assert all(len(connected(home)) >= 2 for home in homes) and not any(node.heard.downs for node in nodes)
+        await all_hear_each_other(nodes, product(homes[:1], homes[1:]))
+        assert not any(node.links._all for node in nodes), "nobody has dialled for that"
+
+
+@pytest.mark.slow
+def test_a_relay_that_cannot_give_up_its_homes_says_why(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    async def run() -> None:
+        async with mesh(tmp_path, 6, 1, replace(LARGE, max_links=4)) as (*homes, relay):
+            await passes(3 * LEAVE_S)
+            assert len(connected(relay)) == 6
+            await all_hear_each_other(homes, pairwise(homes))
+
+    virtually(run)
+    assert caplog.text.count("has 6 links, since only 1 of 7 members have an address") == 1

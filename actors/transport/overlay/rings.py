@@ -1,0 +1,131 @@
+"""The overlay of a mesh with more members than one may have links. Relays pass a message on over several links.
+
+Each relay has a place on a few rings, by a hash of its name, and keeps a link to both neighbours on each. A message
+goes to the neighbour that is nearest to its target on any ring (Space Shuffle; Yu and Qian, 2014). So a relay has the
+same few links to others however many they are, and a death or a join changes only those beside it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import random
+import struct
+from collections.abc import Callable, Iterable, Set
+
+from actors.transport.overlay.routes import MAX_QUIET_S, RELAYS, Hop, Overlay
+
+RINGS = 4
+"""With fewer, a message takes more hops (3 among a hundred relays); each further one takes two links."""
+CANDIDATES = 6
+"""Relays at which others look for a home. It takes the next one for each that is silent or full."""
+MANY_HOMES = 12
+"""Of a relay, on average. Above this, homes keep two relays instead of three."""
+MAX_RING_HOPS = 32
+MAX_PASSES = 4
+"""Of an envelope through one relay: it has a copy for each relay of its receiver, and one may turn back."""
+_TURN = 1 << 32
+
+
+def relays_of_a_home(members: int, public: int) -> int:
+    """Return to how many relays a home keeps links."""
+    return RELAYS if RELAYS * (members - public) <= MANY_HOMES * public else RELAYS - 1
+
+
+class RingOverlay(Overlay):
+    """See `Overlay`. A second key with the name of a relay is treated as a home.
+
+    Args:
+        relays: of each home.
+    """
+
+    max_passes = MAX_PASSES
+
+    def __init__(self, public: frozenset[str], name_of: Callable[[str], str] = str, relays: int = RELAYS) -> None:
+        super().__init__(public, name_of)
+        self.relays = relays
+        self._places: dict[str, tuple[int, ...]] = {
+            relay: struct.unpack(f">{RINGS}I", hashlib.blake2b(name.encode(), digest_size=4 * RINGS).digest())
+            for name, relay in self._by_name.items()
+        }
+        self._neighbours: dict[str, list[str]] = {relay: [] for relay in self._places}
+        for ring in range(RINGS if len(self._places) > 1 else 0):
+            order = [relay for _, relay in sorted((places[ring], relay) for relay, places in self._places.items())]
+            for place, relay in enumerate(order):
+                self._neighbours[relay] += (order[place - 1], order[(place + 1) % len(order)])
+
+    # Links
+
+    def _choose(self, member: str) -> tuple[str, ...]:
+        if member in self._places:
+            return tuple(dict.fromkeys(self._neighbours[member]))
+        return self._highest(member, {member}, CANDIDATES)
+
+    def relays_of(self, member: str) -> tuple[str, ...]:
+        """Return the members to which this one keeps links, as long as none is silent or full."""
+        return self.candidates(member)[: None if member in self._places else self.relays]
+
+    def permanent_links(self, member: str, silent: Set[str], full: Iterable[str] = ()) -> set[str]:
+        """Return the members to which this one keeps links. The `silent` ones stay, since they may return.
+
+        Args:
+            member: whose links they are.
+            silent: members that do not answer.
+            full: relays that have too many links. If too few others remain, the first are taken all the same.
+        """
+        candidates, ranks = self.candidates(member), {relay: rank for rank, relay in enumerate(full)}
+        if member in self._places:
+            return set(candidates).difference(ranks).union(self.needed_links(member))
+        lost = silent & set(candidates)
+        usable = self._highest(member, {member, *silent}, CANDIDATES) if lost else candidates
+        ordered = sorted(usable, key=lambda relay: (relay not in candidates, ranks.get(relay, -1)))
+        return {*lost, *ordered[: self.relays + len(lost)]}  # two for each, since relays often die together
+
+    def needed_links(self, relay: str) -> list[str]:
+        """Return the neighbours of a relay on the first ring, which it keeps even if either is full."""
+        return self._neighbours[relay][:2]
+
+    def is_relay(self, member: str) -> bool:
+        """Whether a member has a place on the rings."""
+        return member in self._places
+
+    # The way of a message
+
+    def route(
+        self, here: str, to: str, via: str, linked: Iterable[str], quiet_s: Callable[[str], float], rng: random.Random
+    ) -> list[Hop]:
+        """See `Overlay.route`. A home gets a copy through each of its relays."""
+        if quiet_s(to) < math.inf:
+            return [Hop(to, "")]
+        if here not in self._places:
+            if own := self.answering_relays(here, quiet_s):
+                return [Hop(rng.choice(own), via)]
+            return [Hop(to, "")] if to in self._places else [Hop(relay, relay) for relay in self.relays_of(to)]
+        targets = [to] if to in self._places else self._targets(here, to, via, quiet_s)
+        answering = [peer for peer in linked if peer in self._places and quiet_s(peer) < MAX_QUIET_S]
+        return [Hop(self._towards(here, target, answering), target if target != to else "") for target in targets]
+
+    def _targets(self, here: str, home: str, via: str, quiet_s: Callable[[str], float]) -> list[str]:
+        """Return the relays to which a message for a home goes.
+
+        Copies begin at its first candidates. Each moves on by their number when it finds no link, so they never meet.
+        """
+        candidates, targets = self.candidates(home), []
+        for first in [candidates.index(via)] if via in candidates else range(self.relays):
+            for relay in candidates[first :: self.relays]:
+                if relay != here:
+                    targets.append(relay)
+                    if not MAX_QUIET_S <= quiet_s(relay) < math.inf:  # or else it may be dead
+                        break
+        return targets
+
+    def _towards(self, here: str, target: str, answering: Iterable[str]) -> str:
+        """Return the relay that is nearest to the target; the target itself, to be dialled, if that is this one."""
+        goal = self._places[target]
+
+        def distance(relay: str) -> int:
+            gaps = (abs(place - other) for place, other in zip(self._places[relay], goal, strict=True))
+            return min(min(gap, _TURN - gap) for gap in gaps)
+
+        nearest = min((here, *answering), key=distance)
+        return target if nearest == here else nearest
