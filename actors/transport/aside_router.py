@@ -58,25 +58,26 @@ class Envelopes:
         if not is_signed(envelope.sender, self._signed(envelope), envelope.signature):
             raise WireError("bad-envelope", f"{envelope.sender[:8]} has not signed it")
 
-    def admits(self, envelope: Envelope, now: float, times: int = 1) -> bool:
+    def admits(self, envelope: Envelope, now: float, times: int = 1, *, from_sender: bool = False) -> bool:
         """Whether a checked envelope has come at most these `times`, and its sender has not sent too many. Counts it.
 
-        Only the first time costs the sender, since others can repeat an envelope.
+        A repeat costs its sender only if it comes `from_sender`, since others can repeat an envelope.
         """
-        left = self._opened.setdefault(envelope.sender, {})
-        if envelope.number in left:
-            left[envelope.number] -= 1
-            return left[envelope.number] >= 0
-        if len(left) == WINDOW:
-            if envelope.number < (lowest := min(left)):
+        left, number = self._opened.setdefault(envelope.sender, {}), envelope.number
+        is_new = number not in left
+        if is_new and len(left) == WINDOW:
+            if number < (lowest := min(left)):
                 return False
             del left[lowest]
-        work = self._work.setdefault(envelope.sender, WorkRate())
-        if work.spend(0.0, now):
-            left[envelope.number] = 0
+        if not left.setdefault(number, times):
             return False
-        left[envelope.number] = times - 1
-        work.spend(WORK + len(envelope.content) / BYTES_PER_WORK, now)
+        left[number] -= 1
+        work = self._work.setdefault(envelope.sender, WorkRate())
+        if is_new or from_sender:
+            if work.spend(0.0, now):
+                left[number] = 0
+                return False
+            work.spend(WORK + len(envelope.content) / BYTES_PER_WORK, now)
         return True
 
     def keep_only(self, members: Container[str]) -> None:
@@ -143,10 +144,12 @@ class AsideRouter:
             return
         try:
             self.envelopes.check(envelope)
-            source = envelope.sender
+            from_sender, source = source == envelope.sender, envelope.sender
             passes = envelope.to != self.table.own_id
+            if passes and not envelope.hops_left:  # it must not count for a copy that can still arrive
+                return
             times = self.table.overlay.max_passes if passes else 1
-            if not self.envelopes.admits(envelope, asyncio.get_running_loop().time(), times):
+            if not self.envelopes.admits(envelope, asyncio.get_running_loop().time(), times, from_sender=from_sender):
                 return
             if passes:
                 self._pass_on(envelope)
@@ -157,7 +160,7 @@ class AsideRouter:
 
     def _pass_on(self, envelope: Envelope) -> bool:
         table = self.table
-        if envelope.to not in table.links or not envelope.hops_left:
+        if envelope.to not in table.links:
             return False
         linked = (link.peer.peer_id for link in table.active if not link.closed)
         hops = table.overlay.route(table.own_id, envelope.to, envelope.via, linked, table.quiet_s, self._random)

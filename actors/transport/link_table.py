@@ -106,9 +106,10 @@ class LinkTable:
 
     def on_full(self, peer_id: str) -> None:
         """A relay has too many links. That to it closes, unless it is in use or no other relay has room."""
-        self._kept.on_full(self.overlay, peer_id, self._loop.time())
-        self._choose_permanent()
-        self.links[peer_id].on_unwanted()
+        link = self.links[peer_id]
+        if link.is_permanent and self._kept.on_full(self.overlay, peer_id, self.quiet_s, self._loop.time()):
+            self._choose_permanent()
+        link.on_unwanted()
 
     def _choose_permanent(self) -> None:
         kept = self._kept.permanent(self.overlay, self._silent) if self.is_large else self.links

@@ -225,6 +225,11 @@ class PeerLink:
             self._stand_by_if_unused()
 
     @property
+    def is_permanent(self) -> bool:
+        """Whether this side keeps the link without messages."""
+        return self._permanent
+
+    @property
     def used_at(self) -> float:
         """When a message was last sent or received."""
         return self._used_at

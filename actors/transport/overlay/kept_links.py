@@ -65,17 +65,21 @@ class KeptLinks:
         self._avoided_until: dict[str, float] = {}
         """Of members to which no link is kept because one side is full; the one that was full last comes last."""
         self._refused_at: dict[str, float] = {}
-        self._moved_at = -math.inf
 
     def permanent(self, overlay: Overlay, silent: Set[str]) -> set[str]:
         """Return the members to which a link is kept without messages."""
         return overlay.permanent_links(self._own_id, silent, self._avoided_until)
 
-    def on_full(self, overlay: Overlay, relay: str, now: float) -> None:
-        """A relay says that it is full. A home leaves one at a time, so that it can be reached all the while."""
-        if self._own_id in overlay.public or now >= self._moved_at + LEAVE_S:
-            self._moved_at = now
-            self._avoid(relay, now)
+    def on_full(self, overlay: Overlay, relay: str, quiet_s: Callable[[str], float], now: float) -> bool:
+        """A relay says that it is full; return whether `permanent` may have changed.
+
+        A home leaves it only if it can be reached through another one meanwhile.
+        """
+        may_leave = self._own_id in overlay.public or set(overlay.answering_relays(self._own_id, quiet_s)) - {relay}
+        if not may_leave or relay in list(self._avoided_until)[-1:]:
+            return False
+        self._avoid(relay, now)
+        return True
 
     def _avoid(self, peer: str, now: float) -> None:
         self._avoided_until.pop(peer, None)
@@ -94,9 +98,10 @@ class KeptLinks:
         Args:
             overlay: of the present members.
             used_at: member with a link -> when that last carried a message of the run; the oldest link first.
-            silent: members that do not answer.
+            silent: members that do not answer. They take no place, or the dead would keep out their successors.
             now: the time.
         """
+        used_at = {peer: at for peer, at in used_at.items() if peer not in silent}
         if len(used_at) <= self._kept:
             return Surplus()
         worth, shared = dict(used_at), set[str]()

@@ -115,7 +115,8 @@ class RingOverlay(Overlay):
             for relay in candidates[first :: self.relays]:
                 if relay != here:
                     targets.append(relay)
-                    if not MAX_QUIET_S <= quiet_s(relay) < math.inf:  # or else it may be dead
+                    is_watched = relay in self._neighbours[here] or quiet_s(relay) < math.inf
+                    if not is_watched or quiet_s(relay) < MAX_QUIET_S:  # or else it may be dead
                         break
         return targets
 

@@ -21,8 +21,8 @@ from orchestrator.simulation.world import DOWN, Node
 
 CONNECT_S = 1.0
 """Until the link to a new relay is up."""
-PING_S, SILENT_S, LOST_S = 8.0, 13.0, 25.0
-"""As for idle links of the profile `wan`."""
+PING_S, SILENT_S, LOST_S, DIALLED_S = 8.0, 13.0, 25.0, 28.0
+"""As for idle links of the profile `wan`; the last until one that never forms is lost."""
 REVIEW_S = 1.0
 """Between two times that a relay counts its links."""
 ENVELOPE_BYTES = 340
@@ -143,7 +143,7 @@ class NatWorld(MembershipWorld):
             elif there not in self._up_at[here]:
                 self._up_at[here][there] = self.now + after_s
                 if there in self._died_at:
-                    self._lose(self.nodes[here], there)
+                    self._lose(self.nodes[here], there, DIALLED_S, DIALLED_S)
 
     def _review(self) -> None:
         self.kernel.after(REVIEW_S, self._review)
@@ -158,8 +158,9 @@ class NatWorld(MembershipWorld):
                 self.kernel.after(self.network.quality.delay_s, self._hear_full, other, peer)
 
     def _hear_full(self, peer: str, relay: str) -> None:
-        if self.nodes[peer].condition not in DOWN:
-            self._kept[peer].on_full(self._overlays[peer], relay, self.now)
+        if self.nodes[peer].condition in DOWN or relay not in self._permanent[peer]:
+            return
+        if self._kept[peer].on_full(self._overlays[peer], relay, partial(self._quiet_s, peer), self.now):
             self._choose_links(peer)
 
     def crash(self, node: Node[Membership], *, machine: bool = False) -> None:
@@ -167,12 +168,12 @@ class NatWorld(MembershipWorld):
         super().crash(node, machine=machine)
         self._died_at[node.peer] = self.now
         for other in self._up_at[node.peer]:
-            self._lose(self.nodes[other], node.peer)
+            self._lose(self.nodes[other], node.peer, SILENT_S, LOST_S)
 
-    def _lose(self, node: Node[Membership], dead: str) -> None:
+    def _lose(self, node: Node[Membership], dead: str, silent_s: float, lost_s: float) -> None:
         if node.condition not in DOWN:
-            self.kernel.after(SILENT_S, self._choose_links, node.peer, dead)
-            self.kernel.after(LOST_S, self.deliver, node, node.generation, Hint(dead, "its link is lost"))
+            self.kernel.after(silent_s, self._choose_links, node.peer, dead)
+            self.kernel.after(lost_s, self.deliver, node, node.generation, Hint(dead, "its link is lost"))
 
     def _quiet_s(self, here: str, other: str) -> float:
         if not self._is_linked(here, other):

@@ -47,3 +47,10 @@ def test_a_flood_costs_only_its_sender(tmp_path: Path) -> None:
     assert sum(relay.admits(ann.seal("x", LinkGossip(bytes(50_000))), 0.0) for _ in range(20)) == 5
     assert relay.admits(bob.seal("x", NEWS), 0.0)
     assert relay.admits(ann.seal("x", NEWS), 1.0)
+
+
+def test_a_relay_passes_a_few_copies_on_and_only_its_own_repeats_cost_the_sender(tmp_path):
+    ann, first, later = (envelopes(tmp_path / name) for name in ("ann", "first", "later"))
+    large = [ann.seal("x", LinkGossip(bytes(50_000))) for _ in range(3)]
+    assert sum(later.admits(one, 0.0, 4) for one in large for _ in range(6)) == 12
+    assert sum(first.admits(one, 0.0, 4, from_sender=True) for one in large for _ in range(6)) == 5

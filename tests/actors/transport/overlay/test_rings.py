@@ -17,13 +17,13 @@ HOMES = [f"home-{number}" for number in range(900)]
 OVERLAY = overlay_of(PUBLIC, 1000, 64, str)
 
 
-def arrivals(start, home, at, dead=()):
+def arrivals(start, home, at, dead=(), dead_s=math.inf):
     """Return the hops of each copy that reaches a home with links to the relays `at`, and how many were dialled."""
     found, dialled, copies = [], 0, [(start, "", 0)]
     while copies:
         here, via, hops = copies.pop()
         assert hops < MAX_RING_HOPS
-        quiet = {relay: 9.0 if relay in dead else 0.0 for relay in OVERLAY.relays_of(here)}
+        quiet = {relay: dead_s if relay in dead else 0.0 for relay in OVERLAY.relays_of(here)}
         quiet_s = defaultdict(lambda: math.inf, quiet | ({home: 0.0} if here in at else {})).__getitem__
         for peer, following in OVERLAY.route(here, home, via, quiet, quiet_s, random.Random(0)):
             dialled += quiet_s(peer) == math.inf
@@ -58,17 +58,21 @@ def test_a_message_finds_a_home_at_any_of_its_candidates_without_a_new_connectio
             assert found and not dialled
 
 
-def test_a_message_passes_dead_relays():
+@pytest.mark.parametrize("quiet_s", [9.0, math.inf], ids=["silent", "broken"])
+def test_a_message_passes_dead_relays(quiet_s):
     dead = set(random.Random(0).sample(sorted(PUBLIC - {"relay-0"}), 10))
     for home in HOMES[:100]:
         if living := set(OVERLAY.relays_of(home)) - dead:
-            assert arrivals("relay-0", home, living, dead)[0]
+            assert arrivals("relay-0", home, living, dead, quiet_s)[0]
+    for home in HOMES[:20]:
+        if "relay-0" not in (candidates := OVERLAY.candidates(home)):
+            assert arrivals("relay-0", home, candidates[2:], candidates[:2], quiet_s)[0]
 
 
 def test_a_home_leaves_one_full_relay_at_a_time_and_returns_later():
     kept, (first, second, third, fourth, *_) = KeptLinks("ann", 64, random.Random(0)), OVERLAY.candidates("ann")
-    kept.on_full(OVERLAY, first, 0.0)
-    kept.on_full(OVERLAY, second, 1.0)
+    assert kept.on_full(OVERLAY, first, lambda relay: 1.0 if relay in (first, second) else math.inf, 0.0)
+    assert not kept.on_full(OVERLAY, second, lambda relay: 1.0 if relay == second else math.inf, 0.1)
     assert kept.permanent(OVERLAY, set()) == {second, third}
     assert kept.permanent(OVERLAY, {second}) > {second, third, fourth}
     assert not kept.expire(FULL_S - 1) and kept.expire(3 * FULL_S)
@@ -80,12 +84,13 @@ def test_a_relay_gives_up_old_links_then_homes_and_last_its_neighbours():
     homes = [home for home in HOMES if "relay-0" in OVERLAY.relays_of(home)][:10]
     others = [home for home in HOMES if "relay-0" not in OVERLAY.candidates(home)]
 
-    def surplus(working, now):
+    def surplus(working, now, silent=()):
         idle = dict.fromkeys((*ring, *homes), -math.inf) | dict.fromkeys(others[-20:], now - 60)
-        return kept.surplus(OVERLAY, idle | dict.fromkeys(others[:working], now), set(), now)
+        return kept.surplus(OVERLAY, idle | dict.fromkeys(others[:working], now), set(silent), now)
 
     few = surplus(30, 0.0)
     assert len(few.closing) == 16 and set(few.closing) <= set(others[-20:]) and not few.refused
+    assert not surplus(45, 0.0, others[:3]).refused
     assert surplus(45, 1.0).refused == homes[-3:] and not surplus(45, 2.0).refused
     assert surplus(45, 2.0 + LEAVE_S).refused == homes[-6:-3], "the first three have not left"
     assert set(surplus(59, 20.0).refused) >= set(ring[2:]) and kept.permanent(OVERLAY, set()) == set(ring[:2])
