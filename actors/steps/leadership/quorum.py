@@ -6,7 +6,7 @@ from actors.run_events.leadership import QuorumLost, QuorumRegained, RemovalRefu
 from actors.steps.consensus.membership_messages import RemoveVoters
 from actors.steps.consensus.proof import named
 from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.part import Part
+from actors.steps.core.part import Part, on_timer
 from actors.steps.core.step_state import StepContext
 
 
@@ -57,7 +57,20 @@ class Quorum(Part):
         names = tuple(context.name(peer) for peer in sorted(removed) if not view.is_outside_committee(peer))
         context.notify(VotersRemoved(names, context.view.voters))
         context.send_voters(message)  # other members learn of it from the next leader's mandate
+        self._repeat_later()
         return True
+
+    def _repeat_later(self) -> None:
+        context = self._context
+        if context.view.removed:
+            context.timeouts.after(context.now, ("removal",), context.setup.min_timeout_s, "")
+
+    @on_timer("removal")
+    def repeat(self, timer: str, text: str) -> None:
+        """Voters refuse a removal until they have noticed all that it names as lost."""
+        for removal in self._context.proofs.removals if self._context.view.removed else ():
+            self._context.send_voters(removal)
+        self._repeat_later()
 
     def decided(self, change: DecisionChange) -> None:
         """Voters stay removed until a decision takes them out of the view, or a quorum can be reached with them."""
@@ -72,6 +85,7 @@ class Quorum(Part):
     def slot_begun(self) -> None:
         """Another view may have a quorum, or not."""
         self.review()
+        self._repeat_later()
 
     def peer_lost(self, peer: str) -> None:
         """Its vote may be missing."""

@@ -166,6 +166,19 @@ def test_the_owner_removes_the_whole_committee_by_the_status_and_all_decisions_v
     assert not any(chain.follow(taken[slot]) for slot in sorted(taken)) and len(taken[1].proof.votes) == 9
 
 
+def test_a_removal_is_repeated_for_voters_that_had_not_noticed_a_death_yet():
+    world = begun((3, 3), committee_size=9)
+    by_name = sorted(world.up(), key=lambda node: node.name[::-1])  # both stages in each half
+    first, *knows_late = by_name[:3]
+    for node in by_name[3:]:
+        world.begin(WorldFault(world.now, "freeze", (node.name,), 1e6))
+        world.give(first, events.PeerLost(node.peer, "gossip reports it dead", gone=True))
+    world.remove_lost(first)
+    world.run(0.3)
+    assert first.core.context.view.removed and not any(node.core.context.view.removed for node in knows_late)
+    world.until(lambda: first.core.step > 2, "further commits")
+
+
 def test_a_run_in_which_all_have_voted_gets_a_committee_after_a_restart():
     world = begun(committee_size=8, snapshot_interval=1, steps=4)
     for node in world.up():
