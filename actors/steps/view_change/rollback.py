@@ -114,7 +114,8 @@ def checkpoint_rollback(
     for report in reports.values():
         usable -= {place for place in usable if f"{place[0]}/{place[1]}" in report.unusable_checkpoints}
     if not usable:
-        return NoRollback("there is no checkpoint that all participants can use")
+        begins_again = listed and not known and _initial_rollback(context, member_reports, admission_queue, lost)
+        return begins_again or NoRollback("there is no checkpoint that all participants can use")
     timeline, commit = max(usable)
     found: dict[int, set[str]] = {stage: set() for stage in lost}
     for member in context.view.members:
@@ -133,6 +134,26 @@ def checkpoint_rollback(
         stages = ", ".join(map(str, sorted(empty)))
         return NoRollback(f"no reachable participant can load the checkpoint of commit {commit} for stage {stages}")
     return _rollback(context, admission_queue, found, commit, (timeline, commit))
+
+
+def _initial_rollback(
+    context: StepContext, member_reports: MemberReports, admission_queue: AdmissionQueue, lost: Collection[int]
+) -> Decision | NoRollback | None:
+    """Before the first checkpoint, return to commit 0 once new shards of each lost stage hold it; else None.
+
+    Later, a store without checkpoints is a fault, for which the run does not give up all its steps.
+    """
+    if context.saved.newest_checkpoint != NO_CHECKPOINT or context.step > 2 * context.setup.checkpoint_interval:
+        return None
+    found: dict[int, set[str]] = {stage: set() for stage in lost}
+    for member in context.view.members:
+        report = member_reports.reports.get(member.peer_id) if member.peer_id in context.peers.reachable else None
+        if member.stage in found and report is not None and report.commit == 0:
+            found[member.stage].add(member.peer_id)
+    for peer, join in admission_queue.joiners.items():
+        if join.stage in found and join.report.commit == 0 and _may_enter(context, peer, join):
+            found[join.stage].add(peer)
+    return _rollback(context, admission_queue, found, 0, None) if all(found.values()) else None
 
 
 def _rollback(
@@ -189,6 +210,7 @@ def rollback_to(
         newest_checkpoint=newest if newest[1] <= commit else checkpoint or NO_CHECKPOINT,
         rollbacks=(*decision.rollbacks, (context.step, commit)),
         receipts={},
+        omitted_details=b"",
         evidence=(),
         codec_learns=True,
         manifests=manifests_to_name(context, commit),

@@ -44,3 +44,15 @@ def test_an_unattended_run_survives_losses_of_its_quorum_and_of_stages() -> None
     assert result.moves >= 2, "no newcomer comes for the first lost stage, so it gets half of the four that are left"
     assert 0 < result.repeated_steps <= 6 and result.too_few_s == 300
     assert max(replay.world.commit_times.values()) > 1200
+
+
+def test_a_stage_that_is_lost_before_the_first_checkpoint_begins_again_with_a_newcomer():
+    setting = TraceSetting(stages=2, microbatches=4, compute_s=12.0, load_s=10.0, max_share=0.5, unattended=True)
+    stages = [member.stage for member in trace_world(setting, 4).members]
+    lines = [TraceLine(0.0, True, f"node{number}") for number in range(4)]
+    lines += [TraceLine(150.0, False, f"node{number}") for number in range(4) if stages[number]]
+    replay = Replay([*lines, TraceLine(400.0, True, "new"), TraceLine(800.0, True, "last")], setting)
+    result = replay.run()
+    ((step, commit),) = replay.world.invariants.rollbacks
+    assert result.outcome == "" and 0 == commit < step < setting.checkpoint_interval
+    assert max(replay.world.commit_times.values()) > 700

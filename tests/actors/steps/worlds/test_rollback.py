@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from actors.steps.consensus.decision import Decision, UnusableCheckpoint
-from actors.steps.view_change.rollback import NoRollback
+from actors.steps.view_change.rollback import NoRollback, checkpoint_rollback
 from tests.actors.steps.support.builders import report_of
 from tests.actors.steps.view_change.test_rollback import MEMBERS, Table
 
@@ -78,3 +78,16 @@ def test_each_stage_needs_a_reachable_participant_and_newcomers_count() -> None:
     stranger = Table(usable="abx").joins("x", timeline=1)
     stranger.context.saved.newest_checkpoint = (0, 12)
     assert stranger.rolls_back() == why, "x speaks of another timeline"
+
+
+@pytest.mark.parametrize(("interval", "held", "begins"), [(10, 0, True), (10, -1, False), (8, 0, False), (0, 0, False)])
+def test_only_a_young_run_returns_to_its_beginning(interval, held, begins):
+    table = Table(checkpoint_interval=interval).joins("x", held=held)
+    result = checkpoint_rollback(table.context, table.member_reports, table.waiting, [1], listed=True)
+    assert isinstance(result, Decision) == begins and (not begins or (result.step, result.resumed_from) == (0, None))
+    assert isinstance(table.rolls_back(), NoRollback), "the store has not answered"
+
+
+def test_a_leader_that_has_only_the_summary_of_a_commit_proposes_a_whole_rollback():
+    table = Table({"omitted_details": b"digest"}).reports(d=report_of(held=-1, newest_checkpoint=(0, 12)))
+    assert table.rolls_back().has_details
