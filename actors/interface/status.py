@@ -203,3 +203,5 @@ class MeshStatus:
     """Names of those that were removed for wrong work."""
     disputes: tuple[tuple[str, ...], ...] = ()
     """Names of replicas that have computed different results, where no third one could decide."""
+    authority: str = ""
+    """`authority_id` of the run's owner; empty if the participant does not say."""

@@ -11,6 +11,7 @@ import os
 import socket
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -53,7 +54,7 @@ from actors.transport.connections.sockets import lan_host, own_addresses
 from actors.transport.emulation.shaping import Shape
 from actors.transport.relay.forwarding import RelayBudget
 from actors.transport.security.credentials import RunCrypto
-from actors.transport.security.identity import Identity
+from actors.transport.security.identity import Identity, authority_id
 from actors.transport.security.vouchers import install_renewal
 from actors.transport.tcp import TcpTransport
 from actors.transport.wire.errors import IdentityError
@@ -97,6 +98,7 @@ class ParticipantProcess:
         machine = hashlib.sha256(f"{spec.run_id} {socket.gethostname()}".encode())  # reports are shared
         self.processors = ProcessorWatch(spec.name, machine.hexdigest()[:8], self._log.add)
         self._identity: Identity | None = None
+        self._authority = ""
         self._endpoint: Endpoint | None = None
         self._tcp: TcpTransport | None = None
         self._lan_address = ("", 0)
@@ -235,6 +237,7 @@ class ParticipantProcess:
         if not all(map(on_loopback, bootstrap)):  # before its first record, so that no guest sees a loopback address
             await self.listen_in_lan()
         identity, endpoint, scratch = _opened(self._identity), _opened(self._endpoint), self._folder.scratch
+        self._authority = authority_id(identity.ca_path.read_bytes())
         spec = self._spec
         room = ShardRoom(spec.actor_name, spec.needs)
 
@@ -388,7 +391,7 @@ class ParticipantProcess:
 
     def status(self) -> MeshStatus:
         """Return what `tessera status` prints."""
-        return _opened(self._runtime).status()
+        return replace(_opened(self._runtime).status(), authority=self._authority)
 
     def stop(self, reason: str, *, save: bool = False, failed: bool = False) -> bool:
         """End the whole run; see `ParticipantRuntime.stop`. Returns False for a guest, which may not."""

@@ -63,7 +63,8 @@ def _tell(options: argparse.Namespace, file: KeyFile) -> None:
         from orchestrator.run.answering.participant_calls import answer_of
         from orchestrator.run.answering.run_keys import signed_keys
 
-        keys = signed_keys(file.valid(), load_owner(run.run_id, options.owner, "give API keys"), run.run_id)
+        owner = load_owner(run.run_id, options.owner, "give API keys", run.status())
+        keys = signed_keys(file.valid(), owner, run.run_id)
         calls = [actor.accounts.remote(("", 0), keys, b"") for actor in run.actors().values()]
 
         async def answers() -> list[int]:

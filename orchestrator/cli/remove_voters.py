@@ -49,7 +49,7 @@ def remove_voters(
         console.print(WARNING, highlight=False)
         if not assume_yes and not _confirmed(console):
             return 1
-        key = load_owner(connection.run_id, owner, "remove voters")
+        key = load_owner(connection.run_id, owner, "remove voters", status)
         send_removal(key, connection.run_id, status.committed_view, voters, connection.actors().values())
         console.print(f"Asked the remaining participants to continue without {', '.join(names)}", highlight=False)
     return 0
@@ -82,7 +82,8 @@ def watch_voters(
         raise ConfigError("--after removes whoever is lost then. Give either names or --after.")
     after_s = parse_after(after)
     with connect(run_id, address, as_owner=True) as connection:
-        key, status = load_owner(connection.run_id, owner, "remove voters"), connection.status()
+        status = connection.status()
+        key = load_owner(connection.run_id, owner, "remove voters", status)
         say(f"Lost voters will be removed whenever the run has had no quorum for {after_s:g} s. {RISK}")
         if not assume_yes and not _confirmed(console, "Watch the run, and remove voters without asking again"):
             return 1

@@ -71,7 +71,7 @@ from orchestrator.run.participants.report import (
     show_report,
 )
 from orchestrator.run.participants.specs import churn_schedule, fault_schedule, initial_participants, participants_here
-from orchestrator.run.participants.voter_removal import removal_by_setting
+from orchestrator.run.participants.voter_removal import removal_by_setting, removal_without_driver
 from orchestrator.run.pretrained_start import fetch_weights
 from orchestrator.run.resolve import resolve_config
 from orchestrator.run.scheduled_churn import ScheduledChurn
@@ -330,7 +330,7 @@ class Driver:
         return outcome
 
     def _hand_over(self, config: RunConfig) -> None:
-        for line in without_driver(config.checkpoint):
+        for line in (*without_driver(config.checkpoint), *removal_without_driver(config)):
             self._say(line)
 
     def _wants_to_detach(self) -> bool:

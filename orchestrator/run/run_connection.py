@@ -9,7 +9,7 @@ from typing import Any
 
 from actors.interface.status import MeshStatus
 from actors.participant.storage.state_dir import owner_folder
-from actors.transport.security.identity import Owner
+from actors.transport.security.identity import Owner, authority_id
 from actors.transport.wire.errors import IdentityError
 from checkpoint.storage.user_folders import absolute_path
 from orchestrator.config.run_config import ConfigError
@@ -157,17 +157,21 @@ def _is_mesh_actor(path: str, run_id: str) -> bool:
     return path.startswith(f"tessera/{run_id}/") and path.count("/") == 3
 
 
-def load_owner(run_id: str, folder: str, what: str) -> Owner:
+def load_owner(run_id: str, folder: str, what: str, status: MeshStatus | None = None) -> Owner:
     """Return the owner of a run. Raises ConfigError if its key is not on this machine.
 
     Args:
         run_id: id of the run.
         folder: with the owner's key; empty for the folder in which the run created it.
         what: only the owner can do, for the message.
+        status: of the run. With it, the key of another owner is refused, which participants would only ignore.
     """
     try:
-        return Owner.load(absolute_path(folder, "--owner") if folder else owner_folder(run_id))
+        owner = Owner.load(absolute_path(folder, "--owner") if folder else owner_folder(run_id))
+        if getattr(status, "authority", "") not in ("", authority_id(owner.ca_pem)):
+            raise IdentityError(f"{owner.folder} has the key of another owner")
     except IdentityError as error:
         raise ConfigError(
             f"Only the run's owner can {what}: {error}. Use --owner to name the folder with the owner's key."
         ) from None
+    return owner

@@ -227,6 +227,12 @@ def certificate(
     return builder.sign(issuer_key, algorithm=None)
 
 
+def authority_id(ca_pem: bytes) -> str:
+    """Return the hex of an owner's public key."""
+    key = x509.load_pem_x509_certificate(ca_pem).public_key()
+    return key.public_bytes(serialization.Encoding.Raw, serialization.PublicFormat.Raw).hex()
+
+
 def read_chain(data: bytes) -> list[x509.Certificate]:
     """Return the one to three DER certificates that follow each other. Raises one of `CERTIFICATE_ERRORS`."""
     found: list[x509.Certificate] = []

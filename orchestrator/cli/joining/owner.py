@@ -52,9 +52,10 @@ def renew(run_id: str, address: str, owner: str, console: Console) -> int:
 
         from orchestrator.run.participants.renewals import credentials_of, send_renewals
 
-        key = load_owner(connection.run_id, owner, "renew tickets")
+        status = connection.status()
+        key = load_owner(connection.run_id, owner, "renew tickets", status)
         actors, deadline = connection.actors(), time.monotonic() + CONFIRM_S
-        actor = actors[connection.checked(connection.status().observer, actors)]
+        actor = actors[connection.checked(status.observer, actors)]
         try:
             waiting = sent = send_renewals(actor, key, share=0.0)
             while waiting and time.monotonic() < deadline:
@@ -89,7 +90,7 @@ def revoke(run_id: str, names: Sequence[str], address: str, owner: str, console:
         before = connection.status()
         taking_part = {one.name for one in before.participants}
         taking_part |= {name.partition("_")[0] for name in taking_part}  # delegates
-        sign = load_owner(connection.run_id, owner, "revoke invitations").sign
+        sign = load_owner(connection.run_id, owner, "revoke invitations", before).sign
         statements = [revocation(connection.run_id, name, sign) for name in names]
         for actor in connection.actors().values():
             with contextlib.suppress(ray.exceptions.RayError):

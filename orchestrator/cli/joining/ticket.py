@@ -56,7 +56,7 @@ def print_ticket(
     holder = site_group(site) if site else ""
     with connect(run_id, address, as_owner=True) as connection:
         status = connection.status()
-        found = _issuer(connection.run_id, owner, delegate)
+        found = _issuer(connection.run_id, owner, delegate, status)
         config_text = _config_text(connection)
         in_lan = connection.listen_in_lan()
     if in_lan:
@@ -85,9 +85,9 @@ def print_ticket(
     return 0
 
 
-def _issuer(run_id: str, owner: str, delegate: str) -> Owner | Delegate:
+def _issuer(run_id: str, owner: str, delegate: str, status: MeshStatus) -> Owner | Delegate:
     if not delegate:
-        return load_owner(run_id, owner, "let others join")
+        return load_owner(run_id, owner, "let others join", status)
     try:
         return Delegate(absolute_path(delegate, "--delegate"), run_id)
     except IdentityError as error:

@@ -86,3 +86,11 @@ def removal_by_setting(
         return lambda status: None
     report(RemovalPlanned(after_s))
     return UnattendedRemoval(owner, after_s, actors, report)
+
+
+def removal_without_driver(config: RunConfig) -> list[str]:
+    """Return what the user has to know when a run goes on without the driver that has watched its quorum."""
+    if not (after_s := config.mesh.remove_voters_after_s):
+        return []
+    command = f"tessera remove-voters {config.run_id} --after {after_s:g}s"
+    return [f"Lost voters are no longer removed. `{command}` does that, where the run has a participant."]

@@ -12,7 +12,7 @@ import pytest
 from actors.interface.removal_watch import RemovalWatch
 from actors.interface.status import RunPhase, VoteStatus
 from actors.steps.consensus.membership_messages import removal_text
-from actors.transport.security.identity import Owner
+from actors.transport.security.identity import Owner, authority_id
 from orchestrator.cli import remove_voters
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
@@ -104,6 +104,8 @@ def test_a_driver_removes_only_by_its_setting_and_with_the_owners_key(tmp_path: 
     drive("mesh.remove_voters_after_s=1e-9")
     assert calls == [signed(owner)]
     assert "two models" in told[0].sentence and "without b" in told[1].sentence
+    (hint,) = voter_removal.removal_without_driver(load(None, ["run_id=one", "mesh.remove_voters_after_s=120"]))
+    assert "`tessera remove-voters one --after 120s`" in hint
 
 
 def test_the_command_states_the_risk_and_watches_until_the_end(tmp_path: Path, monkeypatch, capsys) -> None:
@@ -124,6 +126,16 @@ def test_the_command_states_the_risk_and_watches_until_the_end(tmp_path: Path, m
     assert calls == [signed(owner)]
     printed = capsys.readouterr().out
     assert "two models" in printed and "without b" in printed and "has finished" in printed
+
+
+def test_the_key_of_another_owner_is_refused_at_once(tmp_path, monkeypatch, capsys):
+    right, wrong = Owner.create(tmp_path / "right"), Owner.create(tmp_path / "wrong")
+    seen = replace(PAUSED, phase=RunPhase.FINISHED, authority=authority_id(right.ca_pem))
+    connection = SimpleNamespace(run_id=PAUSED.run_id, status=lambda: seen)
+    monkeypatch.setattr(remove_voters, "connect", lambda *given, **named: contextlib.nullcontext(connection))
+    assert main(["remove-voters", "run", "--after", "2m", "--owner", str(right.folder), "--yes"]) == 0
+    assert main(["remove-voters", "run", "--after", "2m", "--owner", str(wrong.folder), "--yes"]) != 0
+    assert "has the key of another owner" in " ".join(capsys.readouterr().err.split())
 
 
 def test_one_participant_that_is_cut_off_gets_no_removal(tmp_path: Path, others) -> None:
