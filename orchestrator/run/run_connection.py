@@ -157,6 +157,12 @@ def _is_mesh_actor(path: str, run_id: str) -> bool:
     return path.startswith(f"tessera/{run_id}/") and path.count("/") == 3
 
 
+def is_other_owner(ca_pem: bytes, status: MeshStatus | None) -> bool:
+    """Whether a run is known to have another authority than this one."""
+    authority = getattr(status, "authority", "")  # participants of earlier releases do not say
+    return bool(authority) and authority != authority_id(ca_pem)
+
+
 def load_owner(run_id: str, folder: str, what: str, status: MeshStatus | None = None) -> Owner:
     """Return the owner of a run. Raises ConfigError if its key is not on this machine.
 
@@ -168,7 +174,7 @@ def load_owner(run_id: str, folder: str, what: str, status: MeshStatus | None = 
     """
     try:
         owner = Owner.load(absolute_path(folder, "--owner") if folder else owner_folder(run_id))
-        if getattr(status, "authority", "") not in ("", authority_id(owner.ca_pem)):
+        if is_other_owner(owner.ca_pem, status):
             raise IdentityError(f"{owner.folder} has the key of another owner")
     except IdentityError as error:
         raise ConfigError(

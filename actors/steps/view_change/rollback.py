@@ -139,11 +139,14 @@ def checkpoint_rollback(
 def _initial_rollback(
     context: StepContext, member_reports: MemberReports, admission_queue: AdmissionQueue, lost: Collection[int]
 ) -> Decision | NoRollback | None:
-    """Before the first checkpoint, return to commit 0 once new shards of each lost stage hold it; else None.
+    """Return to commit 0 once new shards of each lost stage hold it; None for a run that cannot begin again.
 
-    Later, a store without checkpoints is a fault, for which the run does not give up all its steps.
+    After two intervals, a store without checkpoints is a fault, for which the run does not give up all its steps. In a
+    full fine-tuning, other stages may have no participant that can read the pretrained weights.
     """
-    if context.saved.newest_checkpoint != NO_CHECKPOINT or context.step > 2 * context.setup.checkpoint_interval:
+    setup = context.setup
+    is_young = context.saved.newest_checkpoint == NO_CHECKPOINT and context.step <= 2 * setup.checkpoint_interval
+    if not is_young or (setup.model.pretrained_hash and not setup.model.lora_rank):
         return None
     found: dict[int, set[str]] = {stage: set() for stage in lost}
     for member in context.view.members:
@@ -153,7 +156,9 @@ def _initial_rollback(
     for peer, join in admission_queue.joiners.items():
         if join.stage in found and join.report.commit == 0 and _may_enter(context, peer, join):
             found[join.stage].add(peer)
-    return _rollback(context, admission_queue, found, 0, None) if all(found.values()) else None
+    if empty := ", ".join(str(stage) for stage in sorted(lost) if not found[stage]):
+        return NoRollback(f"there is no checkpoint yet; the run begins again when a newcomer has built stage {empty}")
+    return _rollback(context, admission_queue, found, 0, None)
 
 
 def _rollback(

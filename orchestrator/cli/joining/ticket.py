@@ -26,7 +26,7 @@ from orchestrator.run.participants.names import participant_names
 from orchestrator.run.participants.run_settings import shared_settings
 from orchestrator.run.participants.site_shares import site_group
 from orchestrator.run.participants.tickets import MAX_ADDRESSES, Ticket
-from orchestrator.run.run_connection import RunConnection, connect, load_owner
+from orchestrator.run.run_connection import RunConnection, connect, is_other_owner, load_owner
 from orchestrator.trustee.sealed_run import readers
 
 ANSWER_S = 10.0
@@ -89,9 +89,12 @@ def _issuer(run_id: str, owner: str, delegate: str, status: MeshStatus) -> Owner
     if not delegate:
         return load_owner(run_id, owner, "let others join", status)
     try:
-        return Delegate(absolute_path(delegate, "--delegate"), run_id)
+        found = Delegate(absolute_path(delegate, "--delegate"), run_id)
+        if is_other_owner(found.ca_pem, status):
+            raise IdentityError(f"{found.name} is a delegate of another owner")
     except IdentityError as error:
         raise ConfigError(f"--delegate: {error}. The run's owner makes this folder with `tessera delegate`.") from None
+    return found
 
 
 def _config_text(connection: RunConnection) -> str:

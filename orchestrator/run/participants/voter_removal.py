@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import contextlib
+import shlex
 import time
 from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
 from typing import Any
 
 from actors.interface.removal_watch import RemovalWatch
@@ -76,11 +78,11 @@ def removal_by_setting(
     config: RunConfig, actors: Callable[[], Iterable[Any]], report: Callable[[RunEvent], None]
 ) -> Callable[[MeshStatus], None]:
     """Return what a driver calls with each status. It does nothing without the setting, or without the owner's key."""
-    after_s, mode = config.mesh.remove_voters_after_s, config.mesh.mode
+    after_s = config.mesh.remove_voters_after_s
     if not after_s:
         return lambda status: None
     try:
-        owner = Owner.load(owner_folder(config.run_id) if mode.is_whole else mode.folder / "owner")
+        owner = Owner.load(_owner_folder(config))
     except (IdentityError, OSError) as error:
         report(RemovalImpossible(str(error)))
         return lambda status: None
@@ -90,7 +92,13 @@ def removal_by_setting(
 
 def removal_without_driver(config: RunConfig) -> list[str]:
     """Return what the user has to know when a run goes on without the driver that has watched its quorum."""
-    if not (after_s := config.mesh.remove_voters_after_s):
+    after_s = config.mesh.remove_voters_after_s
+    if not (after_s and (_owner_folder(config) / "owner.key").exists()):
         return []
-    command = f"tessera remove-voters {config.run_id} --after {after_s:g}s"
+    owner = "" if config.mesh.mode.is_whole else f" --owner {shlex.quote(str(_owner_folder(config)))}"
+    command = f"tessera remove-voters {config.run_id} --after {after_s:g}s{owner}"
     return [f"Lost voters are no longer removed. `{command}` does that, where the run has a participant."]
+
+
+def _owner_folder(config: RunConfig) -> Path:
+    return owner_folder(config.run_id) if config.mesh.mode.is_whole else config.mesh.mode.folder / "owner"

@@ -13,7 +13,9 @@ from actors.interface.removal_watch import RemovalWatch
 from actors.interface.status import RunPhase, VoteStatus
 from actors.steps.consensus.membership_messages import removal_text
 from actors.transport.security.identity import Owner, authority_id
+from actors.transport.security.vouchers import Delegate
 from orchestrator.cli import remove_voters
+from orchestrator.cli.joining import ticket
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
@@ -104,8 +106,11 @@ def test_a_driver_removes_only_by_its_setting_and_with_the_owners_key(tmp_path: 
     drive("mesh.remove_voters_after_s=1e-9")
     assert calls == [signed(owner)]
     assert "two models" in told[0].sentence and "without b" in told[1].sentence
-    (hint,) = voter_removal.removal_without_driver(load(None, ["run_id=one", "mesh.remove_voters_after_s=120"]))
-    assert "`tessera remove-voters one --after 120s`" in hint
+    config = load(None, [f"mesh.invitation_dir={tmp_path}", "run_id=one", "mesh.remove_voters_after_s=120"])
+    (hint,) = voter_removal.removal_without_driver(config)
+    assert f"`tessera remove-voters one --after 120s --owner {owner.folder}`" in hint
+    (owner.folder / "owner.key").unlink()
+    assert not voter_removal.removal_without_driver(config)
 
 
 def test_the_command_states_the_risk_and_watches_until_the_end(tmp_path: Path, monkeypatch, capsys) -> None:
@@ -136,6 +141,10 @@ def test_the_key_of_another_owner_is_refused_at_once(tmp_path, monkeypatch, caps
     assert main(["remove-voters", "run", "--after", "2m", "--owner", str(right.folder), "--yes"]) == 0
     assert main(["remove-voters", "run", "--after", "2m", "--owner", str(wrong.folder), "--yes"]) != 0
     assert "has the key of another owner" in " ".join(capsys.readouterr().err.split())
+    Delegate.create(wrong, "ann", seen.run_id, tmp_path / "ann")
+    monkeypatch.setattr(ticket, "connect", remove_voters.connect)
+    assert main(["ticket", "run", "--delegate", str(tmp_path / "ann")]) != 0
+    assert "a delegate of another owner" in " ".join(capsys.readouterr().err.split())
 
 
 def test_one_participant_that_is_cut_off_gets_no_removal(tmp_path: Path, others) -> None:

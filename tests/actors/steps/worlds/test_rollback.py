@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from actors.steps.consensus.decision import Decision, UnusableCheckpoint
@@ -91,3 +93,11 @@ def test_only_a_young_run_returns_to_its_beginning(interval, held, begins):
 def test_a_leader_that_has_only_the_summary_of_a_commit_proposes_a_whole_rollback():
     table = Table({"omitted_details": b"digest"}).reports(d=report_of(held=-1, newest_checkpoint=(0, 12)))
     assert table.rolls_back().has_details
+
+
+@pytest.mark.parametrize("lora_rank", [0, 8])
+def test_a_full_fine_tuning_does_not_return_to_its_beginning(lora_rank):
+    model = replace(Table().context.setup.model, pretrained_hash="ab", lora_rank=lora_rank)
+    table = Table(checkpoint_interval=10, model=model).joins("x", held=0)
+    result = checkpoint_rollback(table.context, table.member_reports, table.waiting, [1], listed=True)
+    assert isinstance(result, Decision) == bool(lora_rank)
