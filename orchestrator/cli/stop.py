@@ -17,7 +17,8 @@ from orchestrator.config.loading import from_yaml
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.checkpoints.final_checkpoint import show_checkpoint
 from orchestrator.run.local.run_claim import is_under_way
-from orchestrator.run.run_connection import RunConnection, answers_in_time, connect
+from orchestrator.run.participants.calls import answers_in_time
+from orchestrator.run.run_connection import ANSWER_S, RunConnection, connect
 from orchestrator.run.stopping import last_checkpoint_limit_s, wait_for_stop
 
 GRACE_S = 40.0
@@ -42,17 +43,17 @@ def stop_run(run_id: str, address: str, console: Console) -> int:
         run_id, actors = connection.run_id, connection.actors()
         if not actors:
             raise ConfigError(f"Run {run_id} has no participant at {connection.address}. It may have ended.")
-        texts = answers_in_time([actor.config_text.remote() for actor in actors.values()])
+        texts = answers_in_time([actor.config_text.remote() for actor in actors.values()], ANSWER_S)
         watch = _Watch(connection)
         watch.has_ended()
-        accepted = answers_in_time([actor.stop.remote(REASON) for actor in actors.values()])
+        accepted = answers_in_time([actor.stop.remote(REASON) for actor in actors.values()], ANSWER_S)
         if accepted and not any(accepted):
             leave = f"tessera leave {run_id} {' '.join(actors)}"
             raise ConfigError(f"A participant with a ticket cannot stop the run for all. Use `{leave}`.")
         console.print(f"Stopping run {run_id} ({len(actors)} participants here)", highlight=False)
         config = next((one for one in map(from_yaml, texts) if not one.mesh.trusted_decision), None)  # not a guest's
         if config and not wait_for_stop(config, watch.has_ended, last_checkpoint_limit_s(config), console):
-            answers_in_time([actor.stop.remote(REASON, save=False) for actor in actors.values()])
+            answers_in_time([actor.stop.remote(REASON, save=False) for actor in actors.values()], ANSWER_S)
         _wait_while(lambda: bool(connection.actors()))
         for actor in connection.actors().values():
             with contextlib.suppress(ray.exceptions.RayError):

@@ -141,17 +141,6 @@ class RunConnection:
         return name
 
 
-def answers_in_time(calls: Sequence[Any], timeout_s: float = ANSWER_S) -> list[Any]:
-    """Return the results of those of these Ray calls that succeed in time."""
-    import ray
-
-    found = []
-    for call in ray.wait(list(calls), num_returns=len(calls), timeout=timeout_s)[0] if calls else ():
-        with contextlib.suppress(ray.exceptions.RayError):
-            found.append(ray.get(call))
-    return found
-
-
 def _is_mesh_actor(path: str, run_id: str) -> bool:
     """Whether an actor's name is `tessera/RUN/STAGE/PARTICIPANT`; names of shard actors have a fifth part."""
     return path.startswith(f"tessera/{run_id}/") and path.count("/") == 3

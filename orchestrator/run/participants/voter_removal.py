@@ -18,9 +18,11 @@ from actors.steps.consensus.membership_messages import removal_text
 from actors.transport.security.identity import Owner
 from actors.transport.wire.errors import IdentityError
 from orchestrator.config.run_config import RunConfig
-from orchestrator.run.run_connection import SHORT_ANSWER_S, answers_in_time
+from orchestrator.run.participants.calls import answers_in_time
 
 ENDED = ("finished", "failed", "stopped", "left")
+ANSWER_S = 1.0
+"""For the status of all participants that can be reached from here."""
 
 
 def send_removal(owner: Owner, run_id: str, view_number: int, voters: Mapping[str, int], actors: Iterable[Any]) -> None:
@@ -71,7 +73,7 @@ def _votes(status: MeshStatus) -> int:
 
 
 def _statuses(actors: Iterable[Any]) -> list[MeshStatus]:
-    return answers_in_time([actor.status.remote() for actor in actors], SHORT_ANSWER_S)
+    return answers_in_time([actor.status.remote() for actor in actors], ANSWER_S)
 
 
 def removal_by_setting(

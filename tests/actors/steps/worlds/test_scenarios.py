@@ -121,7 +121,7 @@ def test_an_average_that_a_repeated_proposal_names_is_still_there() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("seed", by_effort(quick=SEEDS[:2], usual=SEEDS[:2], long=SEEDS))
 def test_a_lost_request_for_the_state_is_repeated(seed: int) -> None:
     story = ForgetfulDonor(seed, [3, 3], steps=60, validate_every=0)
     world = story.world
