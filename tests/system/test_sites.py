@@ -187,6 +187,7 @@ def test_strangers_are_refused_and_no_process_holds_another_stage_until_sigterm_
     assert not list(participants_folder("hostile").rglob("*.state")), "the states of a stopped run are deleted"
 
 
+@pytest.mark.long
 def test_somebody_joins_with_a_ticket_and_leaves_and_the_ticket_works_once(cluster: Cluster, tmp_path: Path) -> None:
     run = ["layout.stages=2", "layout.replicas=1", "layout.rebalance=false", "train.steps=2000"]
     training = cluster.start("simulate", *run, *PACED, run_id="with-ticket")

@@ -17,6 +17,7 @@ def install(tmp_path):
 
     def program(path, text):
         (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / path).unlink(missing_ok=True)  # the last installation may still run it in the background
         (tmp_path / path).write_text(f"#!/bin/sh\n{text}\n")
         (tmp_path / path).chmod(0o755)
 

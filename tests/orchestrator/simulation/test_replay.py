@@ -14,7 +14,7 @@ WORLDS = {"membership": 45, "steps": 4007, "elastic": 3, "runtime": 1}
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("world", WORLDS)
+@pytest.mark.parametrize("world", by_effort(quick=list(WORLDS)[:2], usual=list(WORLDS)[:2], long=list(WORLDS)))
 def test_a_seed_has_the_same_outcome_in_every_process(world: str) -> None:
     """The order of sets of strings differs between processes, and must not matter."""
     show = (

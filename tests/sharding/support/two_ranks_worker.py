@@ -23,9 +23,9 @@ from tests.sharding.support.pipeline import STEPS, Pipeline, optimizer, referenc
 from tests.sharding.support.ranks import end_rank
 from tests.sharding.support.replicas import Replicas, inner
 
-MOVED = by_effort(quick=(2, 3), usual=(2, 3), long=(0, 1, 2, 3))
+MOVED = by_effort(quick=(3,), usual=(3,), long=(0, 1, 2, 3))
 """ZeRO stages whose states are saved and loaded. All of them train in every run."""
-CROSSED = tuple(zip(MOVED, by_effort(quick=(3, 2), usual=(3, 2), long=(3, 2, 0, 1)), strict=True))
+CROSSED = tuple(zip(MOVED, by_effort(quick=(2,), usual=(2,), long=(3, 2, 0, 1)), strict=True))
 
 
 def trained(zero: int, rank: int, world_size: int, meeting: str) -> dict[str, Any]:

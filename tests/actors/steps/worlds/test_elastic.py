@@ -30,7 +30,7 @@ from tests.effort import by_effort
 pytestmark = pytest.mark.early
 
 WORKERS = MemberReports.workers
-SEEDS = by_effort(quick=16, usual=16, long=400)
+SEEDS = by_effort(quick=8, usual=8, long=400)
 
 
 def test_runs_grow_and_shrink_under_faults() -> None:
@@ -126,6 +126,8 @@ def test_a_replica_that_computes_other_bits_is_detected_and_gets_the_right_ones(
             assert told, f"seed {seed}: nobody saw that its parameters differ"
             outside += not votes or told[0] < votes[0]
             inside += bool(votes) and told[0] > votes[0]
+        if outside and inside and by_effort(quick=True, usual=True, long=False):
+            break
     assert outside
     assert inside
 

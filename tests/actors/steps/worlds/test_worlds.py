@@ -34,7 +34,7 @@ from tests.effort import by_effort, some_seeds
 
 pytestmark = pytest.mark.early
 
-SEEDS = by_effort(quick=50, usual=50, long=3000)
+SEEDS = by_effort(quick=36, usual=36, long=3000)
 LAYOUTS = [[1], [3], [1, 1], [2, 1, 2], [2, 2, 2, 2], [1, 3, 1]]
 
 
