@@ -81,6 +81,7 @@ def test_they_commit_twenty_steps_through_the_death_of_their_leader(stages, repl
         dead = processes.pop(leader)
         dead._runtime.cut_off(lambda *place: False, both=True)  # so that it says no goodbye
         await dead.end()
+        await until(lambda: len(records()) >= STEPS)  # one without a vote fetches details only while it is polled
         await until(lambda: all(one._runtime.phase() is RunPhase.FINISHED for one in processes.values()))
         found = records(), next(iter(processes.values())).status()
         await asyncio.gather(*(one.end() for one in processes.values()))
