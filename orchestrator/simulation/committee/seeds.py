@@ -194,9 +194,12 @@ def churn(seed: int, **changes: Any) -> CommitteeWorld:
     world, rng = build(seed, 10_000, **changes | {"rebalance": False})
     _begun(world, rng)
     for number, founder in enumerate(rng.sample(world.up(), len(world.members))):
-        newcomer = world.arrive(f"new{number}")
-        world.peers.review()
-        world.until(partial(getattr, newcomer.core, "is_admitted"), "a newcomer is admitted")
+        for further in range(len(world.members)):  # the last replica of a stage stays until a newcomer gets that stage
+            newcomer = world.arrive(f"new{number}" + "+" * further)
+            world.peers.review()
+            world.until(partial(getattr, newcomer.core, "is_admitted"), "a newcomer is admitted")
+            if any(node.core.stage == founder.core.stage and node is not founder for node in world.up()):
+                break
         world.run(rng.uniform(0.0, 2.0))
         dies = rng.random() < 0.5 and _can_spare(world, [founder])
         world.begin(WorldFault(world.now, "kill" if dies else "leave", (founder.name,), 0.0))
