@@ -117,13 +117,7 @@ def checkpoint_rollback(
         begins_again = listed and not known and _initial_rollback(context, member_reports, admission_queue, lost)
         return begins_again or NoRollback("there is no checkpoint that all participants can use")
     timeline, commit = max(usable)
-    found: dict[int, set[str]] = {stage: set() for stage in lost}
-    for member in context.view.members:
-        if member.stage in found and member.peer_id in context.peers.reachable & reports.keys():
-            found[member.stage].add(member.peer_id)
-    for peer, join in admission_queue.joiners.items():
-        if join.stage in found and _may_enter(context, peer, join):
-            found[join.stage].add(peer)
+    found = _candidates(context, member_reports, admission_queue, lost)
     empty = {stage for stage, peers in found.items() if not peers}
     if context.setup.checkpoint_interval:  # every stage gives up what it holds, so each needs a way back
         serving = {one.peer_id: one.stage for one in context.view.members if one.peer_id in context.peers.reachable}
@@ -134,6 +128,25 @@ def checkpoint_rollback(
         stages = ", ".join(map(str, sorted(empty)))
         return NoRollback(f"no reachable participant can load the checkpoint of commit {commit} for stage {stages}")
     return _rollback(context, admission_queue, found, commit, (timeline, commit))
+
+
+def _candidates(
+    context: StepContext,
+    member_reports: MemberReports,
+    admission_queue: AdmissionQueue,
+    lost: Collection[int],
+    holding: int | None = None,
+) -> dict[int, set[str]]:
+    """Return lost stage -> reachable members and joiners that can serve it; with `holding`, those with that commit."""
+    found: dict[int, set[str]] = {stage: set() for stage in lost}
+    for member in context.view.members:
+        report = member_reports.reports.get(member.peer_id) if member.peer_id in context.peers.reachable else None
+        if member.stage in found and report is not None and holding in (None, report.commit):
+            found[member.stage].add(member.peer_id)
+    for peer, join in admission_queue.joiners.items():
+        if join.stage in found and holding in (None, join.report.commit) and _may_enter(context, peer, join):
+            found[join.stage].add(peer)
+    return found
 
 
 def _initial_rollback(
@@ -148,14 +161,7 @@ def _initial_rollback(
     is_young = context.saved.newest_checkpoint == NO_CHECKPOINT and context.step <= 2 * setup.checkpoint_interval
     if not is_young or (setup.model.pretrained_hash and not setup.model.lora_rank):
         return None
-    found: dict[int, set[str]] = {stage: set() for stage in lost}
-    for member in context.view.members:
-        report = member_reports.reports.get(member.peer_id) if member.peer_id in context.peers.reachable else None
-        if member.stage in found and report is not None and report.commit == 0:
-            found[member.stage].add(member.peer_id)
-    for peer, join in admission_queue.joiners.items():
-        if join.stage in found and join.report.commit == 0 and _may_enter(context, peer, join):
-            found[join.stage].add(peer)
+    found = _candidates(context, member_reports, admission_queue, lost, holding=0)
     if empty := ", ".join(str(stage) for stage in sorted(lost) if not found[stage]):
         return NoRollback(f"there is no checkpoint yet; the run begins again when a newcomer has built stage {empty}")
     return _rollback(context, admission_queue, found, 0, None)
