@@ -57,6 +57,9 @@ class CheckpointConfig:
     """Id of the first sealed run of this training, under which trustees count shares. The launcher sets it."""
     resume_manifest: str = ""
     """Hash of the manifest that a sealed run resumes from. The launcher sets it."""
+    keepers: Annotated[int, Interval(ge=0, le=64)] = 0
+    """Number of people who keep each stage of a checkpoint on their own disks. `url` and `resume` then name a folder of
+    each machine. 0: all participants share one store. `tessera host` sets it."""
 
     @property
     def is_sealed(self) -> bool:

@@ -77,6 +77,9 @@ class MeshConfig:
     remove_voters_after_s: Annotated[float, Interval(ge=0, le=1_000_000), Unit("s")] = 0.0
     """A driver with the owner's key removes the lost voters when the run has had no quorum for this long. If they were
     only out of reach, the run splits into two models. 0: never."""
+    hosted: bool = False
+    """The training outlives its processes: a machine that goes away is expected back, and the others wait for it
+    without a limit. `tessera host` sets it."""
 
     @property
     def mode(self) -> RunMode:

@@ -132,6 +132,7 @@ SHARED_CHECKPOINT_SETTINGS = (
     "owner",
     "training",
     "resume_manifest",
+    "keepers",
 )
 
 

@@ -20,11 +20,11 @@ from orchestrator.config.run_config import RunConfig
 
 _RESULTS = {
     "data": "fingerprint tokenizer_hash num_ids",
-    "checkpoint": "first_sample first_timeline held_out owner training resume_manifest",
+    "checkpoint": "first_sample first_timeline held_out owner training resume_manifest keepers",
     "codec": "calibration_steps",
     "model": "pretrained_hash block_hash block_sizes block_flops block_activations",
     "serve": "kept_channels",
-    "mesh": "joins trusted_decision",
+    "mesh": "joins trusted_decision hosted",
 }
 RESULTS = frozenset(f"{section}.{name}" for section, names in _RESULTS.items() for name in names.split())
 """No settings, but what Tessera finds out when a run starts. Checkpoints, tickets and reports store them among the

@@ -9,6 +9,8 @@ from actors.interface.spec import ParticipantSpec
 from checkpoint.storage.user_folders import checked_name, user_folder
 
 OWNER_FILES = ("owner.key", "ca.pem")
+KEPT = "kept.checkpoints"
+"""In a `joined_folder`. No participant's name has a dot."""
 
 
 def state_folder() -> Path:
@@ -29,6 +31,21 @@ def delete_owner(run_id: str) -> None:
             (folder / name).unlink()
     with contextlib.suppress(OSError):
         folder.rmdir()
+
+
+def joined_folder(run_id: str, name: str) -> Path:
+    """Return the folder of a participant that has joined a run from this machine, or that hosts one."""
+    return state_folder() / "joined" / run_id / name
+
+
+def joined_folders(run_id: str) -> list[Path]:
+    """Return those of a run, or of all runs for an empty id."""
+    return sorted(path for path in joined_folder("", "").glob("*/*") if run_id in ("", path.parent.name))
+
+
+def kept_stores(run_id: str) -> list[Path]:
+    """Return the folders in which this machine keeps checkpoints of a hosted run, or of all for an empty id."""
+    return [folder / KEPT for folder in joined_folders(run_id) if (folder / KEPT).is_dir()]
 
 
 def participants_folder(run_id: str) -> Path:

@@ -11,23 +11,14 @@ from pathlib import Path
 import psutil
 
 from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT, PAUSE, PAUSED
-from actors.participant.storage.state_dir import state_folder
+from actors.participant.storage.state_dir import joined_folder as joined_folder
+from actors.participant.storage.state_dir import joined_folders as joined_folders
 from checkpoint.storage.file_lock import FileLock
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.local.run_claim import is_locked
 
 LOCK = "join.lock"
 """Contains the id of the process, and after a space why it waits."""
-
-
-def joined_folder(run_id: str, name: str) -> Path:
-    """Return the folder of a participant that has joined a run from this machine."""
-    return state_folder() / "joined" / run_id / name
-
-
-def joined_folders(run_id: str) -> list[Path]:
-    """Return those of a run, or of all runs for an empty id."""
-    return sorted(path for path in joined_folder("", "").glob("*/*") if run_id in ("", path.parent.name))
 
 
 @dataclass(frozen=True)
