@@ -169,7 +169,7 @@ def _train(caller: Caller, request: Mapping[str, Any]) -> None:
     config = prepared(config)
     if command == "train" and not config.ray.address:
         config = dataclasses.replace(config, ray=dataclasses.replace(config.ray, address=request["ray_address"]))
-    if not config.run_id and config.mesh.mode.is_whole:  # the id of a Ray job would be that of all its calls
+    if not config.run_id and config.site.starts_all:  # the id of a Ray job would be that of all its calls
         config = dataclasses.replace(config, run_id=run_name())
     width, height = request["terminal"] or (FILE_WIDTH, None)
     file, is_quiet = cast(IO[str], caller), not request["progress"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated, Literal
@@ -13,7 +14,7 @@ from actors.interface.listen_address import AUTO
 
 @dataclass(frozen=True)
 class RunMode:
-    """What a driver is to its run: the launcher of all of it, one of its invited sites, or a guest with a ticket."""
+    """Deprecated: `Site` says what a driver is to its run."""
 
     is_whole: bool
     """It makes the run's keys and starts all first participants, so no other site has to agree with its choices."""
@@ -80,8 +81,13 @@ class MeshConfig:
     hosted: bool = False
     """The training outlives its processes: a machine that goes away is expected back, and the others wait for it
     without a limit. `tessera host` sets it."""
+    has_ticket: bool = False
+    """This site has come with a ticket, so it cannot stop the run for all. `tessera join` sets it."""
+    contacts: list[str] = field(default_factory=list)
+    """Addresses at which a site without an invitation looks for the others. `tessera join` and `host` set them."""
 
     @property
     def mode(self) -> RunMode:
-        """What the driver of these settings is to its run."""
+        """Deprecated: use `RunConfig.site`."""
+        warnings.warn("`mesh.mode` is replaced by `config.site`.", DeprecationWarning, stacklevel=2)
         return RunMode(not self.invitation_dir, self.joins, Path(self.invitation_dir))

@@ -10,6 +10,7 @@ from actors.interface.fault_schedule import Fault
 from actors.interface.listen_address import ListenAddress
 from actors.interface.report_sink import ReportSinkOpener
 from actors.interface.shard_needs import ShardNeeds
+from actors.interface.site import Site
 from actors.interface.token_source import TokenSourceOpener
 from actors.limits.config import LimitsConfig
 from actors.serving.config import ServeConfig
@@ -47,6 +48,11 @@ class ParticipantSections(StepSections):
     serve: ServeConfig = field(default_factory=ServeConfig)
     emulate: EmulateConfig = field(default_factory=EmulateConfig)
     """With the overrides for this participant applied."""
+
+    @property
+    def site(self) -> Site:
+        """What the machine with these settings is to its run."""
+        return Site.of(self.mesh, trains=not self.serve.only)
 
 
 @accepts_aliases(
@@ -130,7 +136,7 @@ def step_setup(spec: ParticipantSpec) -> StepSetup:
     stages = partition(spec.model, spec.layout.stages, spec.layout.layers_per_stage)
     return StepSetup(
         **StepSections.taken_from(spec),
-        steps=steps.total(train.steps),
+        steps=steps.total(train.steps) if spec.site.trains else spec.checkpoint.first_commit + 1,  # never reached
         codec_steps=steps,
         calibration_lengths=tuple(calibration_values(spec.codec, spec.model, stage) for stage in stages),
         gradient_layouts=tuple(gradient_layout(spec.model, stage, spec.codec) for stage in stages),
@@ -139,7 +145,7 @@ def step_setup(spec: ParticipantSpec) -> StepSetup:
         learning_rate=lambda step: (
             0.0 if steps.calibrates(step) else learning_rate(optimizer, steps.updates_before(step), train.steps)
         ),
-        trains=not spec.serve.only,
+        trains=spec.site.trains,
         config_hash=spec.config_hash,
         run_id=spec.run_id,
         trusted_decision=spec.trusted_decision,

@@ -225,7 +225,7 @@ def _clean_up(spec: ParticipantSpec, store: Store, newest: CheckpointId, kept: C
     policy = _policy(spec)
     found = recent_catalog(store, policy)
     others = {one.id for one in found if one.manifest is not None and one.manifest.run != spec.run_id}
-    if spec.mesh.mode.has_other_sites and spec.checkpoint.resumed:  # a site that restarts reads its manifest
+    if not spec.site.starts_all and spec.checkpoint.resumed:  # a site that restarts reads its manifest
         others.add(spec.checkpoint.resumed)
     return len(clean_up(store, policy, time.time(), busy={newest, *kept, *others}).removed)
 

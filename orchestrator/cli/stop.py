@@ -51,17 +51,17 @@ def stop_run(run_id: str, address: str, console: Console) -> int:
             leave = f"tessera leave {run_id} {' '.join(actors)}"
             raise ConfigError(f"A participant with a ticket cannot stop the run for all. Use `{leave}`.")
         console.print(f"Stopping run {run_id} ({len(actors)} participants here)", highlight=False)
-        config = next((one for one in map(from_yaml, texts) if not one.mesh.trusted_decision), None)  # not a guest's
+        config = next((one for one in map(from_yaml, texts) if one.site.manages), None)
         if config and not wait_for_stop(config, watch.has_ended, last_checkpoint_limit_s(config), console):
             answers_in_time([actor.stop.remote(REASON, save=False) for actor in actors.values()], ANSWER_S)
         _wait_while(lambda: bool(connection.actors()))
         for actor in connection.actors().values():
             with contextlib.suppress(ray.exceptions.RayError):
                 ray.kill(actor, no_restart=True)
-    if config and config.mesh.mode.is_whole:  # so that the next command can continue in its store
+    if config and config.site.starts_all:  # so that the next command can continue in its store
         _wait_while(lambda: is_under_way(run_id))
     console.print(f"Run {run_id} has stopped", highlight=False)
-    if config and config.serve.only:
+    if config and not config.site.trains:
         return 0
     if config:
         events, step = (watch.newest.events, watch.newest.step) if watch.newest else ((), 0)

@@ -62,10 +62,10 @@ def check(config: RunConfig) -> None:
             f"layout.stages={layout.stages} is more than model.num_layers={model.num_layers}. "
             "Every stage needs a layer: use fewer stages or more layers."
         )
-    if train.on_stage_lost == LostStagePolicy.SPARE and layout.spares < 1 and config.mesh.mode.is_whole:
+    if train.on_stage_lost == LostStagePolicy.SPARE and layout.spares < 1 and config.site.starts_all:
         raise ConfigError("train.on_stage_lost=spare needs layout.spares=1 or more.")
-    has_store = config.checkpoint.url or (config.checkpoint.keep_model and config.mesh.mode.is_whole)
-    may_roll_back = has_store or config.checkpoint.resume or config.mesh.mode.is_guest
+    has_store = config.checkpoint.url or (config.checkpoint.keep_model and config.site.starts_all)
+    may_roll_back = has_store or config.checkpoint.resume or not config.site.manages
     if train.on_stage_lost == LostStagePolicy.ROLLBACK and not may_roll_back:
         raise ConfigError("train.on_stage_lost=rollback needs checkpoints. Set checkpoint.url.")
     if not REFERENCE.fullmatch(config.mesh.trusted_decision):
@@ -215,7 +215,7 @@ def _check_names(config: RunConfig) -> None:
 def _check_addresses(config: RunConfig) -> None:
     for key in ("listen", "advertise"):
         value = getattr(config.mesh, key)
-        if value == AUTO or (key == "advertise" and value == NOWHERE and config.mesh.mode.has_other_sites):
+        if value == AUTO or (key == "advertise" and value == NOWHERE and not config.site.starts_all):
             continue
         try:
             host, port = split_optional_port(value)
@@ -223,7 +223,7 @@ def _check_addresses(config: RunConfig) -> None:
                 check_reachable([host])
         except ValueError as error:
             raise ConfigError(f"mesh.{key}: {error}.") from None
-        if port is not None and config.mesh.mode.is_whole:
+        if port is not None and config.site.starts_all:
             raise ConfigError(
                 f"mesh.{key}={value} must have no port: without mesh.invitation_dir, participants choose their ports."
             )

@@ -8,6 +8,7 @@ from typing import Annotated
 from annotated_types import Interval, Unit
 
 from actors.interface.config import MeshConfig
+from actors.interface.site import Site
 from actors.limits.config import LimitsConfig
 from actors.serving.config import ServeConfig
 from actors.steps.core.setup import ConsensusConfig, TrainConfig
@@ -75,6 +76,11 @@ class RunConfig:
     """`simulate` only: faults to inject, one sentence each, such as `kill leader at step 5 averaging`."""
     churn: list[str] = field(default_factory=list)
     """`simulate` only: joins and leaves, such as `join x2 at step 5` or `leave stage-0/1 at second 8`."""
+
+    @property
+    def site(self) -> Site:
+        """What the machine with these settings is to its run."""
+        return Site.of(self.mesh, trains=not self.serve.only)
 
     @property
     def codec_steps(self) -> CodecSteps:

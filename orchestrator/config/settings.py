@@ -24,7 +24,7 @@ _RESULTS = {
     "codec": "calibration_steps",
     "model": "pretrained_hash block_hash block_sizes block_flops block_activations",
     "serve": "kept_channels",
-    "mesh": "joins trusted_decision hosted",
+    "mesh": "joins trusted_decision hosted has_ticket contacts",
 }
 RESULTS = frozenset(f"{section}.{name}" for section, names in _RESULTS.items() for name in names.split())
 """No settings, but what Tessera finds out when a run starts. Checkpoints, tickets and reports store them among the

@@ -28,10 +28,10 @@ def roster_entries(model: ModelConfig) -> dict[str, Any]:
 
 def invited_model(config: RunConfig) -> Given:
     """Return the settings of the model in the config's invitation; none if it has none."""
-    if config.mesh.mode.is_whole:
+    if not config.site.has_roster:
         return {}
     try:
-        roster = json.loads((config.mesh.mode.folder.expanduser() / ROSTER).read_bytes())
+        roster = json.loads((config.site.folder.expanduser() / ROSTER).read_bytes())
         found = {key: roster["model"][key] for key in _decided({}) if key in roster["model"]}
     except (OSError, ValueError, LookupError, TypeError, RecursionError):  # a damaged roster is reported later
         return {}

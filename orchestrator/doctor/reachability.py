@@ -26,8 +26,7 @@ from actors.transport.gossip.access_link import DIAL_BACK_S, NONCE_BYTES, answer
 from orchestrator.config.run_config import RunConfig
 from orchestrator.doctor.finding import Finding, Level, good
 from orchestrator.doctor.greeting import Greeter, greet_all
-from orchestrator.run.participants.addresses import invited_address
-from orchestrator.run.participants.invitations import read_invitation
+from orchestrator.run.participants.invitations import addresses_here, read_invitation
 
 MAX_ANSWER_BYTES = 128
 ABOUT = "from outside"
@@ -43,9 +42,7 @@ def reachable(config: RunConfig, greeter: Greeter, addresses: Sequence[str]) -> 
     without an address makes all its connections itself. With `mesh.map_port`, the router forwards a port until the with
     block ends.
     """
-    members = read_invitation(config)[1]
-    me = next(member for member in members if member.name == greeter.name)
-    listen = invited_address(config.mesh, me, members, alone=True)
+    listen = addresses_here(config, read_invitation(config)[1])[greeter.name]
     with contextlib.ExitStack() as mapping:
         port, problem = listen.port, "the router forwards a port, but a firewall or another router blocks it"
         if config.mesh.map_port:
@@ -95,9 +92,9 @@ def _answers(listener: socket.socket, prefix: bytes, count: int) -> list[str]:
 
 
 def other_addresses(config: RunConfig) -> list[str]:
-    """Return the addresses of the participants at other sites, if the config has an invitation. Raises ConfigError."""
-    if config.mesh.mode.is_whole:
-        return []
+    """Return the addresses of the participants at other sites. Raises ConfigError."""
+    if not config.site.is_invited:
+        return list(config.site.contacts)
     here = config.mesh.participants
     return [member.address for member in read_invitation(config)[1] if member.name not in here]
 

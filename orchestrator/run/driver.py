@@ -19,7 +19,7 @@ from rich.console import Console
 from actors.faults.log import FaultLog
 from actors.interface.errors import CannotStartError, StoreUnusableError, innermost_cause, is_explained, reason
 from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT
-from actors.participant.storage.state_dir import delete_owner
+from actors.participant.storage.state_dir import delete_owner, owner_folder_at
 from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import StoreNotShared
 from actors.run_events.driver import CheckpointSkipped, StartedByJob
@@ -106,14 +106,14 @@ def run(config: RunConfig, command_line: str, *, local: bool, console: Console, 
     config = with_store(resolve_config(config, console, news.append), say)
     start = resolve_checkpoint(config, news.append, say=say)
     config = dataclasses.replace(config, codec=start.codec)  # with the steps that calibrate, for the run's length
-    if local and config.mesh.mode.is_whole and (config.model.lora_rank or start.checkpoint.resumed is None):
+    if local and config.site.starts_all and (config.model.lora_rank or start.checkpoint.resumed is None):
         fetch_weights(config)
     folder = report_folder(config)
     driver: Driver | None = None
     with claimed_run(config, folder), claimed_store(start, say, lambda: driver is not None and driver.is_outlived):
         check_not_finished(config, folder)
         check_report_folder(folder)
-        if not config.mesh.mode.is_guest:
+        if config.site.chooses_start:
             say(readers(start.checkpoint))
         write_in_background(console)
         with others_write_to(folder / LIBRARY_LOG) as terminal:
@@ -130,7 +130,7 @@ class Driver:
     """Drives one run, whose id, report folder and store this process has claimed."""
 
     def __init__(self, config: RunConfig, folder: Path, command_line: str, console: Console) -> None:
-        self._config, self._mode = config, config.mesh.mode
+        self._config, self._site = config, config.site
         self._folder, self._command_line, self._console = folder, command_line, console
         self._say = functools.partial(console.print, highlight=False, markup=False, soft_wrap=True)
         self._started: list[LaunchedParticipant] = []
@@ -161,7 +161,7 @@ class Driver:
                 _connect(config, cluster)
                 install_sigterm_handler()
                 check_unused(config)
-                telemetry.record(folder, resume=self._mode.is_guest)
+                telemetry.record(folder, resume=self._site.returns)
                 note = _write_note(config, cluster)
                 if job := submission_id():
                     telemetry.report(StartedByJob(job, ray.get_runtime_context().get_job_id()))
@@ -169,7 +169,7 @@ class Driver:
                 start = share_cluster(start, here, telemetry.report, own=cluster is not None, devices=devices)
                 for event in news:
                     telemetry.report(event)
-                can_adapt = not (self._mode.is_guest or config.serve.only)
+                can_adapt = self._site.manages and self._site.trains
                 if can_adapt and (slow := expected_slow_averaging(start, local=cluster is not None)):
                     telemetry.report(slow)
                 outcome = self._train(start)
@@ -206,7 +206,7 @@ class Driver:
                         with contextlib.suppress(OSError):
                             cluster.save_errors(folder / LIBRARY_LOG)
                     cluster.close()
-                telemetry.record(folder, resume=self._mode.is_guest)
+                telemetry.record(folder, resume=self._site.returns)
                 telemetry.finish(outcome, failure)
         return self._show_end(outcome, failure)
 
@@ -226,8 +226,8 @@ class Driver:
 
     def _why_stopped(self) -> str:
         """A guest that leaves does not stop the run."""
-        if self._mode.is_guest:
-            if INTERRUPTED.is_set() or any((self._mode.folder / name).exists() for name in (LEAVE, LEFT_FOR_LIMIT)):
+        if self._site.returns:
+            if INTERRUPTED.is_set() or any((self._site.folder / name).exists() for name in (LEAVE, LEFT_FOR_LIMIT)):
                 return "only on this machine"
             return "the run has ended for this machine"
         return "its participants have left, and others continue the run" if self.is_outlived else "stopped by a user"
@@ -241,7 +241,7 @@ class Driver:
             self._say(f"Log of Ray and the participants: {log}")
         is_complete, events = show_report(telemetry, self._folder, console), telemetry.events()
         last, goes_on = telemetry.last_commit, self.is_outlived
-        if config.serve.only:
+        if not self._site.trains:
             return EXIT_CODES[outcome]
         is_kept = show_checkpoint(
             config, events, finished=finished, console=console, last_commit=last, continues=goes_on
@@ -294,13 +294,13 @@ class Driver:
         log = FaultLog(fault_folder(report.folder))
         faults = DriverFaults(fault_schedule(config), initial_participants(config), log)
         first, renewal = config.checkpoint.first_commit, PeriodicRenewal(config)
-        is_told_to_leave = (self._mode.folder / LEAVE).exists if self._mode.is_guest else lambda: False
+        is_told_to_leave = (self._site.folder / LEAVE).exists if self._site.returns else lambda: False
         grace_s = last_checkpoint_limit_s(config)
         averaging = AveragingWatch(config, telemetry.report)
 
         def on_commit(record: CommitRecord) -> None:
             check_commit(record)
-            if not self._mode.is_guest:  # a guest cannot change the settings
+            if self._site.manages:  # a guest cannot change the settings
                 averaging.commit(record)
 
         removal = removal_by_setting(config, lambda: [one.actor for one in started], telemetry.report)
@@ -308,10 +308,10 @@ class Driver:
             started, first, telemetry, faults, churn, on_commit, renewal, is_told_to_leave, grace_s, removal
         )
         try:
-            outcome = monitor.wait_for_end(SERVING_POLL_INTERVAL_S) if config.serve.only else monitor.wait_for_end()
+            outcome = monitor.wait_for_end() if self._site.trains else monitor.wait_for_end(SERVING_POLL_INTERVAL_S)
         except KeyboardInterrupt as interrupt:
             INTERRUPTED.set()
-            if self._mode.is_guest:
+            if self._site.returns:
                 self._leave(monitor)
                 return "stopped"
             if not isinstance(interrupt, TerminatedError | StopRequestedError) and self._wants_to_detach():
@@ -321,7 +321,7 @@ class Driver:
                 self._detach(config, 0)
             self._stop(config, monitor, is_job=isinstance(interrupt, TerminatedError) and bool(submission_id()))
             raise
-        self.is_outlived = outcome == "stopped" and not self._mode.is_guest and monitor.all_have_left
+        self.is_outlived = outcome == "stopped" and self._site.manages and monitor.all_have_left
         if self.is_outlived:
             self._hand_over(config)
         if outcome == "finished":
@@ -335,7 +335,7 @@ class Driver:
 
     def _wants_to_detach(self) -> bool:
         """Ask after Ctrl+C whether the run should continue. Without a terminal, Ctrl+C stops the run."""
-        if not can_ask(self._console) or self._config.serve.only:  # its gateway is in this process
+        if not can_ask(self._console) or not self._site.trains:  # its gateway is in this process
             return False
         self.telemetry.close_display()  # it would overwrite the question
         with contextlib.suppress(KeyboardInterrupt, EOFError):
@@ -373,7 +373,7 @@ class Driver:
     def _end_for_guests(self, outcome: str, failure: str) -> None:
         """Tell members at other sites that the run has ended: they would wait for these participants for ever."""
         failed = outcome == "failed"
-        if outcome == "finished" or self.is_outlived or not self._mode.ends_run(failed=failed) or not self._started:
+        if outcome == "finished" or self.is_outlived or not self._site.ends_run(failed=failed) or not self._started:
             return
         if ray.is_initialized():
             why = f"the run has failed where it was started: {failure}" if failed else STOP_REASON
@@ -439,15 +439,17 @@ def _write_note(config: RunConfig, cluster: LocalCluster | None) -> Path:
     """Leave the note from which `tessera status` finds the run's Ray cluster."""
     address = cluster.address if cluster else ray.get_runtime_context().gcs_address
     token = cluster.token if cluster else os.environ.get("RAY_AUTH_TOKEN", "")
-    is_guest = bool(config.mesh.trusted_decision)
-    return ActiveRun(config.run_id, address, token, os.getpid(), is_guest).write(claim_name(config))
+    owner = str(owner_folder_at(config.site, config.run_id))
+    return ActiveRun(config.run_id, address, token, os.getpid(), not config.site.manages, owner).write(
+        claim_name(config)
+    )
 
 
 def _delete_files(config: RunConfig, note: Path) -> None:
     """Delete the note, and the owner's key if this run has created it: that of an invitation is the user's."""
     with contextlib.suppress(OSError):
         note.unlink(missing_ok=True)  # `tessera status` deletes it if the Ray cluster has ended
-        if config.mesh.mode.is_whole:
+        if config.site.starts_all:
             delete_owner(config.run_id)
 
 

@@ -16,7 +16,7 @@ from sharding.pretrained.hub import PretrainedError
 def pinned(config: RunConfig) -> RunConfig:
     """Return the config with the hashes of the model's files, unless it has them. Raises ConfigError."""
     model = config.model
-    if model.pretrained_hash and config.mesh.mode.is_whole and not (model.pretrained or config.checkpoint.resume):
+    if model.pretrained_hash and config.site.starts_all and not (model.pretrained or config.checkpoint.resume):
         raise ConfigError("model.pretrained_hash needs model.pretrained: a name on the Hub, or a model's folder.")
     if not model.pretrained or model.pretrained_hash:
         remember_folder(model)

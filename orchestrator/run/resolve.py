@@ -45,7 +45,7 @@ def resolve_config(
     Raises ValueError (ConfigError, DataError).
     """
     invited: list[Member] = []
-    if config.mesh.mode.has_other_sites:
+    if not config.site.starts_all:
         run_id, invited = read_invitation(config)
         config = dataclasses.replace(config, run_id=run_id)
     config = dataclasses.replace(config, run_id=config.run_id or job_run_id() or run_name())
@@ -76,8 +76,8 @@ def resolve_data(
             console.print(line, markup=False, highlight=False, soft_wrap=True)
 
     config = pinned(config)
-    invited = None if config.mesh.mode.is_whole else read_invited_data(config)
-    if config.serve.only:
+    invited = read_invited_data(config)
+    if not config.site.trains:
         return _with_data(config, invited or _without_corpus(config))
     for line in start_lines(config):
         say(line)

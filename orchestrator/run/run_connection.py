@@ -8,12 +8,11 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from actors.interface.status import MeshStatus
-from actors.participant.storage.state_dir import owner_folder
 from actors.transport.security.identity import Owner, authority_id
 from actors.transport.wire.errors import IdentityError
 from checkpoint.storage.user_folders import absolute_path
 from orchestrator.config.run_config import ConfigError
-from orchestrator.run.local.active_runs import find_run
+from orchestrator.run.local.active_runs import find_owner, find_run
 
 ANSWER_S = 10.0
 """Time that the participant which has answered last has for a status request, and then all others together."""
@@ -162,7 +161,7 @@ def load_owner(run_id: str, folder: str, what: str, status: MeshStatus | None = 
         status: of the run. With it, the key of another owner is refused, which participants would only ignore.
     """
     try:
-        owner = Owner.load(absolute_path(folder, "--owner") if folder else owner_folder(run_id))
+        owner = Owner.load(absolute_path(folder, "--owner") if folder else find_owner(run_id))
         if is_other_owner(owner.ca_pem, status):
             raise IdentityError(f"{owner.folder} has the key of another owner")
     except IdentityError as error:

@@ -70,12 +70,12 @@ def served_config(
     if "layout.replicas" not in given and not given.get("mesh.invitation_dir"):  # `invite` has the usual default
         layer.setdefault("layout", {})["replicas"] = 1
     config = load(path, [*overrides, *NO_TRAINING, *NO_DATA], layers=[verbatim(layer)])
-    if run and config.run_id == run and config.mesh.mode.has_other_sites:  # its votes and its report would be used
+    if run and config.run_id == run and not config.site.starts_all:  # its votes and its report would be used
         raise ConfigError(
             f"This invitation is that of the training. Make another with `tessera invite ... run_id={run}-serve --out "
             "FOLDER`, and serve with that run_id and folder."
         )
-    is_taken = bool(run) and config.run_id == run and config.mesh.mode.is_whole  # its report would be replaced
+    is_taken = bool(run) and config.run_id == run and config.site.starts_all  # its report would be replaced
     return dataclasses.replace(config, run_id=f"{run}-serve") if is_taken else config
 
 
@@ -120,7 +120,7 @@ def _of_checkpoint(found: Found, given_base: str, given: Collection[str]) -> dic
         "model": served,
         "data": data | {"fingerprint": str(manifest.data_position.get("fingerprint") or data.get("fingerprint", ""))},
         "layout": stages,
-        "train": {"seq_len": seq_len, "steps": manifest.id.commit + 1},  # a resume needs a step that is still to come
+        "train": {"seq_len": seq_len},
         "checkpoint": {
             "resume": found.url,
             "resume_timeline": manifest.id.timeline,

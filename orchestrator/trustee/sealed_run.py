@@ -42,7 +42,7 @@ def with_trustees(config: RunConfig, resumed: Manifest | None) -> RunConfig:
         settings = replace(settings, trustees=list(terms.trustees), threshold=terms.threshold)
     if not settings.is_sealed:
         return replace(config, checkpoint=replace(settings, owner="", training="", resume_manifest=""))
-    keys = _own_keys(settings) if config.mesh.mode.is_whole else _invited(config)
+    keys = _own_keys(settings) if config.site.starts_all else _invited(config)
     if unknown := [name for name in settings.trustees if "." not in name and name not in keys]:
         raise ConfigError(f"checkpoint.trustees: the invitation was made without {unknown[0]}. Invite again.")
     trustees = [keys.get(entry, entry) for entry in settings.trustees]
@@ -62,7 +62,7 @@ def _own_keys(settings: CheckpointConfig) -> dict[str, str]:
 
 def owner_of(config: RunConfig) -> str:
     """Return the public key of the run's owner; empty if there is none yet."""
-    if config.mesh.mode.has_other_sites:
+    if not config.site.starts_all:
         return str(_roster(config).get("keys", {}).get(OWNER, ""))
     return own_public_key()
 
@@ -77,7 +77,7 @@ def invitation_entries(config: RunConfig, authority: bytes) -> dict[str, Any]:
 
 def _roster(config: RunConfig) -> dict[str, Any]:
     with contextlib.suppress(OSError, ValueError, LookupError, TypeError, AttributeError):
-        found = json.loads((config.mesh.mode.folder / ROSTER).read_bytes())["sealed"]
+        found = json.loads((config.site.folder / ROSTER).read_bytes())["sealed"]
         keys = {name: str(PublicKey.parse(key)) for name, key in found["keys"].items()}
         return {"keys": keys, "endorsement": bytes.fromhex(found["endorsement"])}
     return {}
@@ -87,7 +87,7 @@ def _invited(config: RunConfig) -> dict[str, str]:
     keys: dict[str, str] = _roster(config).get("keys", {})
     if OWNER not in keys:
         raise ConfigError(
-            f"This run is sealed, but {config.mesh.mode.folder} was made without checkpoint.trustees. Its owner has to "
+            f"This run is sealed, but {config.site.folder} was made without checkpoint.trustees. Its owner has to "
             "invite again with that setting."
         )
     return keys
@@ -101,14 +101,15 @@ def announce(config: RunConfig, genesis: Genesis | None) -> None:
     """Put the beginning of a sealed run where trustees look for it. Raises ConfigError."""
     if not config.checkpoint.is_sealed or genesis is None or not genesis.is_known:
         return
-    if config.mesh.mode.is_whole:
+    if config.site.starts_all:
         endorsement = KeyFolder.load(OWNER).key.sign(endorsement_text(genesis.run_id, genesis.authority))
     else:
         endorsement = _roster(config)["endorsement"]
     for url in _stores(config.checkpoint):
         try:
             store, resumed = Store.open(url), config.checkpoint.resumed
-            if url == config.checkpoint.url or (resumed is not None and load_manifest(store, resumed).seal):
+            is_own = url == config.checkpoint.url or config.checkpoint.keepers
+            if is_own or (resumed is not None and load_manifest(store, resumed).seal):
                 post_genesis(store, genesis, endorsement)
         except ValueError as error:
             raise ConfigError(f"The trustees are asked through files in {url}, but {error}") from None
@@ -123,7 +124,7 @@ def played_trustees(config: RunConfig, *, is_chosen: bool) -> Iterator[None]:
     is_chosen: the user has named the checkpoint to resume from.
     """
     settings = config.checkpoint
-    if not settings.is_sealed or config.mesh.mode.is_guest or not _is_own(settings):
+    if not settings.is_sealed or not config.site.chooses_start or not _is_own(settings):
         yield
         return
     policy = Policy(frozenset({PublicKey.parse(settings.owner)}), 1.0, True, is_chosen, config_hash(config))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
+from actors.interface.site import Site
 from actors.interface.spec import ParticipantSpec
 from checkpoint.storage.user_folders import checked_name, user_folder
 
@@ -21,6 +22,11 @@ def state_folder() -> Path:
 def owner_folder(run_id: str) -> Path:
     """Return the folder with the owner's key of a run that was started on this machine. Raises ValueError."""
     return state_folder() / "owners" / checked_name(run_id, "The run id")
+
+
+def owner_folder_at(site: Site, run_id: str) -> Path:
+    """Return the folder in which a site has the owner's key, if it has that key. Raises ValueError."""
+    return owner_folder(run_id) if site.starts_all else site.folder / "owner"
 
 
 def delete_owner(run_id: str) -> None:

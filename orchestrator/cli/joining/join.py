@@ -52,8 +52,8 @@ from orchestrator.doctor.greeting import Greeter, check_reachable
 from orchestrator.doctor.reachability import reachable
 from orchestrator.output.standard_streams import finish_output
 from orchestrator.run.interrupts import end_with_terminal
+from orchestrator.run.participants.addresses import invited_address
 from orchestrator.run.participants.guest_store import RESUME, STORE_SETTINGS, URL, with_store_if_there
-from orchestrator.run.participants.invitations import write_roster
 from orchestrator.run.participants.run_settings import check_free, may_share, with_own_source
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.run.resolve import resolve_data
@@ -146,7 +146,7 @@ def is_renewed(ticket: Ticket) -> bool:
 
 
 def prepare(ticket: Ticket) -> Path:
-    """Make a key for this participant, certify it with the ticket, and write what it needs to know; return the folder.
+    """Make a key for this participant, and certify it with the ticket; return the folder.
 
     With the same ticket again, it is the same participant.
     """
@@ -155,9 +155,6 @@ def prepare(ticket: Ticket) -> Path:
     if not identity.has_certificate:
         authority = x509.load_der_x509_certificate(ticket.authority).public_bytes(serialization.Encoding.PEM)
         ticket.voucher.redeem(identity, authority)
-    here = Member(identity.peer_id, ticket.name, -1, _own_address(ticket))  # a laptop may be in another network now
-    others = [Member("", name, 0, address) for name, address in ticket.addresses]
-    write_roster(folder, ticket.run_id, ticket.data, [here, *others])
     return folder
 
 
@@ -174,8 +171,25 @@ def joining_config(ticket: Ticket, folder: Path, settings: Sequence[str]) -> Run
     shared = verbatim(with_own_source(placeless, own, ticket.data.tokenizer_hash))
     given = [f"telemetry.output={REPORTS}/{ticket.name}", f"mesh.advertise={NOWHERE}", *settings]
     given += [f"mesh.invitation_dir={folder}", "mesh.joins=true", f"mesh.trusted_decision='{ticket.decision}'"]
-    config = load(None, [*given, f"mesh.participants=[{ticket.name}]"], layers=[shared])
-    return with_absolute_paths(dataclasses.replace(config, run_id=ticket.run_id))
+    site = {"has_ticket": True, "participants": [ticket.name], "contacts": [one for _, one in ticket.addresses]}
+    config = load(None, given, layers=[shared, verbatim({"mesh": site})])
+    known = ticket.data
+    config = dataclasses.replace(
+        config,
+        run_id=ticket.run_id,
+        mesh=_with_addresses(config.mesh, ticket),
+        model=dataclasses.replace(config.model, vocab_size=known.vocab_size),
+        data=dataclasses.replace(config.data, fingerprint=known.fingerprint, tokenizer_hash=known.tokenizer_hash),
+    )
+    return with_absolute_paths(config)
+
+
+def _with_addresses(mesh: MeshConfig, ticket: Ticket) -> MeshConfig:
+    """Return the settings with the exact addresses of this machine, which may be in another network each day."""
+    here = Member("", ticket.name, -1, _own_address(ticket))
+    own = invited_address(mesh, here, [Member("", name, 0, address) for name, address in ticket.addresses], alone=True)
+    advertise = NOWHERE if own.advertised_host == NOWHERE else join_address(own.advertised_host, own.advertised_port)
+    return dataclasses.replace(mesh, listen=join_address(own.host, own.port), advertise=advertise)
 
 
 def greeter(ticket: Ticket, folder: Path) -> Greeter:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from pathlib import Path
 from typing import Any
 
-from actors.participant.storage.state_dir import owner_folder
+from actors.participant.storage.state_dir import owner_folder_at
 from actors.serving.config import AUTO, NO_API
 from actors.serving.requests import Reason, RefusedError, ServedModel
 from actors.transport.connections.address import is_loopback, is_wildcard, join_address, split_optional_port
@@ -58,9 +58,8 @@ class RunGateway:
 
     def __init__(self, config: RunConfig, folder: Path, actors: Actors, say: Callable[[str], None]) -> None:
         self._config, self._folder, self._all_actors, self._say = config, folder, actors, say
-        mode = config.mesh.mode
-        self._owner_folder = owner_folder(config.run_id) if mode.is_whole else mode.folder / "owner"
-        owns = mode.is_whole or (self._owner_folder / "owner.key").exists()
+        self._owner_folder = owner_folder_at(config.site, config.run_id)
+        owns = config.site.starts_all or (self._owner_folder / "owner.key").exists()
         self._keys = OwnKeys(KeyFile(config.serve.keys_file)) if owns else MeshKeys(self._actors)
         self._is_launched = self._is_closed = False
         self._vocabulary: Vocabulary | None = None
@@ -95,7 +94,7 @@ class RunGateway:
         self._tasks[name].add_done_callback(report)
 
     async def _open(self, listener: socket.socket | None) -> None:
-        if listener is not None or not self._config.mesh.mode.is_guest:
+        if listener is not None or self._config.site.manages:
             self._spawn("tokenizer", self._find_vocabulary())
         if listener is None:
             return
@@ -132,7 +131,7 @@ class RunGateway:
     async def _find_vocabulary(self) -> None:
         """A guest takes that of the founders, so that all gateways write the same prompts."""
         config = self._config
-        if not config.mesh.mode.is_guest:
+        if config.site.manages:
             try:
                 self._vocabulary = await asyncio.to_thread(own_vocabulary, config)
                 self._packed = await asyncio.to_thread(self._vocabulary.pack)
@@ -141,7 +140,7 @@ class RunGateway:
                 return
             except ValueError as error:
                 self._problem = f"The gateway has no tokenizer: {error}"
-                if config.mesh.mode.is_whole:
+                if config.site.starts_all:
                     self._say(self._problem)
                     return
         try:

@@ -51,7 +51,7 @@ def show_checkpoint(
     problem = why_not_saved(events, commit)
     if not has_store(config, events):
         say_model(console, _not_kept(config, events, "will not be" if continues else "was not"))
-        return problem is None or not finished or config.mesh.mode.is_guest
+        return problem is None or not finished or not config.site.manages
     try:
         last = last_checkpoint(Store.open(url), config.run_id)
     except StoreError as error:
@@ -72,7 +72,7 @@ def show_checkpoint(
         say_model(console, f"The model is in {url} on the run's machines. `tessera checkpoints` lists it there.")
     else:
         say_model(console, f"The model was not kept: {url} has no checkpoint of this run{_because(problem)}.")
-    if last is not None and not continues and not config.mesh.mode.is_guest and last.id.commit < config.total_steps:
+    if last is not None and not continues and config.site.manages and last.id.commit < config.total_steps:
         if last.id.commit < commit:
             say_model(console, f"Steps {last.id.commit + 1} to {commit} are lost{_because(problem)}.")
         say_model(console, _how_to_continue(config, url))
@@ -81,7 +81,7 @@ def show_checkpoint(
 
 def has_store(config: RunConfig, events: Iterable[Event]) -> bool:
     """Whether a run has a place for checkpoints that all its machines reach. A sealed one is not its guests'."""
-    if config.checkpoint.is_sealed and config.mesh.mode.is_guest:
+    if config.checkpoint.is_sealed and not config.site.manages:
         return False
     return bool(config.checkpoint.url) and not any(event.name == StoreNotShared.__name__ for event in events)
 
@@ -97,14 +97,14 @@ def _because(problem: str | None) -> str:
 
 def _not_kept(config: RunConfig, events: Sequence[Event], tense: str) -> str:
     """Return the line of a run without a store."""
-    if config.mesh.mode.is_guest and config.checkpoint.is_sealed and config.checkpoint.url:
+    if not config.site.manages and config.checkpoint.is_sealed and config.checkpoint.url:
         return f"The model is sealed in {config.checkpoint.url}. Only its trustees can open it."
-    if config.mesh.mode.is_guest:
+    if not config.site.manages:
         known = [event.data["commit"] for event in events if event.name == CheckpointElsewhere.__name__]
         there = f"has a checkpoint of step {known[-1]}" if known else "keeps it if the run has a checkpoint.url"
         return f"The model is not kept on this machine. The run's owner {there}."
     how = "checkpoint.keep_model=true or checkpoint.url=FOLDER"
-    if config.mesh.mode.has_other_sites or config.checkpoint.url:
+    if not config.site.starts_all or config.checkpoint.url:
         how = "checkpoint.url to a bucket or a folder that all machines share"
     return f"The model {tense} kept. To keep it, set {how}."
 
@@ -112,9 +112,9 @@ def _not_kept(config: RunConfig, events: Sequence[Event], tense: str) -> str:
 def _how_to_continue(config: RunConfig, url: str) -> str:
     settings = config.checkpoint
     takes_newest = settings.resume == settings.url and settings.resume_commit is None and not settings.skip_steps
-    if config.mesh.mode.is_whole and (settings.keep_model or not settings.resume or takes_newest):
+    if config.site.starts_all and (settings.keep_model or not settings.resume or takes_newest):
         return "The same command continues the training."
-    if config.mesh.mode.is_whole and settings.resume == settings.url:  # a participant's config always names a commit
+    if config.site.starts_all and settings.resume == settings.url:  # a participant's config always names a commit
         return "The same command continues the training, if it has no checkpoint.resume_commit or skip_steps."
     return f"To continue the training, set checkpoint.resume={url}."
 

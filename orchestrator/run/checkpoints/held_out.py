@@ -36,7 +36,7 @@ def held_out_after(manifest: Manifest, config: RunConfig) -> str:
     before = str(saved_settings(manifest).get("checkpoint", {}).get("held_out") or "")
     if is_same_corpus(manifest, config):
         return before
-    if config.mesh.mode.has_other_sites:  # all must have the same setting, and one without the corpus cannot search
+    if not config.site.starts_all:  # all must have the same setting, and one without the corpus cannot search
         return ""
     name = _file(str(manifest.data_position.get("fingerprint")), before)
     try:

@@ -47,7 +47,7 @@ def resolve_checkpoint(
     Raises ConfigError if no checkpoint can be used, if it does not fit the settings, or if a store cannot be read.
     """
     settings = config.checkpoint
-    if config.mesh.mode.is_guest:  # the others have resumed
+    if not config.site.chooses_start:
         return config
     _check_choice(settings)
     is_resumed = bool(settings.resume) and not _begins_here(settings)
@@ -76,7 +76,7 @@ def _other_sites(config: RunConfig, say: Callable[[str], None]) -> RunClaim | No
 
     This site has to rejoin it as it began. With a newer checkpoint it would take the store from the others.
     """
-    if not (config.mesh.mode.has_other_sites and config.checkpoint.url):
+    if not (config.site.is_invited and config.checkpoint.url):
         return None
     try:
         store = Store.open(config.checkpoint.url)
@@ -134,7 +134,8 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
     except ValueError as error:
         raise ConfigError(f"checkpoint.resume={settings.resume}: {error}") from None
     config = with_calibration(config, manifest)
-    if (updates := config.codec_steps.updates_before(manifest.id.commit)) >= config.train.steps:
+    updates = config.codec_steps.updates_before(manifest.id.commit)
+    if config.site.trains and updates >= config.train.steps:
         raise ConfigError(
             f"checkpoint.resume: commit {manifest.id.commit} is not before the end of the run. "
             f"Set train.steps to more than {updates}."
@@ -148,7 +149,7 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
     for found in unusable:
         report_event(CheckpointSkipped(found.id.folder, found.problems[0] if found.problems else found.state.value))
     report_event(ResumedFromCheckpoint(manifest.id.folder, manifest.id.commit, manifest.run))
-    for change in () if config.serve.only else changes:  # they are about the training
+    for change in changes if config.site.trains else ():  # they are about the training
         report_event(change)
     first, left_out = next_sample(manifest, config), settings.skip_steps * samples_per_step(vars(config.train))
     if left_out:
@@ -166,7 +167,7 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
 def resumed_loss(config: RunConfig) -> float | None:
     """Return the loss at the checkpoint that a run resumes from; None if it is not known for the run's data."""
     settings = config.checkpoint
-    if settings.resumed is None or config.mesh.mode.is_guest:
+    if settings.resumed is None or not config.site.manages:
         return None
     try:
         manifest = load_manifest(Store.open(settings.resume), settings.resumed)
@@ -214,18 +215,18 @@ def _with_first_timeline(config: RunConfig, settings: CheckpointConfig) -> Check
         store = Store.open(settings.url)
         claims = read_claims(store)
         claim = claims.get(config.run_id)
-        if claim is not None and (config.mesh.mode.has_other_sites or is_own(claim)):
+        if claim is not None and (config.site.is_invited or is_own(claim)):
             del claims[config.run_id]
         unused = max([next_timeline(store), *(other.first_timeline + 1 for other in claims.values())])
     except ValueError as error:
         raise ConfigError(f"checkpoint.url={settings.url}: {error}") from None
     if (
-        config.mesh.mode.has_other_sites
+        config.site.is_invited
         and claim is not None
         and claim.resumed == (settings.resumed.folder if settings.resumed else "")
     ):
         return dataclasses.replace(settings, first_timeline=claim.first_timeline)
-    if config.mesh.mode.has_other_sites and claim is not None:  # so that sites know that their votes are old
+    if config.site.is_invited and claim is not None:  # so that sites know that their votes are old
         unused = max(unused, claim.first_timeline + 1)
     above_resumed = settings.resumed.timeline + 1 if settings.resumed else 0
     return dataclasses.replace(settings, first_timeline=max(unused, above_resumed, settings.first_timeline))

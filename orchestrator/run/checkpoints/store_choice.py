@@ -34,11 +34,11 @@ def with_store(config: RunConfig, say: Callable[[str], None]) -> RunConfig:
     Raises ConfigError if the folder for models cannot be read.
     """
     settings = config.checkpoint
-    if settings.url or config.mesh.mode.has_other_sites:  # sites share no folder, and all begin with one checkpoint
-        if settings.keep_model and not settings.url and not config.mesh.mode.is_guest:
+    if settings.url or not config.site.starts_all:  # sites share no folder, and all begin with one checkpoint
+        if settings.keep_model and not settings.url and config.site.manages:
             say("This run does not keep its model: sites share no folder. Set checkpoint.url to a bucket at all sites.")
         config = _with(config, keep_model=False)
-        may_continue = not settings.resume and not settings.skip_steps and config.mesh.mode.is_whole
+        may_continue = not settings.resume and not settings.skip_steps and config.site.starts_all
         return _with(config, resume=settings.url) if may_continue and _is_unfinished(settings.url, config) else config
     if not settings.keep_model:
         return config

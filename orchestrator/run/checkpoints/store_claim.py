@@ -46,7 +46,7 @@ def claimed_store(
 
     Raises ConfigError if the store cannot be written, or if it belongs to another training.
     """
-    if not config.checkpoint.url or (config.checkpoint.is_sealed and config.mesh.mode.is_guest):
+    if not config.checkpoint.url or (config.checkpoint.is_sealed and not config.site.manages):
         yield
         return
     claim = _claim(config)
@@ -71,7 +71,7 @@ def claimed_store(
         with renewed(store, claim.run, claim.first_timeline):
             yield
     finally:
-        if config.mesh.mode.is_whole and not goes_on():  # other sites may go on
+        if config.site.starts_all and not goes_on():  # other sites may go on
             delete_if_allowed(store, claim.path)
 
 
@@ -92,7 +92,7 @@ def _check_room(store: Store, config: RunConfig) -> None:
 
 def _check_free(store: Store, config: RunConfig, claims: dict[str, RunClaim], say: Callable[[str], None]) -> None:
     """Raise ConfigError if another run writes to the store, or if it has the checkpoints of another training."""
-    invited = config.mesh.mode.has_other_sites and config.run_id in claims  # another site has begun the run
+    invited = not config.site.starts_all and config.run_id in claims  # another site has begun the run
     others = [claim for claim in claims.values() if not (invited and claim.run == config.run_id)]
     if why := why_in_use(store, config, say, others):
         raise _refusal(config, why)

@@ -8,7 +8,7 @@ import socket
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
-from actors.participant.storage.state_dir import state_folder
+from actors.participant.storage.state_dir import joined_folders, owner_folder, state_folder
 from actors.transport.connections.address import is_loopback, split_address
 from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.config.run_config import ConfigError
@@ -28,6 +28,8 @@ class ActiveRun:
     """Process id of the driver."""
     is_guest: bool = False
     """Whether its participant has joined with a ticket."""
+    owner: str = ""
+    """The folder in which its site would have the owner's key."""
 
     def write(self, name: str = "") -> Path:
         """Write the note, readable by this user only; return its path.
@@ -80,6 +82,14 @@ def find_run(run_id: str, address: str, *, as_owner: bool = False) -> tuple[str,
     if is_loopback(split_address(runs[0].address)[0]):
         use_loopback()
     return runs[0].address, runs[0].run_id
+
+
+def find_owner(run_id: str) -> Path:
+    """Return the folder of this machine that has the owner's key of a run, or else the usual place for it."""
+    notes = (ActiveRun.read(path) for path in sorted(runs_folder().glob("*.json"), key=_modified, reverse=True))
+    places = [Path(str(note.owner)) for note in notes if note and note.run_id == run_id and note.owner]
+    places += [folder / "owner" for folder in joined_folders(run_id)]
+    return next((place for place in places if (place / "owner.key").exists()), owner_folder(run_id))
 
 
 def _active_runs() -> list[ActiveRun]:

@@ -26,7 +26,7 @@ def claim_name(config: RunConfig) -> str:
 
     Several sites of one run may be on one machine.
     """
-    if config.mesh.mode.is_whole:
+    if config.site.starts_all:
         return config.run_id
     return f"{config.run_id}@{_short_hash(','.join(sorted(config.mesh.participants)))}"
 
@@ -47,7 +47,7 @@ def claimed_run(config: RunConfig, report_folder: Path) -> Iterator[None]:
             "Choose another folder with telemetry.output.",
         ),
     ):
-        if config.mesh.mode.is_whole and (names := _running_participants(run_id)):
+        if config.site.starts_all and (names := _running_participants(run_id)):
             raise ConfigError(f"Run {run_id} continues without its driver: {', '.join(names)} still run. {advice}")
         yield
 

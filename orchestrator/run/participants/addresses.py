@@ -23,6 +23,15 @@ def cluster_address(mesh: MeshConfig) -> ListenAddress:
     return ListenAddress(hosts[0], advertised_host=hosts[1])
 
 
+def configured_address(mesh: MeshConfig) -> ListenAddress:
+    """Return where the only participant of a site listens, if `mesh.listen` has its host and its port."""
+    host, port = split_address(mesh.listen)
+    if mesh.advertise in (AUTO, NOWHERE):
+        return ListenAddress(host, port, mesh.advertise)
+    advertised_host, advertised_port = split_optional_port(mesh.advertise)
+    return ListenAddress(host, port, advertised_host, advertised_port or port)
+
+
 def invited_address(mesh: MeshConfig, member: Member, members: Sequence[Member], *, alone: bool) -> ListenAddress:
     """Return where an invited participant listens: as set in the config, else as its invitation requires.
 

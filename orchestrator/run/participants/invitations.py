@@ -23,7 +23,7 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.started_model import ROSTER as ROSTER
 from orchestrator.config.started_model import roster_entries
 from orchestrator.data.config import NO_CORPUS
-from orchestrator.run.participants.addresses import invited_address
+from orchestrator.run.participants.addresses import configured_address, invited_address
 from orchestrator.run.participants.founding import founding_signature
 from orchestrator.run.participants.site_shares import held_before, invited_groups, keep_old_stages
 from orchestrator.run.participants.specs import initial_participants, initial_specs, participant_spec
@@ -108,29 +108,40 @@ def write_roster(
 
 
 def read_invitation(config: RunConfig) -> tuple[str, list[Member]]:
-    """Return the run id and the members of the config's invitation. Raises ConfigError."""
-    path = config.mesh.mode.folder / ROSTER
-    run_id, members = _read_roster(path)
+    """Return the run id and the members that a site knows before it starts. Raises ConfigError.
+
+    A site without a roster knows only its own participants, which have no stage yet, and the addresses of some others.
+    """
+    site = config.site
+    if not site.has_roster:
+        own = [Member("", name, -1, "") for name in site.names]
+        return config.run_id, [*own, *(Member("", address, 0, address) for address in site.contacts)]
+    path = site.folder / ROSTER
+    run_id, members = _read_roster(path, has_addresses=site.is_invited)
     if config.run_id not in ("", run_id):
         raise ConfigError(
-            f"run_id={config.run_id}, but {config.mesh.mode.folder} is the invitation to run {run_id}. Leave run_id "
+            f"run_id={config.run_id}, but {config.site.folder} is the invitation to run {run_id}. Leave run_id "
             "out, or name another folder with mesh.invitation_dir."
         )
-    if not config.mesh.mode.is_guest:
+    if site.chooses_start:
         _check_layout(config, members, path)
     unknown = set(config.mesh.participants) - {member.name for member in members}
     if unknown:
         raise ConfigError(f"mesh.participants: {', '.join(sorted(unknown))} not found in {path}.")
-    _addresses_here(config, members)  # reports a setting that does not fit the invitation before anything is started
+    addresses_here(config, members)  # reports a setting that does not fit the invitation before anything is started
     return run_id, members
 
 
 def read_invited_data(config: RunConfig) -> RunData | None:
     """Return what the config's invitation says about the run's data. Raises ConfigError.
 
-    The first rosters, which had no signature either, say nothing about it.
+    The first rosters, which had no signature either, say nothing about it. A ticket puts it into the settings.
     """
-    path = config.mesh.mode.folder / ROSTER
+    if config.site.starts_all:
+        return None
+    if not config.site.is_invited:
+        return RunData(config.data.fingerprint, config.model.vocab_size, config.data.tokenizer_hash)
+    path = config.site.folder / ROSTER
     try:
         roster = json.loads(path.read_text())
         if set(roster) == {"run_id", "members"} and config.data.source != NO_CORPUS:
@@ -145,9 +156,10 @@ def read_invited_data(config: RunConfig) -> RunData | None:
 
 def read_founding(config: RunConfig, members: Sequence[Member]) -> tuple[bytes, str]:
     """Return the owner's certificate, and its signature of the first participants; both empty if they are not there."""
-    folder = config.mesh.mode.folder
+    folder = config.site.folder
     try:
-        signature = str(json.loads((folder / ROSTER).read_text()).get("signature", ""))
+        roster = json.loads((folder / ROSTER).read_text()) if config.site.has_roster else {}
+        signature = str(roster.get("signature", ""))
         places = [folder / name / "ca.pem" for name in ("owner", *(member.name for member in members))]
         return next(place for place in places if place.exists()).read_bytes(), signature
     except (OSError, ValueError, AttributeError, StopIteration):
@@ -160,15 +172,15 @@ def _unreadable(path: Path, error: Exception) -> ConfigError:
 
 def first_participants(config: RunConfig) -> list[str]:
     """Return the names of the participants that the run begins with, on all sites; none if that is not known here."""
-    if config.mesh.mode.is_whole:
+    if config.site.starts_all:
         return [name for name, _, _ in initial_participants(config)]
-    if not config.mesh.mode.is_guest:  # a ticket names only some participants, which may have left since
+    if config.site.founds:
         with contextlib.suppress(ConfigError):
             return [member.name for member in read_invitation(config)[1]]
     return []
 
 
-def _read_roster(path: Path) -> tuple[str, list[Member]]:
+def _read_roster(path: Path, *, has_addresses: bool = True) -> tuple[str, list[Member]]:
     try:
         roster = json.loads(path.read_text())
         members = [_read_member(entry) for entry in roster["members"]]
@@ -176,7 +188,8 @@ def _read_roster(path: Path) -> tuple[str, list[Member]]:
         names = [checked_name(member.name, "The participant's name") for member in members]
         if len(set(names)) < len(names):
             raise ValueError("two participants have the same name")
-        _checked([member.address for member in members])
+        if has_addresses:
+            _checked([member.address for member in members])
     except (OSError, ValueError, KeyError, TypeError, RecursionError) as error:
         raise _unreadable(path, error) from None
     return run_id, members
@@ -215,24 +228,26 @@ def _check_layout(config: RunConfig, members: Sequence[Member], path: Path) -> N
         )
 
 
-def _addresses_here(config: RunConfig, members: Sequence[Member]) -> dict[str, ListenAddress]:
-    """Return where each invited participant of this site listens. Raises ConfigError."""
-    names = config.mesh.participants
+def addresses_here(config: RunConfig, members: Sequence[Member]) -> dict[str, ListenAddress]:
+    """Return where each participant of this site listens. Raises ConfigError."""
+    names = config.site.names
+    if not config.site.is_invited:
+        return dict.fromkeys(names, configured_address(config.mesh))
     here = [member for member in members if not names or member.name in names]
     return {member.name: invited_address(config.mesh, member, members, alone=len(here) == 1) for member in here}
 
 
 def invited_specs(config: RunConfig, members: list[Member]) -> list[ParticipantSpec]:
     """Return the specs of the invited participants that run at this site. Raises ConfigError."""
-    addresses = _addresses_here(config, members)
+    addresses = addresses_here(config, members)
     replicas: Counter[int] = Counter()
     specs = []
     for member in members:
         if member.name in addresses:
-            folder = str(config.mesh.mode.folder / member.name)
+            folder = str(config.site.folder / member.name)
             address = addresses[member.name]
             stage = member.stage if member.stage >= 0 else None
             specs.append(participant_spec(config, member.name, stage, replicas[member.stage], folder, address))
         replicas[member.stage] += 1
-    founders = () if config.mesh.mode.is_guest else tuple((member.peer_id, member.stage) for member in members)
+    founders = tuple((member.peer_id, member.stage) for member in members) if config.site.founds else ()
     return [dataclasses.replace(spec, founders=founders) for spec in specs]

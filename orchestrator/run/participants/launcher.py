@@ -85,7 +85,7 @@ def check_unused(config: RunConfig) -> None:
     prefix = f"tessera/{config.run_id}/"
     actors = [actor["name"] for actor in list_named_actors(all_namespaces=True)]
     there = {name.split("/")[3] for name in actors if name.startswith(prefix)}
-    if there and config.mesh.mode.is_whole:
+    if there and config.site.starts_all:
         raise RunIdTakenError(
             f"Run {config.run_id} is already under way on this Ray cluster. Choose another run_id, or stop that run "
             f"with `tessera stop {config.run_id}`."
@@ -116,7 +116,7 @@ def launch(
     Raises ConfigError for settings that do not fit the Ray cluster or the invitation.
     """
     members: list[Member] | None = None
-    if config.mesh.mode.has_other_sites:
+    if not config.site.starts_all:
         _, members = read_invitation(config)
         specs = invited_specs(config, members)
     else:
@@ -157,7 +157,7 @@ def launch(
         calls = [actor.listen.remote(*pair) for actor, pair in zip(actors, certificates, strict=True)]
         addresses = answers(names, calls, "exchanging certificates and addresses", show_phase)
     if members is not None:
-        addresses = [member.address for member in members]
+        addresses = list(config.site.contacts) or [member.address for member in members]
     calls = [actor.start.remote(addresses[:MAX_BOOTSTRAP_ADDRESSES]) for actor in actors]
     answers(names, calls, "connecting the participants", show_phase)
     return genesis
@@ -171,7 +171,7 @@ def _check_invited(config: RunConfig, specs: list[ParticipantSpec], found: list[
     names = [spec.name for spec, has_certificate in zip(specs, found, strict=True) if not has_certificate]
     if names:
         raise ConfigError(
-            f"mesh.invitation_dir: there is no certificate in {config.mesh.mode.folder} for {', '.join(names)} on "
+            f"mesh.invitation_dir: there is no certificate in {config.site.folder} for {', '.join(names)} on "
             "the machine that Ray has chosen. Copy the invitation to every machine of the Ray cluster, or put it into "
             "a folder that they share."
         )
@@ -269,6 +269,5 @@ def own_devices(config: RunConfig) -> list[LocalConfig]:
     """Return `local` of each participant that this driver starts at once; none if all have the common one."""
     if not config.local.overrides:
         return []
-    invited = config.mesh.mode.has_other_sites
-    specs = invited_specs(config, read_invitation(config)[1]) if invited else initial_specs(config)
+    specs = initial_specs(config) if config.site.starts_all else invited_specs(config, read_invitation(config)[1])
     return [spec.local for spec in specs]

@@ -9,7 +9,7 @@ from typing import Any
 
 import ray
 
-from actors.participant.storage.state_dir import owner_folder
+from actors.participant.storage.state_dir import owner_folder_at
 from actors.transport.security.identity import Owner
 from actors.transport.security.vouchers import renewal_for
 from actors.transport.wire.errors import IdentityError
@@ -43,8 +43,7 @@ class PeriodicRenewal:
     """Called often, with a MeshActor that answers. Does nothing on machines without the owner's key."""
 
     def __init__(self, config: RunConfig) -> None:
-        mode = config.mesh.mode
-        self._folder = owner_folder(config.run_id) if mode.is_whole else mode.folder / "owner"
+        self._folder = owner_folder_at(config.site, config.run_id)
         self._due_at = time.monotonic() + INTERVAL_S
 
     def __call__(self, actor: Any) -> None:

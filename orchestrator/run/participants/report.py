@@ -31,7 +31,8 @@ Watch = Callable[[RunConfig, Path, Telemetry], None]
 
 
 def report_folder(config: RunConfig, suffix: str = "") -> Path:
-    """Return the folder for the report files of a run."""
+    """Return the folder for the report files of a run. A hosted run keeps its id when it goes on to serve."""
+    suffix += "-serve" * (config.mesh.hosted and not config.site.trains)
     return Path(config.telemetry.output) / f"{config.run_id}{suffix}"
 
 
@@ -53,7 +54,7 @@ def check_not_finished(config: RunConfig, folder: Path) -> None:
 
     Its participants know from their files that it has ended. They would train nothing, and replace the report.
     """
-    if config.mesh.mode.is_whole:
+    if config.site.starts_all or config.mesh.hosted:  # a hosted run may still lack its last checkpoint
         return
     try:
         outcome = json.loads((folder / "report.json").read_text())["totals"]["outcome"]
@@ -93,7 +94,7 @@ def open_telemetry(
         folder=folder,
         resolved_config=as_dict(config),
         command=command_line,
-        total_steps=0 if config.serve.only else config.total_steps,
+        total_steps=config.total_steps if config.site.trains else 0,
         participants=participants,
         console=console,
         resume=resume,

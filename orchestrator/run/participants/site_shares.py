@@ -57,7 +57,7 @@ def held_before(config: RunConfig, report: Callable[[RunEvent], None] = lambda e
     Before the launcher has chosen the checkpoint, the newest good one counts.
     """
     settings = config.checkpoint
-    if not settings.resume or config.mesh.mode.is_guest:
+    if not settings.resume or not config.site.founds:
         return ()
     try:
         store = Store.open(settings.resume)

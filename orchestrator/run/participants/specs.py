@@ -28,7 +28,7 @@ def initial_participants(config: RunConfig) -> list[tuple[str, int, int]]:
 
 def fault_schedule(config: RunConfig) -> tuple[Fault, ...]:
     """Return the faults to inject. Raises ConfigError for one that can never happen."""
-    if config.faults and config.mesh.mode.has_other_sites:
+    if config.faults and not config.site.starts_all:
         raise ConfigError("faults: faults can only be injected into a simulation, not with mesh.invitation_dir.")
     try:
         return parse_all(config.faults, initial_participants(config), config.total_steps)
@@ -38,9 +38,9 @@ def fault_schedule(config: RunConfig) -> tuple[Fault, ...]:
 
 def churn_schedule(config: RunConfig) -> list[ChurnEvent]:
     """Return the scheduled joins and leaves, spares included. Raises ConfigError for one that can never happen."""
-    if config.churn and config.mesh.mode.has_other_sites:
+    if config.churn and not config.site.starts_all:
         raise ConfigError("churn: only a simulation can schedule joins and leaves, not a run with mesh.invitation_dir.")
-    spares = config.layout.spares * config.layout.stages if config.mesh.mode.is_whole else 0
+    spares = config.layout.spares * config.layout.stages if config.site.starts_all else 0
     first = ["join spare at step 1"] * spares
     try:
         return parse_schedule([*first, *config.churn], initial_participants(config), config.total_steps)
@@ -70,7 +70,7 @@ def check_overrides(config: RunConfig, names: Collection[str]) -> None:
 
 def participants_here(config: RunConfig) -> int:
     """Return how many participants this driver starts, with those that join later."""
-    if config.mesh.mode.has_other_sites:
+    if not config.site.starts_all:
         return len(set(config.mesh.participants)) or config.layout.stages * config.layout.replicas
     joins = sum(event.action is ChurnAction.JOIN for event in churn_schedule(config))
     return len(initial_participants(config)) + joins

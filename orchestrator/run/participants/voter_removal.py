@@ -11,7 +11,7 @@ from typing import Any
 
 from actors.interface.removal_watch import RemovalWatch
 from actors.interface.status import MeshStatus
-from actors.participant.storage.state_dir import owner_folder
+from actors.participant.storage.state_dir import owner_folder_at
 from actors.run_events.base import RunEvent
 from actors.run_events.removals import RemovalImpossible, RemovalPlanned, RemovalSigned
 from actors.steps.consensus.membership_messages import removal_text
@@ -97,10 +97,10 @@ def removal_without_driver(config: RunConfig) -> list[str]:
     after_s = config.mesh.remove_voters_after_s
     if not (after_s and (_owner_folder(config) / "owner.key").exists()):
         return []
-    owner = "" if config.mesh.mode.is_whole else f" --owner {shlex.quote(str(_owner_folder(config)))}"
+    owner = "" if config.site.starts_all else f" --owner {shlex.quote(str(_owner_folder(config)))}"
     command = f"tessera remove-voters {config.run_id} --after {after_s:g}s{owner}"
     return [f"Lost voters are no longer removed. `{command}` does that, where the run has a participant."]
 
 
 def _owner_folder(config: RunConfig) -> Path:
-    return owner_folder(config.run_id) if config.mesh.mode.is_whole else config.mesh.mode.folder / "owner"
+    return owner_folder_at(config.site, config.run_id)
