@@ -130,6 +130,24 @@ def _add_by_upnp(router: Any, port: int, outside: int, lease_s: int) -> int:
     return lease_s
 
 
+def outside_host() -> str | None:
+    """Return the address that the router has towards the internet; None if it does not say it."""
+    with contextlib.suppress(OSError):
+        operation, result, host = _ask_router(bytes(2), "!xBH4x4s")  # NAT-PMP, which most routers with PCP answer
+        if (operation, result) == (_ANSWER, 0) and any(host):
+            return socket.inet_ntoa(host)
+    import miniupnpc
+
+    router = miniupnpc.UPnP(discoverdelay=UPNP_DISCOVERY_MS)
+    try:
+        router.discover()
+        router.selectigd()
+        host = socket.inet_aton(router.externalipaddress())
+    except Exception:  # the library has no class of errors
+        return None
+    return socket.inet_ntoa(host) if any(host) else None
+
+
 MAPPERS: dict[str, Mapper] = {"PCP": map_by_pcp, "NAT-PMP": map_by_nat_pmp, "UPnP": map_by_upnp}
 
 

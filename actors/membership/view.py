@@ -64,9 +64,9 @@ def first_members(core: Membership, founders: Mapping[str, int] | None = None) -
 
 
 def complete(core: Membership, stages: int, replicas: int, founders: Mapping[str, int] | None = None) -> bool:
-    """Return whether every stage has its replicas."""
+    """Return whether every stage has its replicas, and all founders that are known are there."""
     counts = Counter(member.stage for member in first_members(core, founders))
-    return all(counts[stage] >= replicas for stage in range(stages))
+    return all(counts[stage] >= replicas for stage in range(stages)) and counts.total() >= len(founders or ())
 
 
 def missing(core: Membership, stages: int, replicas: int, founders: Mapping[str, int] | None = None) -> str:

@@ -41,6 +41,7 @@ from actors.participant.process_lifetime import CHECK_INTERVAL_S, ProcessLifetim
 from actors.participant.processor_watch import INTERVAL_S, ProcessorWatch, read_times
 from actors.participant.runtime import Endpoint, ParticipantRuntime
 from actors.participant.storage.participant_folder import ParticipantFolder
+from actors.participant.storage.state_dir import NOTICE
 from actors.run_events.participant import AddressChanged, RoomAwaited, StateInDoubt
 from actors.run_events.storage import ReportNotWritten
 from actors.shards.memory_fit import free_memory, stage_capacity
@@ -185,12 +186,22 @@ class ParticipantProcess:
         self._lan_address = (node_host if is_wildcard(host) else host, split_address(bound)[1])
         transport.relayed.forwarding.budget = self._relay_budget
         transport.gossip.speed_tests.allowed = not (spec.limits.up_mbps or spec.limits.gb_per_day)
+        transport.gossip.notice = self._notice
         transport.on_renewal, self._tcp = self._take_renewal, transport
         transport.relayed.hidden = not self._endpoint.address
         self._waits_for_ticket = is_loopback(host) and spec.address.host == spec.address.advertised_host == AUTO
         if self._folder.was_in_lan:
             await self.listen_in_lan()
         return self.address()
+
+    def _notice(self, peer_id: str, request: bytes) -> bytes:
+        """Return a line that names the newest change of view, and then the host's notice; nothing without one."""
+        protocol = self._runtime.protocol if self._runtime is not None else None
+        changes = protocol.context.proofs.view_changes if protocol is not None else ()
+        with contextlib.suppress(OSError):
+            notice = (self._folder.path.parent / NOTICE).read_bytes()
+            return f"{changes[-1].decision.reference if changes else ''}\n".encode() + notice
+        return b""
 
     async def listen_in_lan(self) -> str:
         """Listen at the machine's address beside loopback, and publish it; return that `host:port`.
@@ -395,7 +406,7 @@ class ParticipantProcess:
 
     def stop(self, reason: str, *, save: bool = False, failed: bool = False) -> bool:
         """End the whole run; see `ParticipantRuntime.stop`. Returns False for a guest, which may not."""
-        if self._spec.trusted_decision:
+        if not self._spec.site.manages:
             return False
         if self._runtime is not None:
             self._runtime.stop(reason, save=save, failed=failed)

@@ -218,11 +218,11 @@ class ParticipantRuntime:
 
     def _begin(self, members: tuple[Voter, ...]) -> None:
         """Make the step protocol; without `members` it joins a run that others have begun."""
-        spec, state = self.spec, self._acceptor_state
+        spec, state, credential = self.spec, self._acceptor_state, self._crypto.credential
         own = self.gossip.core.record  # gossip raises its generation above that of a process with a wrong clock
         generation = state.generation if state is not None else own.generation
         protocol = StepProtocol(
-            replace(step_setup(spec), group=self._crypto.group(self._crypto.credential)),
+            replace(step_setup(spec), group=self._crypto.group(credential), ticket=self._crypto.ticket(credential)),
             Voter(self.transport.peer_id, generation, spec.name, spec.stage.index),
             members,
             self._peers.traffic,

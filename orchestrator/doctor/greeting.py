@@ -15,7 +15,7 @@ from actors.transport.connections.handshake import understand_each_other
 from actors.transport.connections.messages import LINK_MESSAGES, PROTOCOL, SOFTWARE, Hello, Refusal
 from actors.transport.connections.sockets import own_addresses
 from actors.transport.gossip.access_link import FRAME_BYTES
-from actors.transport.gossip.gossip_connection import FrameKind
+from actors.transport.gossip.gossip_connection import MAX_FRAME, FrameKind
 from actors.transport.security.identity import Identity
 from actors.transport.security.tls import client_context
 from actors.transport.wire.errors import WireError
@@ -25,6 +25,7 @@ from orchestrator.doctor.finding import Finding, Level, good
 
 TIMEOUT_S = 5.0
 """For each of: the connection, the TLS handshake, the answer. Slow home lines need up to one second."""
+ANSWERS = (FrameKind.HELLO, FrameKind.REFUSAL, FrameKind.OBSERVED, FrameKind.SPEED, FrameKind.NOTICE)
 
 CLOCK = "Set the clock of this machine, and try again"
 ALERTS = {
@@ -109,7 +110,7 @@ def read_frame(connection: ssl.SSLSocket) -> bytes:
     """Return the content of the next frame. Raises ConnectionError at the end, and WireError for what is no frame."""
     head = _exactly(connection, 4)
     size = int.from_bytes(head[1:], "big")
-    if size > FRAME_BYTES or head[0] not in (FrameKind.HELLO, FrameKind.REFUSAL, FrameKind.OBSERVED, FrameKind.SPEED):
+    if head[0] not in ANSWERS or size > (MAX_FRAME if head[0] == FrameKind.NOTICE else FRAME_BYTES):
         raise WireError("no-hello", "this is no hello")
     return _exactly(connection, size)
 

@@ -12,6 +12,8 @@ from checkpoint.storage.user_folders import checked_name, user_folder
 OWNER_FILES = ("owner.key", "ca.pem")
 KEPT = "kept.checkpoints"
 """In a `joined_folder`. No participant's name has a dot."""
+NOTICE = "notice.json"
+"""In a `joined_folder`: the host's signed word on how the run starts."""
 
 
 def state_folder() -> Path:

@@ -109,6 +109,8 @@ class StepSetup(StepSections):
     """What this site knows to have been held in the runs that this one resumes."""
     group: str = ""
     """The site or delegate in this participant's certificate; empty for none."""
+    ticket: str = ""
+    """The ticket with which this participant has come; empty for none."""
     trains: bool = True
     """False in a run that only answers requests: its leaders decide changes of view, and plan no step."""
 

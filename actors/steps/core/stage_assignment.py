@@ -90,6 +90,11 @@ def certified_group(context: StepContext, peer: str) -> str:
     return context.setup.group if peer == context.me.peer_id else context.peers.groups.get(peer, "")
 
 
+def certified_ticket(context: StepContext, peer: str) -> str:
+    """Return the ticket by which a peer's certificate was made; empty for none."""
+    return context.setup.ticket if peer == context.me.peer_id else context.peers.tickets.get(peer, "")
+
+
 def certificates_error(context: StepContext, decision: Decision) -> str:
     """Why a decision must not be accepted, if it puts a new participant into another group than its certificate does,
     as far as that is known here."""
@@ -98,13 +103,15 @@ def certificates_error(context: StepContext, decision: Decision) -> str:
         return ""
     named = dict(decision.groups)
     for peer in decision.assignments.keys() - (known.assignments.keys() if known.view_number > 0 else ()):
-        ticket = peers.tickets.get(peer, "")
+        ticket = certified_ticket(context, peer)
         if peer not in peers.groups and peer not in peers.reachable:
             continue
         if named.get(peer, "") != certified_group(context, peer):
             return f"peer {peer[:12]} is not in the group that its certificate names"
         if ticket and peer not in named and group_of(decision, peer) != ticket.partition("/")[0]:
             return f"peer {peer[:12]} has come with another ticket"
+        if ticket and peer in known.assignments and decision.tickets.get(ticket) != peer:
+            return f"it does not name the ticket of the founder {peer[:12]}"
     return ""
 
 

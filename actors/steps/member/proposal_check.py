@@ -10,7 +10,7 @@ from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
 from actors.steps.core.named_manifests import manifests_error
-from actors.steps.core.stage_assignment import certificates_error, may_hold
+from actors.steps.core.stage_assignment import certificates_error, certified_ticket, may_hold
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.voter_choice import new_member, voters_error
 from actors.steps.planning.commit_proposal import step_clip_factor
@@ -172,7 +172,7 @@ class ProposalCheck:
         if moved and len(decision.view.replicas(known.assignments[moved[0]][-1])) <= context.view.tolerated:
             return "a move leaves too few replicas behind"
         for ticket, peer in sorted(decision.tickets.items() - known.tickets.items()):
-            if context.peers.tickets.get(peer) != ticket:
+            if certified_ticket(context, peer) != ticket:
                 return f"peer {peer[:12]} has not come with this ticket"
         for peer in sorted(decision.assignments.keys() - known.assignments.keys()):
             if peer not in waiting.stage_requests:

@@ -18,6 +18,7 @@ from actors.steps.consensus.membership_messages import AdmissionRequest
 from actors.steps.core.named_manifests import manifests_to_name
 from actors.steps.core.stage_assignment import (
     certified_group,
+    certified_ticket,
     first_assignments,
     founders_above_share,
     may_hold,
@@ -63,17 +64,18 @@ class _Draft:
             self.assignments = first_assignments(self.members.values())
         self.events: list[RunEvent] = []
         self.liars = dict(context.decision.liars_removed)
-        self.tickets = dict(context.decision.tickets)
         self.denied: dict[str, StageDenial] = {}
         self.shares = self._first_shares() if view.number == 0 else context.decision
         """Has the next `groups`, `held_before` and `above_share`."""
+        self.tickets = dict(self.shares.tickets)
 
     def _first_shares(self) -> Decision:
-        """Take the founders' groups from their certificates, and all that any of them knows of earlier runs."""
+        """Take the founders' groups and tickets from their certificates, and all that they know of earlier runs."""
         context, reports = self._context, self._member_reports.reports.values()
         known = {context.setup.held_before, *(report.held_before for report in reports)}
         groups = tuple((peer, group) for peer in sorted(self.members) if (group := certified_group(context, peer)))
-        first = replace(context.decision, groups=groups, held_before=Holdings(*known).entries)
+        tickets = {ticket: peer for peer in sorted(self.members) if (ticket := certified_ticket(context, peer))}
+        first = replace(context.decision, groups=groups, tickets=tickets, held_before=Holdings(*known).entries)
         return replace(first, above_share=founders_above_share(context.setup, first, self.assignments))
 
     @property

@@ -42,6 +42,7 @@ class FrameKind(enum.IntEnum):
     OBSERVED = 6
     ENVELOPE = 7
     SPEED = 8
+    NOTICE = 9
 
 
 class GossipOwner(Protocol):
@@ -64,6 +65,9 @@ class GossipOwner(Protocol):
 
     def gossip_speed_test(self, connection: GossipConnection, request: bytes) -> bytes:
         """Return the answer to an accepted peer that measures its connection; see `access_link`."""
+
+    def gossip_notice(self, connection: GossipConnection, request: bytes) -> bytes:
+        """Return the answer to an accepted peer that asks for the host's newest notice."""
 
     def gossip_dial_back(self, connection: GossipConnection, host: str, request: bytes) -> None:
         """An accepted peer, whose connection comes from `host`, asks whether it can be reached. Raises WireError."""
@@ -247,6 +251,9 @@ class GossipConnection(asyncio.BufferedProtocol):
             if answer := self._owner.gossip_speed_test(self, body):
                 self._free_bytes += len(body)
             self.send(FrameKind.SPEED, answer, limit=MAX_BYTES if answer else WRITE_LIMIT)
+        elif kind == FrameKind.NOTICE and self.accepted and self._observations < MAX_OBSERVATIONS:
+            self._observations += 1
+            self.send(FrameKind.NOTICE, self._owner.gossip_notice(self, body))
         elif kind == FrameKind.BYE:
             self.closed_orderly = True
             if self._transport is not None:

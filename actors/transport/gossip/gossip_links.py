@@ -11,7 +11,7 @@ import logging
 import random
 import ssl
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from actors.transport.connections.handshake import check_compatible
@@ -110,6 +110,8 @@ class GossipLinks:
         """Whether messages from blocked peers are dropped, too."""
         self._dial_backs = DialBacks()
         self.speed_tests = SpeedTests()
+        self.notice: Callable[[str, bytes], bytes] = lambda peer_id, request: b""
+        """In a hosted run, answers a machine that asks how to start. Takes its peer id and its request."""
         self.outside: OutsideHost | None = None
         """Learns what peers see of the connections to them."""
         self._closing = False
@@ -371,6 +373,10 @@ class GossipLinks:
     def gossip_speed_test(self, connection: GossipConnection, request: bytes) -> bytes:
         """Return the answer to a peer that measures its connection."""
         return self.speed_tests.answer(request, self._loop.time())
+
+    def gossip_notice(self, connection: GossipConnection, request: bytes) -> bytes:
+        """Return the answer to a peer that asks for the host's newest notice."""
+        return self.notice(connection.peer_id, request)
 
     def gossip_dial_back(self, connection: GossipConnection, host: str, request: bytes) -> None:
         """Show a peer whether it can be reached. Raises WireError for a malformed request."""
