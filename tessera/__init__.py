@@ -8,7 +8,7 @@
 Importing this package imports neither torch nor Ray, and no call does: each one works in a child process.
 """
 
-from tessera.api import export, generate, load_config, plan, reference, simulate, train
+from tessera.api import export, generate, host, load_config, plan, reference, simulate, train
 from tessera.callbacks import Callback, Event, Result, Step, StopRun
 from tessera.errors import CheckpointError, ConfigError, RunError, TesseraError
 from tessera.registry import register
@@ -25,6 +25,7 @@ __all__ = [
     "TesseraError",
     "export",
     "generate",
+    "host",
     "load_config",
     "plan",
     "reference",

@@ -46,6 +46,26 @@ def train(
     return _run("train", config, overrides, callbacks, progress)
 
 
+def host(
+    config: Config = None,
+    overrides: Overrides = (),
+    *,
+    name: str = "",
+    expect: int = 0,
+    port: int = 0,
+    address: str = "",
+    callbacks: Callbacks = (),
+    progress: bool = False,
+) -> Result:
+    """Start this machine's part of a training and gather the others, as `tessera host` does with the same options.
+
+    The call returns when the training has ended. The same call continues a training, and serves one that has ended.
+    KeyboardInterrupt and `StopRun` take only this machine away. Raises ConfigError and RunError.
+    """
+    options = {"name": name, "expect": expect, "port": port, "address": address}
+    return _run("host", config, overrides, callbacks, progress, options=options)
+
+
 def reference(
     config: Config = None, overrides: Overrides = (), *, callbacks: Callbacks = (), progress: bool = False
 ) -> Result:
@@ -121,9 +141,11 @@ def generate(
     return str(call("generate", _model(checkpoint, commit, base) | options))
 
 
-def _run(command: str, config: Config, overrides: Overrides, callbacks: Callbacks, progress: bool) -> Result:
+def _run(
+    command: str, config: Config, overrides: Overrides, callbacks: Callbacks, progress: bool, **more: Any
+) -> Result:
     listed = CallbackList(callbacks if isinstance(callbacks, Iterable) else [callbacks])
-    result: Result = call(command, _settings(config, overrides), listed, progress=progress)
+    result: Result = call(command, _settings(config, overrides) | more, listed, progress=progress)
     return result
 
 

@@ -1,4 +1,4 @@
-"""Runs `simulate`, `train`, `reference` and `join` in a process that they own: a command's, or a call's child."""
+"""Runs `simulate`, `train`, `reference`, `host` and `join` in a process of their own: a command's, or a call's."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def run(
 
     routes: the output folder of the run that `reference` follows.
     """
-    watcher = watcher or _named_callbacks(config, console)
+    watcher = watcher or command_watcher(config, console)
     check_command(command, config)
     if command == "reference":
         from orchestrator.run.reference_driver import run_reference_command
@@ -62,7 +62,7 @@ def run(
     return code
 
 
-def _named_callbacks(config: RunConfig, console: Console) -> Watcher:
+def command_watcher(config: RunConfig, console: Console) -> Watcher:
     """Return the watcher of a command, with `telemetry.callbacks`. Raises ValueError."""
     callbacks = _PrintingCallbacks(console)
     try:
@@ -118,6 +118,11 @@ class Watcher:
         """Become an output of a run that begins."""
         self._run = config, folder, telemetry
         telemetry.add("callbacks", lambda: self)
+
+    @property
+    def steps(self) -> int:
+        """The number of committed steps that it has seen."""
+        return len(self._steps)
 
     def stop(self) -> None:
         """Ask the run to stop with a last checkpoint. Any thread may call this."""

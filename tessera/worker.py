@@ -17,7 +17,7 @@ import socket
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import IO, Any, cast
 
@@ -26,6 +26,7 @@ from rich.console import Console
 from actors.interface.errors import problem, reason
 from orchestrator.config.loading import as_settings, load
 from orchestrator.config.run_config import RunConfig
+from orchestrator.hosting.settings import DEFAULTS
 from orchestrator.output.standard_streams import FILE_WIDTH
 from orchestrator.run.checkpoints.format_1 import resumes_format_1
 from orchestrator.run.participants.names import run_name
@@ -113,8 +114,14 @@ class Caller(io.TextIOBase):
             signal.pthread_kill(cast(int, threading.main_thread().ident), signal.SIGINT)
 
 
-def _config(caller: Caller, path: str | None, layers: Sequence[Mapping[str, Any]], arguments: list[str]) -> RunConfig:
-    return load(path, arguments, resumes_format_1, layers=layers, warn=caller.warn)
+def _config(
+    caller: Caller,
+    path: str | None,
+    layers: Sequence[Mapping[str, Any]],
+    arguments: list[str],
+    defaults: Mapping[str, Any] | None = None,
+) -> RunConfig:
+    return load(path, arguments, resumes_format_1, layers=layers, warn=caller.warn, defaults=defaults)
 
 
 def _load_config(caller: Caller, **settings: Any) -> object:
@@ -164,7 +171,8 @@ JOBS: dict[str, Callable[..., object]] = {
 def _train(caller: Caller, request: Mapping[str, Any]) -> None:
     """Raises ValueError, and RunError."""
     command, settings = request["job"], request["arguments"]
-    config = _config(caller, **settings)
+    options = settings.pop("options", None)
+    config = _config(caller, **settings, defaults=DEFAULTS if options else None)
     caller.send(callbacks=config.telemetry.callbacks)
     config = prepared(config)
     if command == "train" and not config.ray.address:
@@ -174,8 +182,20 @@ def _train(caller: Caller, request: Mapping[str, Any]) -> None:
     width, height = request["terminal"] or (FILE_WIDTH, None)
     file, is_quiet = cast(IO[str], caller), not request["progress"]
     console = Console(file=file, force_terminal=bool(request["terminal"]), width=width, height=height, quiet=is_quiet)
-    if runs.run(command, config, _command_line(command, **settings), console, caller.watcher) == 1:
-        raise RunError(caller.watcher.failure)
+    with _hosted(config, options, console) if options else contextlib.nullcontext(config) as config:
+        if runs.run(command, config, _command_line(command, **settings), console, caller.watcher) == 1:
+            raise RunError(caller.watcher.failure)
+
+
+@contextlib.contextmanager
+def _hosted(config: RunConfig, options: Mapping[str, Any], console: Console) -> Iterator[RunConfig]:
+    from orchestrator.hosting.host import HostOptions, hosted_site, training_of
+    from orchestrator.run.local.join_lock import only_join
+
+    runs.check_command("host", config)
+    training = training_of(config, HostOptions(**options))
+    with only_join(training.folder) as note, hosted_site(config, training, options["expect"], console, note) as started:
+        yield started
 
 
 def _command_line(command: str, path: str | None, layers: Sequence[Mapping[str, Any]], arguments: list[str]) -> str:

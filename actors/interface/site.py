@@ -18,6 +18,8 @@ class OnSignal(Enum):
     """Its participants give up their stages, as soon as others have them."""
     GO_AWAY = auto()
     """Its participants save their state and end. They keep their stages, and are expected back."""
+    DETACH = auto()
+    """Only the command ends, and its participants go on. A user at a terminal can choose this."""
 
 
 @dataclass(frozen=True, kw_only=True)

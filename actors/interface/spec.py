@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from pathlib import Path
 
 from actors.interface.config import MeshConfig
 from actors.interface.fault_schedule import Fault
@@ -113,6 +114,11 @@ class ParticipantSpec(ParticipantSections):
         """Name in the Ray dashboard."""
         place = f"stage-{self.stage.index}" if self.stage.assigned else "joins"
         return f"tessera/{self.run_id}/{place}/{self.name}"
+
+    @property
+    def states_folder(self) -> Path:
+        """Where its snapshots are, once it has a folder."""
+        return Path(self.folder) / "states"
 
     @cached_property
     def codec_steps(self) -> CodecSteps:

@@ -19,6 +19,7 @@ from actors.membership.state.profile import MembershipProfile
 from actors.membership.state.statements import LocalMember, RefusedError, StatementSigner
 from actors.membership.view import GossipView
 from actors.run_events.base import RunEvent
+from checkpoint.storage.atomic_file import atomic_write
 
 log = logging.getLogger("tessera.mesh")
 SAVE_INTERVAL_S, SAVE_INTERVAL_CHANGED_S = 5.0, 1.0
@@ -262,6 +263,14 @@ class SavedMesh:
     addresses: list[str]
     revoked: tuple[bytes, ...] = ()
     """Signed revocations of invitations."""
+
+
+def save_revocations(folder: Path, statements: Iterable[bytes]) -> None:
+    """Add revocations to the state of a participant that does not run now. It spreads them later. Raises OSError."""
+    saved = read_saved(folder)
+    if added := [one for one in statements if one not in saved.revoked]:
+        with atomic_write(folder / FILE) as file:
+            file.write(json.dumps(vars(saved) | {"revoked": [one.hex() for one in (*saved.revoked, *added)]}).encode())
 
 
 def read_saved(folder: Path | None) -> SavedMesh:

@@ -15,6 +15,7 @@ Subcommands: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
 DESCRIPTION = "Train a language model across machines with ordinary network connections. No machine holds all of it."
 EPILOG = """examples:
   tessera init                                           write run configs to start from into my-runs/
+  tessera host --config my-runs/club.yaml                fine-tune a model with friends
   tessera simulate --config my-runs/quickstart.yaml      train eight participants on this machine
   tessera status --watch                                 in another terminal: follow the newest run
   tessera config train                                   explain the settings of the section `train`
@@ -37,6 +38,7 @@ def argument_parser() -> argparse.ArgumentParser:
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     _add_init(commands)
     _add_config(commands)
+    _add_host(commands)
     _add_training_commands(commands)
     _add_tokenize(commands)
     _add_plan(commands)
@@ -125,6 +127,34 @@ def _add_config(commands: Subcommands) -> None:
     key = config.add_argument("key", nargs="?", default="", metavar="KEY", help="setting or section (default: all)")
     complete_with(key, complete_setting)
     config.add_argument("--markdown", action="store_true", help="print all settings as a page of documentation")
+
+
+def _add_host(commands: Subcommands) -> None:
+    host = _add(
+        commands,
+        "host",
+        "Train a model with friends, and then serve it. This machine holds one part; the others come with tickets.",
+        "tessera host --config my-runs/club.yaml --name Olga --expect 3 --address olga.example.org",
+        "tessera host --config my-runs/club.yaml --config mine.yaml --service",
+    )
+    _add_config_arguments(host)
+    host.add_argument("--name", default="", help="your name, as the others and the records show it (default: host)")
+    host.add_argument(
+        "--expect",
+        type=int,
+        default=0,
+        metavar="N",
+        help="wait for N people, you included (default: start as soon as the machines cover the model)",
+    )
+    host.add_argument("--port", type=int, default=0, help="the one TCP port that friends connect to (default: 7470)")
+    host.add_argument(
+        "--address",
+        default="",
+        metavar="HOST[:PORT]",
+        help="name or address at which friends reach that port (default: this machine's address)",
+    )
+    host.add_argument("--service", action="store_true", help="print a systemd unit that hosts after each start")
+    host.add_argument("--verbose", action="store_true", help="print every event as each participant reports it")
 
 
 def _add_training_commands(commands: Subcommands) -> None:
@@ -252,10 +282,12 @@ def _add_ticket_and_join(commands: Subcommands) -> None:
     ticket = _add(
         commands,
         "ticket",
-        "Print a command with which one more participant joins a run that is under way (owner or delegate).",
+        "Print a command with which one more participant joins a run (owner or delegate).",
+        "tessera ticket --name Ada",
         "tessera ticket 1217-093000-otter",
     )
     complete_with(ticket.add_argument("run", nargs="?", default="", help=RUN_HELP), complete_run)
+    ticket.add_argument("--name", default="", help="of the person who gets it (default: a made-up name)")
     ticket.add_argument("--days", type=int, default=90, metavar="N", help="how long it is valid unless it is renewed")
     ticket.add_argument(
         "--machines", type=int, default=1, metavar="N", help="print N tickets with one share of the model together"
@@ -267,7 +299,7 @@ def _add_ticket_and_join(commands: Subcommands) -> None:
     join = _add(
         commands,
         "join",
-        "Join a run that is under way, with a ticket from the run's owner.",
+        "Join a run, with a ticket from the run's owner.",
         "tessera join tessera1-...",
         "tessera join tessera1-... --background --hours 22-7 --up 10mbit",
         "tessera join tessera1-... local.device=cuda mesh.listen=0.0.0.0:7000 mesh.advertise=203.0.113.5:7000",
@@ -275,6 +307,7 @@ def _add_ticket_and_join(commands: Subcommands) -> None:
     join.add_argument("ticket", metavar="TICKET", help="what `tessera ticket` has printed")
     settings = join.add_argument("set", nargs="*", metavar="section.key=value", help="settings of this machine")
     complete_with(settings, complete_assignment)
+    join.add_argument("--address", default="", metavar="HOST:PORT", help="where the run is, if it has moved")
     join.add_argument("--up", type=_mbit, metavar="10mbit", help="upload at most")
     join.add_argument("--gb-per-day", metavar="GB", help="pause until midnight after sending this much")
     join.add_argument("--hours", metavar="22-7", help="work only in these hours of the day")

@@ -82,7 +82,7 @@ def _run(options: argparse.Namespace, command_line: str, console: Console) -> in
             from orchestrator.cli.stop import leave_run
 
             return leave_run(options.run, options.names, options.address, console)
-        case "ticket" | "join" | "delegate" | "renew" | "revoke" | "pause" | "resume":
+        case "host" | "ticket" | "join" | "delegate" | "renew" | "revoke" | "pause" | "resume":
             from orchestrator.cli.joining.command import run_joining_command
 
             return run_joining_command(options, command_line, console)

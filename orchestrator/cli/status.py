@@ -13,10 +13,10 @@ from rich.console import Console
 from rich.live import Live
 
 from actors.interface.status import MeshStatus
-from orchestrator.cli.joining.join_lock import RunningJoin, present_joins, waiting_joins
 from orchestrator.config.run_config import ConfigError
 from orchestrator.output.standard_streams import has_reader
 from orchestrator.run.local.active_runs import find_run
+from orchestrator.run.local.join_lock import RunningJoin, present_joins, waiting_joins
 from orchestrator.run.run_connection import RunConnection, connect
 from orchestrator.telemetry.terminal.mesh_map import render_status, status_json
 

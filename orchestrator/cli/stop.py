@@ -11,11 +11,13 @@ from rich.console import Console
 
 from actors.interface.status import MeshStatus, RunPhase
 from actors.limits.allowance import LEAVE
+from actors.participant.storage.state_dir import NOTICE
 from actors.run_events.run_end import RunStopping
-from orchestrator.cli.joining.join_lock import joined_folder, running_join
 from orchestrator.config.loading import from_yaml
 from orchestrator.config.run_config import ConfigError
+from orchestrator.hosting.training import hosted_here
 from orchestrator.run.checkpoints.final_checkpoint import show_checkpoint
+from orchestrator.run.local.join_lock import joined_folder, running_join
 from orchestrator.run.local.run_claim import is_under_way
 from orchestrator.run.participants.calls import answers_in_time
 from orchestrator.run.run_connection import ANSWER_S, RunConnection, connect
@@ -37,6 +39,12 @@ def stop_run(run_id: str, address: str, console: Console) -> int:
 
     Raises ConfigError if the run has no participant on this cluster, or only some with tickets.
     """
+    training = None if address else hosted_here(run_id)
+    if training is not None and (host := running_join(training.folder)) is not None and host.why_waiting:
+        (host.folder / LEAVE).touch()
+        _wait_while(lambda: running_join(host.folder) is not None)
+        console.print(f"The host of {training.run_id} has stopped. Its tickets stay valid.", highlight=False)
+        return 0
     with connect(run_id, address, as_owner=True) as connection:
         import ray
 
@@ -60,6 +68,8 @@ def stop_run(run_id: str, address: str, console: Console) -> int:
                 ray.kill(actor, no_restart=True)
     if config and config.site.starts_all:  # so that the next command can continue in its store
         _wait_while(lambda: is_under_way(run_id))
+    if training is not None:  # so that the same command can follow at once
+        _wait_while(lambda: running_join(training.folder) is not None)
     console.print(f"Run {run_id} has stopped", highlight=False)
     if config and not config.site.trains:
         return 0
@@ -118,7 +128,8 @@ def leave_run(run_id: str, names: Sequence[str], address: str, console: Console)
     for name in list(names):
         if (join := running_join(joined_folder(run_id, name))) is not None:
             (join.folder / LEAVE).touch()
-            when = "now" if join.why_waiting else "when its work is done and its stage has another replica"
+            is_free = join.why_waiting or (join.folder / NOTICE).exists()
+            when = "now" if is_free else "when its work is done and its stage has another replica"
             console.print(f"{name} leaves {when}, and its command ends.", highlight=False, soft_wrap=True)
             names = [other for other in names if other != name]
     if not names:

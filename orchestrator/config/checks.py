@@ -12,7 +12,7 @@ from actors.limits.allowance import hours_of
 from actors.steps.consensus.decision import REFERENCE
 from actors.steps.consensus.room import RunShape
 from actors.steps.core.setup import LostStagePolicy
-from actors.transport.connections.address import check_reachable, split_optional_port
+from actors.transport.connections.address import check_reachable, split_address, split_optional_port
 from actors.transport.emulation.config import EmulateConfig
 from actors.transport.wire.frame import MAX_PAYLOAD
 from checkpoint.config import CheckpointConfig
@@ -65,7 +65,7 @@ def check(config: RunConfig) -> None:
     if train.on_stage_lost == LostStagePolicy.SPARE and layout.spares < 1 and config.site.starts_all:
         raise ConfigError("train.on_stage_lost=spare needs layout.spares=1 or more.")
     has_store = config.checkpoint.url or (config.checkpoint.keep_model and config.site.starts_all)
-    may_roll_back = has_store or config.checkpoint.resume or not config.site.manages
+    may_roll_back = has_store or config.checkpoint.resume or not config.site.chooses_start
     if train.on_stage_lost == LostStagePolicy.ROLLBACK and not may_roll_back:
         raise ConfigError("train.on_stage_lost=rollback needs checkpoints. Set checkpoint.url.")
     if not REFERENCE.fullmatch(config.mesh.trusted_decision):
@@ -213,6 +213,11 @@ def _check_names(config: RunConfig) -> None:
 
 
 def _check_addresses(config: RunConfig) -> None:
+    for address in config.mesh.contacts:
+        try:
+            split_address(address)
+        except ValueError as error:
+            raise ConfigError(f"--address: {error}.") from None
     for key in ("listen", "advertise"):
         value = getattr(config.mesh, key)
         if value == AUTO or (key == "advertise" and value == NOWHERE and not config.site.starts_all):
@@ -223,9 +228,10 @@ def _check_addresses(config: RunConfig) -> None:
                 check_reachable([host])
         except ValueError as error:
             raise ConfigError(f"mesh.{key}: {error}.") from None
-        if port is not None and config.site.starts_all:
+        if port is not None and config.site.starts_all and not config.mesh.hosted:
             raise ConfigError(
-                f"mesh.{key}={value} must have no port: without mesh.invitation_dir, participants choose their ports."
+                f"mesh.{key}={value} must have no port: without mesh.invitation_dir, participants choose their ports. "
+                "`tessera host` listens at one fixed port."
             )
 
 

@@ -35,13 +35,14 @@ def load(
     *,
     layers: Sequence[Mapping[str, Any]] = (),
     warn: Callable[[str], object] | None = None,
+    defaults: Mapping[str, Any] | None = None,
 ) -> RunConfig:
     """Return the checked config of a run. Raises ConfigError.
 
     Later sources override earlier ones: defaults, the preset or the pretrained model, the YAML file, `layers` of nested
     settings, `overrides` (`train.steps=20`). The default of `codec.name` depends on the network and the model. It is
     `dense` if `resumes_format_1` says so of the checkpoint, and with old names of settings. These cause one line for
-    `warn`, by default on standard error.
+    `warn`, by default on standard error. A command can have its own `defaults`.
     """
     old = OldSettings()
     given = old.renamed({} if path is None else from_file(path), f"The config file {path}")
@@ -50,7 +51,7 @@ def load(
     arguments = {key: value for override in overrides for key, value in from_argument(override).items()}
     given = old.with_new_values(given | old.renamed(arguments, "The command line"))
     try:
-        config = _composed(given)
+        config = _composed({**(defaults or {}), **given})
         if not any(key.startswith("codec.") for key in given) and (
             old.is_old or (config.checkpoint.resume and resumes_format_1(config))
         ):

@@ -101,9 +101,14 @@ class Greeter:
         return "", ""
 
 
+def frame(kind: FrameKind, body: bytes) -> bytes:
+    """Return a frame of a gossip connection."""
+    return bytes((kind, *len(body).to_bytes(3, "big"))) + body
+
+
 def write_frame(connection: ssl.SSLSocket, kind: FrameKind, body: bytes) -> None:
     """Send a frame of a gossip connection."""
-    connection.sendall(bytes((kind, *len(body).to_bytes(3, "big"))) + body)
+    connection.sendall(frame(kind, body))
 
 
 def read_frame(connection: ssl.SSLSocket) -> bytes:

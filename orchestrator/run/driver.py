@@ -9,6 +9,7 @@ import contextlib
 import dataclasses
 import functools
 import os
+import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -18,6 +19,7 @@ from rich.console import Console
 
 from actors.faults.log import FaultLog
 from actors.interface.errors import CannotStartError, StoreUnusableError, innermost_cause, is_explained, reason
+from actors.interface.site import OnSignal
 from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT
 from actors.participant.storage.state_dir import delete_owner, owner_folder_at
 from actors.run_events.base import RunEvent
@@ -30,7 +32,8 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.installation.import_path import ROOT
 from orchestrator.output.standard_streams import can_ask, finish_output, others_write_to, write_in_background
 from orchestrator.run.averaging_advice import AveragingWatch, expected_slow_averaging
-from orchestrator.run.checkpoints.final_checkpoint import has_store, show_checkpoint
+from orchestrator.run.checkpoints.final_checkpoint import has_store, is_saved, show_checkpoint
+from orchestrator.run.checkpoints.old_snapshots import delete_dead_runs, delete_snapshots, earlier_runs
 from orchestrator.run.checkpoints.resume import resolve_checkpoint, resumed_loss
 from orchestrator.run.checkpoints.store_choice import with_store
 from orchestrator.run.checkpoints.store_claim import claimed_store
@@ -77,6 +80,8 @@ from orchestrator.run.resolve import resolve_config
 from orchestrator.run.scheduled_churn import ScheduledChurn
 from orchestrator.run.stopping import last_checkpoint_limit_s, wait_for_stop
 from orchestrator.run.trying_out import show_model_in_use
+from orchestrator.trustee.key_folder import OWNER, KeyFolder
+from orchestrator.trustee.members import member_key, member_trustee
 from orchestrator.trustee.sealed_run import played_trustees, readers, without_driver
 from sharding.parts import REGISTERED
 
@@ -110,11 +115,13 @@ def run(config: RunConfig, command_line: str, *, local: bool, console: Console, 
         fetch_weights(config)
     folder = report_folder(config)
     driver: Driver | None = None
+    earlier = earlier_runs(start)
     with claimed_run(config, folder), claimed_store(start, say, lambda: driver is not None and driver.is_outlived):
         check_not_finished(config, folder)
         check_report_folder(folder)
         if config.site.chooses_start:
             say(readers(start.checkpoint))
+        delete_dead_runs(earlier)
         write_in_background(console)
         with others_write_to(folder / LIBRARY_LOG) as terminal:
             driver = Driver(config, folder, command_line, console)
@@ -227,16 +234,17 @@ class Driver:
     def _why_stopped(self) -> str:
         """A guest that leaves does not stop the run."""
         if self._site.returns:
-            if INTERRUPTED.is_set() or any((self._site.folder / name).exists() for name in (LEAVE, LEFT_FOR_LIMIT)):
+            is_asked = INTERRUPTED.is_set() or self.telemetry.stop_requested
+            if is_asked or any((self._site.folder / name).exists() for name in (LEAVE, LEFT_FOR_LIMIT)):
                 return "only on this machine"
-            return "the run has ended for this machine"
+            return "stopped for all by its host" if self._config.mesh.hosted else "the run has ended for this machine"
         return "its participants have left, and others continue the run" if self.is_outlived else "stopped by a user"
 
     def _show_end(self, outcome: str, failure: str) -> int:
         """Print how the run ended, and where its report and its checkpoint are; return the exit code."""
         config, telemetry, console, finished = self._config, self.telemetry, self._console, outcome == "finished"
         if not telemetry.outcome_shown:
-            self._say(f"{outcome}: {failure}" if failure else outcome)
+            self._say(failure if failure.startswith(outcome) else f"{outcome}: {failure}" if failure else outcome)
         if outcome == "failed" and (log := self._folder / LIBRARY_LOG).exists() and log.stat().st_size:
             self._say(f"Log of Ray and the participants: {log}")
         is_complete, events = show_report(telemetry, self._folder, console), telemetry.events()
@@ -246,7 +254,9 @@ class Driver:
         is_kept = show_checkpoint(
             config, events, finished=finished, console=console, last_commit=last, continues=goes_on
         )
-        if finished and is_kept and has_store(config, events) and not console.quiet:
+        if finished and is_kept and is_saved(config, events):
+            delete_snapshots(one.spec for one in self._started)
+        if finished and is_kept and has_store(config, events) and self._site.chooses_start and not console.quiet:
             show_model_in_use(config, console)
         return EXIT_CODES["failed" if finished and not (is_complete and is_kept) else outcome]
 
@@ -262,10 +272,10 @@ class Driver:
         unusable: RunFailedError | None = None
         while True:
             try:
-                with played_trustees(start, is_chosen=is_chosen):
+                with self._trustees(start, is_chosen=is_chosen):
                     return self._train_once(start, _loss_check(start, None if is_chosen else resumed_loss(start)))
             except RunFailedError as error:
-                if error.damaged_checkpoint is None or is_chosen:
+                if error.damaged_checkpoint is None or is_chosen or not self._site.chooses_start:
                     raise
                 damaged = CheckpointId(*error.damaged_checkpoint)
                 self.telemetry.report(CheckpointSkipped(damaged.folder, f"{error}. Trying the checkpoint before it."))
@@ -282,6 +292,13 @@ class Driver:
                 start = resolve_checkpoint(dataclasses.replace(start, checkpoint=asked), self.telemetry.report, skip)
             except ConfigError as error:
                 raise unusable or error from None  # there is no checkpoint before it
+
+    def _trustees(self, start: RunConfig, *, is_chosen: bool) -> contextlib.AbstractContextManager[object]:
+        """Return what answers for the trustees of this machine while the run lasts."""
+        if not start.mesh.hosted:
+            return played_trustees(start, is_chosen=is_chosen)
+        key = KeyFolder.load(OWNER) if self._site.manages else member_key(self._site.names[0])
+        return member_trustee(start, key, self._say)
 
     def _train_once(self, config: RunConfig, check_commit: Callable[[CommitRecord], None]) -> str:
         telemetry, started = self.telemetry, self._started
@@ -310,18 +327,27 @@ class Driver:
         try:
             outcome = monitor.wait_for_end() if self._site.trains else monitor.wait_for_end(SERVING_POLL_INTERVAL_S)
         except KeyboardInterrupt as interrupt:
-            INTERRUPTED.set()
-            if self._site.returns:
+            if not isinstance(interrupt, StopRequestedError):
+                INTERRUPTED.set()
+            is_job = isinstance(interrupt, TerminatedError) and bool(submission_id())
+            choice = self._site.on_signal
+            if choice is OnSignal.STOP_RUN and not isinstance(interrupt, TerminatedError | StopRequestedError):
+                choice = self._ask_how_to_end()
+            if choice is OnSignal.GO_AWAY:
+                self._go_away(config, monitor, is_job=is_job)
+                return "stopped"
+            if choice is OnSignal.LEAVE:
+                self.is_outlived = self._site.manages
                 self._leave(monitor)
                 return "stopped"
-            if not isinstance(interrupt, TerminatedError | StopRequestedError) and self._wants_to_detach():
+            if choice is OnSignal.DETACH:
                 telemetry.detach()
                 self._say(f"Run {config.run_id} continues. Stop it with `tessera stop {config.run_id}`.")
                 self._hand_over(config)
                 self._detach(config, 0)
-            self._stop(config, monitor, is_job=isinstance(interrupt, TerminatedError) and bool(submission_id()))
+            self._stop(config, monitor, is_job=is_job)
             raise
-        self.is_outlived = outcome == "stopped" and self._site.manages and monitor.all_have_left
+        self.is_outlived = outcome == "stopped" and not self._site.returns and monitor.all_have_left
         if self.is_outlived:
             self._hand_over(config)
         if outcome == "finished":
@@ -333,15 +359,18 @@ class Driver:
         for line in (*without_driver(config.checkpoint), *removal_without_driver(config)):
             self._say(line)
 
-    def _wants_to_detach(self) -> bool:
+    def _ask_how_to_end(self) -> OnSignal:
         """Ask after Ctrl+C whether the run should continue. Without a terminal, Ctrl+C stops the run."""
         if not can_ask(self._console) or not self._site.trains:  # its gateway is in this process
-            return False
+            return OnSignal.STOP_RUN
         self.telemetry.close_display()  # it would overwrite the question
+        choices, stop = {"c": OnSignal.DETACH}, "Stop the run (s, Enter)"
+        if not self._site.starts_all:
+            choices["l"], stop = OnSignal.LEAVE, "Stop the run at all sites (s, Enter), leave it to the others (l),"
         with contextlib.suppress(KeyboardInterrupt, EOFError):
-            answer = self._console.input("Stop the run (s, Enter) or let it continue in the background (c)? ")
-            return answer.strip().lower().startswith("c")
-        return False
+            answer = self._console.input(f"{stop} or let it continue in the background (c)? ")
+            return choices.get(answer.strip().lower()[:1], OnSignal.STOP_RUN)
+        return OnSignal.STOP_RUN
 
     def _detach(self, config: RunConfig, code: int) -> None:
         """End this process without any cleanup: the participants and their Ray cluster need no driver."""
@@ -359,7 +388,7 @@ class Driver:
         """
         ignore_sigterm()  # some senders repeat it
         for participant in self._started:
-            participant.actor.stop.remote(STOP_REASON)
+            participant.actor.stop.remote(self._stop_reason)
         if self._console.is_terminal and config.checkpoint.url:
             self.telemetry.close_display()  # it would overwrite the wait
         limit_s = last_checkpoint_limit_s(config)
@@ -376,9 +405,30 @@ class Driver:
         if outcome == "finished" or self.is_outlived or not self._site.ends_run(failed=failed) or not self._started:
             return
         if ray.is_initialized():
-            why = f"the run has failed where it was started: {failure}" if failed else STOP_REASON
+            why = f"the run has failed where it was started: {failure}" if failed else self._stop_reason
             calls = [participant.actor.stop.remote(why, save=False, failed=failed) for participant in self._started]
             ray.wait(calls, num_returns=len(calls), timeout=0.5)
+
+    @property
+    def _stop_reason(self) -> str:
+        """Says who has stopped the run. Any invited site may do that."""
+        if (owner_folder_at(self._site, self._config.run_id) / "owner.key").exists() or self._site.starts_all:
+            return STOP_REASON
+        return f"stopped at the site of {', '.join(one.spec.name for one in self._started[:3])}"
+
+    def _go_away(self, config: RunConfig, monitor: RunMonitor, *, is_job: bool) -> None:
+        """Let this site's participants save their state and end. `is_job` is as in `_stop`."""
+        ignore_sigterm()  # a shutdown may repeat it
+        self._say("This machine saves its state and goes away. Ctrl+C again ends at once.")
+        calls = [one.actor.go_away.remote("its command was ended") for one in self._started]
+        deadline = time.monotonic() + (stop_grace_s() - CLEAN_UP_S if is_job else last_checkpoint_limit_s(config))
+        ray.wait(calls, num_returns=len(calls), timeout=0.5)
+        while not monitor.has_ended():
+            if time.monotonic() > deadline:
+                if is_job:
+                    self.telemetry.finish("stopped", "the job was stopped")
+                    self._detach(config, EXIT_CODES["stopped"])
+                return
 
     def _leave(self, monitor: RunMonitor) -> None:
         """Let this site's participants finish their work and leave; the run continues without them."""

@@ -31,6 +31,16 @@ BINDING = (Prepare, Promise, Accept, Endorsed, Accepted, Heartbeat)
 """Messages that the next process has to know of. Without heartbeats, a leader that cannot propose is replaced."""
 
 
+def has_begun(folder: Path, first_timeline: int) -> bool:
+    """Whether the participant of a folder may have voted in the run that has this first timeline."""
+    try:
+        return int((folder / BEGAN).read_text()) >= first_timeline
+    except FileNotFoundError:
+        return (folder / ACCEPTOR).exists()
+    except ValueError:  # it names no timeline
+        return True
+
+
 class StableStorage:
     """Two files in the participant's folder.
 

@@ -25,7 +25,7 @@ SNAPSHOT_BLOCK_BYTES = 1 << 20
 
 def states_folder(spec: ParticipantSpec) -> Path:
     """Return the folder for states on this machine's disk."""
-    return Path(spec.folder) / "states"
+    return spec.states_folder
 
 
 def snapshot_folder(spec: ParticipantSpec) -> SnapshotFolder:

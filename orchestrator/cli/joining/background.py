@@ -15,9 +15,10 @@ from pathlib import Path
 from rich.console import Console
 
 from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT, PAUSE, Allowance
-from orchestrator.cli.joining.join_lock import joined_folder, joined_folders, running_join
+from actors.participant.storage.state_dir import NOTICE
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.interrupts import INTERRUPTED
+from orchestrator.run.local.join_lock import joined_folder, joined_folders, running_join
 from orchestrator.run.participants.pasted_ticket import with_clean_ticket
 
 WAIT_INTERVAL_S = 1.0
@@ -98,7 +99,7 @@ class Waiting:
     def until_allowed(self, allowance: Allowance) -> None:
         """Wait while the owner of this machine does not allow work."""
         while reason := allowance.reason(datetime.now()):
-            self._wait(reason, WAIT_INTERVAL_S)
+            self.wait(reason, WAIT_INTERVAL_S)
         self.note("")
 
     def until_reachable(self, find: Callable[[], list[str]]) -> list[str]:
@@ -108,13 +109,13 @@ class Waiting:
                 try:
                     return find()
                 except ConfigError as error:
-                    self._wait(str(error).removesuffix("."), RETRY_S)
+                    self.wait(str(error).removesuffix("."), RETRY_S)
             return find()
         finally:
             self.note("")
 
-    def _wait(self, reason: str, seconds: float) -> None:
-        """Raises KeyboardInterrupt after `tessera leave`."""
+    def wait(self, reason: str, seconds: float) -> None:
+        """Tell the user a new reason, and wait. Raises KeyboardInterrupt after `tessera leave`."""
         if reason != self._said:
             self._said, text = reason, f"This machine waits: {reason}. Ctrl+C ends the command."
             self.note(reason)
@@ -154,9 +155,12 @@ def pause(run_id: str, console: Console, *, resume: bool) -> int:
             console.print(f"This machine takes part in run {folder.parent.name} again{when}.", highlight=False)
         else:
             (folder / PAUSE).touch()
+            last = "The last machine of a stage works until another one takes its place."
+            if (folder / NOTICE).exists():
+                last = "If nobody else has its stage, the others wait, too."
             console.print(
                 f"This machine finishes its work for run {folder.parent.name}, and waits. `tessera resume` ends that. "
-                "The last machine of a stage works until another one takes its place.",
+                + last,
                 highlight=False,
                 soft_wrap=True,
             )

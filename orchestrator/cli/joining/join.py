@@ -9,7 +9,7 @@ import os
 import socket
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from enum import StrEnum
 from functools import partial
@@ -40,7 +40,6 @@ from orchestrator.cli.joining.background import (
     start_again,
     start_in_background,
 )
-from orchestrator.cli.joining.join_lock import joined_folder, only_join
 from orchestrator.compat.setting_names import NEW_NAMES
 from orchestrator.config.given import from_argument, verbatim
 from orchestrator.config.loading import load
@@ -52,6 +51,7 @@ from orchestrator.doctor.greeting import Greeter, check_reachable
 from orchestrator.doctor.reachability import reachable
 from orchestrator.output.standard_streams import finish_output
 from orchestrator.run.interrupts import end_with_terminal
+from orchestrator.run.local.join_lock import joined_folder, only_join
 from orchestrator.run.participants.addresses import invited_address
 from orchestrator.run.participants.guest_store import RESUME, STORE_SETTINGS, URL, with_store_if_there
 from orchestrator.run.participants.run_settings import check_free, may_share, with_own_source
@@ -123,11 +123,7 @@ def _take_part(
     folder, began = prepare(ticket), time.monotonic()  # this machine may have another address by now
     config = joining_config(ticket, folder, settings)
     end_with_terminal()
-    with contextlib.ExitStack() as stack:
-        if not any("mesh.advertise" in from_argument(setting) for setting in settings):
-            address, found = stack.enter_context(reachable(config, greeter(ticket, folder), accepting))
-            console.print(f"{found.text[0].upper()}{found.text[1:]}.", highlight=False, markup=False, soft_wrap=True)
-            config = dataclasses.replace(config, mesh=dataclasses.replace(config.mesh, advertise=address or NOWHERE))
+    with advertised(config, settings, greeter(ticket, folder), accepting, console) as config:
         console.print(f"Joining run {ticket.run_id} as {ticket.name}. Ctrl+C leaves it.", highlight=False)
         console.print(WHAT_IS_SENT, highlight=False, soft_wrap=True)
         say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
@@ -137,6 +133,19 @@ def _take_part(
         finish_output(console)
         start_again()
     return code
+
+
+@contextlib.contextmanager
+def advertised(
+    config: RunConfig, settings: Sequence[str], who: Greeter, accepting: Sequence[str], console: Console
+) -> Iterator[RunConfig]:
+    """Yield the config with the address at which the `accepting` participants reach this machine, if there is one."""
+    if not accepting or any("mesh.advertise" in from_argument(setting) for setting in settings):
+        yield config
+        return
+    with reachable(config, who, accepting) as (address, found):
+        console.print(f"{found.text[0].upper()}{found.text[1:]}.", highlight=False, markup=False, soft_wrap=True)
+        yield dataclasses.replace(config, mesh=dataclasses.replace(config.mesh, advertise=address or NOWHERE))
 
 
 def is_renewed(ticket: Ticket) -> bool:
@@ -152,9 +161,14 @@ def prepare(ticket: Ticket) -> Path:
     """
     folder = joined_folder(ticket.run_id, ticket.name)
     identity = Identity.load_or_create(folder / ticket.name)
+    authority = x509.load_der_x509_certificate(ticket.authority).public_bytes(serialization.Encoding.PEM)
     if not identity.has_certificate:
-        authority = x509.load_der_x509_certificate(ticket.authority).public_bytes(serialization.Encoding.PEM)
         ticket.voucher.redeem(identity, authority)
+    elif ticket.is_hosted and identity.ca_path.read_bytes() != authority:  # people's names repeat, unlike random ones
+        raise ConfigError(
+            f"This machine is already {ticket.name} in another training called {ticket.run_id}: ask for a ticket with "
+            f"another name, or move {folder} away if that training is over."
+        )
     return folder
 
 
@@ -199,7 +213,7 @@ def greeter(ticket: Ticket, folder: Path) -> Greeter:
 
 def known_addresses(ticket: Ticket, folder: Path, mesh: MeshConfig) -> list[str]:
     """Return addresses of participants: of the ticket, found by an earlier process, in the rendezvous, and nearby."""
-    known = [address for _, address in ticket.addresses]
+    known = [*mesh.contacts, *(address for _, address in ticket.addresses)]
     known += [one.removeprefix("tcp:") for one in read_saved(folder / ticket.name).addresses]
     if mesh.rendezvous:
         with contextlib.suppress(StoreError):  # the others are tried, too

@@ -11,10 +11,13 @@ from rich.console import Console
 from actors.interface.errors import reason
 from actors.membership.revocations import MAX_REVOCATIONS, TOO_MANY
 from actors.membership.state.statements import revocation
+from actors.participant.storage.participant_folder import LOCK
 from actors.transport.security.vouchers import Delegate
 from actors.transport.wire.errors import IdentityError
-from checkpoint.storage.user_folders import absolute_path
+from checkpoint.storage.user_folders import absolute_path, checked_name
 from orchestrator.config.run_config import ConfigError
+from orchestrator.hosting.training import Training
+from orchestrator.run.local.run_claim import is_locked
 from orchestrator.run.run_connection import connect, load_owner
 
 CONFIRM_S = 30.0
@@ -84,6 +87,14 @@ def revoke(run_id: str, names: Sequence[str], address: str, owner: str, console:
 
     Raises ConfigError without the owner's key, if no participant answers, or if the run keeps no more revocations.
     """
+    if not (address or owner) and (training := Training.find(run_id)) is not None:
+        if training.name in names:
+            raise ConfigError(f"{training.name} hosts {run_id}, and cannot be revoked.")
+        for name in names:
+            training.revoke(checked_name(name, "The name"))
+        if not is_locked(training.folder / training.name / LOCK):
+            console.print(f"{', '.join(names)} cannot take part from the next start of {run_id} on.", highlight=False)
+            return 0
     with connect(run_id, address, as_owner=True) as connection:
         import ray
 

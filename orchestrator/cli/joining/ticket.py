@@ -1,4 +1,4 @@
-"""`tessera ticket`: lets one more participant join a run that is under way, from any machine."""
+"""`tessera ticket`: lets one more participant join a run, from any machine."""
 
 from __future__ import annotations
 
@@ -7,34 +7,41 @@ import sys
 from collections.abc import Collection, Mapping
 
 import yaml
-from cryptography import x509
-from cryptography.hazmat.primitives import serialization
 from pydantic import TypeAdapter
 
 from actors.interface.status import MeshStatus
 from actors.transport.connections.address import on_loopback, split_address
 from actors.transport.connections.sockets import lan_host
-from actors.transport.security.identity import DAYS, Owner
+from actors.transport.security.identity import DAYS, Owner, chain_as_der
 from actors.transport.security.vouchers import Delegate, Voucher
 from actors.transport.wire.errors import IdentityError
 from checkpoint.config import CheckpointConfig
 from checkpoint.storage.user_folders import absolute_path
 from orchestrator.config.run_config import ConfigError
+from orchestrator.hosting.training import Training, checked_person, free_name, hosted_here, person_group
 from orchestrator.run.participants.guest_store import store_settings
 from orchestrator.run.participants.invitations import RunData
 from orchestrator.run.participants.names import participant_names
 from orchestrator.run.participants.run_settings import shared_settings
 from orchestrator.run.participants.site_shares import site_group
-from orchestrator.run.participants.tickets import MAX_ADDRESSES, Ticket
+from orchestrator.run.participants.tickets import MAX_ADDRESSES, Settings, Ticket
 from orchestrator.run.run_connection import RunConnection, connect, is_other_owner, load_owner
 from orchestrator.trustee.sealed_run import readers
 
 ANSWER_S = 10.0
 MAX_MACHINES = 64
+HOSTED: Settings = {"mesh.hosted": True}
 
 
 def print_ticket(
-    run_id: str, address: str, owner: str, days: int, machines: int = 1, delegate: str = "", site: str = ""
+    run_id: str,
+    address: str,
+    owner: str,
+    days: int,
+    machines: int = 1,
+    delegate: str = "",
+    site: str = "",
+    person: str = "",
 ) -> int:
     """Print the command with which somebody joins the run; return the exit code.
 
@@ -46,6 +53,7 @@ def print_ticket(
         machines: number of tickets. Together they get the share of the model that one participant may hold.
         delegate: folder with a delegate's key, which signs instead of the owner's.
         site: for whose share they count; empty for one of their own.
+        person: who gets them, which names the participants; empty for made-up names.
 
     Raises ConfigError without the owner's key, or if no participant answers.
     """
@@ -54,6 +62,10 @@ def print_ticket(
     if site and delegate:
         raise ConfigError("--site is for the run's owner. The tickets of a delegate count for the delegate.")
     holder = site_group(site) if site else ""
+    if person and checked_person(person) and not (site or delegate):
+        holder = person_group(person)
+    if not (address or owner or delegate) and (training := hosted_here(run_id)) is not None:
+        return _print_hosted(training, person, machines, days, holder)
     with connect(run_id, address, as_owner=True) as connection:
         status = connection.status()
         found = _issuer(connection.run_id, owner, delegate, status)
@@ -66,21 +78,40 @@ def print_ticket(
     config = yaml.safe_load(config_text)
     group = secrets.token_hex(8) if machines > 1 else ""
     checkpoint = TypeAdapter(CheckpointConfig).validate_python(config["checkpoint"])
-    sys.stderr.write(f"{readers(checkpoint)}\n")
-    store = store_settings(checkpoint, lambda line: sys.stderr.write(f"{line}\n"))
+    settings = HOSTED
+    if not config["mesh"].get("hosted"):
+        sys.stderr.write(f"{readers(checkpoint)}\n")
+        settings = shared_settings(config_text) | store_settings(checkpoint, lambda line: sys.stderr.write(f"{line}\n"))
+    prefix = f"{found.name}_" if isinstance(found, Delegate) else ""
     for _ in range(machines):
-        taken.add(name := _new_name(connection.run_id, taken, f"{found.name}_" if isinstance(found, Delegate) else ""))
+        taken.add(name := free_name(prefix + person, taken) if person else _new_name(connection.run_id, taken, prefix))
         ticket = Ticket(
             connection.run_id,
             name,
-            shared_settings(config_text) | store,
+            settings,
             RunData(config["data"]["fingerprint"], config["model"]["vocab_size"], config["data"]["tokenizer_hash"]),
             _addresses(status, in_lan),
-            x509.load_pem_x509_certificate(found.ca_pem).public_bytes(serialization.Encoding.DER),
+            chain_as_der(found.ca_pem),
             Voucher.issue(found, name, connection.run_id, days, group, holder),
             status.view_decision,
         )
         _explain(ticket, config["mesh"]["profile"])
+        sys.stdout.write(f"tessera join {ticket.encode()}\n")
+    return 0
+
+
+def _print_hosted(training: Training, person: str, machines: int, days: int, holder: str) -> int:
+    """Print tickets from the files of a training, so that its host need not run."""
+    run_id, owner = training.run_id, training.owner()
+    person = person or _new_name(run_id, training.invited())
+    addresses = tuple((training.name, address) for address in training.contacts)
+    for _ in range(machines):
+        name = training.invite(person)
+        if name != person:
+            sys.stderr.write(f"This is a further machine of {person}. Together they get one share of the model.\n")
+        voucher = Voucher.issue(owner, name, run_id, days, holder=holder or person_group(person))
+        ticket = Ticket(run_id, name, HOSTED, RunData("", 0, ""), addresses, chain_as_der(owner.ca_pem), voucher)
+        _explain(ticket, "wan")
         sys.stdout.write(f"tessera join {ticket.encode()}\n")
     return 0
 
@@ -133,8 +164,8 @@ def _addresses(status: MeshStatus, in_lan: Mapping[str, str]) -> tuple[tuple[str
 def _explain(ticket: Ticket, profile: str) -> None:
     """Say on standard error what the ticket is, so that standard output has only the command."""
     lines = [
-        f"Whoever runs this command first joins run {ticket.run_id} as {ticket.name}. It works once, until "
-        f"{ticket.voucher.expiry:%Y-%m-%d}. Send it like a password."
+        f"Whoever runs this command first joins run {ticket.run_id} as {ticket.name}. It works on that one "
+        f"machine, again and again, until {ticket.voucher.expiry:%Y-%m-%d}. Send it like a password."
     ]
     if all(on_loopback(address) for _, address in ticket.addresses):
         why = "See mesh.listen." if lan_host() else "This machine is in no network."

@@ -49,6 +49,9 @@ def show_checkpoint(
     events, url = list(events), config.checkpoint.url
     commit = config.total_steps if finished else last_commit
     problem = why_not_saved(events, commit)
+    if config.mesh.hosted and not finished:  # snapshots have the steps after its last checkpoint
+        say_model(console, "The same command continues the training.")
+        return True
     if not has_store(config, events):
         say_model(console, _not_kept(config, events, "will not be" if continues else "was not"))
         return problem is None or not finished or not config.site.manages
@@ -64,7 +67,10 @@ def show_checkpoint(
         return False
     if last is None and (resumed := _resumed(config)) is not None:
         url, last = config.checkpoint.resume, resumed
-    if last is not None:
+    if last is not None and config.checkpoint.keepers:
+        export = f"`tessera export {config.run_id} FOLDER` asks its trustees for it"
+        say_model(console, f"The model of step {last.id.commit} is sealed on the members' disks. {export}.")
+    elif last is not None:
         say_model(console, f"Model{' so far' if continues else ''}: {_described(url, last)}")
     elif continues:
         say_model(console, f"The model will be in {url}. It has no checkpoint yet.")
@@ -81,9 +87,20 @@ def show_checkpoint(
 
 def has_store(config: RunConfig, events: Iterable[Event]) -> bool:
     """Whether a run has a place for checkpoints that all its machines reach. A sealed one is not its guests'."""
-    if config.checkpoint.is_sealed and not config.site.manages:
+    if config.checkpoint.is_sealed and not (config.site.manages or config.mesh.hosted):
         return False
     return bool(config.checkpoint.url) and not any(event.name == StoreNotShared.__name__ for event in events)
+
+
+def is_saved(config: RunConfig, events: Sequence[Event]) -> bool:
+    """Whether a finished run for which `show_checkpoint` has returned True has a last checkpoint, here or elsewhere."""
+    elsewhere = [event.data["commit"] for event in events if event.name == CheckpointElsewhere.__name__]
+    if has_store(config, events) or config.total_steps in elsewhere:
+        return True
+    with contextlib.suppress(StoreError):  # a guest's sealed store
+        found = catalog(Store.open(config.checkpoint.url)) if config.checkpoint.url else []
+        return any(one.state is CheckpointState.GOOD and one.id.commit == config.total_steps for one in found)
+    return False
 
 
 def say_model(console: Console, line: str) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 import psutil
 
-from checkpoint.catalog import CatalogEntry, CheckpointState, catalog
+from checkpoint.catalog import CatalogEntry, CheckpointState, catalog, checkpoint_ids
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.errors import CheckpointError, StoreError
 from checkpoint.format.manifest import Manifest
@@ -47,6 +47,11 @@ def claimed_store(
     Raises ConfigError if the store cannot be written, or if it belongs to another training.
     """
     if not config.checkpoint.url or (config.checkpoint.is_sealed and not config.site.manages):
+        yield
+        return
+    if config.checkpoint.keepers:  # the folder is this site's own
+        if not checkpoint_ids(store := Store.open(config.checkpoint.url)):
+            save_tokenizer(store, config)
         yield
         return
     claim = _claim(config)

@@ -71,7 +71,7 @@ class NoRoomError(ConfigError):
 
 @contextlib.contextmanager
 def reserved_nodes(
-    needs: Sequence[ShardNeeds], timeout_s: float, show_phase: Callable[[str], None]
+    needs: Sequence[ShardNeeds], timeout_s: float, show_phase: Callable[[str], None], *, here: bool = False
 ) -> Iterator[list[str]]:
     """Reserve room for participants until the block ends; yield the id of each one's node.
 
@@ -82,10 +82,12 @@ def reserved_nodes(
         needs: of each participant. They may differ.
         timeout_s: how long to wait for room.
         show_phase: displays what is being waited for.
+        here: take the node of this process, which has the participants' files and their port.
 
     Raises NoRoomError.
     """
-    groups = [placement_group(one.bundles(), "STRICT_PACK") for one in needs]
+    node = {f"node:{ray.util.get_node_ip_address()}": 0.001} if here and len(machines()) > 1 else {}
+    groups = [placement_group([bundle | node for bundle in one.bundles()], "STRICT_PACK") for one in needs]
     try:
         _wait(groups, needs, timeout_s, show_phase)
         yield [_node(group) for group in groups]

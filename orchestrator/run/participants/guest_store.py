@@ -39,9 +39,14 @@ def store_settings(settings: CheckpointConfig, say: Callable[[str], object]) -> 
         why = why or "it is a folder of this machine. For a run that outlives its founders, set checkpoint.url"
         say(f"The ticket does not name the store, so its guest writes no checkpoints: {why}.")
         return found
-    url = local_path(settings.url) or shareable(settings.url)
+    url = shared_url(settings.url)
     say(f"Its guest writes sealed checkpoints to {url} if it can. Let it read and add files there, but not delete.")
     return found | {URL: url} | ({RESUME: url} if settings.resume == settings.url else {})
+
+
+def shared_url(url: str) -> str:
+    """Return a store's URL as guests get it, without credentials."""
+    return str(local_path(url) or shareable(url))
 
 
 def with_store_if_there(

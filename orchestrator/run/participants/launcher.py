@@ -125,7 +125,8 @@ def launch(
     FaultLog(fault_folder(report.folder)).clear()  # of an earlier run with this id
     before = held_before(config, tell)
     specs = [dataclasses.replace(_with_faults(config, report, spec), held_before=before) for spec in specs]
-    with reserved_nodes([spec.needs for spec in specs], config.ray.placement_timeout_s, show_phase) as nodes:
+    needs = [spec.needs for spec in specs]
+    with reserved_nodes(needs, config.ray.placement_timeout_s, show_phase, here=config.mesh.hosted) as nodes:
         started.extend(
             LaunchedParticipant(spec, _create_actor(spec, node)) for spec, node in zip(specs, nodes, strict=True)
         )

@@ -23,6 +23,7 @@ NAMED = (*NAMED_SOURCES, "bytes", "bpe", "")
 """Values that are no place on a machine."""
 DECIDED = (
     "mesh.profile",
+    "mesh.hosted",
     *(f"checkpoint.{name}" for name in SHARED_CHECKPOINT_SETTINGS),
     *(f"serve.{name}" for name in SHARED_SERVE_SETTINGS),
 )

@@ -57,6 +57,11 @@ class Ticket:
     decision: str = ""
     """`Decision.reference` of a recent change of view, so that keys that have left cannot show another past."""
 
+    @property
+    def is_hosted(self) -> bool:
+        """Whether it is for a hosted training. It then has no other settings: the host's notices have those."""
+        return self.settings.get("mesh.hosted") is True
+
     def encode(self) -> str:
         """Return the ticket as a text without spaces."""
         values = [

@@ -19,9 +19,9 @@ from actors.limits.config import LimitsConfig
 from actors.participant.process_lifetime import ProcessLifetime
 from orchestrator.cli.joining import background
 from orchestrator.cli.joining.background import Waiting, comes_back, service_unit
-from orchestrator.cli.joining.join_lock import joined_folder, only_join
 from orchestrator.cli.main import main
 from orchestrator.config.run_config import ConfigError
+from orchestrator.run.local.join_lock import joined_folder, only_join
 
 
 @pytest.fixture(autouse=True)

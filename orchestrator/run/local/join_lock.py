@@ -1,4 +1,4 @@
-"""The one `tessera join` of a participant on this machine, as other commands find it. It has no Ray while it waits."""
+"""The one `tessera join` or `host` of a participant, as other commands find it. It has no Ray while it waits."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def _starting_again(folder: Path) -> RunningJoin | None:
     """Return a command that has left the run for a limit and replaces its process, which has no lock meanwhile."""
     with contextlib.suppress(OSError, ValueError, psutil.Error):
         process = (folder / LOCK).read_text().partition(" ")[0]
-        if (folder / LEFT_FOR_LIMIT).exists() and "join" in psutil.Process(int(process)).cmdline():
+        if (folder / LEFT_FOR_LIMIT).exists() and {"join", "host"} & set(psutil.Process(int(process)).cmdline()):
             return RunningJoin(folder, process, "")
     return None
 

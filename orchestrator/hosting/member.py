@@ -1,0 +1,48 @@
+"""What the host and its guests both do before their participant starts."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT
+from actors.participant.storage.participant_folder import LOCK
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.hosting.notice import Notice
+from orchestrator.run.local.run_claim import is_locked
+from orchestrator.trustee.members import who_can_open
+from sharding.plan.layer_shares import LayerShares
+
+TAKE_OVER_S = 150.0
+"""The time that a participant of an earlier command has to save its state and end."""
+MAX_NAMED = 12
+
+
+def take_over_folder(folder: Path, say: Callable[[str], None]) -> None:
+    """End a participant that has outlived its command, so that this command can start it again. Raises ConfigError."""
+    lock, deadline = folder / folder.name / LOCK, time.monotonic() + TAKE_OVER_S
+    if not is_locked(lock):
+        return
+    say(f"{folder.name} still runs from an earlier command. It saves its state, and then starts again here.")
+    (folder / LEAVE).touch()
+    try:
+        while is_locked(lock):
+            if time.monotonic() > deadline:
+                raise ConfigError(f"An earlier process still uses {lock.parent}. End it, or restart this machine.")
+            time.sleep(0.2)
+    finally:
+        for name in (LEAVE, LEFT_FOR_LIMIT):
+            (folder / name).unlink(missing_ok=True)
+
+
+def start_lines(config: RunConfig, notice: Notice, name: str) -> Iterator[str]:
+    """Yield what a member should know at each start: who holds what, who can open the model, and how to go away."""
+    model = LayerShares.of(config.model, config.layout)
+    founders = sorted(notice.founders, key=lambda one: one.stage)
+    parts = [f"{one.name} (stage {one.stage}, {model.share(model.layers([one.stage])):.0%})" for one in founders]
+    others = f" and {len(parts) - MAX_NAMED} more" if len(parts) > MAX_NAMED else ""
+    doing = "serves" if notice.serves else "trains"
+    yield f"This machine {doing} {notice.run_id} as {name}. First members: {', '.join(parts[:MAX_NAMED])}{others}."
+    yield who_can_open(config.checkpoint, notice.host)
+    yield "Ctrl+C takes only this machine away, and the same command brings it back."

@@ -1,0 +1,106 @@
+"""The config of a host: its defaults, what a repeated command may change, and what a notice decides."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from checkpoint.kept import mark_kept
+
+from actors.participant.storage.state_dir import KEPT
+from checkpoint.catalog import checkpoint_ids
+from checkpoint.storage.run_claims import check_writable
+from checkpoint.storage.store import Store
+from orchestrator.config.given import verbatim
+from orchestrator.config.loading import as_dict
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.validation import validated
+from orchestrator.data.config import NO_CORPUS
+from orchestrator.hosting.notice import Notice
+from orchestrator.hosting.training import Training
+from orchestrator.run.participants.run_settings import flat, is_decided
+from orchestrator.trustee.members import check_hosted_trustees
+
+DEFAULTS = {
+    "run_id": "club",
+    "mesh.hosted": True,
+    "mesh.profile": "wan",
+    "layout.stages": 1,  # stands for "as the planner chooses"
+    "layout.replicas": 1,
+    "train.on_stage_lost": "rollback",
+}
+"""Of `tessera host`, where they differ from those of other commands."""
+KEEPERS = 2
+
+
+def check_hostable(config: RunConfig) -> None:
+    """Raise ConfigError for a setting that has no meaning in a hosted training."""
+    unusable = {
+        "mesh.invitation_dir": (config.mesh.invitation_dir, "friends come with tickets"),
+        "checkpoint.resume": (config.checkpoint.resume, "the same command continues a hosted training"),
+        "serve.only": (config.serve.only, "the model is served when its training has ended"),
+        "data.source=none": (config.data.source == NO_CORPUS, "the host needs the text"),
+    }
+    for key, (is_set, why) in unusable.items():
+        if is_set:
+            raise ConfigError(f"`tessera host` does not take {key}: {why}.")
+
+
+def check_new_store(config: RunConfig) -> None:
+    """Raise ValueError if the trustees or the store cannot serve a new training, before anybody has come."""
+    check_hosted_trustees(config.checkpoint)
+    store = Store.open(config.checkpoint.url)
+    check_writable(store, config.run_id)
+    if checkpoint_ids(store):
+        raise ConfigError(f"{config.checkpoint.url} has the checkpoints of another training. Choose an empty folder.")
+
+
+def kept_url(folder: Path) -> str:
+    """Return the folder in which a site keeps checkpoints, after making it. Raises OSError, StoreError."""
+    (folder / KEPT).mkdir(mode=0o700, exist_ok=True)
+    mark_kept(Store.open(str(folder / KEPT)))
+    return str(folder / KEPT)
+
+
+def with_own_store(config: RunConfig, folder: Path) -> RunConfig:
+    """Return the host's config with checkpoints on the members' disks, unless it names a store."""
+    settings = replace(config.checkpoint, keep_model=False)
+    if not settings.url:
+        settings = replace(settings, url=kept_url(folder), keepers=settings.keepers or KEEPERS)
+    return replace(config, checkpoint=settings)
+
+
+def asked_settings(config: RunConfig) -> dict[str, Any]:
+    """Return the settings of a config that cannot change once its training has begun."""
+    free = ("model.block_flops", "model.block_activations")  # they depend on the version of torch
+    found = {key: value for key, value in flat(as_dict(config)) if is_decided(key) and key not in free}
+    plain: dict[str, Any] = json.loads(json.dumps(found | {"checkpoint.url": config.checkpoint.url}))
+    return plain
+
+
+def check_unchanged(training: Training, asked: Mapping[str, Any]) -> None:
+    """Raise ConfigError if a repeated command asks for another training than the one that has begun."""
+    changed = [key for key, value in training.asked.items() if asked.get(key, value) != value]
+    if changed:
+        key = min(changed, key=lambda one: one.startswith("optimizer."))  # some of those follow from others
+        raise ConfigError(
+            f"The training {training.run_id} has begun with {key}={training.asked[key]}, and now the config has "
+            f"{asked[key] if asked[key] != '' else 'none'}: set it back to go on, or choose another run_id for a new "
+            "training."
+        )
+
+
+def as_noticed(config: RunConfig, notice: Notice) -> RunConfig:
+    """Return the host's config with all that a notice decides. Raises ConfigError."""
+    given = {key: value for key, value in flat(as_dict(config)) if not is_decided(key)}
+    given |= {key: value for key, value in notice.settings.items() if is_decided(key)}
+    given |= {"data.fingerprint": notice.data.fingerprint, "data.tokenizer_hash": notice.data.tokenizer_hash}
+    if notice.settings.get("model.pretrained") == config.model.pretrained:  # the Hub may have a later commit by now
+        given |= {key: notice.settings.get(key, "") for key in ("model.revision", "data.tokenizer_revision")}
+    if notice.serves:
+        given |= {"data.source": NO_CORPUS, "data.mix": [], "checkpoint.url": ""}
+        given["checkpoint.resume"] = config.checkpoint.url
+    return validated(verbatim(given))

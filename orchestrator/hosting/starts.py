@@ -1,0 +1,122 @@
+"""Decides with whom a hosted run starts: the training with those who have come, serving with those who have trained."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+
+from actors.membership.view import Member
+from checkpoint.catalog import next_timeline
+from checkpoint.format.holdings import Holdings
+from checkpoint.storage.store import Store
+from orchestrator.config.checks import check
+from orchestrator.config.loading import as_yaml
+from orchestrator.config.run_config import RunConfig
+from orchestrator.hosting.lobby import Present
+from orchestrator.hosting.notice import Notice
+from orchestrator.hosting.training import Training
+from orchestrator.planning.offers import Shortfall, cut_stages
+from orchestrator.run.checkpoints.resume import resolve_checkpoint
+from orchestrator.run.participants.founding import founding_signature, genesis_of
+from orchestrator.run.participants.guest_store import RESUME, RULES, URL, shared_url
+from orchestrator.run.participants.invitations import RunData
+from orchestrator.run.participants.run_settings import shared_settings
+from orchestrator.run.participants.site_shares import held_before
+from orchestrator.run.resolve import resolve_data
+from orchestrator.serving.served_config import served_config
+from orchestrator.telemetry.incidents.incident import names
+from orchestrator.trustee.members import hosted_trustees
+from orchestrator.trustee.sealed_run import announce, invitation_entries
+from sharding.plan.layer_shares import LayerShares
+
+
+@dataclass(frozen=True)
+class Gathering:
+    """One attempt to start. `present` always begins with the host's own machine. Methods raise ValueError."""
+
+    training: Training
+    number: int
+    """Of its notices."""
+    config: RunConfig
+    """Resolved, but without what depends on those who come."""
+
+    def draft(self) -> Notice:
+        """Return the notice for those who wait."""
+        settings = replace(self.config.checkpoint, trustees=[], threshold=0)  # names of keys mean nothing to others
+        return self._notice(replace(self.config, checkpoint=settings))
+
+    def start_training(self, present: Present, expected: int) -> Notice | Shortfall:
+        """Cut the stages to the machines, if they cover the model and the `expected` number of people has come."""
+        config, offers = self.config, [one.offer for one in present.values()]
+        cut = cut_stages(config, offers, stages=config.layout.stages if config.layout.stages > 1 else 0)
+        if isinstance(cut, Shortfall):
+            return cut
+        if (people := len({one.person for one in offers})) < expected:
+            return Shortfall(1.0, f"The model is covered, and {people} of the {expected} expected people have come.")
+        stages = {peer: cut.stages[one.offer.name] for peer, one in present.items() if one.offer.name in cut.stages}
+        keys: dict[str, str] = {}
+        for peer in stages:
+            keys.setdefault(present[peer].offer.person, present[peer].trustee)
+        if len(set(keys.values())) < 2:
+            return Shortfall(1.0, "The model is covered, but its checkpoints need a second person to keep them.")
+        settings = hosted_trustees(config.checkpoint, list(dict.fromkeys(keys.values())))
+        settings = replace(settings, training=config.run_id, first_timeline=self.number - 1)
+        return self._start(replace(config, layout=cut.layout, checkpoint=settings), present, stages)
+
+    def start_serving(self, present: Present) -> Notice | Shortfall:
+        """Give each machine a stage that it has trained. A stage that none has goes to one whose share allows it."""
+        config = self.config
+        model, held = LayerShares.of(config.model, config.layout), Holdings(held_before(config))
+        every = range(config.layout.stages)
+        known = {peer: [one for one in every if model.layers([one]) <= held.of(peer)] for peer in present}
+        stages: dict[str, int] = {}
+        for peer in sorted(present, key=lambda peer: len(known[peer]) or len(every) + 1):
+            person, taken = present[peer].offer.person, list(stages.values())
+            free = [one for one in every if one not in taken and model.allows(held.of(person) | model.layers([one]))]
+            if choices := known[peer] or free:
+                stages[peer] = min(choices, key=taken.count)
+                held.add(peer, person, model.layers([stages[peer]]))
+        if empty := [one for one in every if one not in stages.values()]:
+            absent = sorted(set(self.training.invited()) - {one.offer.name for one in present.values()})
+            who = f" Not here: {names(absent)}." if absent else ""
+            sentence = f"The model is trained. Serving it needs a machine for stage {names(list(map(str, empty)))}."
+            return Shortfall(model.share(model.layers(stages.values())), sentence + who)
+        if len({present[peer].trustee for peer in stages} & set(config.checkpoint.trustees)) >= (
+            config.checkpoint.trustees_needed
+        ):  # they can open the checkpoint again each morning, so nothing unsealed has to stay on a disk
+            config = replace(config, train=replace(config.train, local_snapshot_interval=0))
+        return self._start(config, present, stages)
+
+    def _start(self, config: RunConfig, present: Present, stages: Mapping[str, int]) -> Notice:
+        check(config)
+        owner = self.training.owner()
+        founders = [Member(peer, one.offer.name, stages[peer], "") for peer, one in present.items() if peer in stages]
+        signature = founding_signature(config.run_id, owner, founders)
+        announce(config, genesis_of(config, founders, owner.ca_pem, signature))  # guests look for it in a bucket
+        sealed = invitation_entries(config, owner.ca_pem)
+        return replace(self._notice(config), founders=tuple(founders), founding=signature, sealed=sealed)
+
+    def _notice(self, config: RunConfig) -> Notice:
+        store, settings = config.checkpoint, shared_settings(as_yaml(config))
+        if store.is_sealed:
+            settings |= {f"checkpoint.{name}": getattr(store, name) for name in RULES}
+        if store.is_sealed and not store.keepers:
+            settings |= {key: shared_url(url) for key, url in ((URL, store.url), (RESUME, store.resume)) if url}
+        data = RunData(config.data.fingerprint, config.model.vocab_size, config.data.tokenizer_hash)
+        return Notice(config.run_id, self.number, self.training.name, settings, data)
+
+
+def serving_config(trained: RunConfig, number: int) -> RunConfig:
+    """Return the resolved config that serves the last checkpoint of a training. Raises ValueError.
+
+    Its timeline is above all earlier ones, by which the participants know that their votes are of another run.
+    """
+    url = trained.checkpoint.url
+    served = served_config(url, base=trained.model.pretrained if trained.model.lora_rank else "")
+    serve = replace(trained.serve, only=True, while_training=False, kept_channels=served.serve.kept_channels)
+    served = replace(served, run_id=trained.run_id, mesh=trained.mesh, serve=serve, shares=trained.shares)
+    chosen = resolve_checkpoint(resolve_data(replace(served, mesh=replace(served.mesh, hosted=False)))).checkpoint
+    timeline = next_timeline(Store.open(url)) + number
+    return resolve_data(
+        replace(served, checkpoint=replace(chosen, keepers=trained.checkpoint.keepers, first_timeline=timeline))
+    )

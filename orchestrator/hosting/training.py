@@ -1,0 +1,136 @@
+"""What the host's machine keeps of a training beyond its processes: the authority, the port, and the tickets' names."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import json
+import re
+from collections.abc import Iterable
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any, Literal
+
+from pydantic import TypeAdapter
+
+from actors.participant.storage.state_dir import joined_folder, joined_folders
+from actors.transport.security.identity import Identity, Owner
+from checkpoint.storage.atomic_file import atomic_write
+from orchestrator.config.run_config import ConfigError
+from orchestrator.run.local.active_runs import find_run
+from orchestrator.run.local.join_lock import running_join
+from orchestrator.run.participants.site_shares import site_group
+
+FILE, TICKETS, REVOKED = "training.json", "tickets.names", "revoked.names"
+"""In the host's folder. The last two are folders with a file for each name, so that commands need no lock."""
+DEFAULT_NAME, DEFAULT_PORT = "host", 7470
+_NAME = re.compile("[A-Za-z][A-Za-z0-9-]{0,23}")
+
+
+def checked_person(name: str) -> str:
+    """Return a person's name if it can name a participant, its files and its key. Raises ConfigError."""
+    if not _NAME.fullmatch(name):
+        raise ConfigError(
+            f"--name {name[:40]!r} cannot be used: write a letter from A to Z, and up to 23 more, digits or hyphens."
+        )
+    if name.lower() in ("owner", "paused", "leave", "left-for-limit"):  # files beside the participant's folder
+        raise ConfigError(f"--name {name} is a word that Tessera uses itself. Choose another name.")
+    return name
+
+
+def free_name(person: str, taken: Iterable[str]) -> str:
+    """Return the name for a person's next machine: Ada, and then Ada-2."""
+    used = {name.lower() for name in taken}
+    names = itertools.chain([person], (f"{person}-{number}" for number in itertools.count(2)))
+    return next(name for name in names if name.lower() not in used)
+
+
+def hosted_here(run_id: str) -> Training | None:
+    """Return the hosted training that a command means. Without an id, a run under way goes before one that rests."""
+    training = Training.find(run_id)
+    if training is not None and running_join(training.folder) is None:
+        with contextlib.suppress(ConfigError):  # no run is under way
+            return Training.find(find_run(run_id, "", as_owner=True)[1])
+    return training
+
+
+def person_group(name: str) -> str:
+    """Return the group in which all machines of a person have one share of the model."""
+    return site_group(name.lower())
+
+
+@dataclass(frozen=True)
+class Training:
+    """A training that this machine hosts. Its methods raise OSError."""
+
+    run_id: str
+    name: str
+    """Of the host's participant."""
+    port: int = DEFAULT_PORT
+    address: str = ""
+    """The address that the host's person has named for others; empty to find it at each start."""
+    contacts: tuple[str, ...] = ()
+    """The addresses that tickets have."""
+    asked: dict[str, Any] = field(default_factory=dict)
+    """The shared settings as the config had them at the start. A repeated command must have the same."""
+    version: Literal[1] = 1
+
+    @staticmethod
+    def find(run_id: str) -> Training | None:
+        """Return the training of this id, or for an empty id the one that was started last. Raises ConfigError."""
+        paths = [folder / FILE for folder in joined_folders(run_id) if (folder / FILE).exists()]
+        if not paths:
+            return None
+        path = max(paths, key=lambda one: one.stat().st_mtime)
+        try:
+            return TypeAdapter(Training).validate_json(path.read_bytes())
+        except ValueError:
+            raise ConfigError(f"{path} is damaged or of a later version of Tessera. Restore it from a copy.") from None
+
+    @property
+    def folder(self) -> Path:
+        """Has all keys, votes and checkpoints of this machine."""
+        return joined_folder(self.run_id, self.name)
+
+    def owner(self) -> Owner:
+        """Return the training's authority, which the first call makes. Raises IdentityError."""
+        return Owner.load_or_create(self.folder / "owner")
+
+    def identity(self) -> Identity:
+        """Return the certified key of the host's participant, which the first call makes. Raises IdentityError."""
+        identity, owner = Identity.load_or_create(self.folder / self.name), self.owner()
+        if not identity.has_certificate:
+            issued = owner.issue(identity.public_key, self.name, self.run_id, holder=person_group(self.name))
+            identity.install(issued, owner.ca_pem)
+        return identity
+
+    def save(self) -> None:
+        """Write it, unless the disk has the same. So a full disk does not keep the host from coming back."""
+        path, data = self.folder / FILE, json.dumps(asdict(self), indent=1).encode()
+        if not path.exists() or path.read_bytes() != data:
+            with atomic_write(path) as file:
+                file.write(data)
+        path.touch()
+
+    def invite(self, person: str) -> str:
+        """Note a new ticket for a person, and return its name."""
+        (self.folder / TICKETS).mkdir(exist_ok=True)
+        name = free_name(person, (self.name, *self._names(TICKETS), *self.revoked()))
+        (self.folder / TICKETS / name).touch(exist_ok=False)
+        return name
+
+    def invited(self) -> list[str]:
+        """Return the names of all tickets that are not revoked."""
+        return sorted(set(self._names(TICKETS)) - set(self.revoked()))
+
+    def revoke(self, name: str) -> None:
+        """Note that a ticket, or a delegate, is taken back."""
+        (self.folder / REVOKED).mkdir(exist_ok=True)
+        (self.folder / REVOKED / name).touch()
+
+    def revoked(self) -> list[str]:
+        """Return the names that `revoke` has noted."""
+        return self._names(REVOKED)
+
+    def _names(self, kind: str) -> list[str]:
+        return sorted(path.name for path in (self.folder / kind).glob("*"))
