@@ -12,6 +12,7 @@ from checkpoint.format.errors import DamagedError, NoCheckpointError, Unsupporte
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import DCP_METADATA, CheckpointId, data_file
 from checkpoint.format.receipts import PartReceipt
+from checkpoint.kept import is_kept
 from checkpoint.load import load_manifest
 from checkpoint.storage.store import FileInfo, Store
 from checkpoint.verify import verify
@@ -155,16 +156,16 @@ def missing_files(store: Store, manifest: Manifest) -> list[str]:
     """Return a sentence for every file that is missing or has the wrong size, by one listing and without reading.
 
     For the data files of a part only the sum of their sizes is compared, because the receipt does not have the size of
-    each. Raises StoreError.
+    each. Where members keep the store, others may have the data files. Raises StoreError.
     """
-    found = store.files(manifest.id.folder)
+    found, has_data = store.files(manifest.id.folder), manifest.seal is None or not is_kept(store)
     problems: list[str | None] = []
     for stage in manifest.stages:
         folder = manifest.id.stage(stage.stage)
         small = {DCP_METADATA: stage.dcp.size} if stage.dcp is not None else {}
         small |= {part.index_file: part.index.size for part in stage.parts}
         problems += [_check_small_file(f"{folder}/{name}", size, found) for name, size in small.items()]
-        problems += [_check_data_files(folder, part, found) for part in stage.parts]
+        problems += [_check_data_files(folder, part, found) for part in stage.parts if has_data]
     return [problem for problem in problems if problem is not None]
 
 

@@ -14,6 +14,7 @@ from checkpoint.format.names import DCP_METADATA, CheckpointId
 from checkpoint.format.part_index import PartIndex
 from checkpoint.format.slices import DTYPE_BYTES
 from checkpoint.format.tensor_entry import is_finite
+from checkpoint.kept import is_kept
 from checkpoint.load import load_file, load_part
 from checkpoint.storage.store import Store
 
@@ -42,9 +43,11 @@ def verify(store: Store, manifest: Manifest) -> Iterator[DamagedError | Diverged
 
 
 def _verify_data(store: Store, id: CheckpointId, index: PartIndex) -> Iterator[DamagedError | DivergedError]:
-    step = max(1, READ_BYTES // index.block_bytes)
+    step, is_spread = max(1, READ_BYTES // index.block_bytes), bool(index.terms) and is_kept(store)
     for number, file in enumerate(index.files):
         path = f"{id.stage(index.stage)}/{index.file_name(number)}"
+        if is_spread and not store.exists(path):  # its keepers verify it
+            continue
         end_of_last = b""
         for first in range(0, len(file.blocks), step):
             try:

@@ -96,8 +96,22 @@ def _add(commands: Subcommands, name: str, text: str, *examples: str) -> argpars
     )
 
 
+class _OneOrMore(argparse.Action):
+    """Stores a text, or a list of them if the option is repeated."""
+
+    def __call__(self, parser: object, options: argparse.Namespace, value: object, name: object = None) -> None:
+        before = getattr(options, self.dest)
+        earlier = [before] if isinstance(before, str) else before
+        setattr(options, self.dest, [*earlier, value] if earlier else value)
+
+
 def _add_config_arguments(command: argparse.ArgumentParser) -> None:
-    command.add_argument("--config", metavar="FILE", help="YAML file with settings; `tessera init` writes some")
+    command.add_argument(
+        "--config",
+        action=_OneOrMore,
+        metavar="FILE",
+        help="YAML file with settings; a further one overrides it. `tessera init` writes some",
+    )
     command.add_argument("--dry-run", action="store_true", help="print the resolved settings and exit")
     settings = command.add_argument(
         "set",

@@ -27,7 +27,7 @@ from orchestrator.scenarios import churn
 from sharding.codecs.formats import Direction, boundary_bytes_per_token
 from sharding.codecs.preparation import used_codecs
 from sharding.config import AVERAGING_BITS
-from sharding.plan.partition import partition, share
+from sharding.plan.partition import is_within, partition, share
 from sharding.plan.presets import check_model
 
 
@@ -132,7 +132,7 @@ def check_model_share(config: RunConfig) -> None:
     largest = max(share(sized, stage) for stage in stages)
     is_known = model.block_sizes or not model.block  # an own block is measured later
     enough = math.ceil(largest * 100) / 100
-    if layout.stages > 1 and is_known and largest > layout.max_model_share:
+    if layout.stages > 1 and is_known and not is_within(largest, layout.max_model_share):
         digits = next((n for n in range(6) if round(100 * largest, n) > round(100 * layout.max_model_share, 6)), 6)
         raise ConfigError(
             f"With layout.stages={layout.stages} one participant would hold {largest:.{digits}%} of the model, more "

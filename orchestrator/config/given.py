@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -35,6 +35,11 @@ def verbatim(value: Any) -> Any:
 def from_file(path: str) -> Given:
     """Return the settings in a YAML file. Raises ConfigError."""
     return from_mapping(read_config_file(path), f"The config file {path}")
+
+
+def config_files(path: str | Sequence[str] | None) -> Sequence[str]:
+    """Return the files of `--config`, which may be given several times or not at all."""
+    return [path] if isinstance(path, str) else path or ()
 
 
 def from_mapping(nested: Mapping[str, Any], source: str = "The config") -> Given:

@@ -13,7 +13,7 @@ import yaml
 from actors.serving.config import SHARED_SERVE_SETTINGS
 from orchestrator.config.added_settings import without_added_defaults
 from orchestrator.config.checks import check
-from orchestrator.config.given import Given, from_argument, from_file, from_mapping, verbatim
+from orchestrator.config.given import Given, config_files, from_argument, from_file, from_mapping, verbatim
 from orchestrator.config.old_settings import OldSettings
 from orchestrator.config.pretrained import with_pretrained
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -29,7 +29,7 @@ TRANSFORM_WIDTH = 256
 
 
 def load(
-    path: str | None = None,
+    path: str | Sequence[str] | None = None,
     overrides: Sequence[str] = (),
     resumes_format_1: Callable[[RunConfig], bool] = lambda config: False,
     *,
@@ -39,17 +39,19 @@ def load(
 ) -> RunConfig:
     """Return the checked config of a run. Raises ConfigError.
 
-    Later sources override earlier ones: defaults, the preset or the pretrained model, the YAML file, `layers` of nested
+    Later sources override earlier ones: defaults, the preset or the pretrained model, the YAML files, `layers` of
     settings, `overrides` (`train.steps=20`). The default of `codec.name` depends on the network and the model. It is
     `dense` if `resumes_format_1` says so of the checkpoint, and with old names of settings. These cause one line for
     `warn`, by default on standard error. A command can have its own `defaults`.
     """
     old = OldSettings()
-    given = old.renamed({} if path is None else from_file(path), f"The config file {path}")
+    given: Given = {}
+    for file in config_files(path):
+        given = _merged(given, old.renamed(from_file(file), f"The config file {file}"))
     for layer in layers:
-        given |= old.renamed(from_mapping(layer), "The config")
+        given = _merged(given, old.renamed(from_mapping(layer), "The config"))
     arguments = {key: value for override in overrides for key, value in from_argument(override).items()}
-    given = old.with_new_values(given | old.renamed(arguments, "The command line"))
+    given = old.with_new_values(_merged(given, old.renamed(arguments, "The command line")))
     try:
         config = _composed({**(defaults or {}), **given})
         if not any(key.startswith("codec.") for key in given) and (
@@ -62,6 +64,12 @@ def load(
         (warn or sys.stderr.write)(old.warning())
     check(config)
     return config
+
+
+def _merged(earlier: Given, later: Given) -> Given:
+    """Return the settings of two sources. A pretrained model takes the place of an earlier preset."""
+    replaced = {"model.preset"} if later.get("model.pretrained") else set()
+    return {key: value for key, value in earlier.items() if key not in replaced} | later
 
 
 def _composed(given: Given) -> RunConfig:

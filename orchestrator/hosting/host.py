@@ -97,7 +97,9 @@ def hosted_site(
         if notice is None or not is_under_way:
             number = notice.number + 1 if notice else 1
             draft = _for_serving(config, notice, number) if notice and is_trained else resolve_data(config, console)
-            notice = _gathered(Gathering(training, number, draft), config, expect, console, note)
+            with LobbyDisplay(config.telemetry, console) as display:
+                notice = _gathered(Gathering(training, number, draft), config, expect, display, note)
+            config = replace(config, telemetry=replace(config.telemetry, live_page_port=display.port))
         write_founders(folder, notice)
         revoked = [revocation(config.run_id, name, owner.sign) for name in training.revoked()]
         save_revocations(folder / training.name, revoked)
@@ -136,7 +138,7 @@ def _for_serving(config: RunConfig, notice: Notice, number: int) -> RunConfig:
 
 
 def _gathered(
-    gathering: Gathering, config: RunConfig, expect: int, console: Console, note: Callable[[str], None]
+    gathering: Gathering, config: RunConfig, expect: int, display: LobbyDisplay, note: Callable[[str], None]
 ) -> Notice:
     """Wait for the others, and return the notice that starts the run. `tessera stop` raises KeyboardInterrupt."""
     training, draft = gathering.training, gathering.config
@@ -151,15 +153,13 @@ def _gathered(
         note(outcome.sentence.rstrip(".") if isinstance(outcome, Shortfall) else "")
         return outcome
 
-    with LobbyDisplay(config.telemetry, console) as display:
+    def show(guests: Present, lack: Shortfall | None) -> None:
+        if (training.folder / LEAVE).exists():
+            raise KeyboardInterrupt
+        offers = [one.offer for one in (own, *guests.values())]
+        arrivals = tuple(Arrival(x.name, x.device, x.memory_bytes, x.flops, x.up_mbps) for x in offers)
+        awaited = tuple(name for name in training.invited() if name not in {one.name for one in offers})
+        covered, missing = (lack.covered, lack.sentence) if lack else (1.0, "")
+        display.show(LobbyView(config.run_id, model, training.contacts[0], arrivals, awaited, covered, missing))
 
-        def show(guests: Present, lack: Shortfall | None) -> None:
-            if (training.folder / LEAVE).exists():
-                raise KeyboardInterrupt
-            offers = [one.offer for one in (own, *guests.values())]
-            arrivals = tuple(Arrival(x.name, x.device, x.memory_bytes, x.flops, x.up_mbps, True) for x in offers)
-            awaited = tuple(name for name in training.invited() if name not in {one.name for one in offers})
-            covered, missing = (lack.covered, lack.sentence) if lack else (1.0, "")
-            display.show(LobbyView(config.run_id, model, training.contacts[0], arrivals, awaited, covered, missing))
-
-        return asyncio.run(gather(training, bound_host(training, config.mesh), gathering.draft(), decide, show))
+    return asyncio.run(gather(training, bound_host(training, config.mesh), gathering.draft(), decide, show))

@@ -8,10 +8,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from checkpoint.kept import mark_kept
-
 from actors.participant.storage.state_dir import KEPT
 from checkpoint.catalog import checkpoint_ids
+from checkpoint.kept import mark_kept
 from checkpoint.storage.run_claims import check_writable
 from checkpoint.storage.store import Store
 from orchestrator.config.given import verbatim

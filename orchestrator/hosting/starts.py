@@ -52,13 +52,13 @@ class Gathering:
         if isinstance(cut, Shortfall):
             return cut
         if (people := len({one.person for one in offers})) < expected:
-            return Shortfall(1.0, f"The model is covered, and {people} of the {expected} expected people have come.")
+            return Shortfall(1.0, f"{people} of the {expected} expected people have come.")
         stages = {peer: cut.stages[one.offer.name] for peer, one in present.items() if one.offer.name in cut.stages}
         keys: dict[str, str] = {}
         for peer in stages:
             keys.setdefault(present[peer].offer.person, present[peer].trustee)
         if len(set(keys.values())) < 2:
-            return Shortfall(1.0, "The model is covered, but its checkpoints need a second person to keep them.")
+            return Shortfall(1.0, "Its checkpoints need a second person to keep them.")
         settings = hosted_trustees(config.checkpoint, list(dict.fromkeys(keys.values())))
         settings = replace(settings, training=config.run_id, first_timeline=self.number - 1)
         return self._start(replace(config, layout=cut.layout, checkpoint=settings), present, stages)

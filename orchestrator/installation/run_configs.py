@@ -15,6 +15,7 @@ FACTS = RUN_CONFIGS / "facts.jsonl"
 """The conversations of finetune.yaml."""
 USES = {
     "quickstart.yaml": ("A first try, in about two minutes", "simulate --config {}"),
+    "club.yaml": ("Fine-tune a model with friends, none of whom holds it", "host --config {} --expect 3"),
     "finetune.yaml": ("Teach a pretrained model the facts in facts.jsonl", "simulate --config {}"),
     "laptop.yaml": ("Your own texts, on a laptop", "simulate --config {} data.source=my-texts/"),
     "home.yaml": ("A run that others join, with `tessera ticket`", "simulate --config {} data.source=my-texts/"),

@@ -32,7 +32,9 @@ def show_model_in_use(config: RunConfig, console: Console) -> None:
     """
     url = config.checkpoint.url
     opens = _opens_here(url)
-    if config.telemetry.prompts and opens:
+    if config.telemetry.prompts and not opens:
+        console.print(Text("telemetry.prompts are not asked: this machine alone cannot open the model."))
+    elif config.telemetry.prompts:
         try:
             _show_texts(url, config.telemetry.prompts, bool(config.model.pretrained_hash), console)
         except ValueError as error:

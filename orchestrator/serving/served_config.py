@@ -10,7 +10,7 @@ from typing import Any
 from pydantic import TypeAdapter, ValidationError
 
 from checkpoint.format.errors import IncompatibleError
-from orchestrator.config.given import Given, from_argument, from_file, verbatim
+from orchestrator.config.given import Given, config_files, from_argument, from_file, verbatim
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS, is_hub_name
@@ -39,19 +39,24 @@ def is_model(source: str) -> bool:
 
 
 def served_config(
-    source: str, path: str | None = None, overrides: Sequence[str] = (), *, commit: int | None = None, base: str = ""
+    source: str,
+    path: str | Sequence[str] | None = None,
+    overrides: Sequence[str] = (),
+    *,
+    commit: int | None = None,
+    base: str = "",
 ) -> RunConfig:
     """Return the config that serves a model. Raises ValueError.
 
     Args:
         source: checkpoints, as `find_checkpoint` takes them, or a pretrained model. Empty: those of the config.
-        path: of a config file.
+        path: of one or more config files.
         overrides: settings as `key=value`.
         commit: of the checkpoint; None for the newest good one.
         base: where the pretrained model of a fine-tuning is now.
     """
     arguments = {key: value for override in overrides for key, value in from_argument(override).items()}
-    given = ({} if path is None else from_file(path)) | arguments
+    given = {key: value for file in config_files(path) for key, value in from_file(file).items()} | arguments
     source = source or str(arguments.get("checkpoint.resume") or _named_source(given))
     is_resumed = source == given.get("checkpoint.resume") != given.get("checkpoint.url")
     if commit is None and isinstance(

@@ -6,7 +6,6 @@ import contextlib
 import json
 import logging
 import shlex
-import threading
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
@@ -20,13 +19,14 @@ from checkpoint.load import load_manifest
 from checkpoint.sealed_writer import SEALED_FILE
 from checkpoint.sealing.keys import PublicKey
 from checkpoint.storage.store import Store
+from checkpoint.storage.urls import local_path
 from orchestrator.config.loading import config_hash
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.started_model import ROSTER
 from orchestrator.ledger.genesis import Genesis
 from orchestrator.trustee.key_folder import OWNER, KeyFolder, own_public_key, played_key, played_keys
 from orchestrator.trustee.rules import Policy
-from orchestrator.trustee.service import REMOTE_POLL_S, Trustee, answer_until
+from orchestrator.trustee.service import Trustee, answering
 from orchestrator.trustee.stored_runs import StoredRuns, endorsement_text, post_genesis
 
 log = logging.getLogger("tessera.trustee")
@@ -128,15 +128,9 @@ def played_trustees(config: RunConfig, *, is_chosen: bool) -> Iterator[None]:
         yield
         return
     policy = Policy(frozenset({PublicKey.parse(settings.owner)}), 1.0, True, is_chosen, config_hash(config))
-    stores, ended = [StoredRuns(Store.open(url)) for url in _stores(settings)], threading.Event()
-    trustees = [Trustee(folder, runs, policy, log.info) for folder in played_keys() for runs in stores]
-    thread = threading.Thread(target=answer_until, args=(ended, trustees), name="trustees", daemon=True)
-    thread.start()
-    try:
+    stores = [StoredRuns(Store.open(url)) for url in _stores(settings)]
+    with answering([Trustee(folder, runs, policy, log.info) for folder in played_keys() for runs in stores]):
         yield
-    finally:
-        ended.set()
-        thread.join(REMOTE_POLL_S)  # not forever: the store may not answer
 
 
 def readers(settings: CheckpointConfig) -> str:
@@ -208,11 +202,16 @@ def _sealed_readers(settings: CheckpointConfig) -> str:
             f"Checkpoints are sealed, and you are their only trustee: you can read the whole model, and nobody else. "
             f"Keep a copy of {here[0].path}. checkpoint.trustees names others."
         )
-    line = f"Checkpoints are sealed: only {needed} of the trustees {names} together can read the model."
+    who = f"{needed} of the trustees {names} together"
+    if needed == 1:
+        who = f"the trustee {names}" if len(settings.trustees) == 1 else f"the trustees {names}, each alone,"
+    line = f"Checkpoints are sealed: only {who} can read the model."
     if here:
         line += f" This machine has the keys of {len(here)}, in {here[0].path.parent}."
     if len(here) < needed:
         line += f" For a resume or rollback they run `tessera trustee run KEY STORE --owner {settings.owner}`."
+        if local_path(settings.url or settings.resume) is not None:
+            line += " Trustees on other machines cannot see this folder: `tessera trustee ask` writes them a file."
     if 1 < 2 * needed <= len(settings.trustees):
         line += " With at most half of them needed, two groups of trustees do not know what the other has given."
     return line

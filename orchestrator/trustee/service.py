@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
 from actors.interface.seal_terms import share_limit
@@ -36,9 +36,18 @@ class Trustee:
         runs: in the store.
         policy: of its person.
         say: gets a line for each request.
+        ask_person: gets the lines about requests that only its person can approve; by default `say` does.
     """
 
-    def __init__(self, folder: KeyFolder, runs: StoredRuns, policy: Policy, say: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        folder: KeyFolder,
+        runs: StoredRuns,
+        policy: Policy,
+        say: Callable[[str], None],
+        ask_person: Callable[[str], None] | None = None,
+    ) -> None:
+        self._ask_person = ask_person or say
         self._folder, self._runs, self._policy, self._say = folder, runs, policy, say
         self.store = runs.store
         self._seen: set[str] = set()
@@ -67,7 +76,10 @@ class Trustee:
             if has_granted(self.store, request, key.public):
                 return
             if request.is_export:
-                self._say(f"Request {request.code} asks for the whole model. `tessera trustee approve` shows it.")
+                if request.asker != str(key.public) and self._is_open(request):
+                    self._ask_person(
+                        f"Request {request.code} asks for the whole model. `tessera trustee approve` shows it."
+                    )
                 return
             if not self._runs.signatures.verify(request.asker, request.text, request.signature):
                 raise MalformedError("its participant has not signed it")
@@ -84,6 +96,10 @@ class Trustee:
             return
         if answer is not None:
             mailbox.post(self.store, mailbox.answers_folder(request.code), [("", answer.to_bytes())])
+
+    def _is_open(self, request: KeyRequest) -> bool:
+        """Whether the checkpoint of a request still exists. Requests stay in the store."""
+        return self.store.exists(request.checkpoint.manifest)
 
     def _decided(self, request: KeyRequest, manifest: Manifest) -> KeyAnswer | None:
         try:
@@ -132,7 +148,7 @@ class Trustee:
         member = decision.view.member(request.asker)
         self._say(
             f"{self._folder.key.name} gives {member.name if member else request.asker[:12]} of run {request.run} the "
-            f"shares of layers {min(layers)} to {max(layers)} of {manifest.id.folder}, "
+            f"shares of stage {decision.assignments[request.asker][-1]} of {manifest.id.folder}, "
             f"{model.share(layers):.0%} of the model."
         )
         return KeyAnswer.granting(request, self._folder.key, shares)
@@ -151,6 +167,19 @@ def has_granted(store: Store, request: KeyRequest, trustee: PublicKey) -> bool:
             if (answer.request, answer.trustee, answer.refusal) == (request.code, trustee, ""):
                 return True
     return False
+
+
+@contextlib.contextmanager
+def answering(trustees: Sequence[Trustee]) -> Iterator[None]:
+    """Let these trustees answer in the background until the block ends."""
+    ended = threading.Event()
+    thread = threading.Thread(target=answer_until, args=(ended, trustees), name="trustees", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        ended.set()
+        thread.join(REMOTE_POLL_S)  # not forever: the store may not answer
 
 
 def answer_until(ended: threading.Event, trustees: Sequence[Trustee]) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from sharding.config import LayoutConfig, ModelConfig
-from sharding.plan.partition import StageSpec, partition
+from sharding.plan.partition import StageSpec, is_within, partition
 from sharding.plan.presets import block_parameters, embedding_parameters, head_parameters, parameter_count
 
 
@@ -47,4 +47,4 @@ class LayerShares:
 
     def allows(self, layers: Iterable[int]) -> bool:
         """Whether one key or group may have all these layers."""
-        return self.share(layers) <= self.limit + 1e-9
+        return is_within(self.share(layers), self.limit)

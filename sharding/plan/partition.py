@@ -165,6 +165,14 @@ def trained_parameters(model: ModelConfig, spec: StageSpec) -> int:
     return len(spec.layers) * adapter_parameters(model) if model.lora_rank else stage_parameters(model, spec)
 
 
+def is_within(held: float, limit: float) -> bool:
+    """Whether a share of the model respects `layout.max_model_share`.
+
+    The limit counts to a tenth of a percent: no model has two equal halves, because its last one has the final norm.
+    """
+    return held <= limit + 0.001 and (held < 1 - 1e-9 or limit >= 1)
+
+
 def share(model: ModelConfig, spec: StageSpec) -> float:
     """Return the stage's share of the model's parameters, between 0 and 1."""
     return stage_parameters(model, spec) / parameter_count(model)

@@ -17,6 +17,7 @@ from actors.steps.consensus.holdings import group_of, layers_held
 from actors.steps.consensus.membership_messages import StageRequest
 from actors.steps.core.setup import StepSetup
 from actors.steps.core.step_state import StepContext
+from sharding.plan.partition import is_within
 
 Log = dict[str, tuple[int, ...]]
 """Peer id -> stages that it was ever assigned to, the newest last."""
@@ -32,7 +33,7 @@ def allowed(setup: StepSetup, stages: Iterable[int]) -> bool:
     held = set(stages)
     if not all(0 <= stage < setup.stages for stage in held):
         return False
-    return setup.stages == 1 or sum(setup.share(stage) for stage in held) <= setup.max_share + 1e-9
+    return setup.stages == 1 or is_within(sum(setup.share(stage) for stage in held), setup.max_share)
 
 
 def held_by(decision: Decision, peer: str) -> set[int]:

@@ -25,7 +25,7 @@ from sharding.codecs.gradient_layout import gradient_layout
 from sharding.codecs.learning_steps import collecting_share
 from sharding.config import CodecConfig, ModelConfig
 from sharding.plan.flops import backward_cost, forward_flops, muon_flops
-from sharding.plan.partition import StageSpec, partition, share, trained_parameters
+from sharding.plan.partition import StageSpec, is_within, partition, share, trained_parameters
 from sharding.plan.presets import PRESETS
 from sharding.sections import Sections
 from sharding.train_config import TrainConfig
@@ -171,7 +171,7 @@ class StageCosts:
         codecs = list(self._codecs(stage))
         sent = sum(boundary_bytes_per_token(codec, self.model, way) for codec, way in codecs)
         both = sum(boundary_bytes_per_token(codec, self.model, way) for codec, _ in codecs for way in Direction)
-        allowed = (stage.embedding and stage.head) or share(self.model, stage) <= self._largest_share
+        allowed = (stage.embedding and stage.head) or is_within(share(self.model, stage), self._largest_share)
         # Even the smallest microbatches are in flight together, or a placement would fill cards that no layout fits.
         sequences = self._train.num_microbatches * self._train.microbatch_size
         least = dataclasses.replace(self._train, microbatch_size=1, num_microbatches=sequences)

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
+import json
 import os
+import sys
 import time
 
 from sharding.config import NO_OWN_BLOCK, ModelConfig
+from sharding.devices import BF16_CAPABILITY
 from sharding.plan.flops import BACKWARD_COST, forward_flops
 from sharding.plan.partition import StageSpec
 
@@ -44,3 +47,22 @@ def measured_flops(model: ModelConfig, seq_len: int, participants: int) -> float
         torch.set_num_threads(threads)
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     return sequences * flops / min(seconds) * min(1.0, cores / participants)
+
+
+def main(device: str, threads: int) -> None:
+    """Print a device's name, its peak FLOP/s, and whether it is a GPU, as JSON."""
+    import torch
+
+    from sharding.measurement.device import peak_flops
+
+    torch.set_num_threads(max(1, threads))
+    if device != "cpu" and torch.cuda.is_available():
+        has_bf16 = torch.cuda.get_device_capability() >= BF16_CAPABILITY
+        found = torch.cuda.get_device_name(), peak_flops(device, torch.bfloat16 if has_bf16 else torch.float32), True
+    else:
+        found = "CPU", peak_flops("cpu", torch.float32), False
+    sys.stdout.write(json.dumps(found) + "\n")
+
+
+if __name__ == "__main__":
+    main(sys.argv[1], int(sys.argv[2]))

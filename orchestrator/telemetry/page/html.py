@@ -25,14 +25,19 @@ MAX_RANGES = 5
 
 def render_page(report: Mapping[str, Any], more_script: str = "", box: Markup | None = None) -> str:
     """Return the page of a report, given the content of report.json, a script to add, and a box below the figures."""
+    return document(report["run_id"], _sections(report, box), more_script)
+
+
+def document(run_id: str, sections: Sequence[Markup], more_script: str = "") -> str:
+    """Return a page with these sections."""
     head = tag(
         "head",
         tag("meta", charset="utf-8"),
         tag("meta", name="viewport", content="width=device-width, initial-scale=1"),
-        tag("title", f"{report['run_id']} · Tessera"),
+        tag("title", f"{run_id} · Tessera"),
         tag("style", Markup(STYLE)),
     )
-    body = tag("body", tag("main", *_sections(report, box)), tag("script", Markup(SCRIPT + more_script)))
+    body = tag("body", tag("main", *sections), tag("script", Markup(SCRIPT + more_script)))
     return f"<!doctype html>\n{tag('html', head, body, lang='en')}\n"
 
 
@@ -87,15 +92,19 @@ def _section(title: str, hint: str, *content: str) -> Markup:
 
 
 def _header(report: Mapping[str, Any]) -> Markup:
-    outcome = report["totals"]["outcome"] or "running"
+    began = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(report["started"])) if report["started"] > 1e8 else ""
+    return page_header(report["run_id"], began, report["command"], report["totals"]["outcome"] or "running")
+
+
+def page_header(run_id: str, subtitle: str, detail: str, outcome: str) -> Markup:
+    """Return the logo, the name of a run with two lines below it, and its state."""
     squares = [
         tag("rect", x=x * 11 + 1, y=y * 11 + 1, width=9, height=9, rx=2, class_=f"logo {stage_class(x + y)}",
             style="fill:var(--stage)")
         for x in range(3) for y in range(3)
     ]  # fmt: skip
-    began = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(report["started"])) if report["started"] > 1e8 else ""
-    command = tag("div", report["command"], class_="sub command", title=report["command"])
-    title = tag("div", tag("h1", report["run_id"]), tag("div", began, class_="sub"), command, class_="title")
+    command = tag("div", detail, class_="sub command", title=detail)
+    title = tag("div", tag("h1", run_id), tag("div", subtitle, class_="sub"), command, class_="title")
     chip = tag("span", outcome, class_=f"chip {TONES.get(outcome, 'note')}")
     return tag("header", svg(34, 34, "Tessera", *squares), title, chip)
 

@@ -26,6 +26,56 @@ RENDER_WAIT_S = 5.0
 """A request waits this long for a newer page. The thread that makes it comes by about once a second."""
 
 
+class PageServer:
+    """Serves one page on this machine. Raises OSError if the port is taken; with 0 it takes a free one."""
+
+    def __init__(
+        self, port: int, content: Callable[[], bytes], proxy: Callable[[], PageProxy | None] = lambda: None
+    ) -> None:
+        class Handler(BaseHTTPRequestHandler):
+            """Answers one request."""
+
+            timeout = REQUEST_TIMEOUT_S
+
+            def do_GET(self) -> None:
+                """Send the page."""
+                if self.headers.get("Host", "").rpartition(":")[0] not in HOSTS:
+                    self.send_error(HTTPStatus.FORBIDDEN)
+                elif self.path == "/":
+                    _send(self, content())
+                else:
+                    self.do_POST()
+
+            def do_POST(self) -> None:
+                """Pass on a request of the box."""
+                if (gateway := proxy()) is not None and self.path in PATHS:
+                    gateway.forward(self)
+                else:
+                    self.send_error(HTTPStatus.NOT_FOUND)
+
+            def log_message(self, format: str, *args: object) -> None:
+                """Print nothing: the terminal shows the progress."""
+
+        self._server = ThreadingHTTPServer((HOSTS[0], port), Handler)
+        self.port = self._server.server_port
+        self.url = f"http://{HOSTS[0]}:{self.port}"
+        threading.Thread(target=self._server.serve_forever, name="live-page", daemon=True).start()
+
+    def close(self) -> None:
+        """Stop serving."""
+        self._server.shutdown()
+        self._server.server_close()
+
+
+def _send(request: BaseHTTPRequestHandler, content: bytes) -> None:
+    request.send_response(HTTPStatus.OK)
+    request.send_header("Content-Type", "text/html; charset=utf-8")
+    request.send_header("Content-Length", str(len(content)))
+    request.send_header("Cache-Control", "no-store")
+    request.end_headers()
+    request.wfile.write(content)
+
+
 class LivePage:
     """Serves the page at `url`. It is made in the thread that reports the run, and only if somebody looks at it.
 
@@ -46,9 +96,8 @@ class LivePage:
         self._proxy: PageProxy | None = None
         self._render()
         self._next = clock()  # the empty page must not stand in for the first steps
-        self._server = ThreadingHTTPServer((HOSTS[0], port), self._handler())
-        self.url = f"http://{HOSTS[0]}:{self._server.server_port}"
-        threading.Thread(target=self._server.serve_forever, name="live-page", daemon=True).start()
+        self._server = PageServer(port, self._newest, lambda: self._proxy)
+        self.url = self._server.url
 
     def talk_to(self, proxy: PageProxy) -> None:
         """Show a box in which one talks to the model behind this gateway."""
@@ -70,47 +119,15 @@ class LivePage:
         else:
             self._is_current.clear()
 
-    def _handler(self) -> type[BaseHTTPRequestHandler]:
-        page = self
-
-        class Handler(BaseHTTPRequestHandler):
-            """Answers one request."""
-
-            timeout = REQUEST_TIMEOUT_S
-
-            def do_GET(self) -> None:
-                """Send the page."""
-                if self.headers.get("Host", "").rpartition(":")[0] not in HOSTS:
-                    self.send_error(HTTPStatus.FORBIDDEN)
-                elif self.path == "/":
-                    page.send(self)
-                else:
-                    self.do_POST()
-
-            def do_POST(self) -> None:
-                """Pass on a request of the box."""
-                if page._proxy is not None and self.path in PATHS:
-                    page._proxy.forward(self)
-                else:
-                    self.send_error(HTTPStatus.NOT_FOUND)
-
-            def log_message(self, format: str, *args: object) -> None:
-                """Print nothing: the terminal shows the progress."""
-
-        return Handler
-
     def send(self, request: BaseHTTPRequestHandler) -> None:
         """Answer a request; called in its thread."""
+        _send(request, self._newest())
+
+    def _newest(self) -> bytes:
         self._asked.set()
         if self._clock() >= self._next:  # else it was made a moment ago
             self._is_current.wait(RENDER_WAIT_S)
-        content = self._content
-        request.send_response(HTTPStatus.OK)
-        request.send_header("Content-Type", "text/html; charset=utf-8")
-        request.send_header("Content-Length", str(len(content)))
-        request.send_header("Cache-Control", "no-store")
-        request.end_headers()
-        request.wfile.write(content)
+        return self._content
 
     def phase(self, text: str) -> None:
         """Show nothing: the page has no place for it."""
@@ -131,5 +148,4 @@ class LivePage:
 
     def close(self, outcome: str = "", failure: str = "") -> None:
         """Stop serving. Open pages keep what they show."""
-        self._server.shutdown()
-        self._server.server_close()
+        self._server.close()

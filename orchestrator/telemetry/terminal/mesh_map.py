@@ -18,6 +18,7 @@ from orchestrator.telemetry.format.states import STATES, members_with_other_view
 from orchestrator.telemetry.format.text import count, duration, flops, layers, loss, moment, share, shorten, size
 from orchestrator.telemetry.profile.bottleneck import find_bottleneck
 from orchestrator.telemetry.profile.run_profile import ACTIVITIES, layers_by_stage, time_shares
+from sharding.plan.partition import is_within
 
 STAGE_COLOURS = ("blue", "cyan", "yellow", "magenta", "green", "bright_magenta", "bright_cyan", "bright_yellow")
 MAP_WIDTH = 20
@@ -87,7 +88,7 @@ def render_status(status: MeshStatus) -> RenderableType:
     parts += [Text(), _participants(status)]
     if (most := status.largest_share) is not None:
         line = f"largest share ever held: {share(most.share)} by {shorten(most.group, 60)} (limit {share(most.limit)})"
-        parts.append(Text(line, "yellow" if most.share > most.limit + 1e-9 else "dim"))
+        parts.append(Text(line, "dim" if is_within(most.share, most.limit) else "yellow"))
     parts += device_lines(status)
     other = sorted(member.name for member in status.participants if not member.data_ok)
     if other:

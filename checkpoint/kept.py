@@ -1,0 +1,61 @@
+"""A store that is spread over the disks of a run's members.
+
+Each member's folder has all small files, but the data files of some parts only. Its participant copies both. Another
+process of the same machine gets the remaining data files of a checkpoint by leaving a wish in the folder.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection
+
+from checkpoint.format.errors import StoreError
+from checkpoint.format.manifest import Manifest
+from checkpoint.format.names import CheckpointId, data_file
+from checkpoint.format.receipts import PartReceipt
+from checkpoint.storage.store import Store
+
+MARK, WISHES = "kept-by-members", "wishes"
+"""A file and a folder in the store, which are not copied."""
+
+
+def mark_kept(store: Store) -> None:
+    """Say that a folder is one member's part of a store. Raises StoreError."""
+    if not is_kept(store):
+        store.create(MARK, b"")
+
+
+def is_kept(store: Store) -> bool:
+    """Whether data files that a store lacks may be with other members. Raises StoreError."""
+    return store.is_local and store.exists(MARK)
+
+
+def data_files(id: CheckpointId, stage: int, part: PartReceipt) -> list[str]:
+    """Return the paths of a part's data files."""
+    return [f"{id.stage(stage)}/{data_file(part.part, part.writer, number)}" for number in range(part.files)]
+
+
+def missing_bytes(store: Store, manifest: Manifest, stages: Collection[int] | None = None) -> dict[int, int]:
+    """Return how many bytes are with other members, for each of these stages that lacks any. Raises StoreError."""
+    found, missing = store.files(manifest.id.folder), {}
+    for stage in manifest.stages:
+        paths = [path for part in stage.parts for path in data_files(manifest.id, stage.stage, part)]
+        if (stages is None or stage.stage in stages) and not all(path in found for path in paths):
+            here = sum(found[path].size for path in paths if path in found)
+            missing[stage.stage] = sum(part.data_bytes for part in stage.parts) - here
+    return missing
+
+
+def wish_for(store: Store, id: CheckpointId) -> None:
+    """Let this machine's participant fetch all files of a checkpoint, in place of an earlier wish.
+
+    All members keep that checkpoint until `end_wishes`. Raises StoreError.
+    """
+    store.create(f"{WISHES}/{id.folder}", b"")
+    store.delete(store.files(WISHES).keys() - {f"{WISHES}/{id.folder}"})
+
+
+def end_wishes(store: Store) -> None:
+    """Let the checkpoint of `wish_for` be deleted in its turn."""
+    with contextlib.suppress(StoreError):  # the next wish replaces it
+        store.delete(store.files(WISHES))

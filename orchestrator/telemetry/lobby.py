@@ -1,0 +1,140 @@
+"""Shows who has come to a hosted training and what is missing, in the terminal and on the live page."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Self
+
+from rich.console import Console, Group
+from rich.live import Live
+from rich.progress_bar import ProgressBar
+from rich.table import Table
+from rich.text import Text
+
+from orchestrator.telemetry.config import TelemetryConfig
+from orchestrator.telemetry.format.text import flops, size
+from orchestrator.telemetry.page.html import document, page_header
+from orchestrator.telemetry.page.markup import tag
+from orchestrator.telemetry.page.page_style import REFRESH
+from orchestrator.telemetry.sinks.live_page import PageServer
+
+COLUMNS = ("name", "device", "memory", "speed", "uplink")
+HOW_TO_INVITE = "In another terminal, `tessera ticket --name Ada` prints the command for a friend."
+
+
+@dataclass(frozen=True)
+class Arrival:
+    """A machine that waits for the start."""
+
+    name: str
+    device: str
+    memory_bytes: int
+    flops: float
+    up_mbps: float
+
+    @property
+    def cells(self) -> tuple[str, ...]:
+        """Its row of the table. The machine itself has named its device."""
+        uplink = f"{self.up_mbps:,.0f} Mbit/s" if self.up_mbps else "not measured"
+        device = "".join(filter(str.isprintable, self.device))
+        return self.name, device, size(self.memory_bytes), flops(self.flops), uplink
+
+
+@dataclass(frozen=True)
+class LobbyView:
+    """The state of a host that gathers people."""
+
+    run_id: str
+    model: str
+    address: str
+    arrivals: tuple[Arrival, ...]
+    invited: tuple[str, ...]
+    """The names of those who have a ticket and are not here."""
+    covered: float
+    """The share of the model that the machines can hold."""
+    missing: str
+    """A sentence; empty when the run starts."""
+
+    @property
+    def rows(self) -> list[tuple[str, ...]]:
+        """The table of all people."""
+        return [*(one.cells for one in self.arrivals), *((name, "not here", "", "", "") for name in self.invited)]
+
+    @property
+    def state(self) -> str:
+        """What the host waits for."""
+        return f"{self.covered:.0%} of the model is covered. {self.missing or 'The run starts.'}"
+
+
+def lobby_page(view: LobbyView) -> str:
+    """Return the page. It refreshes itself, and so turns into the run's page when that takes its address."""
+    cell = "text-align:left;padding:4px 28px 4px 0"
+    rows = [tag("tr", *(tag("td", one, style=cell) for one in row)) for row in view.rows]
+    table = tag("table", tag("tr", *(tag("th", one, style=cell) for one in COLUMNS)), *rows)
+    bar = tag("progress", value=round(100 * view.covered), max=100, style="width:100%")
+    sections = [
+        page_header(view.run_id, f"Friends connect to {view.address}", view.model, "waiting"),
+        tag("section", tag("h2", "What is missing"), bar, tag("p", view.state)),
+        tag("section", tag("h2", "Who has come"), table, tag("p", HOW_TO_INVITE, class_="hint")),
+    ]
+    return document(view.run_id, sections, REFRESH)
+
+
+class LobbyDisplay:
+    """A context manager. A terminal gets a table that is redrawn, and a log gets a line for each change."""
+
+    def __init__(self, config: TelemetryConfig, console: Console) -> None:
+        self._config, self._console = config, console
+        is_live = config.progress == "live" or (config.progress == "auto" and console.is_terminal)
+        self._live = Live(console=console, auto_refresh=False, redirect_stdout=False) if is_live else None
+        self._view: LobbyView | None = None
+        self._server: PageServer | None = None
+        self.port = config.live_page_port
+        """The port of the page, which the run's page should take."""
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        if self._live is not None:
+            self._live.stop()
+        if self._server is not None:
+            self._server.close()
+
+    def show(self, view: LobbyView) -> None:
+        """Show a state, unless it is the one before."""
+        before, self._view = self._view, view
+        if before is None:
+            self._begin(view)
+        if view == before:
+            return
+        if self._live is not None:
+            table = Table(*COLUMNS, box=None, pad_edge=False)
+            for row in view.rows:
+                table.add_row(*map(Text, row))
+            bar = Table.grid()
+            bar.add_row(ProgressBar(1.0, view.covered, 40))
+            self._live.update(Group(table, bar, Text(view.state)), refresh=True)
+            return
+        known = {one.name for one in before.arrivals} if before else set()
+        for name, device, memory, speed, uplink in (one.cells for one in view.arrivals if one.name not in known):
+            self._say(f"{name} is here: {device}, {memory}, {speed}, uplink {uplink}.")
+        for name in sorted(known - {one.name for one in view.arrivals}):
+            self._say(f"{name} has gone.")
+        if before is None or view.state != before.state:
+            self._say(view.state)
+
+    def _begin(self, view: LobbyView) -> None:
+        self._say(f"Hosting {view.run_id} at {view.address}. {HOW_TO_INVITE}")
+        if self._config.live_page:
+            try:
+                self._server = PageServer(self.port, lambda: lobby_page(self._view or view).encode())
+                self.port = self._server.port
+                self._say(f"Live page: {self._server.url}")
+            except OSError as error:
+                self._say(f"There is no live page at port {self.port}: {error.strerror}.")
+        if self._live is not None:
+            self._live.start()
+
+    def _say(self, line: str) -> None:
+        self._console.print(Text(line), soft_wrap=True)

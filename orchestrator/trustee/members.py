@@ -1,0 +1,71 @@
+"""The members of a hosted training as its trustees. Each one's command answers for its own person."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+
+from checkpoint.config import CheckpointConfig
+from checkpoint.format.seal import MAX_TRUSTEES, key_name
+from checkpoint.sealing.keys import PublicKey
+from checkpoint.storage.store import Store
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.trustee.key_folder import OWNER, KeyFolder, played_key, played_keys
+from orchestrator.trustee.rules import Policy
+from orchestrator.trustee.service import Trustee, answering
+from orchestrator.trustee.stored_runs import StoredRuns
+
+log = logging.getLogger("tessera.trustee")
+
+
+def member_key(name: str) -> KeyFolder:
+    """Return the key with which a guest is a trustee. The first call makes it. Raises TrusteeError, OSError."""
+    return KeyFolder.load_or_create(name[:32])
+
+
+def check_hosted_trustees(settings: CheckpointConfig) -> None:
+    """Raise ConfigError if the host's machine alone could open the checkpoints of these settings."""
+    here = {str(one.key.public) for one in (KeyFolder.load_or_create(OWNER), *played_keys())}
+    own = [one for one in settings.trustees if "." not in one or one in here]
+    if len(own) >= settings.trustees_needed:
+        raise ConfigError(
+            "With these checkpoint.trustees and checkpoint.threshold, this machine alone could open the model: set "
+            "checkpoint.trustees=[] to make the first members the trustees, or name the keys of other people."
+        )
+
+
+def hosted_trustees(settings: CheckpointConfig, founders: Sequence[str]) -> CheckpointConfig:
+    """Return the settings with public keys: those that the config names, or else those of the founders.
+
+    The first founder is the owner. Raises ValueError, OSError.
+    """
+    named = [one if "." in one else str(played_key(one).key.public) for one in settings.trustees]
+    return replace(settings, trustees=named or list(founders[:MAX_TRUSTEES]), owner=founders[0])
+
+
+def who_can_open(settings: CheckpointConfig, host: str) -> str:
+    """Return one sentence that says who can open the model, and which losses it survives."""
+    *first, last = [host if one == settings.owner else key_name(one) for one in settings.trustees]
+    people = f"{', '.join(first)} and {last}" if first else last
+    needed, spare = settings.trustees_needed, len(settings.trustees) - settings.trustees_needed
+    who = f"Any {needed} of {people}" if spare else f"Only {people}"
+    opens = f"{who}{' together' * (needed > 1)} can open the model"
+    if not spare:
+        return f"{opens}, so it survives a lost disk only if each keeps a copy of their key (`tessera trustee key`)."
+    if not settings.keepers:
+        return f"{opens}, and it survives the loss of {spare} of their keys, but not that of its store."
+    disks = min(spare, settings.keepers - 1)
+    return f"{opens}, and it survives the loss of {'any one disk' if disks == 1 else f'{disks} disks'} at a time."
+
+
+@contextlib.contextmanager
+def member_trustee(config: RunConfig, key: KeyFolder, say: Callable[[str], None]) -> Iterator[None]:
+    """Give members the keys of their own stages while a run lasts. `say` tells the person of requests for more."""
+    settings = config.checkpoint
+    url, policy = settings.url or settings.resume, Policy(frozenset({PublicKey.parse(settings.owner)}))
+    folders = {one.path: one for one in (key, *(played_keys() if config.site.manages else ()))}
+    named = [one for one in folders.values() if url and str(one.key.public) in settings.trustees]
+    with answering([Trustee(one, StoredRuns(Store.open(url)), policy, log.info, ask_person=say) for one in named]):
+        yield
