@@ -28,8 +28,8 @@ from orchestrator.config.loading import as_settings, load
 from orchestrator.config.run_config import RunConfig
 from orchestrator.hosting.settings import DEFAULTS
 from orchestrator.output.standard_streams import FILE_WIDTH
-from orchestrator.run.checkpoints.format_1 import resumes_format_1
 from orchestrator.run.participants.names import run_name
+from orchestrator.saved.format_1 import resumes_format_1
 from sharding.parts import PartError
 from tessera import runs
 from tessera.callbacks import CallbackList, Event, Result, Step
@@ -129,8 +129,8 @@ def _load_config(caller: Caller, **settings: Any) -> object:
 
 
 def _plan(caller: Caller, participants: str, tokens: float, **settings: Any) -> object:
+    from orchestrator.output.files import plain
     from orchestrator.planning.command import make_plan, plan_json
-    from orchestrator.telemetry.format.files import plain
 
     config = with_block(_config(caller, **settings))
     return plain(plan_json(make_plan(config, participants, tokens, settings["arguments"])))

@@ -30,9 +30,15 @@ MODULES = {
     "orchestrator.cli.reference": "orchestrator.run.reference_driver",
     "orchestrator.ledger.chain": "orchestrator.verification.proven_run",
     "orchestrator.planning.layouts.configured": "orchestrator.planning.run_plan",
+    "orchestrator.run.checkpoints.changed_settings": "orchestrator.saved.changed_settings",
+    "orchestrator.run.checkpoints.format_1": "orchestrator.saved.format_1",
+    "orchestrator.run.checkpoints.pretrained_folders": "orchestrator.saved.pretrained_folders",
+    "orchestrator.run.checkpoints.saved_tokenizer": "orchestrator.saved.saved_tokenizer",
     "orchestrator.simulation.elastic_seeds": "orchestrator.simulation.elastic.seeds",
     "orchestrator.simulation.membership_seeds": "orchestrator.simulation.membership.seeds",
     "orchestrator.simulation.step_seeds": "orchestrator.simulation.steps.seeds",
+    "orchestrator.telemetry.format.files": "orchestrator.output.files",
+    "orchestrator.telemetry.format.ranges": "orchestrator.output.ranges",
 }
 """Old module -> the module that has its names. Those of `orchestrator` also run with `python -m`."""
 MERGED = {

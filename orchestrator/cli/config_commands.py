@@ -57,7 +57,7 @@ def run_config_command(options: argparse.Namespace, command_line: str, console: 
 
 
 def _resumes_format_1(config: RunConfig, *, dry_run: bool) -> bool:
-    from orchestrator.run.checkpoints.format_1 import resumes_format_1
+    from orchestrator.saved.format_1 import resumes_format_1
 
     is_remote = local_path(config.checkpoint.resume) is None
     return not (dry_run and is_remote) and resumes_format_1(config)  # a dry run needs no network

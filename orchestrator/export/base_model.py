@@ -7,7 +7,7 @@ import os
 from typing import Any
 
 from orchestrator.export.places import nearby
-from orchestrator.run.checkpoints.pretrained_folders import remembered_folder
+from orchestrator.saved.pretrained_folders import remembered_folder
 from sharding.config import ModelConfig
 from sharding.pretrained.files import WeightFiles, commit_of
 from sharding.pretrained.hub import HUB_NAME, PretrainedError, is_folder, model_file, read_json

@@ -15,8 +15,7 @@ from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import MANIFEST, CheckpointId
 from checkpoint.storage.store import Store
 from checkpoint.storage.urls import local_path
-from orchestrator.run.checkpoints.resume import choose_checkpoint
-from orchestrator.run.checkpoints.store_choice import MODELS
+from orchestrator.saved.choice import MODELS, choose_checkpoint
 from orchestrator.trustee.key_folder import own_public_key
 from orchestrator.trustee.stored_runs import StoredRuns
 

@@ -18,8 +18,8 @@ from orchestrator.data.config import DataConfig
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.export.base_model import base_name, end_ids, locate_base
 from orchestrator.export.places import Found, find_checkpoint
-from orchestrator.run.checkpoints.changed_settings import Settings, saved_settings
-from orchestrator.run.checkpoints.saved_tokenizer import had_conversations, load_tokenizer
+from orchestrator.saved.changed_settings import Settings, saved_settings
+from orchestrator.saved.saved_tokenizer import had_conversations, load_tokenizer
 from orchestrator.trustee.consent import own_keys
 from sharding.codecs.formats import TransformFormat
 from sharding.codecs.narrow_boundaries import model_boundaries

@@ -11,8 +11,8 @@ from typing import Any
 from actors.steps.consensus.proof import ProvenDecision
 from orchestrator.ledger.decision_lines import LineReader, LineWriter
 from orchestrator.ledger.genesis import Genesis, LedgerError
-from orchestrator.telemetry.format.files import Journal, placed_lines
-from orchestrator.telemetry.format.ranges import Ranges
+from orchestrator.output.files import Journal, placed_lines
+from orchestrator.output.ranges import Ranges
 
 NAME = "decisions.jsonl"
 FORMAT = 5

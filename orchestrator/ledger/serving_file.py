@@ -14,7 +14,7 @@ from typing import Any
 
 from actors.accounting.tallies import Row, Tally, TallyBook, Witness
 from orchestrator.ledger.genesis import Genesis, LedgerError, fingerprint
-from orchestrator.telemetry.format.files import write_atomic
+from orchestrator.output.files import write_atomic
 
 NAME, PATTERN = "serving.jsonl", "serving*.jsonl"
 FORMAT = "tessera.serving/1"

@@ -15,6 +15,7 @@ from rich.console import Console
 from orchestrator.config.given import from_argument
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.stored.shards import find_shards
+from orchestrator.output.files import dump, plain
 from orchestrator.planning.figures import participant_figures
 from orchestrator.planning.layouts.forecasts import PlannedLayout
 from orchestrator.planning.layouts.stage_costs import StageCosts
@@ -23,7 +24,6 @@ from orchestrator.planning.machines.participants_file import read_participants
 from orchestrator.planning.machines.this_machine import measured_flops
 from orchestrator.planning.plan_text import notes, reason, render_plan, settings
 from orchestrator.planning.run_plan import RunPlan, plan_run
-from orchestrator.telemetry.format.files import dump, plain
 
 
 def show_plan(

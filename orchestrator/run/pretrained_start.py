@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Iterator
 
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.run.checkpoints.pretrained_folders import remember_folder
+from orchestrator.saved.pretrained_folders import remember_folder
 from orchestrator.telemetry.format.text import count
 from sharding.plan.presets import adapted_matrices, adapter_parameters, embedding_parameters, parameter_count
 from sharding.pretrained.files import WeightFiles

@@ -19,7 +19,6 @@ from orchestrator.data.fingerprint import difference
 from orchestrator.data.samples.source import describe
 from orchestrator.data.tokens.model_tokenizer import read_tokenizer
 from orchestrator.data.tokens.tokenizer import ByteTokenizer
-from orchestrator.run.checkpoints.format_1 import has_fingerprint
 from orchestrator.run.data_summary import beginning, data_lines
 from orchestrator.run.local.ray_job import job_run_id
 from orchestrator.run.participants.invitations import RunData, read_invitation, read_invited_data
@@ -27,6 +26,7 @@ from orchestrator.run.participants.names import participant_names, run_name
 from orchestrator.run.participants.specs import check_overrides, churn_schedule, fault_schedule
 from orchestrator.run.pretrained_start import pinned, start_lines
 from orchestrator.run.round_notes import round_notes
+from orchestrator.saved.format_1 import has_fingerprint
 from orchestrator.scenarios.churn import ChurnAction
 from sharding.codecs.narrow_boundaries import model_boundaries
 

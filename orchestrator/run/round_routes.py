@@ -9,7 +9,7 @@ from typing import Any
 from checkpoint.storage.user_folders import absolute_path
 from orchestrator.config.rounds import undisturbed_rounds
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.telemetry.format.files import Journal, placed_lines
+from orchestrator.output.files import Journal, placed_lines
 
 Route = tuple[str, ...]
 """The replica of each stage that counts a microbatch."""

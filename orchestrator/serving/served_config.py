@@ -16,7 +16,7 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS, is_hub_name
 from orchestrator.export.base_model import base_name, locate_base
 from orchestrator.export.places import Found, find_checkpoint
-from orchestrator.run.checkpoints.changed_settings import saved_settings
+from orchestrator.saved.changed_settings import saved_settings
 from sharding.codecs.narrow_boundaries import model_boundaries
 from sharding.config import CodecConfig, LayoutConfig, ModelConfig
 from sharding.pretrained.hub import CONFIG

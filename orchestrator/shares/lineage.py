@@ -8,8 +8,8 @@ from itertools import takewhile
 
 from actors.steps.consensus.proof import ProvenDecision
 from checkpoint.format.names import CheckpointId
+from orchestrator.output.ranges import Ranges
 from orchestrator.shares.stored_runs import StoredRun, StoredRuns
-from orchestrator.telemetry.format.ranges import Ranges
 from orchestrator.verification.contributions import Contribution, contributions, parameters_of
 from orchestrator.verification.proven_run import follow
 from orchestrator.verification.served_tokens import Members, Served, members_of, served_tokens

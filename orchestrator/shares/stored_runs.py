@@ -25,7 +25,7 @@ from orchestrator.export.places import REPORT, nearby
 from orchestrator.ledger.genesis import Genesis, LedgerError
 from orchestrator.ledger.ledger_file import NAME, Ledger
 from orchestrator.ledger.serving_file import RunIdentity
-from orchestrator.telemetry.format.files import Journal, placed_lines
+from orchestrator.output.files import Journal, placed_lines
 from orchestrator.verification.served_tokens import LEDGERS
 
 FIRST_EVENTS = 200

@@ -17,8 +17,8 @@ from orchestrator.ledger.genesis import Genesis, LedgerError, fingerprint
 from orchestrator.ledger.ledger_file import Ledger
 from orchestrator.ledger.serving_file import PATTERN
 from orchestrator.output.plain_names import visible
+from orchestrator.output.ranges import Ranges
 from orchestrator.telemetry.config import TelemetryConfig
-from orchestrator.telemetry.format.ranges import Ranges
 from orchestrator.verification.contributions import Contribution, contributions, parameters_of
 from orchestrator.verification.convictions import unproven
 from orchestrator.verification.proven_run import ProvenRun, follow

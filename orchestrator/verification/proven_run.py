@@ -17,7 +17,7 @@ from actors.steps.consensus.membership_messages import RemoveVoters, removal_tex
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision
 from actors.transport.security.identity import is_signed
 from orchestrator.ledger.genesis import Genesis
-from orchestrator.telemetry.format.ranges import Ranges
+from orchestrator.output.ranges import Ranges
 from orchestrator.verification.convictions import Conviction, Convictions
 
 

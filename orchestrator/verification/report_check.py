@@ -10,8 +10,8 @@ from actors.serving.config import SHARED_SERVE_SETTINGS
 from orchestrator.compat.setting_names import NEW_NAMES, with_old_names
 from orchestrator.config.added_settings import with_defaults
 from orchestrator.ledger.genesis import Genesis
-from orchestrator.telemetry.format.files import plain
-from orchestrator.telemetry.format.ranges import Ranges
+from orchestrator.output.files import plain
+from orchestrator.output.ranges import Ranges
 from orchestrator.telemetry.report.step_series import STEP_PEAKS, VALIDATION_PEAKS, step_entry
 from orchestrator.telemetry.report.thinned_series import MAX_POINTS, Measure, ThinnedSeries, can_be_thinned
 from orchestrator.telemetry.report.totals import StepFigures, StepSums, totals

@@ -76,6 +76,15 @@ def folder_graph(modules: Mapping[str, Module]) -> dict[str, set[str]]:
     return graph
 
 
+def component_graph(modules: Mapping[str, Module]) -> dict[str, set[str]]:
+    """Return the imports between components. A component is a file or a whole folder directly below a package."""
+    component = {name: ".".join(name.split(".")[:2]) for name in modules}
+    graph: dict[str, set[str]] = {one: set() for one in component.values()}
+    for name, wanted in file_graph(modules).items():
+        graph[component[name]] |= {component[other] for other in wanted} - {component[name]}
+    return graph
+
+
 def cycles(graph: Graph) -> list[list[str]]:
     """Return the groups of nodes that reach each other (Tarjan 1972), each sorted."""
     index: dict[str, int] = {}

@@ -7,7 +7,8 @@ from functools import cache
 
 import pytest
 
-from tests.shape.modules import Module, cycles, file_graph, folder_graph, load
+from checkpoint.compat.moved import MODULES, NAMES
+from tests.shape.modules import Module, component_graph, cycles, file_graph, folder_graph, load
 
 NETWORK = {"ray", "asyncio", "socket"}
 FORBIDDEN = {
@@ -65,6 +66,20 @@ def test_there_is_no_import_cycle_between_files_or_folders() -> None:
     """Type-checking and local imports count, too."""
     assert cycles(file_graph(modules())) == []
     assert cycles(folder_graph(modules())) == []
+
+
+def test_subfolders_hide_no_import_cycle_between_components() -> None:
+    """If `run/answering` imports `export`, then `export` must not import `run/checkpoints`."""
+    graph = component_graph(modules())
+    assert {"orchestrator.serving", "orchestrator.gateway", "orchestrator.export"} <= graph["orchestrator.run"]
+    assert "orchestrator.ledger" in graph["orchestrator.telemetry"]
+    assert cycles(graph) == []
+
+
+def test_the_product_imports_nothing_by_a_former_name() -> None:
+    """Such an import would warn the user, and the rules above would not see it."""
+    for module in modules().values():
+        assert not set(module.imports()) & {*MODULES, *NAMES}, module.name
 
 
 def test_a_mesh_actor_does_not_import_torch() -> None:

@@ -12,7 +12,7 @@ from orchestrator.data.tokens.model_tokenizer import read_tokenizer
 from orchestrator.data.tokens.tokenizer import ByteTokenizer
 from orchestrator.export.base_model import end_ids
 from orchestrator.gateway.vocabulary import Vocabulary
-from orchestrator.run.checkpoints.saved_tokenizer import had_conversations, load_tokenizer
+from orchestrator.saved.saved_tokenizer import had_conversations, load_tokenizer
 
 
 def own_vocabulary(config: RunConfig) -> Vocabulary:

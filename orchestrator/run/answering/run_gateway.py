@@ -27,12 +27,12 @@ from orchestrator.gateway.server import Gateway, Offer
 from orchestrator.gateway.vocabulary import Vocabulary
 from orchestrator.ledger.genesis import Genesis
 from orchestrator.ledger.serving_file import RunIdentity
+from orchestrator.output.files import write_atomic
 from orchestrator.run.answering.exchange import Exchange
 from orchestrator.run.answering.own_vocabulary import own_vocabulary
 from orchestrator.run.answering.participant_calls import Actors, fetch_vocabulary
 from orchestrator.run.answering.run_keys import MeshKeys, OwnKeys
 from orchestrator.serving.client import MeshModel
-from orchestrator.telemetry.format.files import write_atomic
 from orchestrator.telemetry.sinks.page_proxy import PageProxy
 
 log = logging.getLogger("tessera.gateway")

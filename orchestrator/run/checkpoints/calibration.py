@@ -8,7 +8,7 @@ from pydantic import TypeAdapter
 
 from checkpoint.format.manifest import Manifest
 from orchestrator.config.run_config import RunConfig
-from orchestrator.run.checkpoints.changed_settings import is_same_corpus, saved_settings
+from orchestrator.saved.changed_settings import is_same_corpus, saved_settings
 from sharding.codecs.preparation import calibration_length, is_calibrated
 from sharding.plan.partition import partition
 

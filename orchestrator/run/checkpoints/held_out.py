@@ -12,7 +12,7 @@ from orchestrator.data.config import NO_CORPUS
 from orchestrator.data.digest import digest
 from orchestrator.data.samples.kept import MAX_PASSAGES, Passage
 from orchestrator.data.samples.source import FirstSample, OpenTokens
-from orchestrator.run.checkpoints.changed_settings import is_same_corpus, saved_settings
+from orchestrator.saved.changed_settings import is_same_corpus, saved_settings
 
 MAX_BYTES = 1 << 20
 KEPT = "the held-out text of the checkpoint's run stays held out, and validation uses only that"

@@ -8,10 +8,9 @@ from functools import partial
 
 from actors.run_events.base import RunEvent
 from actors.run_events.driver import CheckpointSkipped, NothingToResume, ResumedFromCheckpoint, SamplesSkipped
-from checkpoint.catalog import CatalogEntry, CheckpointState, checkpoint_ids, inspect, newest_good, next_timeline
+from checkpoint.catalog import CheckpointState, checkpoint_ids, inspect, next_timeline
 from checkpoint.config import CheckpointConfig
-from checkpoint.format.errors import CheckpointError, NoCheckpointError, StoreError
-from checkpoint.format.manifest import Manifest
+from checkpoint.format.errors import CheckpointError, StoreError
 from checkpoint.format.names import CheckpointId
 from checkpoint.load import load_manifest
 from checkpoint.storage.claim_lease import has_run_out
@@ -19,13 +18,14 @@ from checkpoint.storage.run_claims import RunClaim, is_own, read_claims
 from checkpoint.storage.store import Store
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.checkpoints.calibration import with_calibration
-from orchestrator.run.checkpoints.changed_settings import (
+from orchestrator.run.checkpoints.held_out import KEPT, NOT_CLEAN, held_out_after
+from orchestrator.saved.changed_settings import (
     changed_settings,
     is_same_corpus,
     next_sample,
     samples_per_step,
 )
-from orchestrator.run.checkpoints.held_out import KEPT, NOT_CLEAN, held_out_after
+from orchestrator.saved.choice import choose_checkpoint
 from orchestrator.trustee.sealed_run import owner_of, with_trustees
 from orchestrator.trustee.stored_runs import StoredRuns
 
@@ -174,36 +174,6 @@ def resumed_loss(config: RunConfig) -> float | None:
     except CheckpointError:  # the participants report it
         return None
     return manifest.loss if is_same_corpus(manifest, config) else None
-
-
-def choose_checkpoint(
-    store: Store, settings: CheckpointConfig, skip: frozenset[CheckpointId]
-) -> tuple[Manifest, list[CatalogEntry]]:
-    """Return the checkpoint that the settings name, or else the newest good one and the unusable ones after it.
-
-    Raises CheckpointError.
-    """
-    if settings.resume_commit is None:
-        return newest_good(store, skip=skip.__contains__)
-    wanted = [
-        id
-        for id in checkpoint_ids(store)
-        if id.commit == settings.resume_commit and settings.resume_timeline in (None, id.timeline)
-    ]
-    found = [inspect(store, id) for id in wanted]
-    for one in found:
-        if one.state is CheckpointState.GOOD and one.manifest is not None:
-            return one.manifest, []
-    if found:
-        raise NoCheckpointError(
-            f"the checkpoint of commit {settings.resume_commit} is unusable: {found[0].problems[0]}"
-        )
-    commits = ", ".join(str(commit) for commit in sorted({id.commit for id in checkpoint_ids(store)}))
-    raise NoCheckpointError(
-        f"there is no checkpoint of commit {settings.resume_commit}"
-        + (f" in timeline {settings.resume_timeline}" if settings.resume_timeline is not None else "")
-        + (f". There are those of commit {commits}." if commits else ".")
-    )
 
 
 def _with_first_timeline(config: RunConfig, settings: CheckpointConfig) -> CheckpointConfig:

@@ -21,9 +21,8 @@ from orchestrator.ledger.shares_config import SharesConfig
 from orchestrator.output.shareable import shareable
 from orchestrator.run.checkpoints.calibration import saved_run
 from orchestrator.run.checkpoints.store_claim import why_in_use
+from orchestrator.saved.choice import MODELS
 
-MODELS = "models"
-"""In `telemetry.output`: has one folder for each training with `checkpoint.keep_model`."""
 HASH_DIGITS = 8
 
 

@@ -27,8 +27,8 @@ from checkpoint.storage.run_claims import (
 from checkpoint.storage.store import Store
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.checkpoints.held_out import save_held_out
-from orchestrator.run.checkpoints.saved_tokenizer import save_tokenizer
 from orchestrator.run.local.run_claim import is_under_way
+from orchestrator.saved.saved_tokenizer import save_tokenizer
 from orchestrator.telemetry.format.text import size
 from sharding.plan.partition import trained_parameters, whole_stage
 

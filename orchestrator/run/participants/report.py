@@ -18,8 +18,8 @@ from actors.interface.status import Event
 from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.ledger.serving_file import add_tallies
+from orchestrator.output.files import Journal
 from orchestrator.run.participants.invitations import first_participants
-from orchestrator.telemetry.format.files import Journal
 from orchestrator.telemetry.telemetry import Telemetry
 
 LIBRARY_LOG = "libraries.log"

@@ -1,1 +1,1 @@
-"""Formats figures, names and states as text, and values as JSON files."""
+"""Formats figures, names and states as text."""

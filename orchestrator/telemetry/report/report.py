@@ -22,8 +22,8 @@ from actors.steps.consensus.commit_record import CommitRecord, StepProfile
 from checkpoint.compat.moved import moved_name
 from orchestrator.compat.setting_names import with_old_names
 from orchestrator.installation.versions import versions
+from orchestrator.output.files import Journal, dump, plain, write_atomic
 from orchestrator.output.shareable import shareable_report
-from orchestrator.telemetry.format.files import Journal, dump, plain, write_atomic
 from orchestrator.telemetry.incidents.log import IncidentLog
 from orchestrator.telemetry.page.html import render_page
 from orchestrator.telemetry.profile.bottleneck import codec_of

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import IO, Any
 
 from actors.steps.consensus.commit_record import CommitRecord
-from orchestrator.telemetry.format.ranges import Ranges
+from orchestrator.output.ranges import Ranges
 from orchestrator.telemetry.report.thinned_series import Key, Measure, ThinnedSeries
 from orchestrator.telemetry.report.totals import StepFigures, StepSums
 

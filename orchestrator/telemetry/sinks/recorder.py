@@ -19,7 +19,7 @@ from actors.steps.core.round_bounds import is_due
 from checkpoint.storage.retry import RetryPolicy
 from orchestrator.ledger.genesis import Genesis
 from orchestrator.ledger.ledger_file import LedgerFile
-from orchestrator.telemetry.format.files import Journal
+from orchestrator.output.files import Journal
 from orchestrator.telemetry.incidents.incident import Incident
 from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.report.thinned_series import MAX_POINTS

@@ -13,7 +13,7 @@ from rich.text import Text
 
 from actors.interface.status import MeshStatus, ParticipantStatus
 from actors.steps.consensus.commit_record import CommitRecord
-from orchestrator.telemetry.format.files import plain
+from orchestrator.output.files import plain
 from orchestrator.telemetry.format.states import STATES, members_with_other_view
 from orchestrator.telemetry.format.text import count, duration, flops, layers, loss, moment, share, shorten, size
 from orchestrator.telemetry.profile.bottleneck import find_bottleneck

@@ -25,8 +25,8 @@ from actors.run_events.base import Severity
 from actors.run_events.driver import DataFound
 from actors.steps.consensus.commit_record import CommitRecord, StepProfile
 from checkpoint.storage.retry import RetryPolicy
+from orchestrator.output.files import read_journal
 from orchestrator.telemetry.config import TelemetryConfig
-from orchestrator.telemetry.format.files import read_journal
 from orchestrator.telemetry.incidents.incident import Incident
 from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.sinks import ray_metrics, wandb_sink

@@ -18,7 +18,7 @@ from orchestrator.data.tokens.chat_template import ChatTemplate
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.model_tokenizer import read_tokenizer
 from orchestrator.data.tokens.tokenised import open_tokenised
-from orchestrator.run.checkpoints.saved_tokenizer import advice, load_tokenizer, save_tokenizer
+from orchestrator.saved.saved_tokenizer import advice, load_tokenizer, save_tokenizer
 from tests.orchestrator.data.chat.models import TURNS, model_folder, reference, smollm
 from tests.orchestrator.data.conftest import TEXT
 

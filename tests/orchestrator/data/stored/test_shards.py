@@ -18,9 +18,9 @@ from orchestrator.data.stored import place
 from orchestrator.data.stored.shard_writer import write_shards
 from orchestrator.data.tokens.tokenizer import SubwordTokenizer
 from orchestrator.run.checkpoints.held_out import save_held_out
-from orchestrator.run.checkpoints.saved_tokenizer import load_tokenizer, save_tokenizer
 from orchestrator.run.participants.run_settings import shared_settings
 from orchestrator.run.resolve import resolve_data
+from orchestrator.saved.saved_tokenizer import load_tokenizer, save_tokenizer
 from tests.orchestrator.data.stored.corpora import CHATS, TEXTS, configured, opened, samples, write_rows
 
 BPE = ["data.tokenizer=bpe", "data.vocab_size=300"]

@@ -15,8 +15,8 @@ from orchestrator.config.added_settings import with_defaults
 from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.output.shareable import shareable
-from orchestrator.run.checkpoints import format_1
-from orchestrator.run.checkpoints.saved_tokenizer import advice
+from orchestrator.saved import format_1
+from orchestrator.saved.saved_tokenizer import advice
 from sharding.config import ModelConfig
 from sharding.plan.presets import adapted_matrices
 
