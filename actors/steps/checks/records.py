@@ -9,7 +9,7 @@ import numpy as np
 from blake3 import blake3
 
 from actors.steps.checks.messages import CheckOrder, Recorded, RecordMissing, RecordRequest
-from actors.steps.checks.verdict import STEPS_APART, is_signed, signed
+from actors.steps.checks.verdict import is_signed, signed
 from actors.steps.consensus.evidence import SignedAnswer
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
 from actors.steps.core.effects import ReadTokens
@@ -135,17 +135,18 @@ class Records(Part):
                 return None
             output = answer.inputs[-1]
         first = message.signed[0]
-        if first.inner_steps > self._most_inner_steps(message.index):
+        if first.inner_steps > self._most_inner_steps():
             return None
         has_input = len(stages) == 2 or (way < 0 and route.origin != first.peer)
         return first if has_input == bool(first.inputs[-1]) else None
 
-    def _most_inner_steps(self, index: int) -> int:
-        """With more, a replica could claim weights that no twin's can be compared with."""
+    def _most_inner_steps(self) -> int:
+        """Return how many inner steps a neighbour can have taken.
+
+        The plan does not tell: after a restart, the leader may begin a round again of which a neighbour has done most.
+        """
         context = self._context
-        if not has_local_steps(context.setup, context.step):
-            return 0
-        return max(len(context.plan.losses), index // context.setup.num_microbatches) + STEPS_APART
+        return context.setup.rounds.length(context.step) if has_local_steps(context.setup, context.step) else 0
 
     def sign(self, index: int, tensors: Tensors, inner_steps: int, *, backward: bool) -> tuple[SignedAnswer, ...]:
         """Keep what leaves for a neighbour; return what travels with it."""
