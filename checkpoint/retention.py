@@ -1,7 +1,8 @@
 """Decides which checkpoints to keep, and deletes the others.
 
 The manifest of a checkpoint is deleted first, so no manifest ever names missing files. If the store still has it
-afterwards, the files stay as well. Unfinished checkpoints are deleted when they are older than the newest good one.
+afterwards, the files stay as well. Unfinished checkpoints are deleted when they are older than the newest good one,
+or when the run has abandoned them.
 """
 
 from __future__ import annotations
@@ -105,6 +106,24 @@ def clean_up(
         store.delete_folder(id.folder)
         removed.append(id)
     return CleanupResult(tuple(removed), _remove_unfinished(store, found, policy, busy), tuple(kept_back))
+
+
+def remove_abandoned(
+    store: Store, policy: RetentionPolicy, begun: CheckpointId, failed: CheckpointId | None = None
+) -> tuple[CheckpointId, ...]:
+    """Delete the unfinished checkpoints before the one that the run has `begun`, and return them.
+
+    The last one before it stays, because a slow member may be writing its manifest just now, unless it is the one that
+    is known to have `failed`. Raises StoreError.
+    """
+    earlier = [one for one in recent_catalog(store, policy) if one.id < begun]
+    removed = []
+    for one in earlier:
+        is_abandoned = one is not earlier[0] or one.id == failed
+        if is_abandoned and one.state is CheckpointState.UNFINISHED and not store.exists(one.id.manifest):
+            store.delete_folder(one.id.folder)
+            removed.append(one.id)
+    return tuple(removed)
 
 
 def _remove_unfinished(

@@ -396,6 +396,8 @@ class Shard:
             load_checkpoint(self._engine, place, stage, stages, reads=self._rank == 0, named=named, keys=keys)
         except StoreError as error:
             return events.CheckpointUnusable(timeline, commit, f"the store fails: {error}", damaged=False)
+        except (MemoryError, OSError) as error:  # a shortage on this machine says nothing about the checkpoint
+            return events.CheckpointUnusable(timeline, commit, describe(error), damaged=False)
         except Exception as error:  # for any other reason, this participant cannot use the checkpoint
             return events.CheckpointUnusable(timeline, commit, describe(error))
         return events.StateRestored(commit, self._engine.parameter_hash())

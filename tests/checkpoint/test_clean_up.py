@@ -9,7 +9,7 @@ import pytest
 
 from checkpoint.catalog import CatalogEntry, CheckpointState, catalog
 from checkpoint.format.names import CheckpointId
-from checkpoint.retention import CleanupResult, RetentionPolicy, clean_up, outdated
+from checkpoint.retention import CleanupResult, RetentionPolicy, clean_up, outdated, remove_abandoned
 from checkpoint.storage.store import FileInfo, Store
 from tests.checkpoint.support.small_checkpoint import listed, save, write
 
@@ -171,3 +171,14 @@ def test_busy_checkpoints_stay(store: Slow) -> None:
     for id in (FIRST, SECOND, THIRD):
         save(store, id)
     assert clean_up(store, RetentionPolicy(keep_last=1), 0.0, busy=[SECOND]).removed == (FIRST,)
+
+
+def test_the_last_unfinished_checkpoint_is_abandoned_only_once_it_has_failed(store: Slow, tmp_path: Path) -> None:
+    good, old, last, begun, later = (CheckpointId(0, commit) for commit in range(1, 6))
+    save(store, good)
+    for id in (old, last, begun, later):
+        leftover(store, tmp_path, id, 0.0)
+    assert remove_abandoned(store, RetentionPolicy(), begun) == (old,)
+    assert remove_abandoned(store, RetentionPolicy(), begun, failed=last) == (last,)
+    assert remove_abandoned(store, RetentionPolicy(), begun, failed=good) == ()
+    assert [(one.id, one.state) for one in catalog(store)] == [(later, OPEN), (begun, OPEN), (good, GOOD)]

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
 from actors.steps.core.setup import ConsensusConfig
+from checkpoint.format.errors import StoreError
+from checkpoint.storage.store import Store
 from orchestrator.simulation.runtime.numpy_engine import NumpyEngine
 from orchestrator.simulation.runtime.numpy_model import base_spec
 from orchestrator.simulation.runtime.world import RuntimeWorld
 from sharding.config import AveragingConfig
+from tests.integration.helpers import assert_trained, committed
+from tests.integration.sealed_world import Training
 
 pytestmark = pytest.mark.slow
 
@@ -28,3 +34,33 @@ def test_a_round_goes_on_after_one_home_has_slept_and_the_other_has_restarted(sl
         world.run(20)
         world.restart(other)
         assert world.until(lambda: 15 in world.invariants.steps, 300, must=False)
+
+
+@pytest.mark.parametrize("remedy", ["the store returns", "another member comes"])
+def test_a_rollback_keeps_its_checkpoint_while_the_store_fails(remedy: str, tmp_path: Path, monkeypatch) -> None:
+    training, usual, failures = Training(tmp_path, f"{tmp_path}/store"), Store._repeat, []
+    train = {"steps": 10, "local_snapshot_interval": 0, "on_stage_lost": "rollback"}
+    with training.world([1, 1], train=train) as world:
+        training.serve(world, 0, 1)
+        committed(world, 1)
+        third = world.arrive("third")
+        committed(world, 7)
+        world.crash(world.named(f"s{1 - third.participant.stage}r0"), machine=True)
+        spare, context = world.arrive("spare"), third.participant.context
+
+        def failing(store, doing, operation):
+            if asyncio._get_running_loop() is spare.loop and context.decision.rollbacks and "reading" in doing:
+                failures.append(doing)
+                raise StoreError("timed out.")
+            return usual(store, doing, operation)
+
+        monkeypatch.setattr(Store, "_repeat", failing)
+        world.until(lambda: len(failures) >= 4, 900, "several attempts")
+        assert [commit for _, commit in context.decision.rollbacks] == [6]
+        if remedy == "the store returns":
+            monkeypatch.setattr(Store, "_repeat", usual)
+        else:
+            world.arrive("other")
+        assert world.settle(900) == ""
+        assert {commit for _, commit in context.decision.rollbacks} == {6}
+        assert_trained(world)

@@ -7,12 +7,15 @@ from actors.steps.consensus.decision import UnusableCheckpoint
 from actors.steps.core.effects import DeleteSnapshot, FetchCheckpoint, LoadSnapshot, SaveSnapshot
 from actors.steps.core.events import CheckpointUnusable, KeysNotGiven, SnapshotsListed, StateRestored
 from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.part import Part, on_event
+from actors.steps.core.part import Part, on_event, on_timer
 from actors.steps.core.round_bounds import is_due
 from actors.steps.core.step_state import StepContext
 
 FETCH_FLOORS = 180.0
 """Shortest timeouts that loading a stage from the checkpoint store may take: an hour if that is twenty seconds."""
+RETRY_FLOORS = 2.0
+"""After the store has failed, a checkpoint is tried again after this many shortest timeouts. Meanwhile replicas can
+provide the state, and the leader can admit a newcomer that reaches the store."""
 LONGEST = 400
 """Characters of a reason that is sent to others."""
 
@@ -78,7 +81,7 @@ class LocalSnapshots(Part):
         if self._can_restore():
             context.out.append(LoadSnapshot(context.timeline_of(context.step), context.step))
             context.timeouts.start(context.now, ("load",), "load", f"the shards of {context.me.name} took no state")
-        elif (source := self._source()) is not None and source not in context.saved.unusable_checkpoints:
+        elif (source := self._source()) is not None and self._may_fetch(source):
             context.out.append(FetchCheckpoint(*source, context.step == context.setup.first_commit))
             text = f"{context.me.name} did not get commit {context.step} from the checkpoint store"
             context.timeouts.after(context.now, ("fetch",), FETCH_FLOORS * context.setup.min_timeout_s, text)
@@ -87,6 +90,11 @@ class LocalSnapshots(Part):
         context.held.restoring = True
         context.held.commit = -1  # the shards hold neither the one nor the other meanwhile, nor after a failure
         return True
+
+    def _may_fetch(self, source: tuple[int, int]) -> bool:
+        """Whether a checkpoint is not known to be damaged, and the pause after a failure of the store is over."""
+        failure = self._context.saved.unusable_checkpoints.get(source)
+        return failure is None or not (failure.damaged or self._context.timeouts.is_running(("refetch",)))
 
     def _can_restore(self) -> bool:
         context = self._context
@@ -104,13 +112,31 @@ class LocalSnapshots(Part):
     def fetch_failed(self, event: CheckpointUnusable) -> None:
         """A checkpoint cannot be loaded here. A replica that could load it may provide the state."""
         context = self._context
-        context.saved.unusable_checkpoints[event.timeline, event.commit] = UnusableCheckpoint(
-            event.reason[:LONGEST], event.damaged
-        )
+        place, failure = (event.timeline, event.commit), UnusableCheckpoint(event.reason[:LONGEST], event.damaged)
+        if context.saved.unusable_checkpoints.get(place) != failure:
+            context.notify(CheckpointNotLoaded(context.me.name, context.me.stage, event.commit, event.reason))
+        context.saved.unusable_checkpoints[place] = failure
         context.held.restoring = False
         context.timeouts.cancel(("fetch",))
-        context.notify(CheckpointNotLoaded(context.me.name, context.me.stage, event.commit, event.reason))
+        if not event.damaged:
+            self._retry_later()
         context.parameters_changed()
+
+    def _retry_later(self) -> None:
+        context = self._context
+        context.timeouts.after(context.now, ("refetch",), RETRY_FLOORS * context.setup.min_timeout_s, "")
+
+    @on_timer("refetch")
+    def retry(self, timer: str, text: str) -> None:
+        """Try the store again, unless that would interrupt the transfer from a replica that has the state."""
+        context = self._context
+        if context.ready or self._source() is None:
+            return
+        others = {one.peer_id for one in context.view.replicas(context.me.stage)} - {context.me.peer_id}
+        if others & context.plan.workers & context.peers.reachable:
+            self._retry_later()
+        else:
+            context.parameters_changed()
 
     @on_event(KeysNotGiven)
     def keys_not_given(self, event: KeysNotGiven) -> None:
@@ -129,6 +155,9 @@ class LocalSnapshots(Part):
             context.timeouts.done(context.now, ("load",))
             context.timeouts.cancel(("fetch",))
             context.held.commit, context.held.parameter_hash = event.commit, event.parameter_hash
+            context.saved.unusable_checkpoints = {
+                place: failure for place, failure in context.saved.unusable_checkpoints.items() if failure.damaged
+            }
             context.notify(SnapshotRestored(context.me.name, event.commit))
         context.parameters_changed()
 

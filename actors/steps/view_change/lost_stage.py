@@ -93,6 +93,8 @@ class LostStageWatch:
             reports = [member_reports.reports.get(member.peer_id) for member in context.view.replicas(stage)]
             unusable = [report.unusable_checkpoints.get(place) for report in reports if report is not None]
             if len(unusable) == len(reports) and unusable and all(unusable) and (first := unusable[0]) is not None:
+                if context.decision.rollbacks and not all(one and one.damaged for one in unusable):
+                    continue  # the run has read this store before, so it waits until the store is back
                 reason = f"no replica of stage {stage} can use the checkpoint of commit {context.step}: {first.reason}"
                 damaged = (context.setup.resumed_timeline, context.step) if first.damaged else None
                 return StartFailure(reason, damaged)

@@ -111,8 +111,8 @@ def checkpoint_rollback(
         usable &= known_manifests(context).keys()
     if context.setup.resumed_timeline >= 0:
         usable.add((context.setup.resumed_timeline, context.setup.first_commit))
-    for report in reports.values():
-        usable -= {place for place in usable if f"{place[0]}/{place[1]}" in report.unusable_checkpoints}
+    damaged = {name for one in reports.values() for name, why in one.unusable_checkpoints.items() if why.damaged}
+    usable = {place for place in usable if f"{place[0]}/{place[1]}" not in damaged}
     if not usable:
         begins_again = listed and not known and _initial_rollback(context, member_reports, admission_queue, lost)
         return begins_again or NoRollback("there is no checkpoint that all participants can use")
@@ -127,7 +127,24 @@ def checkpoint_rollback(
     if empty:
         stages = ", ".join(map(str, sorted(empty)))
         return NoRollback(f"no reachable participant can load the checkpoint of commit {commit} for stage {stages}")
+    if waiting := _awaits_store(context, member_reports, set().union(*found.values()), (timeline, commit)):
+        return waiting
     return _rollback(context, admission_queue, found, commit, (timeline, commit))
+
+
+def _awaits_store(
+    context: StepContext, member_reports: MemberReports, candidates: set[str], place: tuple[int, int]
+) -> NoRollback | None:
+    """Return the reason to wait if the run is at this checkpoint already, and members still try to read it.
+
+    Another rollback would only help if it admitted a newcomer.
+    """
+    if context.decision.resumed_from != place or context.step != place[1] or candidates - context.view.peers:
+        return None
+    for peer in sorted(candidates):
+        if why := member_reports.reports[peer].unusable_checkpoints.get(f"{place[0]}/{place[1]}"):
+            return NoRollback(f"{context.name(peer)} keeps trying to load its checkpoint: {why.reason}")
+    return None
 
 
 def _candidates(

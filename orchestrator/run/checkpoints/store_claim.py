@@ -58,7 +58,7 @@ def claimed_store(
     try:
         store = Store.open(config.checkpoint.url)
         check_writable(store, config.run_id)
-        _check_room(store, config)
+        _check_room(store, config, say)
         earlier = read_claims(store)
         _check_free(store, config, earlier, say)
         write_claim(store, claim)
@@ -87,12 +87,19 @@ def _claim(config: RunConfig) -> RunClaim:
     return RunClaim(config.run_id, *place, int(time.time()), settings.first_timeline, resumed)
 
 
-def _check_room(store: Store, config: RunConfig) -> None:
-    """Raise StoreError if not even one checkpoint fits on the disk."""
+def _check_room(store: Store, config: RunConfig, say: Callable[[str], None]) -> None:
+    """Raise StoreError if not even one checkpoint fits on the disk. Warn if it will be full later."""
     averages = {"adamw": 2, "muon": 1}.get(config.optimizer.name, int(config.optimizer.momentum > 0))
+    averages += config.averaging.has_local_steps  # the outer momentum
     needed, free = 4 * (1 + averages) * trained_parameters(config.model, whole_stage(config.model)), store.free_bytes()
     if free is not None and free < needed:
         raise StoreError(f"a checkpoint takes {size(needed)}, but its disk has only {size(free)} left.")
+    at_once = config.checkpoint.keep_last + 1
+    if free is not None and free < needed * (at_once - len(checkpoint_ids(store))):
+        say(
+            f"The run needs room for {at_once} checkpoints of {size(needed)}, but their disk has only {size(free)} "
+            "left. Free some, or lower checkpoint.keep_last."
+        )
 
 
 def _check_free(store: Store, config: RunConfig, claims: dict[str, RunClaim], say: Callable[[str], None]) -> None:

@@ -191,3 +191,12 @@ def test_a_store_that_fails_says_nothing_about_the_checkpoint() -> None:
     )
     why = LostStageWatch(context).unusable_checkpoint([1], survey_of(context, b=b))
     assert why is not None and why.damaged_checkpoint is None and why.reason.endswith("the store fails: no answer")
+
+
+@pytest.mark.parametrize("damaged", [False, True])
+def test_a_run_that_has_returned_to_its_first_checkpoint_outlasts_a_failure_of_the_store(damaged: bool) -> None:
+    decision = decision_of(MEMBERS, step=4, rollbacks=((6, 4),))
+    context = context_of(decision, first_commit=4, resumed_timeline=2)
+    b = report_of(held=-1, timeline=context.timeline, unusable_checkpoints={"2/4": UnusableCheckpoint("no", damaged)})
+    failure = LostStageWatch(context).unusable_checkpoint([1], survey_of(context, b=b))
+    assert (failure is not None) == damaged

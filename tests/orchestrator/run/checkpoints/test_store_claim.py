@@ -229,7 +229,11 @@ def test_a_disk_without_room_for_one_checkpoint_is_refused(tmp_path: Path, monke
     monkeypatch.setattr(Store, "free_bytes", lambda self: 10_000_000)
     with pytest.raises(ConfigError, match=r"a checkpoint takes 18.* MB, but its disk has only 10.* MB left\. Choose"):
         start(config(str(tmp_path)))
-    start(config(str(tmp_path), "optimizer.name=sgd"))
+    with pytest.raises(ConfigError, match=r"a checkpoint takes 24.* MB"):  # the outer momentum takes 4 more
+        start(config(str(tmp_path), "averaging.interval=4"))
+    said: list[str] = []
+    start(config(str(tmp_path), "optimizer.name=sgd"), said.append)
+    assert ["room for 4 checkpoints" in text for text in said] == [True]
 
 
 def test_a_store_that_deletes_nothing_can_hold_checkpoints(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
