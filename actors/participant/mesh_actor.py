@@ -96,9 +96,13 @@ class MeshActor:
         """Return the free memory of this machine and its GPUs."""
         return free_memory()
 
-    def start(self, bootstrap: list[str]) -> None:
+    def listening_at(self) -> dict[str, str]:
+        """See `ParticipantProcess.listening_at`."""
+        return self._process.listening_at()
+
+    def start(self, bootstrap: list[str], site_addresses: dict[str, str] | None = None) -> None:
         """Find the mesh through these addresses, and take part; the shards are built in the background."""
-        self._wait(self._process.start(bootstrap))
+        self._wait(self._process.start(bootstrap, site_addresses))
 
     def poll(self, era: int, step: int, event: int, slot: int) -> PollAnswer:
         """Return news for a driver that lives; see `ParticipantProcess.poll`."""

@@ -129,7 +129,7 @@ class ParticipantProcess:
             if not has_certificate:
                 raise RuntimeError("its certificate is not on this machine")
             await self.listen(b"", b"")
-            await self.start([])
+            await self.start(list(self._spec.site.contacts), self._folder.site_addresses)
         except Exception as error:
             log.error("%s cannot take part again: %s", self._spec.name, error)
             self._end_process()
@@ -243,8 +243,19 @@ class ParticipantProcess:
         self._folder.save_port(split_address(address)[1])
         return address
 
-    async def start(self, bootstrap: list[str]) -> None:
-        """Find the mesh through these addresses, and take part; the shards are built in the background."""
+    def listening_at(self) -> dict[str, str]:
+        """Return its advertised address and the one inside its own network, each with its peer id."""
+        both = (self.address(), join_address(*self._lan_address))
+        return dict.fromkeys(filter(None, both), _opened(self._identity).peer_id)
+
+    async def start(self, bootstrap: list[str], site_addresses: dict[str, str] | None = None) -> None:
+        """Find the mesh through these addresses, and take part; the shards are built in the background.
+
+        site_addresses: what `listening_at` returns at all participants of this site.
+        """
+        self._folder.save_site_addresses(site_addresses or {})
+        for address, peer_id in (site_addresses or {}).items():
+            _opened(self._tcp).known.add(address, peer_id)
         if not all(map(on_loopback, bootstrap)):  # before its first record, so that no guest sees a loopback address
             await self.listen_in_lan()
         identity, endpoint, scratch = _opened(self._identity), _opened(self._endpoint), self._folder.scratch

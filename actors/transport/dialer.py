@@ -9,10 +9,11 @@ import random
 import socket
 import ssl
 from collections.abc import Callable, Coroutine
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from actors.transport.connections.connection import Connection
 from actors.transport.connections.handshake import NOT_READY
+from actors.transport.connections.known_addresses import KnownAddresses
 from actors.transport.connections.messages import Refusal
 from actors.transport.connections.refusals import Refusals
 from actors.transport.connections.sockets import connect, secure
@@ -46,6 +47,7 @@ class Dialer:
     """Calls peers behind routers."""
     refusals: Refusals
     """Counts failed handshakes."""
+    known: KnownAddresses = field(default_factory=KnownAddresses)
 
     def __post_init__(self) -> None:
         self._punches: set[asyncio.Task[None]] = set()
@@ -85,7 +87,8 @@ class Dialer:
             return None
         try:
             async with asyncio.timeout(min(self.handshake_s, CONNECT_S)):
-                return await connect(link.peer.address, self.buffer)
+                fallbacks = self.known.fallbacks(link.peer.address, link.peer.peer_id)
+                return await connect(link.peer.address, self.buffer, fallbacks=fallbacks)
         except ConnectionRefusedError:  # its machine is there, and its process is not
             raise
         except OSError:  # it may have another address by now, or a firewall is in between

@@ -17,6 +17,7 @@ from actors.transport.connections.acceptor import Acceptor
 from actors.transport.connections.address import join_address
 from actors.transport.connections.connection import Connection
 from actors.transport.connections.handshake import NOT_READY, check_hello
+from actors.transport.connections.known_addresses import KnownAddresses
 from actors.transport.connections.messages import (
     LINK_MESSAGES,
     PROTOCOL,
@@ -94,17 +95,27 @@ class TcpTransport:
         self._links = self._table.links
         envelopes = Envelopes(identity, run_id, MAX_RING_HOPS)
         self.asides = AsideRouter(self._table, envelopes, self._dial_envelope, self._take_aside, self._refusals)
+        self.known = KnownAddresses()
         self._gossip: GossipLinks | None = None
         if gossip is not None:
             context = self.tls.gossip
             self._gossip = GossipLinks(
-                self._peer_id, self._hello, context, profile, gossip, self._refusals, self._usages, shape, self.asides
+                self._peer_id,
+                self._hello,
+                context,
+                profile,
+                gossip,
+                self._refusals,
+                self._usages,
+                shape,
+                self.asides,
+                self.known,
             )
             self._table.on_tick = self._gossip.make_room
         self._acceptor: Acceptor | None = None
         self._connections = OpenConnections(self._refusals)
         self.relayed = RelayedConnections(
-            identity, run_id, self._links, self.asides.tell, profile.handshake_s, self._refusals
+            identity, run_id, self._links, self.asides.tell, profile.handshake_s, self._refusals, self.known
         )
         self._dialer = self._make_dialer()
         self._blocked: frozenset[str] = frozenset()
@@ -123,6 +134,7 @@ class TcpTransport:
             self._connections,
             self.relayed,
             self._refusals,
+            self.known,
         )
 
     # Called by the owner

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import shutil
 import time
 
@@ -12,7 +13,7 @@ from actors.interface.spec import ParticipantSpec
 from actors.participant.storage.state_dir import folder_of
 from checkpoint.storage.file_lock import FileLock
 
-LOCK, PORT, IN_LAN, SCRATCH = "lock", "port", "in-lan", "scratch"
+LOCK, PORT, IN_LAN, SCRATCH, SITE_ADDRESSES = "lock", "port", "in-lan", "scratch", "site-addresses"
 """Names in the folder."""
 MAX_LOCK_TRIES, LOCK_INTERVAL_S = 40, 0.5
 """Tries to lock the folder, and the time between them: an earlier process has 20 s to end. With less, restarts fail
@@ -88,6 +89,20 @@ class ParticipantFolder:
         """Let the next process listen in the local network from its start, if the disk allows."""
         with contextlib.suppress(OSError):
             (self.path / IN_LAN).touch()
+
+    @property
+    def site_addresses(self) -> dict[str, str]:
+        """What the process before has saved with `save_site_addresses`. It is empty if that cannot be read."""
+        try:
+            return dict(json.loads((self.path / SITE_ADDRESSES).read_text()))
+        except (OSError, ValueError, TypeError):
+            return {}
+
+    def save_site_addresses(self, peer_at: dict[str, str]) -> None:
+        """Save which participant of this site is at each address, for the next process, if the disk allows."""
+        if peer_at != self.site_addresses:
+            with contextlib.suppress(OSError):
+                (self.path / SITE_ADDRESSES).write_text(json.dumps(peer_at))
 
     def remove(self) -> None:
         """Delete what is not needed after the run, unless another process uses the folder."""

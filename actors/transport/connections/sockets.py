@@ -8,7 +8,7 @@ import socket
 import ssl
 import struct
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
@@ -19,7 +19,7 @@ from actors.transport.connections.address import is_loopback, join_address, spli
 from actors.transport.connections.connection import SHUTDOWN_S
 
 HEAD_START_S = 0.25
-"""Of IPv6 before IPv4 is tried beside it (Happy Eyeballs, RFC 8305)."""
+"""After this time without an answer, the next address is tried as well (Happy Eyeballs, RFC 8305)."""
 _ANYWHERE = {"IPv4": "192.0.2.1", "IPv6": "2001:db8::1"}
 """Addresses for documentation, which no machine has (RFC 5737, RFC 3849)."""
 BACKLOG = 4096
@@ -54,21 +54,37 @@ async def open_listener(host: str, port: int, buffer: int | None) -> socket.sock
 
 
 async def dial(
-    address: str, context: ssl.SSLContext, factory: Callable[[], AnyProtocol], handshake_s: float, buffer: int | None
+    address: str,
+    context: ssl.SSLContext,
+    factory: Callable[[], AnyProtocol],
+    handshake_s: float,
+    buffer: int | None,
+    fallbacks: Sequence[str] = (),
 ) -> AnyProtocol:
     """Connect and do the TLS handshake. Raises OSError (also for TLS errors and timeouts) or ValueError."""
     async with asyncio.timeout(handshake_s):  # not wait_for: on Python 3.11 it can swallow a cancellation
-        sock = await connect(address, buffer)
+        sock = await connect(address, buffer, fallbacks=fallbacks)
     return await secure(sock, context, factory, handshake_s)
 
 
-async def connect(address: str, buffer: int | None, *, shared: bool = False) -> socket.socket:
+async def connect(
+    address: str, buffer: int | None, *, shared: bool = False, fallbacks: Sequence[str] = ()
+) -> socket.socket:
     """Return a connected socket. Raises OSError or ValueError.
 
     shared: other sockets may use its local port, too (`share_port`).
+    fallbacks: other addresses of the same peer, which are tried if `address` fails or is silent. The error is a
+        ConnectionRefusedError only if all of them refuse.
     """
-    host, port = split_address(address)
-    infos = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    infos: list[AddrInfoType] = []
+    unknown: list[OSError] = []
+    for one in (address, *fallbacks):
+        try:
+            infos += await asyncio.get_running_loop().getaddrinfo(*split_address(one), type=socket.SOCK_STREAM)
+        except socket.gaierror as error:
+            unknown.append(error)
+    if not infos:
+        raise unknown[0]
     factory = partial(_new_socket, buffer=buffer, shared=shared)
     delay = HEAD_START_S if len(infos) > 1 else None
     return await start_connection(infos, happy_eyeballs_delay=delay, socket_factory=factory)

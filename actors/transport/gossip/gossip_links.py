@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from actors.transport.connections.handshake import check_compatible
+from actors.transport.connections.known_addresses import KnownAddresses
 from actors.transport.connections.messages import LINK_MESSAGES, Envelope, Hello
 from actors.transport.connections.peer_usage import PeerUsages
 from actors.transport.connections.profile import LinkProfile
@@ -89,8 +90,9 @@ class GossipLinks:
         usages: PeerUsages,
         shape: Shape | None,
         detour: GossipDetour,
+        known: KnownAddresses | None = None,
     ) -> None:
-        self._detour = detour
+        self._detour, self._known = detour, known or KnownAddresses()
         self._own_id, self._hello, self._context, self._profile = own_id, hello, context, profile
         self._events, self._refusals, self._usages = events, refusals, usages
         self._delay = (shape.delay_ms / 1e3, shape.jitter_ms / 1e3) if shape is not None else (0.0, 0.0)
@@ -232,9 +234,16 @@ class GossipLinks:
             async with asyncio.timeout(self._profile.dial_s):
                 where = address.removeprefix(_PREFIX)
                 connection = await dial(
-                    where, self._context, lambda: self._connection(dialled=True), self._profile.handshake_s, None
+                    where,
+                    self._context,
+                    lambda: self._connection(dialled=True),
+                    self._profile.handshake_s,
+                    None,
+                    self._known.fallbacks(where, peer_id),
                 )
                 self._remember(address, connection.peer_id)
+                if not peer_id:
+                    self._known.add(where, connection.peer_id)
                 if peer_id and connection.peer_id != peer_id:
                     detail = f"expected {peer_id[:8]} at {where}, found {connection.peer_id[:8]}"
                     self._refusals.count("wrong-identity", detail, connection.peer_id)

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
 
+from actors.transport.connections.known_addresses import KnownAddresses
 from actors.transport.connections.messages import Aside, DialRequest, RelayAnswer, RelayCall
 from actors.transport.connections.refusals import Refusals
 from actors.transport.connections.sockets import address_of, connect
@@ -100,6 +101,7 @@ class RelayedConnections:
         tell: sends a link message to a member; returns whether there is a way to it.
         seconds: time limit for the connection to a relay that calls.
         refusals: counts what is refused.
+        known: has further addresses of relays.
     """
 
     def __init__(
@@ -110,7 +112,9 @@ class RelayedConnections:
         tell: Callable[[str, Aside], bool],
         seconds: float,
         refusals: Refusals,
+        known: KnownAddresses | None = None,
     ) -> None:
+        self._known = known or KnownAddresses()
         self.hidden = False
         """Whether others cannot connect to this participant."""
         self.adopt: Adopt | None = None
@@ -192,7 +196,8 @@ class RelayedConnections:
     async def _send(self, relay: Peer, to: str, token: str, seconds: float, *, ipv6: bool = True) -> socket.socket:
         """Connect to a relay and send a request."""
         async with asyncio.timeout(seconds):
-            sock = await connect(relay.address, None, shared=True)
+            fallbacks = self._known.fallbacks(relay.address, relay.peer_id)
+            sock = await connect(relay.address, None, shared=True, fallbacks=fallbacks)
             try:
                 inside = (inside_address if ipv6 else address_of)(sock.getsockname()[:2])
                 request = RelayRequest(self._run_id, self._identity.peer_id, to, token, inside)

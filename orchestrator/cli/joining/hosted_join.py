@@ -75,6 +75,16 @@ def join_hosted(
     return start_in_background(ticket.run_id, ticket.name, console)
 
 
+def asked_to_dial_back(ticket: Ticket, answered_at: str) -> list[str]:
+    """Return the addresses of those who can show that others reach this machine, given where a member has answered.
+
+    A ticket's second address is the host's in its home network. That the host can connect back there says nothing
+    about friends elsewhere, so a guest in that network advertises no address.
+    """
+    at_home = [address for _, address in ticket.addresses[1:]]
+    return [answered_at] if answered_at and answered_at not in at_home else []
+
+
 @dataclass
 class HostedJoin:
     """One command of a guest, whose folder this process has locked."""
@@ -104,7 +114,10 @@ class HostedJoin:
             config, began = self.config(notice, answer.decision if answer else ""), time.monotonic()
             for line in (*start_lines(config, notice, self.ticket.name), WHAT_IS_SENT):
                 self._say(line)
-            watcher, accepting = runs.command_watcher(config, self.console), [answer.address] if answer else []
+            watcher, accepting = (
+                runs.command_watcher(config, self.console),
+                asked_to_dial_back(self.ticket, answer.address if answer else ""),
+            )
             with (
                 advertised(config, self.settings, self._greeter, accepting, self.console) as config,
                 watched(self._greeter, self._addresses, notice, lambda: watcher.steps, watcher.stop) as is_replaced,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import time
+from collections import ChainMap
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -157,9 +158,11 @@ def launch(
         announce(config, genesis)
         calls = [actor.listen.remote(*pair) for actor, pair in zip(actors, certificates, strict=True)]
         addresses = answers(names, calls, "exchanging certificates and addresses", show_phase)
+        calls = [actor.listening_at.remote() for actor in actors]
+        site_addresses = dict(ChainMap(*answers(names, calls, "exchanging certificates and addresses", show_phase)))
     if members is not None:
         addresses = list(config.site.contacts) or [member.address for member in members]
-    calls = [actor.start.remote(addresses[:MAX_BOOTSTRAP_ADDRESSES]) for actor in actors]
+    calls = [actor.start.remote(addresses[:MAX_BOOTSTRAP_ADDRESSES], site_addresses) for actor in actors]
     answers(names, calls, "connecting the participants", show_phase)
     return genesis
 

@@ -67,7 +67,7 @@ def test_a_participant_whose_address_leads_nowhere_is_called_through_a_relay(
     async def run() -> None:
         (home,), (moved, relay) = await mesh(tmp_path, 1, 2)
 
-        async def without_route(address: str, buffer: int | None) -> socket.socket:
+        async def without_route(address: str, buffer: int | None, fallbacks: list[str]) -> socket.socket:
             if address == moved.peer.address:
                 raise TimeoutError
             return await connect(address, buffer)

@@ -1,0 +1,32 @@
+"""Further addresses of members, for the case that their advertised one does not lead to them from here.
+
+Many routers do not forward a connection from their own network to their outside address (they have no NAT loopback).
+Two participants behind such a router reach each other only at their addresses inside its network. Those are never
+gossiped, because in any other home the same numbers belong to other machines.
+"""
+
+from __future__ import annotations
+
+MAX_ADDRESSES = 1024
+"""With one more address, the oldest is forgotten."""
+MAX_FALLBACKS = 2
+
+
+class KnownAddresses:
+    """Remembers who has answered at the addresses for joining, and where the participants of the same site listen."""
+
+    def __init__(self) -> None:
+        self._peer_at: dict[str, str] = {}
+
+    def add(self, address: str, peer_id: str) -> None:
+        """Note that a peer is at `host:port`. Its certificate or this site's driver must have shown that."""
+        self._peer_at.pop(address, None)
+        self._peer_at[address] = peer_id
+        if len(self._peer_at) > MAX_ADDRESSES:
+            del self._peer_at[next(iter(self._peer_at))]
+
+    def fallbacks(self, address: str, peer_id: str = "") -> list[str]:
+        """Return a peer's other addresses, the newest first. Without an id, the peer known at `address` is meant."""
+        peer_id = peer_id or self._peer_at.get(address, "")
+        others = [one for one, peer in reversed(self._peer_at.items()) if peer == peer_id and one != address]
+        return others[:MAX_FALLBACKS]
