@@ -11,8 +11,11 @@ from typing import TypeVar
 
 from actors.interface.clock import SYSTEM_CLOCK, Clock
 from actors.interface.status import Event, PollAnswer, RunPhase
+from actors.participant.decision_archive import DecisionArchive
 from actors.run_events.base import RunEvent
+from actors.run_events.membership import MemberJoined
 from actors.run_events.run_end import ParticipantLeft, RunFailed, RunFinished, RunStopped
+from actors.steps.consensus.acceptor_state import AcceptorState
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.details import Details
 from actors.steps.consensus.proof import ProvenDecision, most_kept
@@ -116,6 +119,8 @@ class EventLog:
         """Newest last."""
         self.decisions = RecentDecisions()
         """Newest last."""
+        self.archive: DecisionArchive | None = None
+        """Gets every decision of a hosted run."""
         self.gets_summaries = False
         """Whether the newest record came without its details."""
         self._abridged: dict[int, _Abridged] = {}
@@ -136,6 +141,21 @@ class EventLog:
         """Keep an event, with its sentence."""
         self._count += 1
         self.events.append((self._count, Event.of(event, self._clock.wall(), self._name)))
+        if self.archive is not None and isinstance(event, MemberJoined):
+            self.archive.publish_soon()
+
+    def decided(self, proven: ProvenDecision) -> None:
+        """Keep a decision."""
+        self.decisions.append(proven)
+        if self.archive is not None:
+            self.archive.decided(proven)
+
+    def recall(self, state: AcceptorState) -> None:
+        """Keep the decisions of a vote file. The process that wrote it may have been killed before it was polled."""
+        earlier = [one for one in state.view_changes if one.decision.slot < state.decision.slot]
+        for proven in (*earlier, ProvenDecision(state.decision, state.proof)):
+            if proven.proof.votes and proven.decision.has_details:
+                self.decided(proven)
 
     def news(self, protocol: StepProtocol | None, era: int, step: int, event: int, slot: int) -> PollAnswer:
         """Return commits from `step` of `era` on, events after number `event`, and decisions after `slot`."""

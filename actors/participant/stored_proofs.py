@@ -21,9 +21,9 @@ PROOF = "proof-"
 _CONVERTER = converter_for(ProvenDecision)
 
 
-def packed(proven: ProvenDecision) -> bytes:
-    """Return a decision with its roster and its proof. Trustees need no details of its step."""
-    short = replace(proven, decision=proven.decision.without_details())
+def packed(proven: ProvenDecision, *, details: bool = False) -> bytes:
+    """Return a decision with its roster and its proof. Trustees need no `details` of its step."""
+    short = proven if details else replace(proven, decision=proven.decision.without_details())
     return zlib.compress(msgpack.packb(_CONVERTER.pack(short, Budget(MAX_ENTRIES))))
 
 

@@ -18,6 +18,15 @@ class SnapshotNotSaved(RunEvent):
     template = "the snapshot of commit {commit} of stage {stage} cannot be saved: {reason}"
 
 
+@event("disk", Severity.WARNING)
+class DecisionsNotKept(RunEvent):
+    """Members that are away have to get these decisions from another member."""
+
+    participant: str
+    reason: str
+    template = "{participant} cannot keep the run's decisions for the members that are away: {reason}"
+
+
 @event("damaged", Severity.WARNING)
 class SnapshotDamaged(RunEvent):
     """A snapshot cannot be used, and is deleted."""

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import heapq
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 from actors.steps.consensus.proof import ProvenDecision
 from orchestrator.ledger.decision_lines import LineReader, LineWriter
 from orchestrator.ledger.genesis import Genesis, LedgerError
+from orchestrator.ledger.serving_file import RunIdentity
 from orchestrator.output.files import Journal, placed_lines
 from orchestrator.output.ranges import Ranges
 
@@ -31,31 +32,48 @@ class LedgerFile:
     """
 
     def __init__(self, folder: Path, *, resume: bool = False) -> None:
-        self._slots, self._has_joined = Ranges(), False
+        self._slots, self._resumes = Ranges(), resume
+        self._beginning: Mapping[str, Any] = {}
+        """The newest line with a genesis."""
         self._lines, self._has_failed = LineWriter(), False
-        for _, _, line in placed_lines(folder / NAME) if resume else ():
-            if _is_joined(line):
-                self._has_joined = line["format"] == FORMAT
-            elif "genesis" in line:
-                self._slots = Ranges()
-            elif isinstance(slot := line.get("slot"), int):
-                self._slots.add(slot)
         self._journal = Journal(folder, resume=resume, name=NAME)
 
+    def slots(self) -> Ranges:
+        """Return the slots in the file, also those of other writers, such as a participant whose driver has slept."""
+        for line in self._journal.news():
+            if "genesis" in line:
+                self._take_beginning(line)
+            elif isinstance(slot := line.get("slot"), int):
+                self._slots.add(slot)
+        return self._slots
+
+    def _take_beginning(self, line: Mapping[str, Any]) -> None:
+        if not _continues(line):
+            self._slots, self._lines = Ranges(), LineWriter()
+        self._beginning = line
+
+    def is_of_other_run(self, genesis: Genesis) -> bool:
+        """Whether the file has another run than the one with this beginning. Raises OSError."""
+        self.slots()
+        return _run_of(self._beginning) not in (None, RunIdentity.of(genesis))
+
     def begin(self, genesis: Genesis) -> None:
-        """A run begins, or begins again. Raises OSError; the line is then written later."""
-        if not genesis.is_known:  # a guest that comes back continues its ledger
-            is_written, self._has_joined = self._has_joined, True
-            if not is_written:
-                self._journal.append({"format": FORMAT, "joined": True, "genesis": genesis.to_dict()})
-            return
-        self._slots, self._lines = Ranges(), LineWriter()
-        self._journal.append({"format": FORMAT, "genesis": genesis.to_dict()})
+        """A run begins, or a resumed file goes on with its run. Raises OSError; the line is then written later."""
+        self.slots()
+        line = {"format": FORMAT, **({} if genesis.is_known else {"joined": True}), "genesis": genesis.to_dict()}
+        before = self._beginning
+        if (self._resumes or not genesis.is_known) and _run_of(before) == RunIdentity.of(genesis):
+            if before["format"] == FORMAT and not (genesis.is_known and _is_joined(before)):
+                return
+            line["continues"] = True
+        self._take_beginning(line)
+        self._journal.append(line)
+        self.sync()
 
     def add(self, proven: ProvenDecision) -> None:
         """Add a decision of the run that has begun last. Raises OSError; the line is then written later."""
         slot = proven.decision.slot
-        if slot in self._slots:
+        if slot in self.slots():
             return
         self._slots.add(slot)
         line, had_failed, self._has_failed = self._lines.line(proven), self._has_failed, True
@@ -67,6 +85,10 @@ class LedgerFile:
     def flush(self) -> None:
         """Write lines that could not be written. Raises OSError."""
         self._journal.flush()
+
+    def sync(self) -> None:
+        """Make all lines outlast a power cut. Raises OSError."""
+        self._journal.sync()
 
     def close(self) -> None:
         """Close the file."""
@@ -109,7 +131,7 @@ class Ledger:
         first, newest = None, 0
         for start, end, line in placed_lines(self._path):
             if "genesis" in line:
-                first, self._stretches = line, self._stretches if _is_joined(line) else []
+                first, self._stretches = line, self._stretches if _continues(line) else []
                 continue
             first = first or line
             slot = _slot(line)
@@ -123,6 +145,10 @@ class Ledger:
         return first
 
     def __iter__(self) -> Iterator[ProvenDecision]:
+        return self.select(lambda slot: True)
+
+    def select(self, is_wanted: Callable[[int], bool]) -> Iterator[ProvenDecision]:
+        """Yield the decisions of some slots, without the time that decoding the others would take."""
         waiting = sorted(self._stretches)
         try:
             with self._path.open("rb") as file, self._path.open("rb") as earlier:
@@ -136,7 +162,8 @@ class Ledger:
                             heapq.heappush(waiting, (_slot(line), start, end))
                             break
                         start += len(text)
-                        yield reader.decision(line)
+                        if is_wanted(_slot(line)):
+                            yield reader.decision(line)
         except LedgerError:
             raise
         except (OSError, ValueError) as error:
@@ -152,6 +179,18 @@ def read_ledger(folder: Path) -> tuple[Genesis, list[ProvenDecision]]:
 def _slot(line: Mapping[str, Any]) -> int:
     slot = line.get("slot")
     return slot if isinstance(slot, int) else 0
+
+
+def _run_of(line: Mapping[str, Any]) -> RunIdentity | None:
+    try:
+        return RunIdentity.of(Genesis.from_dict(line.get("genesis"), joined=True)) if "format" in line else None
+    except LedgerError:
+        return None
+
+
+def _continues(line: Mapping[str, Any]) -> bool:
+    """Whether the decisions before a line with a genesis are of the same run."""
+    return _is_joined(line) or line.get("continues") is True
 
 
 def _is_joined(line: Mapping[str, Any]) -> bool:

@@ -5,6 +5,7 @@ The file is replaced as a whole, so it grows with API keys and participants, and
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import json
 from collections.abc import Iterable
@@ -51,15 +52,21 @@ class ServingRecords:
 def read_serving(path: Path) -> ServingRecords:
     """Return the content of a file. Raises LedgerError if it does not say of which run it is."""
     try:
-        lines = [(number, text) for number, text in enumerate(path.read_bytes().splitlines(), 1) if text.strip()]
+        return parse_serving(path.read_bytes(), path)
+    except OSError as error:
+        raise LedgerError(f"{path} cannot be read: {error.strerror or error}.") from None
+
+
+def parse_serving(data: bytes, path: Path) -> ServingRecords:
+    """Do the same with the bytes of a file."""
+    try:
+        lines = [(number, text) for number, text in enumerate(data.splitlines(), 1) if text.strip()]
         head = json.loads(lines[0][1])
         if head["format"] != FORMAT:
             raise LedgerError(f"{path} has the format {head['format']!r}, and this Tessera reads {FORMAT}.")
         records = ServingRecords(path, RunIdentity(*(_typed(head[one.name], str) for one in fields(RunIdentity))))
     except LedgerError:
         raise
-    except OSError as error:
-        raise LedgerError(f"{path} cannot be read: {error.strerror or error}.") from None
     except (ValueError, LookupError, TypeError, RecursionError):
         raise LedgerError(f"The first line of {path} does not say of which run its records are.") from None
     for number, text in lines[1:]:
@@ -89,12 +96,12 @@ def _typed(value: Any, kind: type) -> Any:
     return value
 
 
-def add_tallies(folder: Path, tallies: Iterable[Tally], run: RunIdentity | None = None) -> None:
+def add_tallies(folder: Path, tallies: Iterable[Tally], run: RunIdentity | None = None, name: str = NAME) -> None:
     """Put newer tallies into the file of a folder. Raises OSError.
 
     run: of the tallies. The file of another one is renamed. None: the run of the file, which must exist.
     """
-    path, book = folder / NAME, TallyBook()
+    path, book = folder / name, TallyBook()
     try:
         old = read_serving(path)
     except LedgerError as error:
@@ -105,10 +112,27 @@ def add_tallies(folder: Path, tallies: Iterable[Tally], run: RunIdentity | None 
         run, tallies = old.run, [*old.tallies.values(), *tallies]
     elif path.exists() and (old is None or old.tallies):
         names = (path.with_name(f"{path.stem}.{number}{path.suffix}") for number in itertools.count(1))
-        path.rename(next(name for name in names if not name.exists()))
+        path.rename(next(one for one in names if not one.exists()))
     assert run is not None
     for tally in tallies:
         book.add(tally)
+    write_atomic(path, serving_text(run, book.since()))
+
+
+def serving_text(run: RunIdentity, tallies: Iterable[Tally]) -> str:
+    """Return the content of a file with these tallies."""
     lines = [{"format": FORMAT, **asdict(run)}]
-    lines += [asdict(tally) | {"signature": tally.signature.hex()} for tally in book.since()]
-    write_atomic(path, "".join(f"{json.dumps(line)}\n" for line in lines))
+    lines += [asdict(tally) | {"signature": tally.signature.hex()} for tally in tallies]
+    return "".join(f"{json.dumps(line)}\n" for line in lines)
+
+
+def counted_requests(folder: Path, run: RunIdentity) -> tuple[int, int]:
+    """Return the requests and the written tokens that gateways have counted, without checking any signature."""
+    book = TallyBook()
+    for path in folder.glob(PATTERN):
+        with contextlib.suppress(LedgerError):  # `tessera verify` names such a file
+            records = read_serving(path)
+            for tally in records.tallies.values() if records.run == run else ():
+                book.add(tally)
+    rows = [row for tally in book.since() for row in tally.rows if row.witness is Witness.GATEWAY and row.stage == 0]
+    return sum(row.requests for row in rows), sum(row.new_tokens for row in rows)

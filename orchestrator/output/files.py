@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence, Set
 from pathlib import Path
 from typing import Any
 
-from checkpoint.storage.atomic_file import atomic_write
+from checkpoint.storage.atomic_file import atomic_write, fsync_handle
 
 MAX_PENDING_BYTES = 16 << 20
 """Memory for lines of a journal while its disk is full. Later lines are left out; the totals still count them."""
@@ -92,8 +92,15 @@ class Journal:
             if os.lseek(self._descriptor, 0, os.SEEK_CUR) == self.known + written:  # nobody else has written in between
                 self.known += written
 
+    def sync(self) -> None:
+        """Make all lines outlast a power cut. Raises OSError."""
+        self.flush()
+        fsync_handle(self._descriptor, self.path.parent)
+
     def news(self) -> Iterator[dict[str, Any]]:
         """Yield the lines from the first one on that another process has written since the last call."""
+        if os.fstat(self._descriptor).st_size == self.known:
+            return
         for _, end, line in placed_lines(self.path, self.known):
             yield line
             self.known = end

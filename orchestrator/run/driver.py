@@ -20,6 +20,7 @@ from rich.console import Console
 from actors.faults.log import FaultLog
 from actors.interface.errors import CannotStartError, StoreUnusableError, innermost_cause, is_explained, reason
 from actors.interface.site import OnSignal
+from actors.interface.status import MeshStatus
 from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT
 from actors.participant.storage.state_dir import delete_owner, owner_folder_at
 from actors.run_events.base import RunEvent
@@ -52,6 +53,7 @@ from orchestrator.run.local.active_runs import ActiveRun
 from orchestrator.run.local.local_cluster import LocalCluster, has_this_project, worker_environment
 from orchestrator.run.local.ray_job import stop_grace_s, submission_id
 from orchestrator.run.local.run_claim import claim_name, claimed_run
+from orchestrator.run.missed_records import MissedRecords
 from orchestrator.run.monitor import SERVING_POLL_INTERVAL_S, RunMonitor
 from orchestrator.run.participants.invitations import first_participants
 from orchestrator.run.participants.launcher import (
@@ -69,6 +71,7 @@ from orchestrator.run.participants.report import (
     Watch,
     check_not_finished,
     check_report_folder,
+    continues_report,
     open_telemetry,
     report_folder,
     show_report,
@@ -142,6 +145,7 @@ class Driver:
         self._say = functools.partial(console.print, highlight=False, markup=False, soft_wrap=True)
         self._started: list[LaunchedParticipant] = []
         self._gateway: RunGateway | None = None
+        self._missed: MissedRecords | None = None
         self.is_outlived = False
         """Whether all participants of this driver have left, and others continue the run."""
         self.telemetry = open_telemetry(
@@ -157,7 +161,7 @@ class Driver:
             terminal: None to connect to a Ray cluster; else a local one is started, and writes its last words there.
         """
         config, folder, telemetry = self._config, self._folder, self.telemetry
-        outcome, failure = "failed", ""
+        outcome, failure, resumes = "failed", "", continues_report(start)
         cluster: LocalCluster | None = None
         note: Path | None = None
         try:
@@ -168,7 +172,7 @@ class Driver:
                 _connect(config, cluster)
                 install_sigterm_handler()
                 check_unused(config)
-                telemetry.record(folder, resume=self._site.returns)
+                telemetry.record(folder, resume=resumes)
                 note = _write_note(config, cluster)
                 if job := submission_id():
                     telemetry.report(StartedByJob(job, ray.get_runtime_context().get_job_id()))
@@ -213,7 +217,9 @@ class Driver:
                         with contextlib.suppress(OSError):
                             cluster.save_errors(folder / LIBRARY_LOG)
                     cluster.close()
-                telemetry.record(folder, resume=self._site.returns)
+                telemetry.record(folder, resume=resumes)
+                if self._missed is not None:
+                    self._missed.close()
                 telemetry.finish(outcome, failure)
         return self._show_end(outcome, failure)
 
@@ -305,6 +311,9 @@ class Driver:
         report = ReportOpener(config, self._command_line, str(self._folder))
         if (genesis := launch(config, report, telemetry.phase, started, telemetry.report)) is not None:
             telemetry.begin(genesis)
+        if config.mesh.hosted:
+            self._missed = MissedRecords(config, telemetry.recovered)
+            self._missed.look()
         if self._gateway is not None:
             self._gateway.begin(genesis)
         churn = ScheduledChurn(config, report, started, churn_schedule(config))
@@ -321,8 +330,25 @@ class Driver:
                 averaging.commit(record)
 
         removal = removal_by_setting(config, lambda: [one.actor for one in started], telemetry.report)
+
+        def on_status(status: MeshStatus) -> None:
+            removal(status)
+            if self._missed is not None:
+                self._missed.look()
+
         monitor = RunMonitor(
-            started, first, telemetry, faults, churn, on_commit, renewal, is_told_to_leave, grace_s, removal
+            started,
+            first,
+            telemetry,
+            faults,
+            churn,
+            on_commit,
+            renewal,
+            is_told_to_leave,
+            grace_s,
+            on_status,
+            after=telemetry.newest if self._site.returns else None,
+            is_patient=config.mesh.hosted,
         )
         try:
             outcome = monitor.wait_for_end() if self._site.trains else monitor.wait_for_end(SERVING_POLL_INTERVAL_S)

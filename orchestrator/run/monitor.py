@@ -98,6 +98,8 @@ class PolledParticipant:
     """Of the newest decision that was received."""
     is_stopping: bool = False
     """Whether its process has begun to stop with a last checkpoint."""
+    is_dead: bool = False
+    """Whether Ray has said that it does not start it again, so that waiting for it would be in vain."""
 
     def is_due(self, now: float) -> bool:
         """Whether to poll it again."""
@@ -119,6 +121,8 @@ class RunMonitor:
         is_told_to_leave: whether a user has asked this site to leave, by another command.
         save_grace_s: `SAVE_GRACE_S` for this run's stages.
         on_status: called about once a second with the status that a participant reports.
+        after: the last commit that the report has from an earlier driver.
+        is_patient: wait without a limit for participants that do not answer, as a hosted run does.
     """
 
     def __init__(
@@ -133,14 +137,19 @@ class RunMonitor:
         is_told_to_leave: Callable[[], bool] = lambda: False,
         save_grace_s: float = SAVE_GRACE_S,
         on_status: Callable[[MeshStatus], None] = lambda status: None,
+        after: CommitRecord | None = None,
+        is_patient: bool = False,
     ) -> None:
-        self._on_status = on_status
+        self._on_status, self._is_patient = on_status, is_patient
         self._renew, self._is_told_to_leave, self._save_grace_s = renew, is_told_to_leave, save_grace_s
         self._started, self._telemetry = started, telemetry
         self._faults, self._churn, self._check_commit = faults, churn, check_commit
         self._polled: list[PolledParticipant] = []
         self._answered_at = time.monotonic()
         self._order = CommitOrder(first_commit)
+        if after is not None:
+            self._order.era, self._order.step = after.era, after.step + 1
+        self._looked_at = time.monotonic()
         self._status_at = 0.0
         self._step_s = 0.0
         """Of the newest commit."""
@@ -215,6 +224,7 @@ class RunMonitor:
     def _poll(self) -> None:
         self._polled += [PolledParticipant(launched) for launched in self._started[len(self._polled) :]]
         now = time.monotonic()
+        self._excuse_sleep(now)
         for participant in self._polled:
             if participant.is_due(now):
                 participant.polled_at = now
@@ -231,24 +241,33 @@ class RunMonitor:
             elif now - participant.polled_at > LOST_AFTER_S:
                 participant.pending = None
                 self._mark_lost(participant, f"no answer for {LOST_AFTER_S:.0f} s")
-        if all(participant.phase in ABSENT for participant in self._polled) and (
-            now - self._answered_at > ALL_LOST_AFTER_S
-        ):
+        are_absent = all(participant.phase in ABSENT for participant in self._polled)
+        may_return = self._is_patient and not all(participant.is_dead for participant in self._polled)
+        if are_absent and not may_return and now - self._answered_at > ALL_LOST_AFTER_S:
             raise RunFailedError(f"No participant of this site has answered for {ALL_LOST_AFTER_S:.0f} s.")
+
+    def _excuse_sleep(self, now: float) -> None:
+        """Time in which this process did not run, as when its machine slept, does not count against a participant."""
+        slept, self._looked_at = now - self._looked_at, now
+        if slept > LOST_AFTER_S:
+            self._answered_at = min(now, self._answered_at + slept)
+            for participant in self._polled:
+                participant.polled_at += slept * (participant.pending is not None)
 
     def _receive(self, participant: PolledParticipant) -> None:
         """Take the answer of a poll. Raises RunFailedError if the participant reports that the run failed."""
         pending, participant.pending = participant.pending, None
         try:
             answer: PollAnswer = ray.get(pending)
-        except (ray.exceptions.RayActorError, ray.exceptions.ObjectLostError):  # a large answer stays on its machine
+        except (ray.exceptions.RayActorError, ray.exceptions.ObjectLostError) as error:  # large answers stay behind
+            participant.is_dead = isinstance(error, ray.exceptions.ActorDiedError)
             self._mark_lost(participant, "its mesh process died", died=True)
             return
         self._answered_at = time.monotonic()
         if participant.phase == "lost":
             name = participant.launched.spec.name
             self._telemetry.report(ParticipantAnswers(name), name)
-        participant.phase = answer.phase
+        participant.phase, participant.is_dead = answer.phase, False
         self._order.add(answer.records)
         for proven in answer.decisions:
             participant.last_slot = max(participant.last_slot, proven.decision.slot)

@@ -26,7 +26,7 @@ PayeeOf = Callable[[str, str, str], str]
 
 @dataclass
 class Share:
-    """One contributor: a key, or a payee with several."""
+    """One contributor: a key, or a person or a payee with several."""
 
     name: str
     peer_ids: set[str] = field(default_factory=set)
@@ -74,7 +74,7 @@ def shares_of(runs: Sequence[CountedRun], rule: SharesConfig, payee_of: PayeeOf)
             if peer in run.members.barred:
                 continue
             name = run.members.names[peer]
-            payee = payee_of(run_id, name, peer)
+            payee = payee_of(run_id, name, peer) or _person(run, peer, payee_of)
             share = found.setdefault((payee, "" if payee else peer), Share(payee or name))
             share.peer_ids.add(peer)
             share.runs.add(run_id)
@@ -87,6 +87,15 @@ def shares_of(runs: Sequence[CountedRun], rule: SharesConfig, payee_of: PayeeOf)
     for share in found.values():
         share.training, share.serving = share.training / total, share.serving / total
     return sorted(found.values(), key=lambda one: (-one.share, one.name, min(one.peer_ids)))
+
+
+def _person(run: CountedRun, peer: str, payee_of: PayeeOf) -> str:
+    """Return the person who owns a machine, or the payee of that person's first machine; empty if none is known."""
+    members = run.members
+    if (person := members.people.get(peer)) is None:
+        return ""
+    first = min((one for one, owner in members.people.items() if owner == person), key=members.names.__getitem__)
+    return payee_of(run.stored.genesis.run_id, person, first) or person
 
 
 def divided(amount: Decimal, shares: Sequence[Fraction]) -> list[Decimal]:

@@ -113,6 +113,9 @@ def _count(run: StoredRun, lineage: Lineage, timeline: int | None, limit: int | 
     served = served_tokens(run.folders, genesis, members)
     if proven.problem:
         lineage.problems.append(f"Run {genesis.run_id}: {proven.problem}, so nothing after it counts.")
+    if proven.has_gap:  # nothing is false, but the shares must not be paid as they are
+        lineage.problems[-1] += " Name the folder of a site that was present, too."
+        lineage.missing.append(lineage.problems[-1])
     lineage.problems += served.problems
     if not genesis.is_known:
         lineage.missing.append(

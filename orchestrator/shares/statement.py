@@ -18,7 +18,7 @@ from orchestrator.output.plain_names import spreadsheet_text, visible
 from orchestrator.shares.division import Share, divided
 from orchestrator.shares.lineage import Lineage, ranges_text
 from orchestrator.verification.served_tokens import KeyUsage, merged_usage
-from orchestrator.verification.tables import MAX_SHOWN, usage_table
+from orchestrator.verification.tables import MAX_SHOWN, keys_text, usage_table
 
 ONE, PERCENT = Decimal("1.000000000"), Decimal("100.00")
 """Shares are rounded so that their digits add up to these."""
@@ -44,7 +44,7 @@ class Statement:
 
     def remarks(self) -> list[str]:
         """Return what a reader must know beside the table."""
-        wrong = self.lineage.problems
+        wrong = [text for text in self.lineage.problems if text not in self.lineage.missing]
         lines = [*self.notes, *(f"Missing: {text}" for text in self.lineage.missing)]
         lines += [f"Wrong: {text}" for text in wrong[:MAX_SHOWN]]
         lines += [f"{len(wrong) - MAX_SHOWN} more records are wrong."] if len(wrong) > MAX_SHOWN else []
@@ -93,7 +93,7 @@ class Statement:
         for run in self.lineage.runs:
             did = [f"steps {ranges_text(run.steps)}"] if run.steps else []
             requests = sum(usage.requests for usage in run.served.keys)
-            did += [f"{requests:,} request{'s' * (requests != 1)}"] if requests else []
+            did += [f"{requests:,} request{'s' * (requests != 1)}"] if requests or not run.stored.trains else []
             say(f"Run {run.stored.genesis.run_id}: {'; '.join(did) or 'no work'}.")
         rule = self.rule
         say(f"Rule: training {rule.training_weight:g}, serving {rule.serving_weight:g}, stages by {rule.stage_cost}.")
@@ -113,7 +113,7 @@ class Statement:
         for name in ("trained tokens", "served tokens", "share", "payout")[:last]:
             table.add_column(name, justify="right", no_wrap=True)
         for one, percent, payout in zip(self.shares, self._parts(PERCENT), self._parts(self.amount), strict=True):
-            key = min(one.peer_ids)[:16] if len(one.peer_ids) == 1 else f"{len(one.peer_ids)} keys"
+            key = keys_text(one.peer_ids)
             figures = [f"{one.trained_tokens:,}", f"{one.served_tokens:,}", f"{percent}%", payout]
             table.add_row(Text(visible(one.name)), key, *figures[:last])
         paid = [] if self.amount is None else [f"{self.amount:f}"]

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import heapq
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property, lru_cache
-from itertools import groupby, islice, repeat
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -22,8 +21,9 @@ from checkpoint.load import load_manifest
 from checkpoint.storage.store import Store
 from orchestrator.config.loading import config_hash, from_yaml
 from orchestrator.export.places import REPORT, nearby
-from orchestrator.ledger.genesis import Genesis, LedgerError
+from orchestrator.ledger.genesis import Genesis, LedgerError, fingerprint
 from orchestrator.ledger.ledger_file import NAME, Ledger
+from orchestrator.ledger.parts import merged
 from orchestrator.ledger.serving_file import RunIdentity
 from orchestrator.output.files import Journal, placed_lines
 from orchestrator.verification.served_tokens import LEDGERS
@@ -50,12 +50,7 @@ class StoredRun:
         return list(dict.fromkeys(path.parent for path in self.ledgers))
 
     def __iter__(self) -> Iterator[ProvenDecision]:
-        """Of a slot that several ledgers have, yield what the first one with the details has."""
-        numbered = [zip(repeat(number), ledger) for number, ledger in enumerate(self.ledgers.values())]
-        for _, same in groupby(heapq.merge(*numbered, key=_slot), key=_slot):
-            found = list(same)
-            best = max(found, key=lambda one: one[1].decision.has_details)[0]
-            yield from (proven for number, proven in found if number == best)
+        return merged(self.ledgers.values())
 
     def setting(self, section: str, name: str, default: Any = None) -> Any:
         """Return one of those that its participants have signed."""
@@ -148,10 +143,6 @@ def _saved_hash(config: str) -> str:
     return ""
 
 
-def _slot(numbered: tuple[int, ProvenDecision]) -> int:
-    return numbered[1].decision.slot
-
-
 class StoredRuns:
     """The runs that were found."""
 
@@ -208,6 +199,12 @@ class StoredRuns:
         """
         saved_hash = _saved_hash(manifest.config) if manifest is not None else ""
 
+        def is_same_training(one: StoredRun) -> bool:
+            """A hosted training keeps its id and its owner when it goes on to serve."""
+            if child is None or child.genesis.run_id != one.genesis.run_id:
+                return False
+            return fingerprint(child.genesis.authority) == fingerprint(one.genesis.authority)
+
         def fits(one: StoredRun) -> bool:
             first_timeline = max(one.first_timeline, one.resumed.timeline + 1 if one.resumed else 0)
             if not one.trains or first_timeline > checkpoint.timeline:
@@ -218,11 +215,19 @@ class StoredRuns:
                 return False
             if run_id:  # clocks of two machines may differ, so the time only chooses among runs with this id
                 return one.genesis.run_id == run_id
+            if is_same_training(one):
+                return True
             is_near = one.folders == child.folders or "" != one.store("url") == child.store("resume")
             return is_near and one.order <= child.order
 
         def rank(one: StoredRun) -> tuple[object, ...]:
             is_earlier = child is None or one.order <= child.order
-            return one.genesis.config_hash == saved_hash, is_earlier, one.first_timeline, one.order
+            return (
+                one.genesis.config_hash == saved_hash,
+                is_same_training(one),
+                is_earlier,
+                one.first_timeline,
+                one.order,
+            )
 
         return max(filter(fits, self), key=rank, default=None)

@@ -29,7 +29,7 @@ from orchestrator.telemetry.sinks.page_proxy import PageProxy
 from orchestrator.telemetry.sinks.ray_metrics import RayMetrics
 from orchestrator.telemetry.sinks.recorder import Recorder
 from orchestrator.telemetry.sinks.wandb_sink import WandbSink
-from orchestrator.telemetry.terminal.progress import make_progress
+from orchestrator.telemetry.terminal.progress import LineProgress, LiveProgress, make_progress
 
 log = logging.getLogger("tessera.telemetry")
 
@@ -91,7 +91,9 @@ class Telemetry:
             record: open the report files, too. Otherwise `record` does it later.
             clock: Unix time in seconds.
         """
-        report = Report(run_id, command, resolved_config, participants=len(participants), clock=clock)
+        report = Report(
+            run_id, command, resolved_config, participants=len(participants), clock=clock, total_steps=total_steps
+        )
         telemetry = cls(report, participants, clock=clock)
         if record:
             telemetry.record(folder, resume=resume)
@@ -136,8 +138,25 @@ class Telemetry:
         self._tell(self._report.incidents.advance)
 
     def begin(self, genesis: Genesis) -> None:
-        """The run has begun with these participants."""
+        """The run has begun with these participants, in this process or in an earlier one whose files it resumes."""
         self._each(lambda sink: sink.begin(genesis) if isinstance(sink, Recorder) else None)
+        self._show_past()
+
+    def recovered(self, slots: Sequence[int]) -> None:
+        """Take the steps of missed decisions that were added to the ledger. They are not shown as new."""
+        self._each(lambda sink: sink.recovered(slots) if isinstance(sink, Recorder) else None)
+        self._show_past()
+
+    def _show_past(self) -> None:
+        report = self._report
+        if report.newest is not None:
+            self.last_commit = report.newest.commit
+        self._each(lambda sink: sink.go_on(report) if isinstance(sink, LineProgress | LiveProgress) else None)
+
+    @property
+    def newest(self) -> CommitRecord | None:
+        """The last committed step that the report has."""
+        return self._report.newest
 
     def talk_to(self, proxy: PageProxy) -> None:
         """Let the live page talk to the model behind this gateway."""

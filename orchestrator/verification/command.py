@@ -4,31 +4,29 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
 from rich.console import Console
-from rich.table import Table
-from rich.text import Text
 
 from orchestrator.ledger.genesis import Genesis, LedgerError, fingerprint
-from orchestrator.ledger.ledger_file import Ledger
-from orchestrator.ledger.serving_file import PATTERN
+from orchestrator.ledger.parts import LedgerParts
 from orchestrator.output.plain_names import visible
 from orchestrator.output.ranges import Ranges
 from orchestrator.telemetry.config import TelemetryConfig
 from orchestrator.verification.contributions import Contribution, contributions, parameters_of
 from orchestrator.verification.convictions import unproven
+from orchestrator.verification.coverage import Coverage
 from orchestrator.verification.proven_run import ProvenRun, follow
 from orchestrator.verification.report_check import differences
 from orchestrator.verification.served_tokens import Served, members_of, served_tokens
-from orchestrator.verification.tables import MAX_SHOWN, served_table, usage_table
+from orchestrator.verification.tables import MAX_SHOWN, served_table, usage_table, work_table
 
 
 def verify_run(target: str, owner: str, *, as_json: bool, console: Console) -> int:
-    """Check a run; return 0 if all of it is proven and its report says the same, else 1.
+    """Check a run; return 0 if all of it is proven and its report says nothing else, and otherwise 1.
 
     Args:
         target: folder of the report, its report.json, or a run id.
@@ -40,18 +38,18 @@ def verify_run(target: str, owner: str, *, as_json: bool, console: Console) -> i
     """
     folder = _folder(target)
     report = _read_report(folder / "report.json")
-    ledger = Ledger(folder)
+    ledger = LedgerParts(folder)
     genesis = ledger.genesis
     genesis.check(_read(Path(owner)) if owner else "")
     run = follow(genesis, ledger)
     try:
         wrong = [run.problem] if run.problem else []
-        wrong += differences(report, genesis, run)
-        wrong += unproven(report, run.convictions)
+        coverage = Coverage(report, run, ledger)
+        wrong += differences(report, genesis, run, coverage.records())
+        wrong += () if run.has_gap else unproven(report, run.convictions)
         shares = contributions(run, parameters_of(genesis))
-        served = Served()
-        if any(folder.glob(PATTERN)):  # its members cost another pass over the decisions
-            served = served_tokens([folder], genesis, members_of(genesis, ledger, run))
+        members = members_of(genesis, ledger, run)
+        served = served_tokens([folder], genesis, members)
         wrong += served.problems
     except LedgerError:
         raise
@@ -62,11 +60,12 @@ def verify_run(target: str, owner: str, *, as_json: bool, console: Console) -> i
         values: dict[str, Any] = {"run_id": genesis.run_id, "owner": proven_owner, "decisions": run.decisions}
         values |= {"from_beginning": genesis.is_known, "trusted_decisions": run.trusted}
         values |= {"steps": run.steps, "finished": run.finished, "problems": wrong}
+        values |= {"behind": coverage.behind.ranges(), "people": members.people}
         values |= {"convicted": [asdict(one) for one in run.convictions]}
         values |= {"served": served.to_json()} if served.records else {}
         sys.stdout.write(json.dumps(values | {"contributions": [_as_json(one) for one in shares]}, indent=1) + "\n")
     else:
-        _print(genesis, run, wrong, shares, served, console)
+        _print(genesis, run, wrong, shares, served, members.people, coverage.behind, console)
     return 1 if wrong else 0
 
 
@@ -104,14 +103,17 @@ def _coverage(run: ProvenRun) -> str:
     for record in (decision.record for decision in run.commits.values()):
         for step in range(record.step, record.commit) if record is not None and record.tokens else ():
             steps.add(step + 1)  # as the progress counts them
-    parts = [f"{first}" if first == last else f"{first} to {last}" for first, last in steps.ranges()]
-    text = f"This site has joined later. Steps that it has seen, and that are checked: {_some(parts) or 'none'}."
+    text = f"This site has joined later. Steps that it has seen, and that are checked: {_steps(steps) or 'none'}."
     if run.trusted:
         slots = _some([str(slot) for slot in run.trusted])
         text += f" The check trusts what it was shown first (decision{'s' * (len(run.trusted) > 1)} {slots})."
     if run.abridged:
         text += " In a large run a guest is not told who has counted what, so that is not checked in all of them."
     return f"{text} Only the report of a site that has begun the run proves the rest, and who owns the run."
+
+
+def _steps(steps: Ranges) -> str:
+    return _some([f"{first}" if first == last else f"{first} to {last}" for first, last in steps.ranges()])
 
 
 def _some(parts: Sequence[str]) -> str:
@@ -125,6 +127,8 @@ def _print(
     wrong: Sequence[str],
     shares: Sequence[Contribution],
     served: Served,
+    people: Mapping[str, str],
+    behind: Ranges,
     console: Console,
 ) -> None:
     def say(text: str) -> None:
@@ -134,25 +138,22 @@ def _print(
     say(f"Run {genesis.run_id}: {run.decisions} decisions are signed, with {run.steps} steps {end}.")
     say(f"The run's owner is {fingerprint(genesis.authority)}." if genesis.is_known else _coverage(run))
     if shares:
-        total = sum(one.work for one in shares)
-        table = Table(box=None, pad_edge=False)
-        for name in ("participant", "key", "stages", "microbatches", "share of the work", "confirmed by others"):
-            table.add_column(name, justify="right" if name[0] in "mc" or "share" in name else "left")
-        for one in shares:
-            stages = ", ".join(str(stage) for stage in sorted(one.stages))
-            share, confirmed = f"{one.work / total:.1%}", f"{one.confirmed / one.work:.0%}" if one.work else ""
-            table.add_row(Text(visible(one.name)), one.peer_id[:16], stages, str(one.microbatches), share, confirmed)
-        console.print(table)
+        console.print(work_table(shares, people))
     for conviction in run.convictions:
         who = f"{conviction.name} ({conviction.peer_id[:16]})"
         say(f"{who} was convicted in step {conviction.step}: {conviction.grounds}. Its earlier work may be wrong, too.")
     if served.records:
         say(f"{served.records} serving records are signed. {served.unconfirmed:,} tokens lack a second signature.")
-        for shown in filter(None, (served_table(served), usage_table(served.keys))):
+        for shown in filter(None, (served_table(served, people), usage_table(served.keys))):
             console.print(shown)
-    for text in wrong[:MAX_SHOWN]:
+    if run.has_gap:
+        say(f"Missing: {run.problem}, so the report cannot be checked. Verify that of a site that was present.")
+    for text in wrong[run.has_gap : MAX_SHOWN]:
         say(f"Wrong: {text}")
     if len(wrong) > MAX_SHOWN:
         say(f"There are {len(wrong) - MAX_SHOWN} more differences.")
-    if not wrong:
+    if not wrong and behind.ranges():
+        say(f"The report is behind the decisions in these steps: {_steps(behind)}. The table counts the decisions.")
+        say("In all else the report says the same as they do. Its events and times are not signed.")
+    elif not wrong:
         say("The report says the same as the decisions. Its events and times are not signed.")

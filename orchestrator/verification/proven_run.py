@@ -141,6 +141,10 @@ class ProvenRun:
     trusted: tuple[int, ...] = ()
     """Slots of the decisions that follow from no earlier one. Only the ledger of a site that has joined has any."""
     convictions: tuple[Conviction, ...] = ()
+    rollback_slots: tuple[int, ...] = ()
+    """For each of `rollbacks`, the last slot whose step it can have given up."""
+    has_gap: bool = False
+    """Whether `problem` is only that decisions are missing, as at a site that was off for long."""
 
     @cached_property
     def abridged(self) -> list[tuple[int, int]]:
@@ -158,22 +162,30 @@ class ProvenRun:
         return sum(record.commit - record.step for record in records if record is not None and record.tokens > 0)
 
 
+def proofs_of(genesis: Genesis) -> DecisionProofs:
+    """Return what checks the votes of a run."""
+
+    def owner_signed(message: RemoveVoters) -> bool:
+        text = removal_text(genesis.run_id, message.view_number, message.voters)
+        return genesis.owner_signed(text, message.signature)
+
+    return DecisionProofs(genesis.run_id, Checker(), owner_signed, genesis.config_hash)
+
+
 def follow(genesis: Genesis, decisions: Iterable[ProvenDecision]) -> ProvenRun:
     """Check decisions, ordered by slot, up to the first that is not proven. The result iterates them again."""
     decisions = list(decisions) if isinstance(decisions, Iterator) else decisions
-
-    def owner_signed(message: RemoveVoters) -> bool:
-        return genesis.owner_signed(
-            removal_text(genesis.run_id, message.view_number, message.voters), message.signature
-        )
-
-    proofs = DecisionProofs(genesis.run_id, Checker(), owner_signed, genesis.config_hash)
+    proofs = proofs_of(genesis)
     chain, count, committed = DecisionChain(proofs, genesis.view), 0, Ranges()
     rollbacks: list[tuple[int, int]] = []
     newest: Decision | None = None
     trusted: list[int] = []
     problem, last, convictions = "", -1, Convictions(proofs)
+    has_gap = False
     for proven in decisions:
+        if has_gap := genesis.is_known and chain.misses_view(proven):
+            problem = f"the voters have changed before decision {proven.decision.slot}, in decisions that are not here"
+            break
         begins = not genesis.is_known and chain.misses_view(proven)
         problem = chain.begin_with(proven) if begins else chain.follow(proven)
         if problem := problem or convictions.follow(proven.decision):
@@ -198,4 +210,6 @@ def follow(genesis: Genesis, decisions: Iterable[ProvenDecision]) -> ProvenRun:
         ranges[-1][1] - ranges[0][0] if ranges else 0,
         tuple(trusted),
         tuple(convictions.found),
+        tuple(slot for slot, _ in rollbacks),
+        has_gap,
     )

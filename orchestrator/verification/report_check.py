@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Generic, TypeVar
 
 from actors.serving.config import SHARED_SERVE_SETTINGS
+from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.compat.setting_names import NEW_NAMES, with_old_names
 from orchestrator.config.added_settings import with_defaults
 from orchestrator.ledger.genesis import Genesis
@@ -30,9 +31,18 @@ DETAILS = ("stages", "counted", "hashes", "throughput")
 T = TypeVar("T")
 
 
-def differences(report: Mapping[str, Any], genesis: Genesis, run: ProvenRun) -> list[str]:
-    """Return what the report says otherwise than the run's decisions, as sentences."""
-    return [*_settings(report, genesis), *_details(genesis, run), *_steps(report, run), *_outcome(report, run)]
+def differences(
+    report: Mapping[str, Any], genesis: Genesis, run: ProvenRun, records: Iterable[CommitRecord] | None = None
+) -> list[str]:
+    """Return what the report says otherwise than the run's decisions, as sentences.
+
+    records: the single steps that the report has to have; by default all that are proven.
+    """
+    if records is None:
+        decided = (decision.record for decision in run.commits.values() if decision.record is not None)
+        records = (step for whole in decided for step in whole.single_steps())
+    found = [*_settings(report, genesis), *_details(genesis, run)]
+    return found if run.has_gap else [*found, *_steps(report, run, records), *_outcome(report, run)]
 
 
 def _settings(report: Mapping[str, Any], genesis: Genesis) -> Iterator[str]:
@@ -120,7 +130,7 @@ class SeriesCheck(Generic[T]):
             yield f"{self._what} {step} is in the report, and in no decision."
 
 
-def _steps(report: Mapping[str, Any], run: ProvenRun) -> Iterator[str]:
+def _steps(report: Mapping[str, Any], run: ProvenRun, records: Iterable[CommitRecord]) -> Iterator[str]:
     """Compare series and totals with the decisions. Only the times of the steps are taken as they are."""
     series = report.get("series", {})
     steps = SeriesCheck("step", report["steps"], series.get("steps_every", 1), STEP_PEAKS, run)
@@ -129,8 +139,7 @@ def _steps(report: Mapping[str, Any], run: ProvenRun) -> Iterator[str]:
     )
     sums, timed, validation = StepSums(), list[dict[str, Any]](), list[dict[str, Any]]()
     present = Ranges()
-    decided = (decision.record for decision in run.commits.values() if decision.record is not None)
-    for record in (step for whole in decided for step in whole.single_steps()):
+    for record in records:
         key = (record.step, record.commit)
         present.add(record.step)
         sums.add(figures := StepFigures.of(record))

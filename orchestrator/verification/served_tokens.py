@@ -20,6 +20,7 @@ from actors.transport.security.identity import is_signed
 from orchestrator.ledger.genesis import Genesis, LedgerError
 from orchestrator.ledger.ledger_file import NAME, Ledger
 from orchestrator.ledger.serving_file import PATTERN, RunIdentity, read_serving
+from orchestrator.verification.people import people_of
 from orchestrator.verification.proven_run import ProvenRun
 
 LEDGERS = f"{Path(NAME).stem}*{Path(NAME).suffix}"
@@ -34,16 +35,20 @@ class Members:
     """By peer id."""
     barred: frozenset[str]
     """Peer ids of those that the run has removed for false work or for a lie."""
+    people: Mapping[str, str] = field(default_factory=dict)
+    """Peer id -> the person whose machine it is, as far as tickets have named one."""
 
 
 def members_of(genesis: Genesis, decisions: Iterable[ProvenDecision], run: ProvenRun) -> Members:
     """Return the members by the proven ones of these decisions."""
     names, barred, view = {one.peer_id: one.name for one in genesis.members}, set[str](), -1
+    groups: dict[str, str] = {}
     for decision in (proven.decision for proven in islice(decisions, run.decisions)):
         barred.update(decision.convicted, decision.liars_removed)
         if decision.view_number != view:
             names, view = names | {one.peer_id: one.name for one in decision.members}, decision.view_number
-    return Members(names, frozenset(barred))
+            groups |= decision.group_by_peer
+    return Members(names, frozenset(barred), people_of(names, groups))
 
 
 @dataclass
@@ -98,7 +103,7 @@ def served_tokens(folders: Sequence[Path], genesis: Genesis, members: Members) -
         problems += [f"Line {line} of {path} is no serving record." for line in records.damaged]
         first_lines: dict[tuple[str, str], int] = {}
         for line, tally in records.tallies.items():
-            if not (why := _why_invalid(tally, run, members)):
+            if not (why := why_invalid(tally, run, members)):
                 first = first_lines.setdefault((tally.signer, tally.page), line)
                 why = "" if first == line else f"repeats the record in line {first}; it counts once"
                 book.add(tally)
@@ -121,7 +126,8 @@ def _runs_in(folder: Path) -> Iterator[RunIdentity]:
             continue
 
 
-def _why_invalid(tally: Tally, run: RunIdentity, members: Members) -> str:
+def why_invalid(tally: Tally, run: RunIdentity, members: Members) -> str:
+    """Return the end of a sentence that says why a record does not count; empty if it counts."""
     if tally.signer not in members.names:
         return "is a serving record by a key that was no member of this run"
     name = members.names[tally.signer]

@@ -15,6 +15,7 @@ from rich.markup import escape
 from actors.accounting.tallies import Tally
 from actors.interface.report_sink import ReportSink
 from actors.interface.status import Event
+from actors.participant.storage.stable_storage import has_begun
 from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.ledger.serving_file import add_tallies
@@ -34,6 +35,16 @@ def report_folder(config: RunConfig, suffix: str = "") -> Path:
     """Return the folder for the report files of a run. A hosted run keeps its id when it goes on to serve."""
     suffix += "-serve" * (config.mesh.hosted and not config.site.trains)
     return Path(config.telemetry.output) / f"{config.run_id}{suffix}"
+
+
+def continues_report(config: RunConfig) -> bool:
+    """Whether a site comes back into a run in which it has taken part, so that its report goes on."""
+    site, timeline = config.site, config.checkpoint.first_timeline
+    names = (site.names or first_participants(config)) if site.is_invited else ()
+    try:
+        return site.returns or any(has_begun(site.folder / name, timeline) for name in names)
+    except OSError:  # the launch says what is wrong with the invitation
+        return False
 
 
 def check_report_folder(folder: Path) -> None:

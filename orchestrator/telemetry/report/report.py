@@ -10,6 +10,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from pydantic import TypeAdapter
+
 from actors.interface.status import Event, ParticipantStatus
 from actors.run_events.checks import MemberConvicted, PartDisputed, WorkDisputed
 from actors.run_events.codec import CodecChecked
@@ -28,8 +30,9 @@ from orchestrator.telemetry.incidents.log import IncidentLog
 from orchestrator.telemetry.page.html import render_page
 from orchestrator.telemetry.profile.bottleneck import codec_of
 from orchestrator.telemetry.profile.run_profile import RunProfile, newest_timeline, profile_dict
+from orchestrator.telemetry.report.pace import Pace
 from orchestrator.telemetry.report.step_series import StepSeries
-from orchestrator.telemetry.report.totals import totals
+from orchestrator.telemetry.report.totals import StepSums, totals
 
 MAX_SEGMENTS = 100
 """Of one participant. Beyond this, the shortest becomes part of the one before it."""
@@ -67,12 +70,22 @@ class ParticipantTimeline:
     segments: list[Segment] = field(default_factory=list)
     max_share: float = 0.0
     segments_merged: int = 0
+    is_watched: bool = True
+    """False if the segments are those of an earlier process, so that nothing is known about the time since."""
+
+    @classmethod
+    def from_dict(cls, entry: Mapping[str, Any]) -> ParticipantTimeline:
+        """Read what `to_dict` has returned. Raises LookupError, TypeError, ValueError."""
+        status = TypeAdapter(ParticipantStatus).validate_python({**entry, "address": "", "data_ok": True})
+        first, *later = TypeAdapter(list[Segment]).validate_python(entry["segments"])
+        return cls(status, [first, *later], status.share, int(entry["segments_merged"]), is_watched=False)
 
     def update(self, status: ParticipantStatus, time: float) -> None:
         """Extend the last segment, or begin a new one if stage or state has changed."""
         self.status = status
         self.max_share = max(self.max_share, status.share)
-        last = self.segments[-1] if self.segments else None
+        last = self.segments[-1] if self.segments and self.is_watched else None
+        self.is_watched = True
         if last is not None:
             last.end = max(last.end, time)
         if last is None or (last.stage, last.state) != (status.stage, status.state):
@@ -117,10 +130,15 @@ class ParticipantTimelines:
         for status in participants:
             self._lanes.setdefault(status.name, ParticipantTimeline(status)).update(status, time)
 
+    def restore(self, entries: Iterable[Mapping[str, Any]]) -> None:
+        """Take the participants of an earlier report. Raises like `ParticipantTimeline.from_dict`."""
+        for lane in map(ParticipantTimeline.from_dict, entries):
+            self._lanes.setdefault(lane.status.name, lane)
+
     def close(self, time: float) -> None:
         """Extend the last segments of all participants that are not dead to the end of the run."""
         for lane in self._lanes.values():
-            if lane.status.state != "dead":
+            if lane.status.state != "dead" and lane.is_watched:
                 lane.segments[-1].end = max(lane.segments[-1].end, time)
 
     @property
@@ -152,11 +170,24 @@ class Report:
         *,
         participants: int = 0,
         clock: Callable[[], float] = time.time,
+        total_steps: int = 0,
     ) -> None:
         self.run_id = run_id
         self._command = command
         self._config: dict[str, Any] = plain(dict(config or {}))
-        self._clock = clock
+        self._clock, self._expected, self._total_steps = clock, participants, total_steps
+        self.is_hosted = bool(self._config.get("mesh", {}).get("hosted"))
+        self.clear()
+
+    def clear(self) -> None:
+        """Forget all steps, events and participants, as when they turn out to be of another run with this id."""
+        self.pace = Pace()
+        self.newest: CommitRecord | None = None
+        """The last step that was committed."""
+        self.waiting = ""
+        """For what the run waits now; empty while it works."""
+        self.served = (0, 0)
+        """The number of requests, and of the tokens that were written for them."""
         self._series = StepSeries()
         self._timeline: CommitRecord | None = None
         """The newest record with timelines, which the series may not keep."""
@@ -174,19 +205,33 @@ class Report:
         """Name and data of the newest events -> the first event that has told it."""
         self._lanes = ParticipantTimelines()
         self._profile = RunProfile(codec_of(self._config))
-        self._started = clock()
-        self.incidents = IncidentLog(self._started, participants)
+        self._started = self._clock()
+        self.incidents = IncidentLog(self._started, self._expected)
         self._ended: float | None = None
         self._outcome: str | None = None
         self._failure = ""
+
+    def restore(self, earlier: Mapping[str, Any]) -> None:
+        """Take from an earlier report.json what no journal has. Raises LookupError, TypeError, ValueError."""
+        self._started = min(self._started, float(earlier["started"]))
+        self._lanes.restore(earlier["participants"])
+        if earlier.get("max_group_share") is not None:
+            self.add_share(float(earlier["max_group_share"]), str(earlier["max_share_group"]))
+
+    @property
+    def sums(self) -> StepSums:
+        """The sums over all steps that are part of the model."""
+        return self._series.sums
 
     def add_commit(self, record: CommitRecord, at: float | None = None) -> bool:
         """Add a record received at this Unix time, by default now. Return False if it is already known."""
         time, is_new = self._clock() if at is None else at, self._series.lacks(record)
         if not self._series.add(record, time):
             return False
-        self.incidents.add_commit(record, time)
-        if is_new:
+        if self.newest is None or (record.era, record.step) >= (self.newest.era, self.newest.step):
+            self.newest = record
+            self.incidents.add_commit(record, time)
+        if is_new and not self.pace.add(record):
             self._profile.add(record)
         self._keep_timeline(record)
         self._drop_old_events()

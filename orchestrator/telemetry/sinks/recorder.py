@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import heapq
+import json
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections import deque
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import asdict, fields
 from pathlib import Path
 from typing import Any
@@ -17,11 +19,13 @@ from actors.steps.consensus.commit_record import CommitRecord, StepProfile, Step
 from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.core.round_bounds import is_due
 from checkpoint.storage.retry import RetryPolicy
-from orchestrator.ledger.genesis import Genesis
-from orchestrator.ledger.ledger_file import LedgerFile
+from orchestrator.ledger.genesis import Genesis, LedgerError
+from orchestrator.ledger.ledger_file import Ledger, LedgerFile
+from orchestrator.ledger.serving_file import RunIdentity
 from orchestrator.output.files import Journal
+from orchestrator.output.ranges import Ranges
 from orchestrator.telemetry.incidents.incident import Incident
-from orchestrator.telemetry.report.report import Report
+from orchestrator.telemetry.report.report import MAX_EVENTS, Report
 from orchestrator.telemetry.report.thinned_series import MAX_POINTS
 from orchestrator.telemetry.sinks.base import OutputDelayedError
 
@@ -45,21 +49,32 @@ class Recorder:
         retry: RetryPolicy | None = None,
     ) -> None:
         self._report, self._folder, self._clock, self._retry = report, folder, clock, retry or RetryPolicy()
-        self._journal = Journal(folder, resume=resume)
-        self._events = Journal(folder, resume=resume, name=Journal.EVENTS)
-        self._ledger = LedgerFile(folder, resume=resume)
         self._lines, self._lines_since = 0, clock()
-        self._commits = 0
         self._closed = False
+        self._run: RunIdentity | None = None
+        self._own_events = deque[Event](maxlen=MAX_EVENTS)
+        """Those of this process before the run has begun. They stay if the files turn out to be of another run."""
+        self._next = clock() + MIN_REPORT_INTERVAL_S
+        self._open(resume, report.events())
+
+    def _open(self, resume: bool, events: Sequence[Event]) -> None:
+        """Open the files, and write the events from before that."""
+        self._resumes, self._commits = resume, 0
+        self._reported = Ranges()
+        """The slots of which the journal has all steps."""
+        self._journal = Journal(self._folder, resume=resume)
+        self._events = Journal(self._folder, resume=resume, name=Journal.EVENTS)
+        self._ledger = LedgerFile(self._folder, resume=resume)
         if resume:
             try:
                 self._read_journals()
             except OSError:
                 self._close_files()
                 raise
-            report.incidents.skip_past()
-        self._next = clock() + MIN_REPORT_INTERVAL_S
-        for event in () if resume else report.events():  # from before the files were opened
+            self._report.incidents.skip_past()
+            with contextlib.suppress(OSError, LookupError, TypeError, ValueError, RecursionError):  # it only adds lanes
+                self._report.restore(json.loads((self._folder / "report.json").read_bytes()))
+        for event in events:
             with contextlib.suppress(OutputDelayedError):
                 self.event(event)
 
@@ -76,7 +91,7 @@ class Recorder:
 
     def _line(self, record: CommitRecord) -> dict[str, Any]:
         """Profiles are most of a line, so a long run writes those of the steps with timelines only."""
-        self._commits += 1
+        self._note_reported(record)
         first = record.step if record.round is None else record.round[0]
         has_profiles = self._commits <= MAX_POINTS or is_due(TIMELINE_EVERY, first - 1, record.step - first + 1)
         profiles = {name: asdict(profile) for name, profile in record.profiles.items()} if has_profiles else {}
@@ -85,9 +100,46 @@ class Recorder:
         return values | {"profiles": profiles, "time": time.time()}
 
     def begin(self, genesis: Genesis) -> None:
-        """Begin the ledger of the run. Raises OutputDelayedError."""
+        """Begin the ledger of the run, or go on with it. Raises OutputDelayedError."""
+        self._run = RunIdentity.of(genesis)
+        if self._resumes and self._ledger.is_of_other_run(genesis):
+            self._close_files()
+            self._report.clear()
+            self._open(False, [event for event in self._own_events if self._report.add_event(event)])
         with _tried_again():
             self._ledger.begin(genesis)
+            self._add_unreported()
+            self._write_report()
+
+    def recovered(self, slots: Collection[int]) -> None:
+        """Add the steps of decisions that another writer has put into the ledger. Raises OutputDelayedError."""
+        with _tried_again():
+            self._add_from_ledger(set(slots).__contains__)
+            self._write_report()
+
+    def _add_unreported(self) -> None:
+        """A process that is killed may have written a decision, and not yet its steps."""
+        if self._resumes:
+            self._add_from_ledger(lambda slot: slot not in self._reported)
+
+    def _add_from_ledger(self, is_wanted: Callable[[int], bool]) -> None:
+        with contextlib.suppress(LedgerError):  # it has not begun, or `tessera verify` names the damage
+            for whole in (proven.decision.record for proven in Ledger(self._folder).select(is_wanted)):
+                for record in whole.single_steps() if whole is not None else ():
+                    if self._report.lacks(record) and self._report.add_commit(record):
+                        self._journal.append(self._line(record))
+
+    def _note_reported(self, record: CommitRecord) -> None:
+        self._commits += 1
+        if record.round is None or record.commit == record.round[1]:
+            self._reported.add(record.slot)
+
+    def _write_report(self) -> None:
+        """After a power cut, the report must not have steps whose decisions were lost."""
+        try:
+            self._ledger.sync()
+        finally:
+            self._report.write(self._folder)
 
     def decided(self, proven: ProvenDecision) -> None:
         """Append a decision to the ledger. Raises OutputDelayedError."""
@@ -99,7 +151,7 @@ class Recorder:
         if began < self._next:
             return
         try:
-            self._report.write(self._folder)
+            self._write_report()
         finally:
             took = self._clock() - began
             self._next = self._clock() + max(MIN_REPORT_INTERVAL_S, took / MAX_REPORT_SHARE)
@@ -112,6 +164,8 @@ class Recorder:
 
         Raises OutputDelayedError.
         """
+        if self._resumes and self._run is None:
+            self._own_events.append(event)
         if (now := self._clock()) >= self._lines_since + EVENT_WINDOW_S:
             self._lines, self._lines_since = 0, now
         self._lines += 1
@@ -136,6 +190,7 @@ class Recorder:
     def _add_commit(self, line: Mapping[str, Any]) -> None:
         if self._report.lacks(record := record_from(line)):
             self._report.add_commit(record, _time(line))
+            self._note_reported(record)
 
     def _add_event(self, line: Mapping[str, Any]) -> None:
         if _time(line) is not None:
@@ -170,8 +225,9 @@ class Recorder:
             self._events.flush()
             self._journal.flush()
             self._ledger.flush()
+            self._add_unreported()
         finally:
-            self._report.write(self._folder)
+            self._write_report()
 
 
 @contextlib.contextmanager

@@ -17,6 +17,7 @@ from actors.run_events.base import Severity
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.telemetry.format.text import count, duration, loss, shorten, size, sparkline
 from orchestrator.telemetry.incidents.incident import Incident
+from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.sinks.base import Sink
 from orchestrator.telemetry.terminal.mesh_map import stage_map
 from orchestrator.telemetry.terminal.progress_stats import ProgressStats
@@ -62,6 +63,13 @@ class LineProgress:
         if text != self._phase and (what != self._phase.partition(":")[0] or now - self._phase_at > WAIT_INTERVAL_S):
             self._phase, self._phase_at = text, now
             self._print(f"· {text}")
+
+    def go_on(self, report: Report) -> None:
+        """Continue after the steps of a report, without printing them."""
+        before = self._stats.committed_steps
+        self._stats.go_on(report)
+        if (done := self._stats.committed_steps) != before:
+            self._print(f"· the records go on after step {done}, at a loss of {loss(self._stats.loss)}")
 
     def commit(self, record: CommitRecord) -> None:
         """Print a step, unless that was done during its round of local steps."""
@@ -150,6 +158,10 @@ class LiveProgress:
         """Show what is done before training starts."""
         self._check()
         self._phase = text
+
+    def go_on(self, report: Report) -> None:
+        """Continue after the steps of a report."""
+        self._stats.go_on(report)
 
     def commit(self, record: CommitRecord) -> None:
         """Show a step."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
@@ -10,8 +11,10 @@ from actors.interface.status import Event, ParticipantStatus
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.telemetry.format.text import count, duration, loss
 from orchestrator.telemetry.profile.run_profile import RunProfile
+from orchestrator.telemetry.report.pace import RECENT, Pace
+from orchestrator.telemetry.report.report import Report
 
-RECENT_STEPS = 20
+RECENT_STEPS = RECENT
 """Steps over which speed and remaining time are measured."""
 MAX_LOSSES = 1000
 """Beyond this, every second one is dropped."""
@@ -38,11 +41,11 @@ class ProgressStats:
         self.uncommitted: dict[int, float] = {}
         """Step -> loss, of complete steps in the round under way."""
         self._stride = 1
-        self._recent: list[tuple[int, float]] = []
+        self._pace = Pace()
         self._count = 0
-        """Steps of this run that this process has seen."""
-        self._first_length = 1
-        """Steps of the first commit, which includes the time until all stages are built."""
+        """Steps of this run that this site has seen."""
+        self.pauses_count = True
+        """Whether the summary has the time of pauses. In a hosted run they are nights, and say nothing."""
         self._tokens = 0
         self._seconds = 0.0
         self._began = self._ended = 0.0
@@ -59,7 +62,8 @@ class ProgressStats:
         self.last = record
         later = range(record.commit, record.round[1] if record.round is not None else 0)
         self.uncommitted = {step: loss for step, loss in self.uncommitted.items() if step in later}
-        self._profile.add(record)
+        if not self._pace.add(record):
+            self._profile.add(record)
         if record.loss is not None and self._count % self._stride == 0:
             self.losses = [*self.losses, record.loss]
             if len(self.losses) > MAX_LOSSES:
@@ -67,12 +71,24 @@ class ProgressStats:
         self._ended = self._clock()
         if self._count == 0:
             self._began = self._ended - record.seconds
-            self._first_length = 1 if record.round is None else record.round[1] - record.step
-        recent = [] if self._count == self._first_length else self._recent
-        self._recent = [*recent[1 - RECENT_STEPS :], (record.tokens, record.seconds)]
         self._count += 1
         self._tokens += record.tokens
         self._seconds += record.seconds
+
+    def go_on(self, report: Report) -> None:
+        """Take over the steps of a report, which has those of earlier processes and those that this site has missed."""
+        self.pauses_count = not report.is_hosted
+        records, sums = report.records(), report.sums
+        if not (trained := [one for one in records if one.tokens]):
+            return
+        if self.last is None:
+            self._began = self._ended = self._clock()
+        self.last, self._pace = trained[-1], copy.copy(report.pace)
+        self.uncommitted = {step: loss for step, loss in self.uncommitted.items() if step > trained[-1].step}
+        self.losses = [one.loss for one in trained if one.loss is not None]
+        self._stride = max(1, sums.steps // len(trained))
+        self.validation = next((one.validation_loss for one in records[::-1] if one.validation_loss is not None), None)
+        self._count, self._tokens, self._seconds = sums.steps, sums.tokens, float(sums.seconds)
 
     def add_round(self, losses: Mapping[int, float]) -> list[int]:
         """Take the complete steps of the round under way, if it follows on the last commit; return the new ones."""
@@ -109,15 +125,12 @@ class ProgressStats:
     @property
     def tokens_per_s(self) -> float | None:
         """Speed over the recent steps; None before the first."""
-        seconds = sum(s for _, s in self._recent)
-        return sum(tokens for tokens, _ in self._recent) / seconds if seconds > 0 else None
+        return self._pace.tokens_per_s
 
     @property
     def remaining_s(self) -> float | None:
         """Remaining seconds at that speed; None if the speed or the number of steps is unknown."""
-        if not self._recent or self.steps <= 0:
-            return None
-        return max(self.steps - self.complete_steps, 0) * sum(s for _, s in self._recent) / len(self._recent)
+        return self._pace.seconds_for(self.steps - self.complete_steps) if self.steps > 0 else None
 
     def sampled_losses(self, max_points: int = 400) -> list[float]:
         """Return the losses of the whole run, reduced to about `max_points` evenly spaced ones."""
@@ -129,13 +142,15 @@ class ProgressStats:
         lines = []
         if self.last is not None:
             seconds = max(self._seconds, self._ended - self._began)  # with pauses, as in the report
+            if not self.pauses_count:
+                seconds = self._count * self._pace.mean_step_s
             speed = count(self._tokens / seconds) if seconds > 0 else "–"
             steps = f"{self.committed_steps}/{self.steps}" if self.steps else f"{self.committed_steps}"
-            took = duration(seconds)
+            took = duration(seconds) + " of training" * (not self.pauses_count)
             lines.append(f"{steps} steps, {count(self._tokens)} tokens in {took}, {speed} tokens/s")
             lines.append(f"loss {loss(self.last.loss)}, validation {loss(self.validation)}")
         if (bottleneck := self._profile.bottleneck) is not None:
             lines.append(bottleneck.sentence)
         if outcome:
-            lines.append(outcome + (f": {failure}" if failure else ""))
+            lines.append(failure if failure.startswith(outcome) else f"{outcome}: {failure}" if failure else outcome)
         return lines

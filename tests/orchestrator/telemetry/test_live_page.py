@@ -123,14 +123,14 @@ def test_a_closed_page_is_gone(page: LivePage) -> None:
 def test_a_browser_shows_news_and_talks_to_the_model(
     page: LivePage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    send = page.send
+    send = live_page._send
 
-    def send_and_fail(request: Any) -> None:
-        send(request)
+    def send_and_fail(request: Any, content: bytes) -> None:
+        send(request, content)
         page._report.finish("failed", "the mesh was lost")
         page.status(runs.status(MEMBERS, 3, 9))
 
-    monkeypatch.setattr(page, "send", send_and_fail)
+    monkeypatch.setattr(live_page, "_send", send_and_fail)
     monkeypatch.setattr(talk_box, "SCRIPT", talk_box.SCRIPT + TYPIST)
     browser = ["chromium", "--headless", "--no-sandbox", "--disable-gpu", f"--user-data-dir={tmp_path}"]
     offline = ["--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1"]

@@ -24,6 +24,7 @@ def run(tmp_path: Path) -> SignedRun:
 
 
 def rewrite(folder: Path, genesis: Genesis, decisions: list[ProvenDecision]) -> list[dict]:
+    (folder / "decisions.jsonl").unlink(missing_ok=True)
     ledger = LedgerFile(folder)
     ledger.begin(genesis)
     for proven in decisions:

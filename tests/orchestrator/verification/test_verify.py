@@ -160,6 +160,7 @@ def test_the_report_of_a_guest_that_has_paused(tmp_path: Path, capsys: pytest.Ca
             ledger.close()
         report.write(folder)
 
+    (folder / "decisions.jsonl").unlink()  # the founder's would be read as an earlier part
     write(decisions[2:4], decisions[6:])
     code, answer = verified(run, capsys)
     assert (code, answer["problems"], answer["steps"]) == (0, [], 4)

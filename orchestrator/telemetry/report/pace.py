@@ -1,0 +1,74 @@
+"""The speed of a training while it trains. A step that has waited through a night says nothing about the next one."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from actors.steps.consensus.commit_record import CommitRecord
+from orchestrator.telemetry.format.text import finite
+
+RECENT = 20
+"""The number of decisions over which the speed is measured. A round of local steps is one decision."""
+PAUSE_FACTOR, PAUSE_S = 4.0, 60.0
+"""A decision includes a pause if it took this many times as long as usual, and also this much longer."""
+
+
+class _Decided(NamedTuple):
+    first: tuple[int, int]
+    """Era and number of its first step."""
+    steps: int
+    tokens: int
+    step_s: float
+
+
+class Pace:
+    """Takes the steps in order. Its list is replaced and never changed, so that the display's thread can read it."""
+
+    def __init__(self) -> None:
+        self._recent: list[_Decided] = []
+        self._earlier_steps, self._earlier_s = 0, 0.0
+
+    def add(self, record: CommitRecord) -> bool:
+        """Take a step, and return whether it includes a pause. A step that is older than the last one is ignored."""
+        first, end = record.round or (record.step, record.step + 1)
+        steps, recent = end - first, self._recent
+        new = _Decided((record.era, first), steps, steps * record.tokens, max(0.0, finite(record.seconds) or 0.0))
+        if record.tokens and (not recent or new.first > recent[-1].first):
+            if len(recent) == RECENT:
+                self._earlier_steps += recent[0].steps
+                self._earlier_s += recent[0].steps * _unpaused_s(recent[0], recent)
+            self._recent = [*recent[1 - RECENT :], new]
+        return bool(recent) and _unpaused_s(new, recent) < new.step_s
+
+    def _measured(self) -> tuple[int, int, float]:
+        """Return steps, tokens and seconds, without the first decision: it includes the time to build the stages."""
+        recent = self._recent
+        counted = recent if self._earlier_steps else recent[1:] or recent
+        seconds = sum(one.steps * _unpaused_s(one, recent) for one in counted)
+        return sum(one.steps for one in counted), sum(one.tokens for one in counted), seconds
+
+    @property
+    def tokens_per_s(self) -> float | None:
+        """The recent speed; None before the first step."""
+        _, tokens, seconds = self._measured()
+        return tokens / seconds if seconds > 0 else None
+
+    def seconds_for(self, steps: int) -> float | None:
+        """Return how long so many further steps take; None before the first step."""
+        measured, _, seconds = self._measured()
+        return max(steps, 0) * seconds / measured if measured else None
+
+    @property
+    def mean_step_s(self) -> float:
+        """The mean duration of all steps so far, without pauses."""
+        recent = self._recent
+        seconds = self._earlier_s + sum(one.steps * _unpaused_s(one, recent) for one in recent)
+        return seconds / max(1, self._earlier_steps + sum(one.steps for one in recent))
+
+
+def _unpaused_s(one: _Decided, recent: Sequence[_Decided]) -> float:
+    usual = statistics.median_low(other.step_s for other in recent)
+    is_paused = one.step_s > PAUSE_FACTOR * usual and one.steps * (one.step_s - usual) > PAUSE_S
+    return usual if is_paused else one.step_s
