@@ -30,6 +30,6 @@ def release(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.
     return Path.cwd()
 
 
-def only(name: str) -> pytest.MarkDecorator:
-    """Mark a test that is about one release."""
-    return pytest.mark.parametrize("release", [name], indirect=True)
+def only(*names: str) -> pytest.MarkDecorator:
+    """Mark a test that is about some of the releases."""
+    return pytest.mark.parametrize("release", names, indirect=True)

@@ -39,7 +39,7 @@ def test_all_settings_of_a_release_load_with_their_values_and_defaults(release: 
     loaded, defaults = (dict(flat(as_dict(config))) for config in (load("defaults.yaml"), load()))
     for key, value in then.items():
         new = NEW_NAMES.get(key, key)
-        assert loaded[new] == (None if value == -1 else value), key
+        assert loaded[new] == (None if value == -1 and key.startswith("checkpoint.") else value), key
         assert loaded[new] == defaults[new] or key == "mesh.host", "tickets leave defaults out"
 
 

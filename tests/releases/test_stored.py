@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 import yaml
 
+from actors.interface.counted_tokens import plain_ids
 from actors.participant.checkpoints import _clean_up, whole_checkpoints
 from actors.participant.storage.acceptor_file import AcceptorFile
 from actors.run_events.driver import SettingChanged
@@ -54,23 +55,23 @@ def resolved(*settings: str, events: list | None = None) -> RunConfig:
     return resolve_checkpoint(config, ([] if events is None else events).append)
 
 
-def resumed_losses(config: RunConfig) -> dict[str, float]:
+def resumed_losses(config: RunConfig, keys: tuple[bytes, ...] = ()) -> dict[str, float]:
     """Load the checkpoint as shards do, and train the remaining steps with their engines."""
     specs, begin, train = initial_specs(config), config.checkpoint.resumed, config.train
     engines = [build_engine(config.optimizer, model=config.model, stage=one.stage, seed=1) for one in specs]
     for number, engine in enumerate(engines):
         place = (config.checkpoint.resume, begin.timeline, begin.commit)
-        load_checkpoint(engine, place, number, len(engines), reads=True)
+        load_checkpoint(engine, place, number, len(engines), reads=True, keys=keys)
     tokens, losses = specs[0].tokens(), {}
     for step in range(begin.commit, train.steps):
-        total = 0.0
-        for index in range(train.num_microbatches):
-            sample, key = tokens.microbatch(step, index), (step, index)
-            x = np.ascontiguousarray(sample[:, :-1])
+        total, samples = 0.0, np.stack([tokens.microbatch(step, index) for index in range(train.num_microbatches)])
+        scale = 1 / float((samples[:, :, 1:] >= 0).mean())  # of conversations, only the answers count
+        for index, sample in enumerate(samples):
+            x, key = np.ascontiguousarray(plain_ids(sample[:, :-1])), (step, index)
             for engine in engines[:-1]:
                 x = engine.forward(key, x, keep=True)
-            result = engines[-1].loss(key, x, np.ascontiguousarray(sample[:, 1:]), 1 / train.num_microbatches)
-            total, gradient = total + result.loss, result.gradient
+            result = engines[-1].loss(key, x, np.ascontiguousarray(sample[:, 1:]), scale / train.num_microbatches)
+            total, gradient = total + scale * result.loss, result.gradient
             for engine in reversed(engines[:-1]):
                 gradient = engine.backward(key, gradient)
         gradients = [engine.export_gradient() for engine in engines]
@@ -102,7 +103,7 @@ def test_the_checkpoint_is_listed_and_verified(release: Path, capsys) -> None:
     assert (found["layout"]["zero"], found["layout"]["zero_stage"]) == (1, 1)
     manifest = (release / "checkpoints" / found["checkpoint"] / "manifest.json").read_bytes()
     assert parse_manifest(manifest).to_bytes() == manifest
-    data = next(release.rglob("*.distcp"))
+    data = next((release / "checkpoints").rglob("*.distcp"))
     data.write_bytes(data.read_bytes()[:-1] + b"!")
     assert main(["checkpoints", "checkpoints", "--verify"]) == 1
 
@@ -168,7 +169,7 @@ def test_the_invitation_starts_the_same_participants(release: Path) -> None:
     assert RunCrypto(one, "fixture").certified(other.peer_id, RunCrypto(other, "fixture").credential)
 
 
-@only("4e95974")
+@only("4e95974", "b4e46d0")
 def test_invitation_and_ticket_give_the_settings_that_the_release_has_signed(release: Path) -> None:
     signed = Genesis.from_dict(json.loads((release / "decisions.jsonl").read_text().splitlines()[0])["genesis"])
     config = resolved("mesh.invitation_dir=invitation")
@@ -220,7 +221,7 @@ def test_the_handshake_names_the_version_of_the_package() -> None:
     assert SOFTWARE == VERSION
 
 
-@only("4e95974")
+@only("4e95974", "b4e46d0")
 def test_the_vote_file_has_the_decisions_that_were_signed(release: Path) -> None:
     vote, (_, proven) = AcceptorFile(release / "vote" / "vote", "fixture").read(), read_ledger(release)
     assert (vote.decision, vote.proof, vote.view_changes) == (proven[3].decision, proven[3].proof, (proven[0],))
