@@ -19,6 +19,7 @@ MOVED = {
     "orchestrator.benchmarks": "benchmarks",
     "orchestrator.testbed": "benchmarks.testbed",
 }
+MOVED_AGAIN = {"orchestrator.benchmarks.actor_overhead": "benchmarks.pipeline.actor_overhead"}
 
 
 class LabImporter:
@@ -34,7 +35,7 @@ class LabImporter:
             raise ModuleNotFoundError(f"{old} {where}", name=old)
         if str(ROOT) not in sys.path:  # an editable installation knows only the packages of the wheel
             sys.path.append(str(ROOT))
-        new = importlib.util.find_spec(MOVED[old] + name.removeprefix(old))
+        new = importlib.util.find_spec(MOVED_AGAIN.get(name, MOVED[old] + name.removeprefix(old)))
         if new is None:
             return None
         is_package = new.submodule_search_locations is not None

@@ -8,7 +8,11 @@ from torch import nn
 from torch.nn.modules.module import register_module_parameter_registration_hook
 
 _elements: dict[tuple[int, str], int] = {}
-reset = _elements.clear
+
+
+def reset() -> None:
+    """Forget the recorded parameters."""
+    _elements.clear()
 
 
 def install() -> None:

@@ -48,6 +48,8 @@ CHECKPOINT_SHARE = 0.35
 """Of a block's activations, which a CPU's heap keeps in spite of activation checkpointing."""
 LOGIT_COPIES = 3
 """fp32 copies of a chunk's logits in the loss and its gradient, at most."""
+UPDATE_COPIES = {0: (3.2, 0.0), 1: (1.3, 2.6), 2: (1.3, 2.6), 3: (2.4, 0.0)}
+"""Deprecated: only programs of earlier releases read this."""
 
 
 @dataclass(frozen=True)

@@ -58,6 +58,8 @@ LEARNING_FLOPS_PER_S = 70e9
 """It learns on the CPU, so at most at this speed, whatever GPU there is: that of four cores."""
 BLOCK_S = 0.0015
 """Time to start the operations of one block for a microbatch, forward and backward, measured on a CPU core."""
+GRADIENT_BYTES = 4
+"""Deprecated: only programs of earlier releases read this."""
 
 
 def mean_round_steps(config: RunConfig) -> float:
