@@ -13,7 +13,7 @@ from actors.accounting.messages import (
     KeysWanted,
     TallySigned,
     TallyTaken,
-    VocabularyPart,
+    VocabularyOffer,
     VocabularyWanted,
 )
 from actors.accounting.tallies import OwnTallies, Tally, TallyBook
@@ -22,6 +22,7 @@ from actors.serving.requests import RouteEnded
 from actors.steps.consensus.proof import Signatures
 from actors.steps.core import events
 from actors.steps.core.effects import Send
+from actors.steps.state_transfer.messages import ChunkPage, ChunkRequest
 
 log = logging.getLogger("tessera.accounting")
 TICK_S = 1.0
@@ -124,9 +125,9 @@ class Accounts:
                     return [Send(peer, KeysSigned(self.keys) if is_newer else KeysWanted(self.keys.number))]
             case KeysSigned(keys):
                 return [send for send in self.take_keys(now, keys) if send.to != peer]
-            case VocabularyWanted():
+            case VocabularyWanted() | ChunkRequest():
                 return self.vocabulary.answer(peer, message)
-            case VocabularyPart():
+            case VocabularyOffer() | ChunkPage():
                 return self.vocabulary.take(now, peer, message)
         return []
 

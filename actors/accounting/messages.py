@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from typing import ClassVar
 
 from actors.accounting.key_list import KeyList
 from actors.accounting.tallies import Tally
 from actors.steps.schema.message import Channel
+from checkpoint.compat.moved import moved_name
 
 
 class AccountingMessage:
@@ -47,16 +49,19 @@ class KeysSigned(AccountingMessage):
 
 @dataclass(frozen=True)
 class VocabularyWanted(AccountingMessage):
-    """The sender has a gateway, and this many bytes of the receiver's packed tokenizer."""
+    """The sender has a gateway, and asks for an offer of the receiver's packed tokenizer."""
 
-    offset: int
+    offset: int = 0
+    """Not used."""
 
 
 @dataclass(frozen=True)
-class VocabularyPart(AccountingMessage):
-    """Answers `VocabularyWanted`."""
+class VocabularyOffer(AccountingMessage):
+    """Answers `VocabularyWanted`: these bytes can be fetched here."""
 
-    offset: int
+    digest: bytes
     size: int
-    """Of the whole; 0 if the sender has none."""
-    data: bytes
+    """0 if the sender has none."""
+
+
+__getattr__ = partial(moved_name, __name__)

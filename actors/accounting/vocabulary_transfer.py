@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
-from actors.accounting.messages import VocabularyPart, VocabularyWanted
-from actors.steps.core.effects import Send
+from blake3 import blake3
 
-PART_BYTES = 64 << 10
-"""One is under way at a time. A larger one would delay the votes behind it on a slow uplink."""
+from actors.accounting.messages import VocabularyOffer, VocabularyWanted
+from actors.steps.core.effects import Send
+from actors.steps.state_transfer.download import PAGE_BYTES, Download, page
+from actors.steps.state_transfer.messages import ChunkPage, ChunkRequest, TransferKind
+
+PART_BYTES = PAGE_BYTES
 MAX_BYTES = 32 << 20
 ANSWER_S = 10.0
 """Then the next founder is asked."""
@@ -24,38 +27,46 @@ class VocabularyTransfer:
         self.packed = b""
         """Empty until it is complete."""
         self.is_wanted = False
-        self._received = bytearray()
+        self._download: Download | None = None
         self._source, self._due, self._turn = "", 0.0, 0
         self._sent: Counter[str] = Counter()
 
     def tick(self, now: float, founders: Sequence[str]) -> list[Send]:
         """Begin with the next founder, unless one is sending."""
-        if self.packed or not self.is_wanted or not founders or now < self._due:
-            return []
+        sends = self._request(now)
+        if self.packed or self._download or not self.is_wanted or not founders or now < self._due:
+            return sends
         self._source, self._due, self._turn = founders[self._turn % len(founders)], now + ANSWER_S, self._turn + 1
-        self._received.clear()
-        return [Send(self._source, VocabularyWanted(0))]
+        return [Send(self._source, VocabularyWanted())]
 
-    def take(self, now: float, peer: str, part: VocabularyPart) -> list[Send]:
-        """Take a part, and ask for the next."""
-        if self.packed or peer != self._source or part.offset != len(self._received):
-            return []
-        if not part.data or not part.offset + len(part.data) <= part.size <= MAX_BYTES:
+    def take(self, now: float, peer: str, part: VocabularyOffer | ChunkPage) -> list[Send]:
+        """Take an offer or a page, and ask for what follows."""
+        if isinstance(part, ChunkPage) and self._download is not None:
+            self._download.take(now, peer, part.chunk, part.data)
+        elif isinstance(part, VocabularyOffer) and peer == self._source:
             self._source, self._due = "", now
-            return []
-        self._received += part.data
-        if len(self._received) == part.size:
-            self.packed, self._received = bytes(self._received), bytearray()
-            return []
-        self._due = now + ANSWER_S
-        return [Send(peer, VocabularyWanted(len(self._received)))]
+            if 0 < part.size <= MAX_BYTES:
+                self._download = Download(TransferKind.TOKENIZER, part.digest, part.size, ANSWER_S)
+                self._download.offered([peer])
+        return self._request(now)
 
-    def answer(self, peer: str, wanted: VocabularyWanted) -> list[Send]:
-        """Send a part."""
-        is_allowed = wanted.offset >= 0 and self._sent[peer] < COPIES * len(self.packed)
-        data = self.packed[wanted.offset : wanted.offset + PART_BYTES] if is_allowed else b""
-        self._sent[peer] += len(data)
-        return [Send(peer, VocabularyPart(wanted.offset, len(self.packed), data))]
+    def _request(self, now: float) -> list[Send]:
+        if (download := self._download) is None:
+            return []
+        sends = [Send(peer, request) for peer, request in download.requests(now)]
+        if download.complete and blake3(download.data()).digest() == download.name:
+            self.packed = download.data()
+        if download.complete or not download.providers:
+            self._download = None
+        return sends
+
+    def answer(self, peer: str, wanted: VocabularyWanted | ChunkRequest) -> list[Send]:
+        """Send an offer or a page."""
+        packed = self.packed if self._sent[peer] < COPIES * (len(self.packed) + 2 * PART_BYTES) else b""
+        self._sent[peer] += PART_BYTES * bool(packed)
+        if isinstance(wanted, ChunkRequest):
+            return [Send(peer, page(wanted, packed))]
+        return [Send(peer, VocabularyOffer(blake3(packed).digest(), len(packed)))]
 
     def forget(self, peer: str) -> None:
         """A peer is lost. Its next process may need it again."""

@@ -14,6 +14,7 @@ import actors.steps.forwarding.messages
 import actors.steps.pipeline.messages
 import actors.steps.state_transfer.messages  # noqa: F401
 from actors.accounting.messages import AccountingMessage
+from actors.keeping.listing import FilesKept
 from actors.serving.messages import ServingMessage
 from actors.steps.schema.message import Channel, Message
 from actors.transport.wire.schema import Lane, MessageRegistry, TrafficClass
@@ -22,7 +23,7 @@ TRAFFIC = {
     Channel.CONTROL: TrafficClass.CONTROL,
     Channel.BOUNDARY: TrafficClass.BOUNDARY,
     Channel.AVERAGING: TrafficClass.AVERAGING,
-    Channel.CATCH_UP: TrafficClass.AVERAGING,
+    Channel.CATCH_UP: TrafficClass.BACKGROUND,
 }
 """What the bytes of each channel are counted as."""
 
@@ -40,7 +41,7 @@ BACKGROUND = tuple(kind for kind in message_classes() if kind.channel is Channel
 def build_registry() -> MessageRegistry:
     """Return the registry of this protocol version."""
     registry = MessageRegistry()
-    kinds: list[type[Message | ServingMessage | AccountingMessage]] = [*message_classes()]
+    kinds: list[type[Message | ServingMessage | AccountingMessage | FilesKept]] = [*message_classes(), FilesKept]
     for kind in (*kinds, *ServingMessage.__subclasses__(), *AccountingMessage.__subclasses__()):
         registry.message(
             kind=kind.__name__.lower(),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
 from actors.interface.counted_tokens import plain_ids, positions, split_labels
@@ -16,7 +17,8 @@ from actors.steps.core.arrays import largest_chunk
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.pipeline.messages import Backward, Forward
 from actors.steps.state_transfer.chunks import Chunking, state_chunk_size
-from actors.steps.state_transfer.messages import StateChunk, TransferKind, WeightsChunk
+from actors.steps.state_transfer.download import FILE_CHUNK_BYTES
+from actors.steps.state_transfer.messages import StateChunk, TransferKind, transfer_kind
 from actors.transport.wire.values import Array, TensorSpec
 from sharding.codecs.formats import Direction, message_format, token_dtype
 from sharding.codecs.gradient_layout import gradient_layout
@@ -67,12 +69,15 @@ class TensorAdmission:
 
     def check(self, peer_id: str, message: object, specs: tuple[TensorSpec, ...], step_id: int) -> str | None:
         """Return why a message with these tensors is not expected, None if it is. `step_id`: of the step under way."""
-        stage = self._stage_of(peer_id)
+        stage, part = self._stage_of(peer_id), transfer_kind(message)
+        if part is TransferKind.FILE:  # it is sealed, so it may come from any stage
+            fits = all(one.dtype == "uint8" and math.prod(one.shape) <= FILE_CHUNK_BYTES for one in specs)
+            return None if fits and self._spec.checkpoint.keepers else f"{_listed(specs)} is no chunk of a file"
         if stage is None:
             return "the sender serves no stage"
         if isinstance(message, ServingMessage):
             return self._serving.check(stage, message, specs) if specs else None
-        if self._spec.serve.only and specs and not isinstance(message, StateChunk | WeightsChunk):
+        if self._spec.serve.only and specs and not isinstance(message, StateChunk):
             return "this run does not train"
         own = self._spec.stage.index
         if isinstance(message, Recorded):
@@ -95,10 +100,10 @@ class TensorAdmission:
                 if message.stage != own or stage != own + 1:
                     return f"a gradient for stage {message.stage} from stage {stage}, and this is stage {own}"
                 return self._passed(message, specs)
-            case GradientSlice() | StateChunk() | WeightsChunk():
+            case GradientSlice() | StateChunk():
                 if stage != own:
                     return f"values of stage {stage}, and this is stage {own}"
-                return self._weights(specs) if isinstance(message, WeightsChunk) else self._part(message, specs)
+                return self._weights(specs) if part is TransferKind.WEIGHTS else self._part(message, specs)
             case _:
                 return None
 

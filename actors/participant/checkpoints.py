@@ -14,6 +14,7 @@ from typing import Any
 from actors.interface.errors import StoreUnusableError
 from actors.interface.seal_terms import seal_terms
 from actors.interface.spec import ParticipantSpec
+from actors.participant.keeping_driver import KeepingDriver
 from actors.participant.sealed_store import SealedStore
 from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import CheckpointCompleted, CheckpointsNotListed
@@ -29,8 +30,9 @@ from checkpoint.format.errors import CheckpointError, StoreError
 from checkpoint.format.holdings import Holding
 from checkpoint.format.manifest import VERSION, Manifest
 from checkpoint.format.names import CheckpointId
-from checkpoint.format.receipts import StageReceipt
+from checkpoint.format.receipts import PartReceipt, StageReceipt
 from checkpoint.format.seal import SEALED_VERSION
+from checkpoint.kept import data_files
 from checkpoint.retention import RetentionPolicy, clean_up, recent_catalog
 from checkpoint.storage.claim_lease import RENEWAL_S, is_owner, renew
 from checkpoint.storage.holding_marks import HOLDINGS, marks_of, stored_marks, write_marks
@@ -55,6 +57,8 @@ class RunCheckpoints:
     """Of the decided steps; the newest last."""
     sealed: SealedStore | None = None
     """Of a run with trustees."""
+    keeping: KeepingDriver | None = field(default=None, kw_only=True)
+    """Of a run whose members keep its checkpoints."""
     _marks: set[str] = field(default_factory=set)
     """Of holdings: those that are known to be in the store."""
     _marking: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -83,6 +87,18 @@ class RunCheckpoints:
             write_marks(store, sorted(marks - self._marks))
             self._marks |= marks
 
+    async def finalize(self, effect: effects.FinalizeStage, execute: Callable[[effects.FinalizeStage], None]) -> None:
+        """Give the effect to the shards once the indexes of the other replicas are here. Else `SaveFailed` answers."""
+        assert self.keeping is not None
+        folder = CheckpointId(effect.timeline, effect.commit).stage(self.protocol.context.me.stage)
+        try:
+            parts = [PartReceipt.from_json(json.loads(receipt)) for receipt in effect.receipts]
+            await self.keeping.until_kept([], [f"{folder}/{part.index_file}" for part in parts])
+        except ValueError as error:
+            self.tell(events.SaveFailed(effect.timeline, effect.commit, str(error)))
+        else:
+            execute(effect)
+
     async def commit(self, effect: effects.CommitCheckpoint) -> None:
         """Write the manifest, and delete old checkpoints; `CheckpointCommitted` or `SaveFailed` answers."""
         place = (effect.timeline, effect.commit)
@@ -94,14 +110,29 @@ class RunCheckpoints:
         sign = self.sealed.manifest_signer() if self.sealed is not None else None
         named = [CheckpointId(*one) for one in known_manifests(context)] if sign else []
         try:
+            if self.keeping is not None:
+                parts = _files_by_part(CheckpointId(*place), effect.receipts)
+                await self.keeping.until_kept(parts, [index for index, *_ in parts])
             completed = await asyncio.to_thread(
                 commit_checkpoint, self.spec, *place, effect.receipts, state, sign=sign, named=named
             )
+            if self.keeping is not None:
+                await self.keeping.until_spread(CheckpointId(*place).manifest)
         except Exception as error:  # an error of any store library costs this checkpoint, and nothing else
             self.tell(events.SaveFailed(*place, str(error) or type(error).__name__))
             return
         self.report(completed)
         self.tell(events.CheckpointCommitted(*place, bytes.fromhex(completed.manifest)))
+
+
+def _files_by_part(id: CheckpointId, receipts: Sequence[bytes]) -> list[list[str]]:
+    """Return the paths of each part of a checkpoint, its index first. Raises ValueError."""
+    stages = [StageReceipt.from_json(json.loads(receipt)) for receipt in receipts]
+    return [
+        [f"{id.stage(one.stage)}/{part.index_file}", *data_files(id, one.stage, part)]
+        for one in stages
+        for part in one.parts
+    ]
 
 
 def check_store(spec: ParticipantSpec) -> None:
@@ -110,7 +141,7 @@ def check_store(spec: ParticipantSpec) -> None:
     Raises StoreUnusableError.
     """
     url = spec.checkpoint.url
-    if not url:
+    if not url or spec.checkpoint.keepers:
         return
     try:
         store = Store.open(url)
@@ -149,7 +180,8 @@ def commit_checkpoint(
     Raises CheckpointError (a ValueError), or ValueError for a malformed receipt.
     """
     store, id = Store.open(spec.checkpoint.url, PATIENT), CheckpointId(timeline, commit_number)
-    _check_owner(spec, store)
+    if not spec.checkpoint.keepers:
+        _check_owner(spec, store)
     stages = tuple(StageReceipt.from_json(json.loads(receipt)) for receipt in receipts)
     train, layout, rules = spec.train, spec.layout, spec.checkpoint
     updates = spec.codec_steps.updates_before(commit_number) - spec.codec_steps.updates_before(rules.first_commit)
@@ -176,6 +208,8 @@ def commit_checkpoint(
     stored = commit(store, manifest) if sign is None else _commit_signed(store, manifest, sign)
     parts = sum(len(stage.parts) for stage in stages)
     done = CheckpointCompleted(id.folder, stored.tensor_bytes, parts, 0, manifest=stored.digest if stored.seal else "")
+    if rules.keepers:  # each member deletes its own files, once the run has named this checkpoint
+        return done
     try:  # forged checkpoints must not displace the run's own
         return replace(done, deleted=_clean_up(spec, store, id, sorted({*named, id})[-rules.keep_last :]))
     except Exception as error:  # the checkpoint is complete nevertheless
@@ -207,7 +241,7 @@ def _check_owner(spec: ParticipantSpec, store: Store) -> None:
 async def keep_claim(spec: ParticipantSpec, is_responsible: Callable[[], bool]) -> None:
     """Renew the run's claim of its store while this participant is responsible for it."""
     guest = spec.name if spec.mesh.joins else ""
-    while spec.checkpoint.url:
+    while spec.checkpoint.url and not spec.checkpoint.keepers:
         await asyncio.sleep(RENEWAL_S)
         if is_responsible():
             with contextlib.suppress(StoreError):  # the next attempt may reach the store

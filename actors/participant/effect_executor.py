@@ -63,6 +63,8 @@ class EffectExecutor:
                 self.shards.delete_snapshot(timeline, commit)
             case effects.ListCheckpoints():
                 self.spawn(self.checkpoints.list_whole())
+            case effects.FinalizeStage() if self.checkpoints.keeping is not None:
+                self.spawn(self.checkpoints.finalize(effect, self.shards.execute))
             case effects.CommitCheckpoint():
                 self.spawn(self.checkpoints.commit(effect))
             case effects.FetchCheckpoint() if self.checkpoints.sealed is not None:

@@ -337,7 +337,7 @@ class ParticipantProcess:
 
     def _sent_bytes(self) -> int:
         sent = _opened(self._endpoint).transport.sent
-        return sum(sent.boundary.values()) + sent.averaging + sent.control + self._relay_budget.relayed_bytes
+        return sum(sent.by_class.values()) + self._relay_budget.relayed_bytes
 
     async def _watch(self, runtime: ParticipantRuntime) -> None:
         """Write the report if no driver does, and end the process after the run."""

@@ -22,6 +22,8 @@ from actors.interface.clock import SYSTEM_CLOCK, Clock
 from actors.interface.errors import reason as reason_of
 from actors.interface.spec import ParticipantSpec, step_setup
 from actors.interface.status import MeshStatus, RunPhase
+from actors.keeping.keeper import person_of
+from actors.keeping.listing import FilesKept
 from actors.membership.state.events import MemberChange
 from actors.membership.state.profile import MEMBERSHIP_PROFILES
 from actors.membership.state.statements import Crypto, LocalMember, MemberRecord, MemberState, StatementSigner
@@ -35,6 +37,7 @@ from actors.participant.accounts_driver import AccountsDriver
 from actors.participant.checkpoints import RunCheckpoints
 from actors.participant.effect_executor import EffectExecutor
 from actors.participant.event_log import EventLog
+from actors.participant.keeping_driver import KeepingDriver
 from actors.participant.sealed_store import SealedStore
 from actors.participant.serving_driver import ServingDriver, ServingParts
 from actors.participant.status_snapshot import describe_run
@@ -49,6 +52,7 @@ from actors.steps.consensus.membership_messages import RemoveVoters, removal_tex
 from actors.steps.core import events
 from actors.steps.core.store_access import has_store
 from actors.steps.protocol import StepProtocol
+from actors.steps.state_transfer.messages import TransferKind, transfer_kind
 from actors.transport.connections.messages import SOFTWARE
 
 log = logging.getLogger("tessera.participant")
@@ -127,6 +131,8 @@ class ParticipantRuntime:
         self.spec = spec
         self._tasks: set[asyncio.Task[None]] = set()
         self._steps: StepDriver | None = None
+        self.keeping: KeepingDriver | None = None
+        """Copies checkpoints once the run has begun, if its members keep them."""
         self._waiting: list[events.Event] = []
         """Events for the protocol until the run has begun."""
         self._memory = capacity
@@ -235,9 +241,16 @@ class ParticipantRuntime:
             profile=self._profiler.take,
         )
         checkpoints = RunCheckpoints(spec, protocol, self.handle, self.log.add, self.log.records)
+        context, report = protocol.context, self.log.add
+        if spec.checkpoint.keepers:
+            person = person_of(self.transport.peer_id, context.setup.group, context.setup.ticket)
+            checkpoints.keeping = self.keeping = KeepingDriver(spec, context, person, self._peers.send, report)
+            self._spawn(self.keeping.keep())
         if spec.checkpoint.is_sealed:
             sign = self._crypto.sign
-            checkpoints.sealed = SealedStore(spec, protocol.context, sign, self.handle, self.log.add, self._spawn)
+            checkpoints.sealed = SealedStore(
+                spec, context, sign, self.handle, report, self._spawn, keeping=self.keeping
+            )
         executor = EffectExecutor(
             self.gossip,
             self._peers,
@@ -260,13 +273,18 @@ class ParticipantRuntime:
 
     def handle(self, event: events.Event) -> None:
         """Give an event to the protocol, or keep it until the run has begun."""
-        is_serving = isinstance(event, events.Received) and isinstance(event.message, ServingMessage)
-        if self.serving is not None and (is_serving or isinstance(event, events.PeerUp | events.PeerLost)):
+        message = event.message if isinstance(event, events.Received) else None
+        part, is_link = transfer_kind(message), isinstance(event, events.PeerUp | events.PeerLost)
+        is_serving = isinstance(message, ServingMessage)
+        is_accounting = isinstance(message, AccountingMessage) or part is TransferKind.TOKENIZER
+        is_keeping = isinstance(message, FilesKept) or part is TransferKind.FILE
+        if self.serving is not None and (is_serving or is_link):
             self.serving.handle(cast("events.Received | events.PeerUp | events.PeerLost", event))
-        is_accounting = isinstance(event, events.Received) and isinstance(event.message, AccountingMessage)
-        if self.serving is not None and (is_accounting or isinstance(event, events.PeerUp | events.PeerLost)):
+        if self.serving is not None and (is_accounting or is_link):
             self.accounts.handle(event)
-        if is_serving or is_accounting:
+        if self.keeping is not None and (is_keeping or is_link):
+            self.keeping.handle(event)
+        if is_serving or is_accounting or is_keeping:
             return
         if self._steps is not None:
             self._steps.handle(event)
@@ -281,6 +299,8 @@ class ParticipantRuntime:
             self.serving.follow(self._steps.protocol.context)
 
     def _from_shards(self, event: events.Event) -> None:
+        if isinstance(event, events.PartSaved) and self.keeping is not None:
+            self.keeping.wake()
         if isinstance(event, events.ShardsReady):
             if self.gossip.core.record.state is MemberState.JOINING:
                 self.gossip.update(state=MemberState.ACTIVE, devices=event.devices)

@@ -10,9 +10,10 @@ from itertools import islice
 from typing import Any
 
 from actors.interface.spec import ParticipantSpec
+from actors.participant.keeping_driver import KeepingDriver
 from actors.participant.stored_proofs import StoredProof, manifest_text, packed, post_proof, post_views
 from actors.run_events.base import RunEvent
-from actors.run_events.checkpoints import ProofNotStored, TrusteesAwaited
+from actors.run_events.checkpoints import KeepersAwaited, ProofNotStored, TrusteesAwaited
 from actors.steps.consensus.decision import NamedManifest
 from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.core import effects, events
@@ -22,6 +23,7 @@ from actors.steps.core.store_access import has_store
 from checkpoint.format.errors import CheckpointError, SealedError, StoreError
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
+from checkpoint.kept import data_files
 from checkpoint.load import load_keys, load_named_manifest
 from checkpoint.sealing import mailbox
 from checkpoint.sealing.keys import PrivateKey
@@ -35,6 +37,8 @@ POSTERS = 2
 MAX_UNPOSTED = 256
 FIRST_POLL_S, LAST_POLL_S = 0.2, 5.0
 """Between two looks for answers; it grows with the wait."""
+COPY_S = 1800.0
+"""After this time the protocol is told, so that its own timeout begins anew. Files that have arrived stay."""
 QUIET_S = 15.0
 """Time that trustees have before the user hears of them."""
 
@@ -51,6 +55,8 @@ class SealedStore:
     report: Callable[[RunEvent], None]
     """Called with events for the user."""
     spawn: Callable[[Coroutine[Any, Any, None]], None]
+    keeping: KeepingDriver | None = field(default=None, kw_only=True)
+    """Of a run whose members keep its checkpoints."""
     _views: dict[int, ProvenDecision] = field(default_factory=dict)
     """Changes of view that this participant has still to store, by slot."""
     _named: NamedManifest | None = None
@@ -78,7 +84,8 @@ class SealedStore:
     def _posts(self) -> bool:
         context = self.context
         here = (one.peer_id for one in context.view.members if one.peer_id in context.peers.reachable)
-        return context.me.peer_id in islice((peer for peer in here if has_store(context, peer)), POSTERS)
+        able = (peer for peer in here if self.keeping is not None or has_store(context, peer))
+        return context.me.peer_id in islice(able, POSTERS)
 
     async def _post(self, proven: ProvenDecision, named: NamedManifest | None) -> None:
         """After a failure, the next decision tries the changes of view again."""
@@ -96,8 +103,8 @@ class SealedStore:
 
     def _post_views(self, views: tuple[ProvenDecision, ...]) -> None:
         settings = self.spec.checkpoint
-        post_views(Store.open(settings.url), self.spec.run_id, views)
-        if settings.resume not in ("", settings.url):  # for a rollback to the first checkpoint
+        post_views(Store.open(settings.url or settings.resume), self.spec.run_id, views)
+        if settings.url and settings.resume not in ("", settings.url):  # for a rollback to the first checkpoint
             with contextlib.suppress(StoreError):
                 if mailbox.TRUST in (first := Store.open(settings.resume)).folders():
                     post_views(first, self.spec.run_id, views)
@@ -139,6 +146,10 @@ class SealedStore:
         answer: events.Event = events.KeysNotGiven()
         try:
             store = await asyncio.to_thread(Store.open, settings.resume if effect.first else settings.url)
+            if not await self._is_copied(store, CheckpointId(*place), named, is_awaited):
+                if is_awaited():
+                    self.tell(answer)
+                return
             manifest = await asyncio.to_thread(load_named_manifest, store, CheckpointId(*place), named)
             keys = () if manifest.seal is None else await self._keys(store, manifest, effect.first, is_awaited)
             if keys is not None and is_awaited():
@@ -151,6 +162,27 @@ class SealedStore:
         if is_awaited():
             self.tell(answer)
 
+    async def _is_copied(self, store: Store, id: CheckpointId, named: str, is_awaited: Callable[[], bool]) -> bool:
+        """Fetch this stage's files from the members that keep them. Return False if the protocol is to ask again."""
+        if (keeping := self.keeping) is None:
+            return True
+        stage, clock = self.context.me.stage, asyncio.get_running_loop().time
+        began, paths, is_told = clock(), [id.manifest], False
+        with keeping.needing(id, stage):
+            while is_awaited() and self.context.step == id.commit and clock() - began < COPY_S:
+                if keeping.has(paths) and len(paths) > 1:
+                    return True
+                if keeping.has(paths):
+                    with contextlib.suppress(CheckpointError):  # the one that the run has named will replace it
+                        stages = (await asyncio.to_thread(load_named_manifest, store, id, named)).stages
+                        paths += [f"{id.stage(one.stage)}/{part.index_file}" for one in stages for part in one.parts]
+                        paths += [path for part in stages[stage].parts for path in data_files(id, stage, part)]
+                if not is_told and clock() - began > QUIET_S and not keeping.is_offered(paths):
+                    is_told = True
+                    self.report(KeepersAwaited(self.spec.name, id.commit, stage))
+                await asyncio.sleep(min(LAST_POLL_S, max(FIRST_POLL_S, (clock() - began) / 50)))
+        return False
+
     async def _keys(
         self, store: Store, manifest: Manifest, first: bool, is_awaited: Callable[[], bool]
     ) -> tuple[bytes, ...] | None:
@@ -161,7 +193,8 @@ class SealedStore:
         answers = self._answers
         if answers is not None and (answers.wanted != wanted or (answers.refusals and not answers.is_complete)):
             answers = None
-        began, told, begins_run = clock(), "", first and not context.decision.rollbacks
+        began, told = clock(), ""
+        begins_run = first and not (context.decision.rollbacks or self.spec.mesh.hosted)  # hosted runs wait for people
         while is_awaited() and context.step == manifest.id.commit:
             waited_s = clock() - began
             if answers is None and context.proofs.newest.votes and (first or context.view.member(context.me.peer_id)):
@@ -190,4 +223,6 @@ class SealedStore:
         request = KeyRequest(manifest.id, manifest.digest, me, reply_key.public, run, decision).signed(self.sign)
         await asyncio.to_thread(post_views, store, run, views)
         await asyncio.to_thread(mailbox.post, store, mailbox.REQUESTS, [("", request.to_bytes())])
+        if self.keeping is not None:
+            self.keeping.wake()
         return Answers(request, reply_key, wanted)

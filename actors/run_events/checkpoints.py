@@ -156,3 +156,31 @@ class CheckpointNotWritten(RunEvent):
     commit: int
     reason: str
     template = "the checkpoint of commit {commit} cannot be written: {reason}"
+
+
+@event("keepers", Severity.WARNING)
+class KeepersAwaited(RunEvent):
+    """A participant cannot load a checkpoint, because those who keep its files are away."""
+
+    participant: str
+    commit: int
+    stage: int
+    template = "{participant} waits for a member that keeps stage {stage} of the checkpoint of commit {commit}"
+
+
+@event("keepers", Severity.WARNING)
+class CopiesNotKept(RunEvent):
+    """A member's disk does not take the copies that it should keep."""
+
+    participant: str
+    error: str
+    template = "{participant} keeps no further copies of checkpoints until it has room: {error}"
+
+
+@event("keepers", Severity.WARNING)
+class CopyDamaged(RunEvent):
+    """A copy of a file does not have its hash."""
+
+    path: str
+    holders: tuple[str, ...]
+    template = "the copy of {path} at {holders} is damaged, and is not used"

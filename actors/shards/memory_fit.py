@@ -8,8 +8,6 @@ import os
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from ray._private.utils import estimate_available_memory  # it knows the limit of a container, as psutil does not
-
 from actors.interface.serving_setup import max_context
 from actors.interface.spec import ParticipantSpec, step_setup
 from actors.serving.messages import MAX_VERSIONS
@@ -36,6 +34,9 @@ class FreeMemory:
 
 def free_memory() -> FreeMemory:
     """Ask the operating system, and NVIDIA's driver if there is one."""
+    # It knows the limit of a container, as psutil does not. Planners use this module before Ray may be imported.
+    from ray._private.utils import estimate_available_memory
+
     cards: tuple[Card, ...] = ()
     if (driver := find_driver()) is not None:
         # Some versions of Ray hide all GPUs from an actor that has reserved none.

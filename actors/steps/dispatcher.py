@@ -27,6 +27,7 @@ from actors.steps.member.thin_messages import CARRIERS, ThinMessages
 from actors.steps.schema.message import AskingMessage, Channel, Message, SlotMessage, StepMessage
 from actors.steps.sender_rules import RULES, Rule
 from actors.steps.state_transfer.fetcher import StateFetcher
+from actors.steps.state_transfer.messages import transfer_kind
 
 MAX_MESSAGES, MAX_BYTES = 4096, 512 << 20
 """Messages kept for one peer, and bytes of their tensors. Beyond that, the peer's oldest messages are dropped.
@@ -241,6 +242,8 @@ class Dispatcher:
         rule = RULES[type(message)]
         if self._admits(peer, message, payload) and (rule is None or self._keeps(rule, peer, message)):
             handler = self._handlers[type(message)]
+            if (part := transfer_kind(message)) is not None:
+                handler = self._handlers.get(f"{type(message).__name__} of {part}", handler)
             if type(message) in CARRIERS and (message := self.thin_messages.whole(peer, message)) is None:
                 return
             if message.channel is not Channel.CONTROL:

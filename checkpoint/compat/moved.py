@@ -128,6 +128,13 @@ NAMES = {
     "orchestrator.telemetry.report.report.validates_only": "orchestrator.telemetry.report.totals.validates_only",
 }
 """Old name -> new name, where `MODULES` does not say it."""
+RETIRED = {
+    "actors.accounting.messages": "VocabularyPart",
+    "actors.steps.consensus.transfer_messages": "RosterPage RosterRequest",
+    "actors.steps.state_transfer.messages": "WeightsChunk WeightsChunkRequest",
+}
+"""Module -> its messages that are not sent any more."""
+NAMES |= {f"{old}.{name}": f"actors.steps.schema.retired.{name}" for old in RETIRED for name in RETIRED[old].split()}
 
 
 def warn(old: str, new: str, stacklevel: int = 3) -> None:

@@ -13,7 +13,7 @@ from typing import Annotated
 
 from annotated_types import Interval, MaxLen
 
-from actors.shards.memory_fit import free_memory
+from actors.shards.memory_fit import FreeMemory
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.installation.import_path import ROOT
 from orchestrator.planning.layouts.forecasts import LayoutForecasts
@@ -71,8 +71,9 @@ class Shortfall:
 
 def own_offer(config: RunConfig, name: str) -> Offer:
     """Measure this machine, within the limits that its person has set. Raises ConfigError."""
-    local, free = config.local, free_memory()
-    device, peak, on_gpu = _measured("cpu" if local.device == "cpu" or not free.gpus else "cuda", local.threads)
+    local = config.local
+    device, peak, free = _measured("cpu" if local.device == "cpu" else "cuda", local.threads)
+    on_gpu = bool(free.gpus)
     memory = min(sorted(free.gpus)[-local.world_size :]) * local.world_size if on_gpu else free.machine
     flops = SUSTAINED * peak * local.world_size * config.limits.compute_share
     rates = [rate for rate in (config.limits.up_mbps, config.emulate.up_mbps) if rate]
@@ -80,15 +81,15 @@ def own_offer(config: RunConfig, name: str) -> Offer:
     return Offer(name, name, device[:80], offered, flops, min(rates, default=0.0), on_gpu)
 
 
-def _measured(device: str, threads: int) -> tuple[str, float, bool]:
+def _measured(device: str, threads: int) -> tuple[str, float, FreeMemory]:
     """Measure in a process of its own, or the driver would keep torch and a part of the GPU's memory for weeks."""
     command = [sys.executable, "-m", "orchestrator.planning.machines.this_machine", device, str(threads)]
     why = f"it takes more than {MEASURE_S:.0f} s"
     with contextlib.suppress(subprocess.TimeoutExpired):
         done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=MEASURE_S, check=False)
         if not done.returncode:
-            name, peak, on_gpu = json.loads(done.stdout.splitlines()[-1])
-            return name, peak, on_gpu
+            name, peak, machine, gpus = json.loads(done.stdout.splitlines()[-1])
+            return name, peak, FreeMemory(machine, tuple(gpus))
         why = (done.stderr.strip().splitlines() or [f"exit code {done.returncode}"])[-1]
     raise ConfigError(f"The speed of this machine cannot be measured ({why}). `tessera doctor` looks for the cause.")
 

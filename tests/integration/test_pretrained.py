@@ -16,7 +16,7 @@ from actors.shards.storage.frozen_weights import WeightChunks
 from actors.steps.core import effects
 from actors.steps.core.arrays import digest
 from actors.steps.state_transfer.fetcher import MAX_AHEAD
-from actors.steps.state_transfer.messages import WeightsChunk
+from actors.steps.state_transfer.messages import StateChunk, TransferKind, transfer_kind
 from actors.steps.state_transfer.weight_transfer import WeightProvider
 from orchestrator.simulation.runtime.numpy_engine import NumpyEngine
 from orchestrator.simulation.runtime.world import RuntimeWorld
@@ -75,7 +75,11 @@ class World(RuntimeWorld):
 
 
 def sends_chunk(effect):
-    return isinstance(effect, effects.Send) and isinstance(effect.message, WeightsChunk)
+    return (
+        isinstance(effect, effects.Send)
+        and isinstance(effect.message, StateChunk)
+        and transfer_kind(effect.message) is TransferKind.WEIGHTS
+    )
 
 
 def test_a_guest_fetches_its_stage_while_a_provider_dies_and_keeps_it_until_it_is_damaged(tmp_path):

@@ -1,31 +1,12 @@
-"""Requests for the parts of a decision that its head only names."""
+"""Requests for the details of a decision, which its head only names."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 
 from actors.steps.schema.message import Message
-
-
-@dataclass(frozen=True)
-class RosterRequest(Message):
-    """Asks for the page of a roster that begins at this byte."""
-
-    after_end = is_direct = True
-
-    digest: bytes
-    offset: int
-
-
-@dataclass(frozen=True)
-class RosterPage(Message):
-    """The answer; empty if the sender does not have the roster."""
-
-    after_end = True
-
-    digest: bytes
-    offset: int
-    data: bytes
+from checkpoint.compat.moved import moved_name
 
 
 @dataclass(frozen=True)
@@ -45,3 +26,6 @@ class DetailsAnswer(Message):
 
     slot: int
     packed: bytes
+
+
+__getattr__ = partial(moved_name, __name__)

@@ -35,6 +35,11 @@ def on_message(*kinds: type[Message]) -> Callable[[Handler], Handler]:
     return _handles(*kinds)
 
 
+def on_chunks(message: type[Message], part: str) -> Callable[[Handler], Handler]:
+    """Mark the method that handles a message about chunks if it has this `TransferKind`."""
+    return _handles(f"{message.__name__} of {part}")
+
+
 def on_event(*kinds: type[Any]) -> Callable[[Handler], Handler]:
     """Mark the method that handles these events (`actors.steps.core.events`): `(event)`."""
     return _handles(*kinds)

@@ -79,6 +79,7 @@ class CheckpointProgress:
     """In a large mesh: part -> those that have been told of it."""
     for_stop: bool = False
     """It is written because the run stops, not because its interval has passed."""
+    began: float = 0.0
 
     @property
     def writers(self) -> list[str]:
@@ -169,8 +170,20 @@ class CheckpointSaver(Part):
         # A leader that knew of no store has let its round pass the commit that was due.
         due = due and (is_due(setup.checkpoint_interval, commit - length + 1, length) or commit == setup.steps)
         self._due = None
-        if due:
+        if due and (commit == setup.steps or not self._is_being_copied):
             self._assign(writers(context, decision.holders))
+
+    @property
+    def _is_being_copied(self) -> bool:
+        """Whether a checkpoint only waits for its keepers. On a slow link, each next one would never get further."""
+        context, now = self._context, self._now
+        if now is None or not context.setup.checkpoint.keepers or now.place <= context.saved.failed_checkpoint:
+            return False
+        return len(now.stages) == context.setup.stages and context.now - now.began < self._copy_s
+
+    @property
+    def _copy_s(self) -> float:
+        return last_save_s(self._context.setup.min_timeout_s, self._context.setup.stage_bytes)
 
     def _assign(self, holders: dict[str, int], *, for_stop: bool = False) -> None:
         """These participants write the checkpoint of the step under way, unless that is impossible."""
@@ -213,7 +226,7 @@ class CheckpointSaver(Part):
             return
         if due is not self._now:
             self._give_up(due)
-            self._now = due
+            self._now, due.began = due, context.now
             self._await("parts")
         self._write(due, due.writers.index(context.me.peer_id))
         self._take_over()
@@ -232,6 +245,9 @@ class CheckpointSaver(Part):
         """A holder does not act in time: another one acts, too."""
         now = self._now
         if now is None:
+            return
+        if self._is_being_copied:
+            self._await("stages")
             return
         if self._context.is_large and self._context.me.peer_id not in self._collectors(now.writers):
             self._await("parts")

@@ -10,36 +10,28 @@ from itertools import chain
 
 from actors.steps.consensus.decision import NO_ROSTER, Decision
 from actors.steps.consensus.roster import MAX_ROSTER_BYTES, Roster, RosterError
-from actors.steps.consensus.transfer_messages import RosterPage, RosterRequest
 from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.part import Part, on_message
+from actors.steps.core.part import Part, on_chunks, on_message
 from actors.steps.core.step_state import StepContext
 from actors.steps.member.allowance import Allowance
+from actors.steps.state_transfer.download import PAGE_BYTES, Download, page
+from actors.steps.state_transfer.messages import ChunkPage, ChunkRequest, TransferKind
 
-PAGE_BYTES = 128 << 10
-"""Larger pages delay other control messages; smaller ones cost round trips."""
 PAGE_HEARTBEATS = 2
 """After so many without a page, the next peer is asked."""
 MAX_FETCHES, MAX_WAITING = 4, 64
 """Rosters that are fetched at once, and peers whose message waits for one. Others are asked again later."""
 MAX_SILENT = 8
-"""Requests in a row without an answer, after which a fetch is given up."""
+"""A fetch is given up when this many of those times have passed without a page."""
 
 
 @dataclass
 class _Fetch:
     """One roster on its way."""
 
-    nbytes: int
-    providers: deque[str] = field(default_factory=deque)
-    """The first one was asked."""
-    data: bytearray = field(default_factory=bytearray)
-    senders: set[str] = field(default_factory=set)
-    """Of the pages in `data`."""
+    download: Download
     waiting: dict[str, object] = field(default_factory=dict)
     """Peer -> its newest message that needs the roster."""
-    due: float = 0.0
-    silent: int = 0
 
 
 class RosterTransfer(Part):
@@ -86,17 +78,16 @@ class RosterTransfer(Part):
         earlier = [one for one in self._decisions() if 0 <= one.slot < slot]
         return max(earlier, key=lambda one: one.slot).roster if earlier else None
 
-    @on_message(RosterRequest)
-    def requested(self, peer: str, message: RosterRequest) -> None:
+    @on_chunks(ChunkRequest, TransferKind.ROSTER)
+    def requested(self, peer: str, message: ChunkRequest) -> None:
         """A participant lacks a roster."""
         if not self._allowance.take(peer, PAGE_BYTES):
             return
-        data = next((data for digest, data in self._provided if digest == message.digest), b"")
-        if not data and (roster := self.known(message.digest)) is not None:
+        data = next((data for digest, data in self._provided if digest == message.name), b"")
+        if not data and (roster := self.known(message.name)) is not None:
             data = roster.data()
-            self._provided.append((message.digest, data))
-        page = data[message.offset : message.offset + PAGE_BYTES] if message.offset >= 0 else b""
-        self._context.send(peer, RosterPage(message.digest, message.offset, page))
+            self._provided.append((message.name, data))
+        self._context.send(peer, page(message, data))
 
     # Fetching
 
@@ -111,14 +102,12 @@ class RosterTransfer(Part):
         if not 0 < nbytes <= MAX_ROSTER_BYTES or (is_new and len(self._fetches) >= MAX_FETCHES):
             context.ignore("a decision whose roster cannot be fetched now")
             return
-        fetch = self._fetches.setdefault(key, _Fetch(nbytes))
+        download = Download(TransferKind.ROSTER, digest, nbytes, PAGE_HEARTBEATS * context.setup.heartbeat_s)
+        fetch = self._fetches.setdefault(key, _Fetch(download))
         if peer in fetch.waiting or len(fetch.waiting) < MAX_WAITING:
             fetch.waiting[peer] = message
-            helpers = self._helpers(peer) if is_new else []
-            fetch.providers += [one for one in (*helpers, peer) if one not in fetch.providers]
-        if context.now >= fetch.due:
-            fetch.providers.rotate(0 if is_new else -1)
-            self._ask(key)
+            fetch.download.offered([*(self._helpers(peer) if is_new else ()), peer])
+        self._ask(key)
 
     def _helpers(self, sender: str) -> list[str]:
         """Return whom to ask before the sender. That spares a leader whose message many cannot use."""
@@ -133,45 +122,32 @@ class RosterTransfer(Part):
         """A fetch that nobody's messages keep going ends, too."""
         context = self._context
         late = context.now - MAX_SILENT * PAGE_HEARTBEATS * context.setup.heartbeat_s
-        for key, fetch in list(self._fetches.items()):
-            if fetch.due < late or (fetch.silent >= MAX_SILENT and fetch.due <= context.now):
-                self._give_up(key)
+        for key in [key for key, fetch in self._fetches.items() if fetch.download.due < late]:
+            self._give_up(key)
 
     def _give_up(self, key: tuple[bytes, int]) -> None:
         del self._fetches[key]
         self._context.ignore("a decision whose roster nobody has provided")
 
     def _ask(self, key: tuple[bytes, int]) -> None:
-        context, fetch = self._context, self._fetches[key]
-        if not fetch.providers:
+        download = self._fetches[key].download
+        for peer, request in download.requests(self._context.now):
+            self._context.send(peer, request)
+        if not download.providers:
             self._give_up(key)
-            return
-        fetch.due, fetch.silent = context.now + PAGE_HEARTBEATS * context.setup.heartbeat_s, fetch.silent + 1
-        context.send(fetch.providers[0], RosterRequest(key[0], len(fetch.data)))
 
-    @on_message(RosterPage)
-    def page(self, peer: str, message: RosterPage) -> None:
+    @on_message(ChunkPage)
+    def page(self, peer: str, message: ChunkPage) -> None:
         """A page has arrived, or its sender has none."""
-        for key, fetch in list(self._fetches.items()):
-            if key[0] != message.digest or peer not in fetch.providers or message.offset != len(fetch.data):
-                continue
-            if len(message.data) == min(PAGE_BYTES, fetch.nbytes - message.offset):
-                self._take(key, peer, message.data)
-            elif peer == fetch.providers[0]:
-                fetch.providers.popleft()
-                self._ask(key)
+        for key in [key for key in self._fetches if key[0] == message.name]:
+            download = self._fetches[key].download
+            download.take(self._context.now, peer, message.chunk, message.data)
+            (self._take if download.complete else self._ask)(key)
 
-    def _take(self, key: tuple[bytes, int], peer: str, page: bytes) -> None:
+    def _take(self, key: tuple[bytes, int]) -> None:
         fetch = self._fetches[key]
-        fetch.data += page
-        fetch.senders.add(peer)
-        fetch.silent = 0
-        if len(fetch.data) < fetch.nbytes:
-            fetch.providers.rotate(-fetch.providers.index(peer))
-            self._ask(key)
-            return
         try:
-            roster = NO_ROSTER.read(bytes(fetch.data))
+            roster = NO_ROSTER.read(fetch.download.data())
         except RosterError:
             roster = NO_ROSTER
         if roster.digest == key[0]:
@@ -179,6 +155,5 @@ class RosterTransfer(Part):
             self.released += self._fetches.pop(key).waiting.items()
             return
         self._context.ignore("a roster that is not the one that its decision names")
-        fetch.providers = deque(one for one in fetch.providers if one not in fetch.senders)
-        fetch.data, fetch.senders = bytearray(), set()
+        fetch.download = fetch.download.again()
         self._ask(key)

@@ -89,7 +89,8 @@ class StateFetcher(Part):
             return
         self._asking = True
         seconds = min(
-            context.timeouts.timeout("catchup"), REQUEST_HEARTBEATS * context.setup.heartbeat_s * 2.0**self._asked
+            context.timeouts.timeout("catchup"),
+            REQUEST_HEARTBEATS * context.setup.heartbeat_s * 2.0 ** min(self._asked, 32),
         )
         self._asked += 1
         text = f"{context.me.name} asked {context.names(able)} for commit {context.step} and got nothing"

@@ -1,21 +1,29 @@
-"""State, averages and frozen weights on their way to a replica that lacks them. Only runs with LoRA send weights."""
+"""Bytes on their way to a peer that lacks them. Each kind has its own offer, and all share the messages for chunks."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 from enum import StrEnum
+from functools import partial
 
 from actors.steps.core.arrays import average_digest
 from actors.steps.schema.message import ADDED, Channel, Message
+from checkpoint.compat.moved import moved_name
 
 
 class TransferKind(StrEnum):
-    """What a replica that is behind gets in chunks."""
+    """What is fetched from peers in chunks."""
 
     STATE = "state"
     """Parameters and optimizer of the stage after a commit."""
     AVERAGE = "average"
     """The decided average that leads from the commit before to a commit."""
+    WEIGHTS = "weights"
+    """The frozen weights of a stage, in a run with LoRA."""
+    ROSTER = "roster"
+    TOKENIZER = "tokenizer"
+    FILE = "file"
+    """A file of a store that members keep, or a listing of such files."""
 
 
 @dataclass(frozen=True)
@@ -55,11 +63,13 @@ class StateOffer(Message):
 class ChunkRequest(Message):
     """To a provider: send this chunk."""
 
-    is_direct = True
+    after_end = is_direct = True
 
     part: TransferKind
     commit: int
     chunk: int
+    name: bytes = field(default=b"", metadata=ADDED)
+    """The hash of a roster, a tokenizer or a file, which have no commit."""
 
 
 @dataclass(frozen=True)
@@ -71,6 +81,20 @@ class StateChunk(Message):
     part: TransferKind
     commit: int
     chunk: int
+    name: bytes = field(default=b"", metadata=ADDED)
+    """The hash of a roster, a tokenizer or a file, which have no commit."""
+
+
+@dataclass(frozen=True)
+class ChunkPage(Message):
+    """A requested chunk that must not wait behind tensors. Without data, the sender does not have it."""
+
+    after_end = True
+
+    part: TransferKind
+    name: bytes
+    chunk: int
+    data: bytes
 
 
 @dataclass(frozen=True)
@@ -114,26 +138,16 @@ class WeightsOffer(Message):
 
 
 @dataclass(frozen=True)
-class WeightsChunkRequest(Message):
-    """To a provider: send this chunk."""
-
-    is_direct = True
-
-    chunk: int
-
-
-@dataclass(frozen=True)
-class WeightsChunk(Message):
-    """A requested chunk, with its tensor beside it."""
-
-    channel = Channel.CATCH_UP
-
-    chunk: int
-
-
-@dataclass(frozen=True)
 class WeightsUnavailable(Message):
     """To a replica that asked: they cannot be fetched here now."""
 
     lacks: bool
     """The sender cannot get them from their source either."""
+
+
+def transfer_kind(message: object) -> TransferKind | None:
+    """Return what a request for a chunk, or its answer, is about; None for any other message."""
+    return message.part if isinstance(message, ChunkRequest | StateChunk | ChunkPage) else None
+
+
+__getattr__ = partial(moved_name, __name__)

@@ -211,6 +211,9 @@ class StateProvider(Part):
     @on_message(ChunkRequest)
     def on_chunk_request(self, peer: str, message: ChunkRequest) -> None:
         """Send a chunk."""
+        if message.part not in (TransferKind.STATE, TransferKind.AVERAGE) or self._context.finished:
+            self._context.ignore("a request for a chunk that is not provided here")
+            return
         if not may_receive(self._context, peer):
             return
         context, kept = self._context, self._kept(message)

@@ -15,14 +15,15 @@ from actors.steps.core.arrays import digest
 from actors.steps.core.effects import DropWeights, KeepWeights, OpenWeights, StoreWeights
 from actors.steps.core.events import ShardsReady, WeightsMissing, WeightsOpened, WeightsStored
 from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.part import Part, on_event, on_message, on_timer
+from actors.steps.core.part import Part, on_chunks, on_event, on_message, on_timer
 from actors.steps.core.shard_jobs import ChunkOf, Tensors
 from actors.steps.core.step_state import StepContext
 from actors.steps.state_transfer.chunk_fetch import ChunkRequests
 from actors.steps.state_transfer.chunks import MAX_PROVIDERS, Chunking, weights_chunking
 from actors.steps.state_transfer.messages import (
-    WeightsChunk,
-    WeightsChunkRequest,
+    ChunkRequest,
+    StateChunk,
+    TransferKind,
     WeightsOffer,
     WeightsRequest,
     WeightsUnavailable,
@@ -191,7 +192,7 @@ class WeightFetcher(Part):
             return
         fetch.owed(load)
         for provider, chunk in fetch.ask(context.peers.reachable, load):
-            context.send(provider, WeightsChunkRequest(chunk))
+            context.send(provider, ChunkRequest(TransferKind.WEIGHTS, 0, chunk))
         if not fetch.outstanding:
             context.timeouts.cancel(("weights chunk",))
         elif not context.timeouts.is_running(("weights chunk",)):
@@ -211,8 +212,8 @@ class WeightFetcher(Part):
             self._answers.pop(peer, None)
         self._next()
 
-    @on_message(WeightsChunk)
-    def chunk(self, peer: str, message: WeightsChunk, tensors: Tensors) -> None:
+    @on_chunks(StateChunk, TransferKind.WEIGHTS)
+    def chunk(self, peer: str, message: StateChunk, tensors: Tensors) -> None:
         """Store a chunk if its hash is right."""
         context, fetch, chunk, values = self._context, self._fetch, message.chunk, tensors[0]
         if fetch is None or not fetch.is_owed(chunk, peer) or chunk in fetch.writing:
@@ -331,8 +332,8 @@ class WeightProvider(Part):
         types, chunks = self._opened.types, self._opened.chunks
         self._context.send(peer, WeightsUnavailable(False) if chunks is None else WeightsOffer(types, chunks.hashes))
 
-    @on_message(WeightsChunkRequest)
-    def on_chunk_request(self, peer: str, message: WeightsChunkRequest) -> None:
+    @on_chunks(ChunkRequest, TransferKind.WEIGHTS)
+    def on_chunk_request(self, peer: str, message: ChunkRequest) -> None:
         """Send a chunk."""
         context, chunks = self._context, self._opened.chunks
         if not may_receive(context, peer):
@@ -340,7 +341,7 @@ class WeightProvider(Part):
         if chunks is None or not 0 <= message.chunk < len(chunks.hashes):
             context.send(peer, WeightsUnavailable(lacks=False))
         else:
-            context.send(peer, WeightsChunk(message.chunk), ChunkOf(chunks, message.chunk))
+            context.send(peer, StateChunk(TransferKind.WEIGHTS, 0, message.chunk), ChunkOf(chunks, message.chunk))
 
     def shards_lost(self) -> None:
         """The next shards may be of another stage, or have other weights."""

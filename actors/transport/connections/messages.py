@@ -9,10 +9,10 @@ from dataclasses import dataclass
 
 from actors.transport.wire.schema import Lane, MessageRegistry
 
-PROTOCOL = 9
+PROTOCOL = 10
 """Raised when messages change. Neighbouring versions understand each other; see "Upgrades" in docs/paths.md."""
-FIRST_UPGRADABLE = 9
-"""Earlier versions work only with themselves: they send and sign whole decisions."""
+FIRST_UPGRADABLE = 10
+"""Earlier versions work only with themselves: they fetch bytes by other messages."""
 SOFTWARE = "0.4.0"
 """Version of the package. It appears in refusals and is not compared."""
 

@@ -32,6 +32,8 @@ class TrafficClass(enum.Enum):
     """Activations and their gradients between stages."""
     AVERAGING = "averaging"
     """Gradient slices between replicas of a stage."""
+    BACKGROUND = "background"
+    """States for joiners, and copies of checkpoints. They are part of no step."""
     CONTROL = "control"
     """Everything else."""
 

@@ -8,8 +8,8 @@ import os
 import sys
 import time
 
+from actors.shards.memory_fit import free_memory
 from sharding.config import NO_OWN_BLOCK, ModelConfig
-from sharding.devices import BF16_CAPABILITY
 from sharding.plan.flops import BACKWARD_COST, forward_flops
 from sharding.plan.partition import StageSpec
 
@@ -50,17 +50,22 @@ def measured_flops(model: ModelConfig, seq_len: int, participants: int) -> float
 
 
 def main(device: str, threads: int) -> None:
-    """Print a device's name, its peak FLOP/s, and whether it is a GPU, as JSON."""
+    """Print a device's name, its peak FLOP/s, and the free bytes of the machine and of its GPUs, as JSON."""
     import torch
 
     from sharding.measurement.device import peak_flops
 
+    free = free_memory()
     torch.set_num_threads(max(1, threads))
     if device != "cpu" and torch.cuda.is_available():
-        has_bf16 = torch.cuda.get_device_capability() >= BF16_CAPABILITY
-        found = torch.cuda.get_device_name(), peak_flops(device, torch.bfloat16 if has_bf16 else torch.float32), True
+        found = (
+            torch.cuda.get_device_name(),
+            peak_flops(device, torch.bfloat16 if free.has_bf16 else torch.float32),
+            free.machine,
+            free.gpus,
+        )
     else:
-        found = "CPU", peak_flops("cpu", torch.float32), False
+        found = "CPU", peak_flops("cpu", torch.float32), free.machine, ()
     sys.stdout.write(json.dumps(found) + "\n")
 
 

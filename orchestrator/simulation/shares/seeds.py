@@ -20,7 +20,6 @@ from actors.steps.state_transfer.messages import (
     ChunkRequest,
     StateRequest,
     TransferKind,
-    WeightsChunkRequest,
     WeightsRequest,
 )
 from orchestrator.simulation.faults import WorldFault
@@ -150,7 +149,7 @@ class Story:
             if node.peer != asker and asker in node.core.context.peers.reachable:
                 ask(node, StateRequest(-1, -1), WeightsRequest())
                 chunks = (ChunkRequest(kind, node.core.commit, 0) for kind in TransferKind)
-                world.kernel.after(1.5, ask, node, *chunks, WeightsChunkRequest(0))
+                world.kernel.after(1.5, ask, node, *chunks)
         if self._training.is_sealed:
             for decision in world.decisions.values():
                 for checkpoint in self._training.manifests:

@@ -17,7 +17,7 @@ from actors.steps.core import effects, events
 from actors.steps.core.setup import LostStagePolicy, StepSetup
 from actors.steps.protocol import StepProtocol
 from actors.steps.state_transfer.chunks import ChunksInMemory
-from actors.steps.state_transfer.messages import StateChunk, WeightsChunk
+from actors.steps.state_transfer.messages import StateChunk
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.holdings import Holding, Holdings
 from checkpoint.storage.holding_marks import from_marks, marks_of
@@ -29,7 +29,7 @@ from orchestrator.simulation.world import Node
 from orchestrator.trustee.rules import granted_layers
 from sharding.plan.layer_shares import LayerShares
 
-GIVES = {GradientSlice: "an average", StateChunk: "a state", WeightsChunk: "frozen weights"}
+GIVES = {GradientSlice: "an average", StateChunk: "a state"}
 ASK_AGAIN_S = 3.0
 
 

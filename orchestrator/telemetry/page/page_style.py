@@ -151,7 +151,7 @@ const lists='.tallies,.rows,.scroll,pre';
 setInterval(async()=>{
 const chip=document.querySelector('.chip');
 let text;
-try{text=await(await fetch('/')).text()}catch{chip.textContent='no connection: the run starts, or has ended here';return}
+try{text=await(await fetch('/')).text()}catch{chip.textContent='no connection: the run starts or has ended';return}
 const next=new DOMParser().parseFromString(text,'text/html').querySelector('main');
 const open=[...document.querySelectorAll('details')].map(e=>e.open);
 const places=[...document.querySelectorAll(lists)].map(e=>[e.scrollLeft,e.scrollTop]);

@@ -116,6 +116,6 @@ def test_only_members_are_heard_about_checkpoints(message: Any) -> None:
 def test_after_the_end_of_a_run_only_questions_about_it_and_last_words_are_heard() -> None:
     """A newcomer may still have to learn that the run has ended, or that it gets no stage."""
     heard = {kind.__name__ for kind in message_classes() if kind.after_end}
-    parts = {"RosterRequest", "RosterPage", "DetailsRequest", "DetailsAnswer"}
+    parts = {"ChunkRequest", "ChunkPage", "DetailsRequest", "DetailsAnswer"}
     envelopes = {"Relayed", "Spread", "Arrived"}
     assert heard == {"Abort", "Decided", "DecisionRequest", "RemoveVoters", "RequestDenied", *parts, *envelopes}

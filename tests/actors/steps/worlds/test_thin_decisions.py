@@ -10,11 +10,10 @@ import pytest
 
 from actors.messaging.registry import build_registry
 from actors.steps.consensus.messages import Decided
-from actors.steps.consensus.transfer_messages import RosterPage
 from actors.steps.core import effects, events
 from actors.steps.member import roster_transfer, thin_messages
-from actors.steps.state_transfer import provider
-from actors.steps.state_transfer.messages import ChunkRequest, StateRequest, TransferKind
+from actors.steps.state_transfer import download, provider
+from actors.steps.state_transfer.messages import ChunkPage, ChunkRequest, StateRequest, TransferKind
 from orchestrator.simulation.committee.seeds import CommitteeWorld
 from orchestrator.simulation.trace import Violation
 
@@ -33,7 +32,8 @@ def with_newcomer(meddle=None) -> CommitteeWorld:
 
 
 def test_members_get_heads_and_a_newcomer_gets_pages_although_a_provider_lies(monkeypatch) -> None:
-    monkeypatch.setattr(roster_transfer, "PAGE_BYTES", 100)
+    for module in (download, roster_transfer):
+        monkeypatch.setattr(module, "PAGE_BYTES", 100)
     pages, details = Counter[str](), Counter[bool]()
 
     def meddle(name, effect):
@@ -43,11 +43,11 @@ def test_members_get_heads_and_a_newcomer_gets_pages_although_a_provider_lies(mo
             assert name in effect.record.counted or name == "new"
         if isinstance(message, Decided):
             assert not (message.decision.members or message.decision.assignments or message.decision.thin.details)
-        if isinstance(message, RosterPage):
+        if isinstance(message, ChunkPage):
             pages[name] += 1
             if name == next(iter(pages)):
                 message = replace(message, data=message.data[::-1])
-        if isinstance(message, Decided | RosterPage):
+        if isinstance(message, Decided | ChunkPage):
             return [replace(effect, message=REGISTRY.decode(REGISTRY.encode(message)))]
         return [effect]
 

@@ -1,0 +1,1 @@
+"""Checkpoints on the members' own disks: which member keeps which file, and how it gets there."""

@@ -1,0 +1,108 @@
+"""Which files a member should have. Pure functions, by which members with the same listings agree without a vote."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+
+from actors.keeping.listing import Files, Kind, Place, place_of
+from checkpoint.config import CheckpointConfig
+from checkpoint.format.names import CheckpointId
+
+MAX_UNFINISHED = 2
+"""Checkpoints without a manifest that stay: the one that is being copied, and one that a stop may add."""
+
+
+@dataclass(frozen=True)
+class Disk:
+    """What is known of one member that is present."""
+
+    person: str
+    files: Files = field(default_factory=dict)
+    is_full: bool = False
+    is_guest: bool = True
+
+    @cached_property
+    def places(self) -> dict[str, Place]:
+        """Its files by path, without those that no store has."""
+        return {path: place for path in self.files if (place := place_of(path)) is not None}
+
+
+@dataclass(frozen=True)
+class RunState:
+    """What the step protocol knows of checkpoints. Listings alone never make a member delete one."""
+
+    newest: CheckpointId | None = None
+    """The newest one that the run has named."""
+    may_exist: Callable[[CheckpointId], bool] = lambda id: True
+    """False for a commit that the run has not reached, or has given up."""
+    needed: Collection[tuple[CheckpointId, int]] = ()
+    """The checkpoints and stages that this member is to load."""
+
+
+def checkpoints_with(kind: Kind, disks: Collection[Disk]) -> set[CheckpointId]:
+    """Return the checkpoints of which any of these members has such a file."""
+    return {one.checkpoint for disk in disks for one in disk.places.values() if one.kind is kind and one.checkpoint}
+
+
+def live_checkpoints(disks: Collection[Disk], run: RunState, rules: CheckpointConfig) -> set[CheckpointId]:
+    """Return the checkpoints that are copied, and that nobody deletes."""
+    complete = {id for id in checkpoints_with(Kind.MANIFEST, disks) if run.may_exist(id)}
+    begun = {id for id in checkpoints_with(Kind.INDEX, disks) if run.may_exist(id)}
+    settled = sorted(id for id in complete if run.newest is not None and id <= run.newest)
+    later = sorted(id for id in begun | complete if not settled or id > settled[-1])
+    every = 0 if rules.keep_hours else rules.keep_every_n
+    return {
+        *settled[-rules.keep_last :],
+        *(id for id in settled if every and id.commit % every == 0),
+        *[id for id in later if id in complete][-rules.keep_last :],
+        *later[-MAX_UNFINISHED:],
+        *checkpoints_with(Kind.WISH, disks),
+        *(id for id, _ in run.needed),
+    }
+
+
+def people_with(paths: Collection[str], disks: Collection[Disk]) -> set[str]:
+    """Return the people who have all these files on one disk."""
+    return {disk.person for disk in disks if all(path in disk.files for path in paths)}
+
+
+def keepers_of(paths: Collection[str], disks: Mapping[str, Disk], count: int) -> set[str]:
+    """Return the members that keep a part: those that have it, and then their successors by peer id.
+
+    Each writer has another successor, which spreads the copies evenly. No two keepers are of one person.
+    """
+    having = sorted(peer for peer, disk in disks.items() if all(path in disk.files for path in paths))
+    others = [peer for peer, disk in disks.items() if not disk.is_full] if having else []
+    chosen: dict[str, str] = {}
+    for peer in (*having, *sorted(others, key=lambda peer: (peer <= having[0], peer))):
+        if len(chosen) < count:
+            chosen.setdefault(disks[peer].person, peer)
+    return set(chosen.values())
+
+
+def wanted_files(
+    me: str, disks: Mapping[str, Disk], run: RunState, rules: CheckpointConfig, *, repairs: bool
+) -> Iterator[tuple[str, Place]]:
+    """Yield the files that others have and this member should fetch, the most urgent first.
+
+    repairs: also replace the keepers of the newest complete checkpoint that are not present.
+    """
+    own, live = disks[me], live_checkpoints(disks.values(), run, rules)
+    known = {path: place for disk in disks.values() for path, place in disk.places.items()}
+    parts: dict[Place, list[str]] = {}
+    for path, place in sorted(known.items(), key=lambda one: (one[1].kind, one[0])):
+        if place.kind is Kind.WISH or (place.checkpoint is not None and place.checkpoint not in live):
+            continue
+        if place.kind is Kind.DATA:
+            parts.setdefault(place, []).append(path)
+        elif path not in own.files:
+            yield path, place
+    wished, complete = checkpoints_with(Kind.WISH, [own]), checkpoints_with(Kind.MANIFEST, disks.values())
+    needed = [one for one in parts if one.checkpoint in wished or (one.checkpoint, one.stage) in run.needed]
+    open_ = [one for one in parts if one.checkpoint not in complete or (repairs and one.checkpoint == run.newest)]
+    kept = [one for one in reversed(open_) if me in keepers_of(parts[one], disks, rules.keepers)]
+    for place in dict.fromkeys([*needed, *kept]):
+        if f"{place.part}.index.json" in own.files:  # its hashes verify the data
+            yield from ((path, place) for path in parts[place] if path not in own.files)

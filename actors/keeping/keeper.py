@@ -1,0 +1,265 @@
+"""The protocol by which members copy the files of a store among their disks: `handle(now, event) -> effects`.
+
+Each member announces what it has, and fetches what it lacks and should have. There is no other state, so after any
+crash the copying simply goes on.
+"""
+
+from __future__ import annotations
+
+import math
+import zlib
+from dataclasses import dataclass, replace
+
+from actors.keeping.choice import Disk, RunState, wanted_files
+from actors.keeping.listing import MAX_LISTING_BYTES, Blob, Files, FilesKept, Kind, listings, read_listing
+from actors.run_events.checkpoints import CopyDamaged
+from actors.steps.core import events
+from actors.steps.core.effects import Notify, Send
+from actors.steps.state_transfer.download import Download, page
+from actors.steps.state_transfer.messages import ChunkPage, ChunkRequest, StateChunk, TransferKind
+from checkpoint.config import CheckpointConfig
+
+MAX_SMALL, MAX_DATA = 16, 2
+"""Small files and data files that are under way at once. A file is in memory until it is on the disk."""
+PATIENCE_S = 120.0
+"""The time that a provider has for the next chunk. Chunks give way to all training traffic."""
+RETRY_S, DAMAGED_RETRY_S = 5.0, 600.0
+"""The time until bytes are asked for again that nobody has sent, or that were of no use."""
+ANNOUNCE_S = 60.0
+"""An announcement is repeated after this time, in case it was lost."""
+REPAIR_S = 600.0
+"""A keeper is replaced when it has been away for this long. A reboot takes less."""
+
+
+@dataclass(frozen=True)
+class Scanned:
+    """This member's folder has these files now."""
+
+    files: Files
+    is_full: bool
+    run: RunState
+    written: tuple[str, ...] = ()
+    """The paths of the `StoreFile` effects that are done. Those that `files` lacks were refused."""
+
+
+@dataclass(frozen=True)
+class StoreFile:
+    """Write a file that was fetched. `Scanned` answers."""
+
+    path: str
+    data: bytes
+
+
+@dataclass(frozen=True)
+class SendChunk:
+    """Answer a request with a chunk of a file, given by its path, or of a listing, given by its bytes."""
+
+    to: str
+    request: ChunkRequest
+    source: str | bytes
+
+
+Effect = Send | SendChunk | StoreFile | Notify
+
+
+class Keeper:
+    """One member's side of the protocol."""
+
+    def __init__(self, me: str, person: str, rules: CheckpointConfig, now: float) -> None:
+        self._me, self._rules, self._run = me, rules, RunState()
+        self.disks = {me: Disk(person)}
+        """This member, and the others that are present and whose listings have arrived."""
+        self.progress_at = now
+        """When a listing last changed."""
+        self._peers: dict[str, events.PeerUp] = {}
+        self._announced: dict[str, FilesKept] = {}
+        """The newest announcement of each peer."""
+        self._unread: set[str] = set()
+        """The peers whose newest announcement is not in `disks` yet."""
+        self._own: FilesKept | None = None
+        self._sources: dict[bytes, str | bytes] = {}
+        self._own_listings: dict[Blob, bytes] = {}
+        self._listings: dict[Blob, Files] = {}
+        self._downloads: dict[bytes, tuple[Download, str]] = {}
+        """By hash, each with the path of its file. A listing has none."""
+        self._writing: dict[str, Blob] = {}
+        self._retry_at: dict[bytes, float] = {}
+        self._announce_at, self._repair_at = math.inf, now + REPAIR_S
+        self._out: list[Effect] = []
+
+    def handle(self, now: float, event: object) -> list[Effect]:
+        """Take any event of the participant, and return what follows from it."""
+        match event:
+            case events.PeerUp(peer=peer):
+                if peer not in self._peers and self._own is not None:
+                    self._out.append(Send(peer, self._own))
+                self._peers[peer] = event
+                self._plan(now)
+            case events.PeerLost(peer=peer) if peer in self._peers:
+                self._lose(now, peer)
+            case events.Received(peer=peer, message=message):
+                self._receive(now, peer, message, event.tensors[0].tobytes() if event.tensors else b"")
+            case Scanned():
+                self._scanned(now, event)
+            case events.Tick():
+                self._tick(now)
+        out, self._out = self._out, []
+        return out
+
+    def _lose(self, now: float, peer: str) -> None:
+        for known in (self._peers, self._announced, self.disks):
+            known.pop(peer, None)
+        self._unread.discard(peer)
+        if self._repair_at == math.inf:  # otherwise a peer that comes and goes would put repairs off for ever
+            self._repair_at = now + REPAIR_S
+        for download, _ in list(self._downloads.values()):
+            download.without(peer)
+            self._request(now, download)
+        self._plan(now)
+
+    def _tick(self, now: float) -> None:
+        if now >= self._announce_at:
+            self._announce(now)
+        for download, _ in list(self._downloads.values()):
+            self._request(now, download)
+        if now >= min([self._repair_at, *self._retry_at.values()]):
+            self._retry_at = {digest: at for digest, at in self._retry_at.items() if at > now}
+            self._repair_at = math.inf if now >= self._repair_at else self._repair_at
+            self._plan(now)
+
+    # What is here
+
+    def _scanned(self, now: float, event: Scanned) -> None:
+        own, self._run = self.disks[self._me], event.run
+        for path in event.written:
+            if (blob := self._writing.pop(path)) != event.files.get(path):
+                self._retry_at[blob.digest] = now + DAMAGED_RETRY_S
+        if self._own is None or (event.files, event.is_full) != (own.files, own.is_full):
+            if own.is_full and not event.is_full:
+                self._retry_at.clear()
+            self.disks[self._me], self.progress_at = replace(own, files=event.files, is_full=event.is_full), now
+            before, (root, self._own_listings) = self._own_listings, listings(event.files)
+            self._sources = {blob.digest: data for blob, data in (before | self._own_listings).items()}
+            self._sources |= {blob.digest: path for path, blob in event.files.items()}
+            self._own = FilesKept(*root, event.is_full)
+            self._announce(now)
+        self._plan(now)
+
+    def _announce(self, now: float) -> None:
+        self._announce_at = now + ANNOUNCE_S
+        self._out += [Send(peer, self._own) for peer in sorted(self._peers)]
+
+    def _receive(self, now: float, peer: str, message: object, data: bytes) -> None:
+        match message:
+            case FilesKept() if message != self._announced.get(peer):
+                if peer not in self._announced and self._own is not None:  # it may have missed the first one
+                    self._out.append(Send(peer, self._own))
+                self._announced[peer] = message
+                self._unread.add(peer)
+                self._plan(now)
+            case ChunkRequest(name=name, chunk=chunk):
+                source = self._sources.get(name) if chunk >= 0 else None
+                self._out.append(Send(peer, page(message, b"")) if source is None else SendChunk(peer, message, source))
+            case StateChunk() | ChunkPage() if message.name in self._downloads:
+                download, _ = self._downloads[message.name]
+                download.take(now, peer, message.chunk, data)
+                self._request(now, download)
+                if message.name not in self._downloads:
+                    self._plan(now)
+
+    # Fetching
+
+    def _plan(self, now: float) -> None:
+        """Begin the downloads that there is room for."""
+        if self._own is None:
+            return
+        for peer in sorted(self._unread & self._peers.keys()):
+            self._read_listings(now, peer)
+        first, started = Kind.DATA, {path for _, path in self._downloads.values() if path} | self._writing.keys()
+        large = sum(path.endswith(".distcp") for path in started)
+        room = {True: MAX_DATA - large, False: MAX_SMALL - len(started) + large}
+        repairs = self._repair_at == math.inf
+        for path, place in wanted_files(self._me, self.disks, self._run, self._rules, repairs=repairs):
+            is_data, offers = place.kind is Kind.DATA, self._offers(path, place.kind)
+            if not offers or (not is_data and place.kind > max(first, Kind.INDEX)):
+                continue
+            first, blob = min(first, place.kind), max(offers, key=lambda one: len(offers[one]))
+            if room[is_data] > 0 and path not in started:
+                room[is_data] -= 1
+                self._begin(now, blob, offers[blob], path)
+
+    def _offers(self, path: str, kind: Kind) -> dict[Blob, list[str]]:
+        """Return who has which content. A chat template decides what the model is told, so no guest provides one."""
+        offers: dict[Blob, list[str]] = {}
+        for peer in sorted(self.disks, key=lambda peer: zlib.crc32(f"{peer}{path}".encode())):
+            disk = self.disks[peer]
+            blob = None if kind is Kind.TOKENIZER and disk.is_guest else disk.files.get(path)
+            if blob is not None and blob.digest not in self._retry_at:
+                offers.setdefault(blob, []).append(peer)
+        return offers
+
+    def _read_listings(self, now: float, peer: str) -> None:
+        """Fetch the listings that a peer has announced, and note its files when all are here."""
+        said, up = self._announced[peer], self._peers[peer]
+        root = Blob(said.digest, said.size)
+        blobs = [root, *(self._listing(root) or {}).values()]
+        if not all(one.size > 0 for one in blobs) or sum(one.size for one in blobs) > MAX_LISTING_BYTES:
+            self._unread.discard(peer)
+            self._out.append(Notify(CopyDamaged("a listing", (up.name,))))
+        elif missing := [one for one in blobs if self._listing(one) is None]:
+            busy = sum(not path and peer in one.providers for one, path in self._downloads.values())
+            for blob in missing[: max(0, MAX_SMALL - busy)]:
+                self._begin(now, blob, [peer], "")
+        else:
+            files = {path: blob for one in blobs[1:] for path, blob in self._listings[one].items()}
+            self.disks[peer] = Disk(person_of(peer, up.group, up.ticket), files, said.is_full, bool(up.ticket))
+            self._unread.discard(peer)
+            self.progress_at = now
+        roots = [Blob(one.digest, one.size) for one in self._announced.values()]
+        if all(one in self._listings for one in roots) or len(self._listings) > 1 << 12:
+            used = {*roots, *(blob for one in roots for blob in self._listings.get(one, {}).values())}
+            self._listings = {blob: one for blob, one in self._listings.items() if blob in used}
+
+    def _listing(self, blob: Blob) -> Files | None:
+        if blob not in self._listings and blob in self._own_listings:
+            self._listings[blob] = read_listing(self._own_listings[blob])
+        return self._listings.get(blob)
+
+    def _begin(self, now: float, blob: Blob, providers: list[str], path: str) -> None:
+        if blob.digest not in self._retry_at:
+            new = Download(TransferKind.FILE, blob.digest, blob.size, PATIENCE_S)
+            download, _ = self._downloads.setdefault(blob.digest, (new, path))
+            download.offered(providers)
+            self._request(now, download)
+
+    def _request(self, now: float, download: Download) -> None:
+        """Ask for more of a download, or end it."""
+        self._out += [Send(peer, request) for peer, request in download.requests(now)]
+        if download.complete:
+            self._finish(now, *self._downloads.pop(download.name))
+        elif not download.providers:
+            del self._downloads[download.name]
+            self._retry_at[download.name] = now + RETRY_S
+
+    def _finish(self, now: float, download: Download, path: str) -> None:
+        data, blob = download.data(), Blob(download.name, download.length)
+        try:
+            if Blob.of(data) != blob:
+                raise ValueError("it has another hash")
+            if path:
+                self._writing[path] = blob
+                self._out.append(StoreFile(path, data))
+            else:
+                self._listings[blob] = read_listing(data)
+        except ValueError:
+            senders = tuple(self._peers[peer].name for peer in sorted(download.senders & self._peers.keys()))
+            self._out.append(Notify(CopyDamaged(path or "a listing", senders)))
+            if data and (others := download.again().providers):
+                self._begin(now, blob, others, path)
+            else:
+                self._retry_at[blob.digest] = now + DAMAGED_RETRY_S
+
+
+def person_of(peer: str, group: str, ticket: str) -> str:
+    """Return whose machine a member is, by its certificates."""
+    return group or ticket.partition("/")[0] or peer

@@ -1,0 +1,122 @@
+"""What a member has in its folder of the store, in a form in which only changes have to travel.
+
+A member announces the hash of its root listing. That names the listing of each folder by its hash, and those name the
+files by theirs. All three are fetched by hash, so a folder that is the same at two members costs nothing.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from enum import IntEnum
+from functools import lru_cache
+from typing import ClassVar, NamedTuple
+
+import msgpack
+from blake3 import blake3
+
+from actors.steps.schema.message import Channel
+from checkpoint.format.names import CheckpointId
+
+MAX_FILE_BYTES, MAX_LISTING_BYTES = 256 << 20, 16 << 20
+"""The largest file, and all listings of one member together: about 100,000 files."""
+
+
+class Blob(NamedTuple):
+    """Stands for the content of a file or a listing."""
+
+    digest: bytes
+    size: int
+
+    @staticmethod
+    def of(data: bytes) -> Blob:
+        """Return what stands for these bytes."""
+        return Blob(blake3(data).digest(), len(data))
+
+
+Files = Mapping[str, Blob]
+"""By their paths in the store."""
+
+
+@dataclass(frozen=True)
+class FilesKept:
+    """To all, after each change: the root listing of what the sender has verified and synced to its disk."""
+
+    channel: ClassVar[Channel] = Channel.CONTROL
+
+    digest: bytes
+    size: int
+    is_full: bool
+    """The sender takes no more data files."""
+
+
+class Kind(IntEnum):
+    """What a file is. Small files are copied in this order, so that each finds those that it refers to."""
+
+    TOKENIZER = 0
+    RECORD = 1
+    """A proof, a mark of a holding, or decisions."""
+    INDEX = 2
+    MANIFEST = 3
+    MAIL = 4
+    """A request for keys, or an answer."""
+    DATA = 5
+    WISH = 6
+    """Says that its member needs a checkpoint. It is listed, but never copied."""
+
+
+class Place(NamedTuple):
+    """What the path of a file says."""
+
+    kind: Kind
+    checkpoint: CheckpointId | None
+    part: str
+    """For an index and its data files, the beginning that their paths share."""
+    stage: int
+
+
+_NAME, _ID = r"\w[\w.-]{0,199}", r"(?P<id>t\d{4}-c\d{10})"
+_PART = rf"(?P<part>{_ID}/stage-(?P<stage>\d{{4}})/p\d{{4}}-[\w-]{{1,64}})"
+_PATHS = {
+    Kind.DATA: rf"{_PART}-\d{{5}}\.distcp",
+    Kind.INDEX: rf"{_PART}\.index\.json",
+    Kind.MANIFEST: rf"{_ID}/manifest\.json",
+    Kind.RECORD: rf"({_ID}/proof-|trust/runs/{_NAME}/|holdings/|records/){_NAME}",
+    Kind.MAIL: rf"trust/(requests|answers/{_NAME})/{_NAME}",
+    Kind.TOKENIZER: r"tokenizer[\w.-]{0,20}\.json|conversations-\w{1,128}\.jinja",
+    Kind.WISH: rf"wishes/{_ID}",
+}
+
+
+@lru_cache(maxsize=1 << 17)
+def place_of(path: str) -> Place | None:
+    """Return what a path is; None if a store has no such file. No other path of a peer ever reaches the disk."""
+    for kind, pattern in _PATHS.items():
+        if found := re.fullmatch(pattern, path, re.ASCII):
+            named = found.groupdict("")
+            id = CheckpointId.parse(named.get("id", ""))
+            return Place(kind, id, named.get("part", ""), int(named.get("stage", -1)))
+    return None
+
+
+def listings(files: Files) -> tuple[Blob, dict[Blob, bytes]]:
+    """Return the root listing, and the content of all listings."""
+    folders: dict[str, dict[str, Blob]] = {}
+    for path in sorted(files):
+        folders.setdefault("/".join(path.split("/")[:-1][:2]), {})[path] = files[path]
+    packed = {folder: msgpack.packb(entries) for folder, entries in folders.items()}
+    root = msgpack.packb({folder: Blob.of(data) for folder, data in packed.items()})
+    return Blob.of(root), {Blob.of(data): data for data in (root, *packed.values())}
+
+
+def read_listing(data: bytes) -> Files:
+    """Return the entries of a listing. Raises ValueError."""
+    try:
+        entries = {name: Blob(*entry) for name, entry in msgpack.unpackb(data).items()}
+    except (TypeError, AttributeError, msgpack.exceptions.UnpackException):
+        raise ValueError("it is no listing") from None
+    for name, (digest, size) in entries.items():
+        if (type(name), type(digest), type(size)) != (str, bytes, int) or not 0 <= size <= MAX_FILE_BYTES:
+            raise ValueError("it has an impossible entry")
+    return entries

@@ -1,0 +1,228 @@
+"""Drives a member's `Keeper` with its folder and its links, and lets checkpoints wait for their copies."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from actors.interface.spec import ParticipantSpec
+from actors.keeping.choice import RunState, live_checkpoints, people_with
+from actors.keeping.keeper import Keeper, Scanned, SendChunk, StoreFile
+from actors.keeping.listing import Kind, place_of
+from actors.participant.storage.kept_folder import KeptFolder
+from actors.run_events.base import RunEvent
+from actors.run_events.checkpoints import CopiesNotKept, CopyDamaged
+from actors.steps.core import effects, events
+from actors.steps.core.named_manifests import known_manifests
+from actors.steps.core.shard_jobs import ChunkOf, Payload
+from actors.steps.core.step_state import StepContext
+from actors.steps.state_transfer.download import FILE_CHUNK_BYTES
+from actors.steps.state_transfer.messages import StateChunk
+from checkpoint.format.errors import StoreError
+from checkpoint.format.names import CheckpointId
+from checkpoint.retention import RetentionPolicy
+
+BUSY_SCAN_S, IDLE_SCAN_S = 0.25, 5.0
+"""The time between two looks at the folder, into which shards and trustees write. It grows while nothing changes."""
+LOOK_S = 0.1
+STALLED_S, IMPOSSIBLE_S = 600.0, 20.0
+"""A checkpoint fails if no file has arrived anywhere for the first time, or if it lacks people for the second."""
+STRAGGLERS_S = 10.0
+"""The time that the last members have to fetch a manifest before the run may end."""
+FULL_S = 60.0
+"""After a write has failed, the member takes no data files for at least this long."""
+
+
+@dataclass(frozen=True)
+class _Chunks:
+    """Implements `ChunkSource` for a file or a listing."""
+
+    source: Path | bytes
+    hashes: tuple[bytes, ...] = ()
+
+    def read(self, chunk: int) -> Any:
+        start, data = chunk * FILE_CHUNK_BYTES, b""
+        if isinstance(self.source, bytes):
+            data = self.source[start : start + FILE_CHUNK_BYTES]
+        else:  # a file may be deleted meanwhile; a chunk of the wrong size then sends the receiver to others
+            with contextlib.suppress(OSError, ValueError, OverflowError), self.source.open("rb") as file:
+                file.seek(start)
+                data = file.read(FILE_CHUNK_BYTES)
+        return np.frombuffer(data or b"\0", np.uint8)
+
+
+class KeepingDriver:
+    """Everything runs in one event loop, but for the calls to the disk.
+
+    Args:
+        spec: the participant.
+        context: of its step protocol.
+        person: whose machine it is.
+        send: queues a message with its payload.
+        report: takes events for the user.
+    """
+
+    def __init__(
+        self,
+        spec: ParticipantSpec,
+        context: StepContext,
+        person: str,
+        send: Callable[[str, object, Payload], None],
+        report: Callable[[RunEvent], None],
+    ) -> None:
+        self._name, self._rules, self._context = spec.name, spec.checkpoint, context
+        self._send, self._report, self._now = send, report, asyncio.get_running_loop().time
+        self._folder = KeptFolder(self._rules.url or self._rules.resume, int(spec.limits.disk_gb * 1e9))
+        self._keeper = Keeper(context.me.peer_id, person, self._rules, self._now())
+        self._arrived: list[StoreFile] = []
+        self._needed: list[tuple[CheckpointId, int]] = []
+        self._woken = asyncio.Event()
+        self._told: object = None
+        """What the keeper was last told of the folder and the run."""
+        self._tidied: object = None
+        self._problem, self._full_until, self._lacked = "", -math.inf, 0
+
+    def handle(self, event: object) -> None:
+        """Take any event of the participant."""
+        for effect in self._keeper.handle(self._now(), event):
+            match effect:
+                case effects.Send(to, message):
+                    self._send(to, message, ())
+                case SendChunk(to, request, source):
+                    chunks = _Chunks(source if isinstance(source, bytes) else self._folder.path / source)
+                    answer = StateChunk(request.part, 0, request.chunk, request.name)
+                    self._send(to, answer, ChunkOf(chunks, request.chunk))
+                case StoreFile():
+                    self._arrived.append(effect)
+                    self.wake()
+                case effects.Notify(news):
+                    self._report(news)
+
+    def wake(self) -> None:
+        """Look at the folder now, because something was written into it."""
+        self._woken.set()
+
+    async def keep(self) -> None:
+        """Write what arrives and announce what is here, until the participant closes."""
+        while True:
+            self._woken.clear()
+            await self._look()
+            self.handle(events.Tick())
+            pause_s = min(IDLE_SCAN_S, max(BUSY_SCAN_S, (self._now() - self._keeper.progress_at) / 10))
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(pause_s):
+                    await self._woken.wait()
+
+    async def _look(self) -> None:
+        context, rules, folder = self._context, self._rules, self._folder
+        named = {CheckpointId(*place): one.hex() for place, one in known_manifests(context).items()}
+        named |= {rules.resumed: rules.resume_manifest} if rules.resumed else {}
+        run = RunState(max(named, default=None), self._may_exist, tuple(self._needed))
+        arrived, self._arrived = self._arrived, []
+        problem = await asyncio.to_thread(self._work, arrived, named, run)
+        if problem:
+            self._full_until = self._now() + FULL_S
+            if problem != self._problem:
+                self._report(CopiesNotKept(self._name, problem))
+        self._problem = problem or (self._problem if self._lacked or self._now() < self._full_until else "")
+        while folder.damaged:
+            self._report(CopyDamaged(folder.damaged.pop(), (self._name,)))
+        state = dict(folder.files), bool(self._problem), run.newest, run.needed, context.step_id
+        if arrived or state != self._told:
+            self._told = state
+            self.handle(Scanned(*state[:2], run, tuple(one.path for one in arrived)))
+
+    def _may_exist(self, id: CheckpointId) -> bool:
+        resumed = self._rules.resumed
+        return id <= resumed if resumed is not None else self._context.may_exist((id.timeline, id.commit))
+
+    def _work(self, arrived: Sequence[StoreFile], named: dict[CheckpointId, str], run: RunState) -> str:
+        """Write, delete and verify, in a thread. Return why the disk does not take something, if so."""
+        folder, problem = self._folder, ""
+        for one in arrived:
+            try:
+                self._add(one, run)
+            except (StoreError, OSError) as error:
+                problem, self._lacked = str(error).rstrip("."), len(one.data)
+        try:
+            folder.scan(named)
+            if self._tidied != (state := (run.newest, self._keeper.progress_at)):
+                self._tidied = state
+                self._tidy(run, is_short=folder.room() <= self._lacked)
+            if self._lacked and folder.room() > self._lacked:
+                self._lacked = 0
+        except (StoreError, OSError) as error:
+            problem = str(error).rstrip(".")
+        return problem
+
+    def _add(self, one: StoreFile, run: RunState) -> None:
+        """The quota does not keep a member from loading its own stage, nor from taking a proof or a request."""
+        place, folder = place_of(one.path), self._folder
+        assert place is not None
+        if len(one.data) > folder.room():
+            self._tidy(run, is_short=True)
+        is_small = place.kind is not Kind.DATA and len(one.data) < folder.room() + (64 << 20)
+        folder.add(one.path, one.data, within_quota=not (is_small or (place.checkpoint, place.stage) in run.needed))
+
+    def _tidy(self, run: RunState, *, is_short: bool) -> None:
+        """A member that is short of room keeps the data of the newest complete checkpoint only."""
+        rules, disks = self._rules, list(self._keeper.disks.values())
+        policy = RetentionPolicy(rules.keep_last, rules.keep_every_n, rules.keep_hours * 3600.0)
+        self._folder.tidy(policy, run.newest, live_checkpoints(disks, run, rules))
+        if is_short and run.newest is not None:
+            self._folder.drop_data(run.newest, live_checkpoints(disks, run, replace(rules, keep_last=1)))
+
+    # Waiting for copies
+
+    def has(self, paths: Collection[str]) -> bool:
+        """Whether these files are here, and verified."""
+        return all(path in self._folder.files for path in paths)
+
+    @contextlib.contextmanager
+    def needing(self, id: CheckpointId, stage: int) -> Iterator[None]:
+        """Fetch the data files of a stage while the block lasts."""
+        self._needed.append((id, stage))
+        self.wake()
+        try:
+            yield
+        finally:
+            self._needed.remove((id, stage))
+
+    def is_offered(self, paths: Collection[str]) -> bool:
+        """Whether each of these files is with some member that is present."""
+        return all(people_with([path], self._keeper.disks.values()) for path in paths)
+
+    async def until_kept(self, parts: Sequence[Collection[str]], here: Collection[str] = ()) -> None:
+        """Wait until enough people have all files of each part, and this member has those of `here`.
+
+        Raises StoreError if those who are present cannot get there.
+        """
+        keepers, began = self._rules.keepers, self._now()
+        possible_at, disks = began, self._keeper.disks.values()
+        self.wake()
+        while (open_ := [one for one in parts if len(people_with(one, disks)) < keepers]) or not self.has(here):
+            now, able = self._now(), {disk.person for disk in disks if not disk.is_full}
+            lacks_people = any(len(able | people_with(one, disks)) < keepers for one in open_)
+            if not lacks_people and all(map(self.is_offered, [here, *open_])):
+                possible_at = now
+            if now - max(possible_at, self._keeper.progress_at) > IMPOSSIBLE_S:
+                few = f"fewer than {keepers} people are here with room for a copy (see limits.disk_gb)"
+                raise StoreError(few if lacks_people else "a member has gone before its part was copied")
+            if now - max(began, self._keeper.progress_at) > STALLED_S:
+                raise StoreError(f"no file of it has reached its keepers for {STALLED_S:.0f} s")
+            await asyncio.sleep(LOOK_S)
+
+    async def until_spread(self, manifest: str) -> None:
+        """Wait until enough people have a manifest, and for a moment until all have. Raises StoreError."""
+        await self.until_kept([[manifest]], [manifest])
+        for _ in range(round(STRAGGLERS_S / LOOK_S)):
+            if all(manifest in disk.files for disk in self._keeper.disks.values()):
+                return
+            await asyncio.sleep(LOOK_S)
