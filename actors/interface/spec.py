@@ -152,6 +152,7 @@ def step_setup(spec: ParticipantSpec) -> StepSetup:
             0.0 if steps.calibrates(step) else learning_rate(optimizer, steps.updates_before(step), train.steps)
         ),
         trains=spec.site.trains,
+        hosted=spec.mesh.hosted,
         config_hash=spec.config_hash,
         run_id=spec.run_id,
         trusted_decision=spec.trusted_decision,

@@ -20,6 +20,8 @@ _FIRST_ATTEMPTS = 8
 _BACKOFF = 1.5
 _MAX_BACKOFF = 4
 """The longest time between two attempts for one target is `rejoin_s` times this."""
+_MAX_COUNTED = math.ceil(math.log(_MAX_BACKOFF, _BACKOFF))
+"""Further attempts are not counted: they make the time no longer, and its power would overflow within a night."""
 
 
 class Rejoin:
@@ -70,6 +72,7 @@ class Rejoin:
             return
         dead = [peer for peer, departure in context.table.departed.items() if departure.statement is not None]
         targets = dead + self._absent_addresses()
+        self._attempts = {one: self._attempts[one] for one in targets if one in self._attempts}  # others are back
         if not targets:
             self.next_at = context.now + context.profile.rejoin_s * _MAX_BACKOFF if self._addresses else math.inf
             return
@@ -91,7 +94,7 @@ class Rejoin:
         context = self._context
         attempts = self._attempts.get(target, (0.0, 0))[1]
         pause = context.profile.rejoin_s * min(_MAX_BACKOFF, _BACKOFF**attempts) if context.table.live else 0.0
-        self._attempts[target] = (context.now + pause, attempts + 1)
+        self._attempts[target] = (context.now + pause, min(attempts + 1, _MAX_COUNTED))
         if target in self._addresses:
             self._contact(target)
         else:

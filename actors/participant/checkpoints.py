@@ -24,7 +24,7 @@ from actors.steps.consensus.holdings import holdings_of
 from actors.steps.core import effects, events
 from actors.steps.core.named_manifests import known_manifests
 from actors.steps.protocol import StepProtocol
-from checkpoint.catalog import CheckpointState
+from checkpoint.catalog import CheckpointState, inspect
 from checkpoint.commit import commit
 from checkpoint.format.errors import CheckpointError, StoreError
 from checkpoint.format.holdings import Holding
@@ -205,6 +205,8 @@ def commit_checkpoint(
         version=SEALED_VERSION if rules.is_sealed else VERSION,
         seal=seal_terms(spec),
     )
+    if rules.keepers and (earlier := inspect(store, id)).state is CheckpointState.GOOD and earlier.manifest:
+        manifest = replace(manifest, stages=earlier.manifest.stages)  # its writer was lost before it could announce it
     stored = commit(store, manifest) if sign is None else _commit_signed(store, manifest, sign)
     parts = sum(len(stage.parts) for stage in stages)
     done = CheckpointCompleted(id.folder, stored.tensor_bytes, parts, 0, manifest=stored.digest if stored.seal else "")

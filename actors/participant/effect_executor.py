@@ -89,7 +89,9 @@ class EffectExecutor:
                 self.event_log.complete(slot, details)
             case effects.ServeStage(stage):
                 self.serve(stage)
-            case effects.Departed(reason):
+            case effects.Departed(reason, returns):
+                if not returns:
+                    self.storage.forget()
                 self._depart(reason)
             case effects.Failed(reason, stopped, damaged_checkpoint):
                 self.event_log.failed(reason, stopped=stopped, damaged_checkpoint=damaged_checkpoint)
@@ -99,8 +101,7 @@ class EffectExecutor:
                 self.shards.execute(effect)
 
     def _depart(self, reason: str) -> None:
-        """Leave the mesh, because this participant is not in the committed view any more."""
-        self.storage.forget()
+        """Leave the mesh, because this participant is not in the committed view any more, or switches off."""
         self.event_log.left(reason)
         self.peers.leave()
         self.spawn(self.gossip.leave())

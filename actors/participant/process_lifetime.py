@@ -28,7 +28,7 @@ class ProcessLifetime:
 
     def is_over(self, runtime: ParticipantRuntime, now: float) -> bool:
         """Return whether the run has ended here, or there is no run to join."""
-        if not (runtime.alone and runtime.joining):
+        if runtime.spec.mesh.hosted or not (runtime.alone and runtime.joining):
             self._alone_since = now
         ended_at = runtime.log.ended_at
         patience_s = MAX_ALONE_AT_HOME_S if runtime.spec.trusted_decision else MAX_ALONE_S

@@ -59,6 +59,7 @@ log = logging.getLogger("tessera.participant")
 MAX_GATHER_S = {"local": 180.0, "lan": 600.0, "wan": 3600.0}
 """Time for the run's participants to find each other, by network profile. With less, a run fails because one machine is
 slow to start; with more, a run that lacks a participant takes longer to say so."""
+CALL_HOST_S = 3.0
 MAX_DETAILS_WAIT_S = 2.0
 """See `fetch_details`. With less, more participants of a site fetch the same; with more, progress is shown later."""
 MAX_DETAILS_AFTER_END_S = 9.0
@@ -195,6 +196,8 @@ class ParticipantRuntime:
         own = self.gossip.core.record.addresses
         self.gossip.join(tuple(f"tcp:{address}" for address in bootstrap if f"tcp:{address}" not in own))
         self._spawn(self.shards.open())
+        if self.spec.mesh.hosted and self._crypto.ticket(self._crypto.credential):
+            self._spawn(self._call_host(tuple(f"tcp:{address}" for address in bootstrap)))
         if self.serving is not None:
             self._spawn(self.serving.keep_time())
             self._spawn(self.accounts.keep_time())
@@ -207,11 +210,19 @@ class ParticipantRuntime:
         else:
             self._spawn(self._gather())
 
+    async def _call_host(self, addresses: tuple[str, ...]) -> None:
+        """Keep calling while the host is off. Gossip tries ever more rarely, and the host cannot call its guests."""
+        core = self.gossip.core
+        while self.log.ended_at is None:
+            await asyncio.sleep(CALL_HOST_S)
+            if all(core.records[peer].ticket for peer in core.live):
+                self.gossip.join(addresses)
+
     async def _gather(self) -> None:
         """Wait until every stage has its replicas; then begin the run with them."""
         layout, timeout_s, founders = self.spec.layout, MAX_GATHER_S[self.spec.profile], dict(self.spec.founders)
         try:
-            async with asyncio.timeout(timeout_s):
+            async with asyncio.timeout(None if self.spec.mesh.hosted else timeout_s):
                 while not complete(self.gossip.core, layout.stages, layout.replicas, founders):
                     self.gossip.changed.clear()
                     await self.gossip.changed.wait()
@@ -350,7 +361,9 @@ class ParticipantRuntime:
         self.handle(events.SaveAndStop(reason) if saves else events.StopRequested(reason, failed))
 
     def leave(self, reason: str) -> None:
-        """Leave the run as soon as it can go on without this participant."""
+        """Leave the run as soon as it can go on without this participant. In a hosted run, go away for a while."""
+        if self._steps is None and self.spec.mesh.hosted:
+            self.log.left(reason)
         if self.log.ended_at is None:
             self.gossip.update(state=MemberState.DRAINING)
         self.handle(events.LeaveRequested(reason))

@@ -28,6 +28,7 @@ from actors.steps.dispatcher import Arrange, Dispatcher
 from actors.steps.durability.checkpoint_saver import CheckpointSaver
 from actors.steps.durability.holding_record import HoldingRecord
 from actors.steps.durability.local_snapshots import LocalSnapshots
+from actors.steps.durability.pause_snapshots import PauseSnapshots
 from actors.steps.forwarding.forwarder import Forwarder
 from actors.steps.leadership.leader import Leader
 from actors.steps.leadership.leader_election import LeaderElection
@@ -38,6 +39,7 @@ from actors.steps.member.acceptor import PaxosAcceptor
 from actors.steps.member.decision_log import DecisionLog
 from actors.steps.member.departure import Departure
 from actors.steps.member.details_transfer import DetailsTransfer, is_about_details
+from actors.steps.member.going_away import GoingAway
 from actors.steps.member.joiner_check import JoinerCheck
 from actors.steps.member.plan_follower import PlanFollower
 from actors.steps.member.proposal_check import ProposalCheck
@@ -104,7 +106,8 @@ class StepProtocol:
         self._leader = leader = Leader(context, saver)
         election = LeaderElection(context, leader, quorum)
         report = SelfReport(context, worker)
-        departure = Departure(context, report)
+        pauses = [PauseSnapshots(context)] if setup.hosted else []
+        departure = GoingAway(context, report, *pauses) if pauses else Departure(context, report)
         decisions = DecisionLog(context, leader, departure)
         follower = PlanFollower(context, worker, origin, averaging, report, election, traffic, profile)
         stage_state = StageState(context, worker, averaging, provider, fetcher, report)
@@ -119,6 +122,7 @@ class StepProtocol:
             WeightProvider(context),
             HoldingRecord(context),
             EmptyStages(context),
+            *pauses,
         )
         transfers = (RosterTransfer(context), DetailsTransfer(context))
         self.forwarder = Forwarder(context, signatures, RULES)

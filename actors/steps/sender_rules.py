@@ -211,6 +211,7 @@ RULES: dict[type[Message], Rule | None] = {
     durability.CheckpointAnnounced: None,
     durability.Stopping: None,
     durability.Halted: None,
+    durability.SaveOrdered: None,
     durability.StoreAccess: None,
 }
 """Message class -> its rule; None if it asks for something, or if what it says is checked elsewhere."""

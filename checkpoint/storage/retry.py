@@ -27,7 +27,7 @@ class RetryPolicy:
         """Wait after the given number of failures; return False, without waiting, when there is no attempt left."""
         if failures >= self.max_attempts:
             return False
-        wait_s = min(self.max_wait_s, self.initial_wait_s * 2 ** (failures - 1))
+        wait_s = min(self.max_wait_s, self.initial_wait_s * 2 ** min(failures - 1, 64))
         self.sleep(wait_s * random.uniform(1 - self.jitter, 1 + self.jitter))
         return True
 

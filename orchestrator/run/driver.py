@@ -446,7 +446,7 @@ class Driver:
         """Let this site's participants save their state and end. `is_job` is as in `_stop`."""
         ignore_sigterm()  # a shutdown may repeat it
         self._say("This machine saves its state and goes away. Ctrl+C again ends at once.")
-        calls = [one.actor.go_away.remote("its command was ended") for one in self._started]
+        calls = [one.actor.leave.remote("its command was ended") for one in self._started]
         deadline = time.monotonic() + (stop_grace_s() - CLEAN_UP_S if is_job else last_checkpoint_limit_s(config))
         ray.wait(calls, num_returns=len(calls), timeout=0.5)
         while not monitor.has_ended():

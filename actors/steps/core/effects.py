@@ -263,6 +263,8 @@ class Departed:
     """This participant has left the view, and no other one needs it any more."""
 
     reason: str
+    returns: bool = False
+    """It has only gone away, and keeps its votes and its stage for its next process."""
 
 
 @dataclass(frozen=True)

@@ -111,6 +111,8 @@ class StepSetup(StepSections):
     """The site or delegate in this participant's certificate; empty for none."""
     ticket: str = ""
     """The ticket with which this participant has come; empty for none."""
+    hosted: bool = False
+    """Whether members switch off and come back; see `MeshConfig.hosted`."""
     trains: bool = True
     """False in a run that only answers requests: its leaders decide changes of view, and plan no step."""
 

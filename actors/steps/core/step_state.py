@@ -206,6 +206,8 @@ class DecisionTimes:
     changed_at: float = 0.0
     stage_lost_at: dict[int, float] = field(default_factory=dict)
     """Stage -> when its last reachable member was lost, until a step is committed. Written by `EmptyStages`."""
+    halted_in: int = field(default=-2, kw_only=True)
+    """The newest decision after which the leader has told this member that it begins no step."""
     round_ends_by: float = math.inf
     """In a stop: when a round of local steps is given up, so that time is left for the last checkpoint."""
 

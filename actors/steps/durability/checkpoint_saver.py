@@ -13,6 +13,7 @@ trying its part, but others do not wait for it.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
@@ -35,7 +36,7 @@ from actors.steps.core.part import Part, on_event, on_message, on_timer
 from actors.steps.core.round_bounds import is_due
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import has_store, without_store, writers
-from actors.steps.durability.messages import CheckpointAnnounced, PartWritten, StageComplete
+from actors.steps.durability.messages import CheckpointAnnounced, PartWritten, SaveOrdered, StageComplete
 
 LAST_SAVE_TIMEOUTS = 30.0
 """The run waits for its last checkpoint for at least this many minimum timeouts."""
@@ -80,6 +81,8 @@ class CheckpointProgress:
     for_stop: bool = False
     """It is written because the run stops, not because its interval has passed."""
     began: float = 0.0
+    is_interrupted: bool = False
+    """One of its holders was lost meanwhile."""
 
     @property
     def writers(self) -> list[str]:
@@ -115,6 +118,10 @@ class CheckpointSaver(Part):
         """Peer -> the newest commit that its store has not taken."""
         self._assigned = NO_CHECKPOINT
         """The newest checkpoint whose writers are chosen."""
+        self._watched: CheckpointProgress | None = None
+        """The newest checkpoint of which this participant writes no part."""
+        self._order_at = -math.inf
+        """When this member, as the leader, may order a checkpoint again."""
         self._warned: set[int] = set()
         """Stages of which the user knows that no replica has a store."""
 
@@ -133,6 +140,11 @@ class CheckpointSaver(Part):
             self._plan(change.decision)
         if change.decision.members != change.before.members:
             self.stores_changed()
+
+    def shards_ready(self, event: events.ShardsReady) -> None:
+        """A checkpoint that was written before a night may be in no decision, and all have forgotten it."""
+        if self._context.setup.hosted and self._context.setup.checkpoint_interval:
+            self._context.out.append(effects.ListCheckpoints())
 
     def peer_forgotten(self, peer: str) -> None:
         """It writes no checkpoints any more."""
@@ -201,6 +213,36 @@ class CheckpointSaver(Part):
         if not context.setup.checkpoint_interval or place == self._assigned or place <= context.saved.newest_checkpoint:
             return
         self._assign(writers(context, (member.peer_id for member in context.view.members)), for_stop=True)
+        self._begin()
+
+    def order(self, holders: Iterable[str]) -> bool:
+        """As the leader, order a checkpoint of the newest commit unless one is under way. Return whether it exists."""
+        context, place = self._context, self._place(self._context.step)
+        now = next((one for one in (self._now, self._watched) if one is not None and one.place == place), None)
+        if place <= context.saved.newest_checkpoint:
+            return True
+        is_begun = place == self._assigned and place > context.saved.failed_checkpoint
+        is_stuck = now is None or now.is_interrupted or context.now - now.began > self._copy_s
+        if context.now >= self._order_at and (not is_begun or (is_stuck and self._due is None)):
+            self._order_at = context.now + context.setup.min_timeout_s
+            context.send_members(SaveOrdered(context.decision.slot, tuple(sorted(holders))))
+        return False
+
+    @on_message(SaveOrdered)
+    def ordered(self, peer: str, message: SaveOrdered) -> None:
+        """Begin the checkpoint anew, since a member that has restarted knows nothing of an earlier attempt."""
+        context = self._context
+        if not context.setup.hosted or (peer, message.slot) != (context.leader.peer_id, context.decision.slot):
+            context.ignore("an order for a checkpoint that is not the leader's")
+        elif context.setup.checkpoint_interval:
+            self.forget()
+            self._failed_at.clear()
+            context.saved.failed_checkpoint = NO_CHECKPOINT
+            self._assign(writers(context, message.holders), for_stop=True)
+            self._begin()
+
+    def _begin(self) -> None:
+        context = self._context
         if context.ready:
             self.parameters_ready()
         else:
@@ -222,7 +264,10 @@ class CheckpointSaver(Part):
         if due is None or due.place[1] != context.held.commit:
             return
         self._due = None
-        if due.place <= context.saved.newest_checkpoint or due.stage != context.me.stage:
+        if due.place <= context.saved.newest_checkpoint:
+            return
+        if due.stage != context.me.stage:
+            self._watched, due.began = due, context.now
             return
         if due is not self._now:
             self._give_up(due)
@@ -481,7 +526,9 @@ class CheckpointSaver(Part):
         """
         context, found = self._context, event.found
         if context.setup.checkpoint.is_sealed:
-            for timeline, commit, manifest in sorted(set(event.manifests) & set(self._claimed.values())):
+            is_own = context.setup.checkpoint.keepers and not context.view.tolerated  # only members add to it
+            claimed = set(event.manifests if is_own else self._claimed.values())
+            for timeline, commit, manifest in sorted(set(event.manifests) & claimed):
                 note_manifest(context, (timeline, commit), manifest)
             found = tuple(place for place, one in known_manifests(context).items() if (*place, one) in event.manifests)
         context.saved.listed_at = context.now
@@ -516,6 +563,8 @@ class CheckpointSaver(Part):
 
     def peer_lost(self, peer: str) -> None:
         """Other holders of the commit write its parts."""
+        for progress in filter(None, (self._now, self._watched)):
+            progress.is_interrupted |= peer in progress.holders
         self.peers_changed()
 
     def peers_changed(self) -> None:

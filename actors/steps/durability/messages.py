@@ -76,6 +76,18 @@ class Halted(Message):
 
 
 @dataclass(frozen=True)
+class SaveOrdered(Message):
+    """From the leader of a hosted run to all: write a checkpoint of the newest commit, or begin it again."""
+
+    members_only = True
+
+    slot: int
+    """The newest decision."""
+    holders: tuple[str, ...]
+    """The members that have the commit."""
+
+
+@dataclass(frozen=True)
 class StoreAccess(Message):
     """In a large mesh, where few links form: whether the sender can use the store, if others would guess wrong."""
 

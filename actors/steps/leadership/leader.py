@@ -256,6 +256,9 @@ class Leader(Part):
 
     def peer_lost(self, peer: str) -> None:
         """Its work has to be done by others."""
+        if self._context.setup.hosted:  # its next process has the same generation, but other wishes and another state
+            self.admission_queue.leaving.pop(peer, None)
+            self.admission_queue.forget(peer)
         self.peers_changed()
 
     def peer_forgotten(self, peer: str) -> None:

@@ -23,6 +23,7 @@ from actors.steps.planning.planner import Planner
 from actors.steps.schema.signed_sum import SignedSum
 from actors.steps.view_change.admission_queue import AdmissionQueue
 from actors.steps.view_change.lost_stage import LostStageWatch, leaves_rollback_to_others
+from actors.steps.view_change.returning_stages import ReturningStages
 from actors.steps.view_change.view_change import next_view
 
 MAX_ORDERS = 1 << 32
@@ -166,6 +167,8 @@ class PauseReason(enum.Enum):
     """Members build their stages before the first step. This is no fault, and is not reported."""
     STOPPING = "stopping"
     """A user stops the run, and its last checkpoint is written. This is no fault either."""
+    SWITCHING_OFF = "switching off"
+    """A member of a hosted run saves its state before it goes."""
     TOO_FEW_PROMISES = "too few promises"
     NO_QUORUM = "no quorum"
     STAGE_MISSING = "stage missing"
@@ -177,7 +180,7 @@ class PauseReason(enum.Enum):
     @property
     def is_fault(self) -> bool:
         """Whether users hear of it as a pause."""
-        return self not in (PauseReason.STARTING, PauseReason.STOPPING)
+        return self not in (PauseReason.STARTING, PauseReason.STOPPING, PauseReason.SWITCHING_OFF)
 
 
 @dataclass(frozen=True)
@@ -202,7 +205,7 @@ class LedSlot:
         self.planner = Planner(context, self.member_reports)
         self.averaging = AveragingRounds(context, self.member_reports)
         self.broadcast = LeaderBroadcast(context)
-        self.lost_stage = LostStageWatch(context)
+        self.lost_stage = (ReturningStages if context.setup.hosted else LostStageWatch)(context)
         self.paused: Pause | None = None
         self.proposal: Decision | None = None
         """The decision to vote on."""
@@ -239,6 +242,13 @@ class LedSlot:
             return True
         return bool(reports.missing_stages()) or not (reports.origins() and reports.has_route)
 
+    @property
+    def is_spent(self) -> bool:
+        """Whether work on this step would be lost with a member. Nobody waits for the end of a hosted run's pause."""
+        if self.paused is not None and self.context.setup.hosted:
+            return False
+        return self.planner.planned or bool(self.member_reports.counted.ever_counted)
+
     def exclude(self, peer: str, why: str) -> None:
         """Leave a member out of this step; what it counted is computed again by others."""
         self.member_reports.exclude(peer)
@@ -267,11 +277,10 @@ class LedSlot:
 
     def propose_view_change(self, *, averaging: bool) -> bool:
         """Whether a change of view or stages is due, which is then the slot's proposal."""
-        context, planner = self.context, self.planner
+        context = self.context
         if self._commits_first():
             return False
-        spent = planner.planned or bool(self.member_reports.counted.ever_counted)
-        change = next_view(context, self.admission_queue, self.member_reports, idle=not averaging, spent=spent)
+        change = next_view(context, self.admission_queue, self.member_reports, idle=not averaging, spent=self.is_spent)
         for peer, denial in change.denied.items():
             self.admission_queue.deny(peer, denial)
         if change.decision is None:

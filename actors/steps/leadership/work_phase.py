@@ -9,6 +9,7 @@ from actors.steps.durability.checkpoint_saver import CheckpointSaver, last_save_
 from actors.steps.durability.messages import Halted
 from actors.steps.leadership.leader_phase import LeaderPhase, Phase
 from actors.steps.leadership.led_slot import LedSlot, PauseReason
+from actors.steps.leadership.switch_offs import SwitchOffs
 from actors.steps.pipeline.messages import MicrobatchDone, MicrobatchLate
 from actors.steps.view_change.rollback import lost_stages
 from actors.steps.view_change.view_change import lets_leave
@@ -27,6 +28,7 @@ class WorkPhase(Phase):
     def __init__(self, slot: LedSlot, saver: CheckpointSaver) -> None:
         super().__init__(slot)
         self._checkpoint_saver = saver
+        self._switch_offs = SwitchOffs(slot, saver)
 
     def enter(self) -> LeaderPhase:
         """Plan. In a large mesh that takes long, so a commit first leaves for the members, which can apply it."""
@@ -47,8 +49,12 @@ class WorkPhase(Phase):
             return self.name
         if slot.halts:
             return self._halt()
+        if self._switch_offs.saves_first():
+            return self.name
         if slot.propose_view_change(averaging=False):
             return LeaderPhase.VOTE
+        if self._switch_offs.halts():
+            return self.name
         reports = slot.member_reports
         if back := reports.readmit():
             slot.planner.planned = False
@@ -137,11 +143,17 @@ class WorkPhase(Phase):
         context, slot = self._context, self._slot
         if slot.planner.round.begun >= slot.planner.round.length or context.peers.stopping:
             return False
-        return not lets_leave(context, slot.admission_queue, slot.member_reports)
+        return not (self._switch_offs.going or lets_leave(context, slot.admission_queue, slot.member_reports))
 
     def _last_is_saved(self) -> bool:
-        """Whether the run's last checkpoint is complete, or was awaited for long enough."""
+        """Whether the run's last checkpoint is complete, or was awaited for long enough.
+
+        A hosted run never ends without it: its members come back, and make room on their disks.
+        """
         context = self._context
+        if context.setup.hosted and context.setup.checkpoint_interval:
+            context.timeouts.after(context.now, ("saving",), context.setup.heartbeat_s, "")
+            return self._checkpoint_saver.order(self._slot.member_reports.workers())
         limit_s = last_save_s(context.setup.min_timeout_s, context.setup.stage_bytes)
         left = context.times.decided_at + limit_s - context.now
         if self._checkpoint_saver.settled or left <= 0 or context.step <= context.setup.first_commit:

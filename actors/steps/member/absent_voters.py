@@ -12,6 +12,8 @@ from actors.steps.core.part import Part, on_timer
 ABSENT_TIMEOUTS = 6.0
 """Time that a voter has to appear in the mesh, in shortest timeouts. With less, machines that restart more slowly than
 the others lose their vote; with more, the run waits longer for those that never return."""
+HOSTED_TIMEOUTS = 1.0
+"""The same in a hosted run, where a voter that is absent is probably off for hours."""
 
 
 class AbsentVoters(Part):
@@ -39,7 +41,7 @@ class AbsentVoters(Part):
 
     @property
     def _timeout_s(self) -> float:
-        return ABSENT_TIMEOUTS * self._context.setup.min_timeout_s
+        return (HOSTED_TIMEOUTS if self._context.setup.hosted else ABSENT_TIMEOUTS) * self._context.setup.min_timeout_s
 
     def _is_absent(self, peer: str) -> bool:
         """Before the first decision, the founders of a run are awaited for as long as they need."""

@@ -13,6 +13,7 @@ from actors.steps.core.events import LeaveRequested
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event, on_message, on_timer
 from actors.steps.core.step_state import StepContext
+from actors.steps.core.store_access import is_guest
 from actors.steps.member.self_report import SelfReport
 
 GOODBYE_HEARTBEATS = 4
@@ -51,10 +52,15 @@ class Departure(Part):
         """
         context, view = self._context, self._context.view
         member = view.member(peer)
+        if context.setup.hosted and message.stopped and not is_guest(context, peer):  # the host, with a vote or not
+            context.fail(message.reason, stopped=True, tell=False)
+            return
         if member is None:
             context.ignore("the end of the run, from a participant without a vote")
             return
-        replaceable = message.alone and view.number > 0 and len(view.replicas(member.stage)) > 1
+        replaceable = message.alone and (
+            context.setup.hosted or (view.number > 0 and len(view.replicas(member.stage)) > 1)
+        )
         only_itself = (message.alone or message.stopped) and peer in context.decision.tickets.values()
         has_no_say = view.is_outside_committee(peer) and view.number > 0 and not message.stopped
         if not (replaceable or only_itself or has_no_say):

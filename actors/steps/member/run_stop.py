@@ -98,7 +98,7 @@ class RunStop(Part):
         since = context.now - 2 * context.setup.heartbeat_s
         others = [peer for peer, (said, at) in self._words.items() if said == word and at >= since and peer != me]
         self._unheard = 0 if len(others) > context.view.tolerated else self._unheard + 1
-        one_in = len(context.view.members) // SPEAKERS_GROWTH**self._unheard
+        one_in = len(context.view.members) // SPEAKERS_GROWTH ** min(self._unheard, 8)
         if self._unheard and (context.view.has_vote(me) or zlib.crc32(me.encode()) % max(1, one_in) == 0):
             context.send_members(word)
         else:
@@ -131,6 +131,8 @@ class RunStop(Part):
     def halted(self, peer: str, message: Halted) -> None:
         """The newest commit is the last one."""
         context = self._context
+        if peer == context.leader.peer_id:
+            context.times.halted_in = message.slot
         if not self._is_asked or message.slot != context.decision.slot or peer != context.leader.peer_id:
             return
         self._commit = context.step

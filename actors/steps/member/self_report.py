@@ -61,7 +61,7 @@ class SelfReport(Part):
             context.held.parameter_hash if context.held.commit >= 0 and context.held.applying is None else "",
             context.rollback_candidates,
             context.saved.newest_checkpoint,
-            context.held.restoring,
+            context.held.restoring or (context.setup.hosted and not context.held.built),  # its disk may have the commit
             {
                 f"{timeline}/{commit}": why
                 for (timeline, commit), why in list(context.saved.unusable_checkpoints.items())[-MOST_TOLD:]
@@ -236,8 +236,10 @@ class SelfReport(Part):
     @property
     def needed(self) -> bool:
         """Whether no voter serves this stage. Then a participant that holds its parameters must not leave, voter or
-        not."""
+        not. In a hosted run it takes them along, and brings them back."""
         context = self._context
+        if context.setup.hosted:
+            return False
         return context.held.commit >= 0 and not [m for m in context.view.replicas(context.me.stage) if m != context.me]
 
     @on_message(RequestDenied)

@@ -39,12 +39,13 @@ class Download(ChunkRequests):
         self._chunks: dict[int, bytes] = {}
         self.senders: set[str] = set()
         """Those who have sent the chunks that are here."""
+        self._refused: set[str] = set()
         self.due = 0.0
         """When the provider that is asked counts as silent."""
 
     def offered(self, peers: Iterable[str]) -> None:
         """Add providers, which are asked after the known ones."""
-        self.providers = list(dict.fromkeys([*self.providers, *peers]))
+        self.providers = list(dict.fromkeys([*self.providers, *(one for one in peers if one not in self._refused)]))
 
     def requests(self, now: float) -> list[tuple[str, ChunkRequest]]:
         """Return the requests to send, each with its provider. Without `providers` afterwards, it has failed."""
@@ -75,5 +76,6 @@ class Download(ChunkRequests):
     def again(self) -> Download:
         """Return a new download without those who have sent these bytes, because they are wrong."""
         other = Download(self.part, self.name, self.length, self._patience_s)
-        other.offered(peer for peer in self.providers if peer not in self.senders)
+        other._refused = self._refused | self.senders
+        other.offered(self.providers)
         return other

@@ -11,7 +11,7 @@ from actors.run_events.base import RunEvent
 from actors.run_events.leadership import LiarRemoved
 from actors.run_events.planning import ReplicaMoved, ReplicaStandsIn, ReplicaSucceeds, StageAssigned
 from actors.run_events.shares import WishIgnored
-from actors.steps.consensus.committed_view import Voter
+from actors.steps.consensus.committed_view import FEWEST_VOTERS, Voter
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.evidence import Evidence
 from actors.steps.consensus.membership_messages import AdmissionRequest
@@ -101,8 +101,16 @@ class _Draft:
                 self.events.append(LiarRemoved(self._context.named(peer)))
         for peer, member in list(self.members.items()):
             newer = self._admission_queue.newest_generation(peer) > member.generation
-            if peer != self._context.me.peer_id and (peer in self._context.peers.gone or newer):
+            if peer != self._context.me.peer_id and (newer or (peer in self._context.peers.gone and self._may_shrink)):
                 del self.members[peer]
+
+    @property
+    def _may_shrink(self) -> bool:
+        """A hosted run keeps three voters through the night, so that it depends on no single disk.
+
+        Any two of them are a quorum, and a single home has no model to train.
+        """
+        return not self._context.setup.hosted or len(self.members) > FEWEST_VOTERS
 
     def convict(self) -> tuple[Evidence, ...]:
         """Remove one participant whose work is proven wrong; return the evidence."""
@@ -175,7 +183,10 @@ class _Draft:
             self.events.append(StageAssigned(wanted.name, stage, wanted.spare))
 
     def release(self) -> None:
-        """Remove members that want to leave, but not the last one of a stage, or with the run's corpus."""
+        """Remove members that want to leave, but not the last one of a stage, or with the run's corpus.
+
+        In a hosted run those go, too, and the others wait for them.
+        """
         for peer, generation in self._admission_queue.leaving.items():
             member = self.members.get(peer)
             if member is None or member.generation != generation:
@@ -183,7 +194,8 @@ class _Draft:
             reports = self._member_reports
             others = [other for other in reports.workers() if other in self.members and other != peer]
             served = any(reports.stage_of(other) == member.stage for other in others)
-            if served and any(reports.reports[other].data_ok for other in others):
+            is_replaced = served and any(reports.reports[other].data_ok for other in others)
+            if self._may_shrink if self._context.setup.hosted else is_replaced:
                 del self.members[peer]
 
     def succeed(self) -> None:
@@ -191,7 +203,7 @@ class _Draft:
         view, waiting = self._context.view, self._admission_queue
         leaving = {peer for peer, generation in waiting.leaving.items() if view.is_admitted(peer, generation)}
         found = successor(self._context, self._member_reports.workers(), leaving)
-        if found is not None:
+        if found is not None and not self._context.setup.hosted:
             peer, leaver = found
             stage = self.members[leaver].stage
             del self.members[peer]

@@ -25,6 +25,7 @@ import numpy as np
 from actors.interface.spec import ParticipantSpec
 from actors.steps.consensus.acceptor_state import AcceptorState, Proposal
 from actors.steps.consensus.commit_record import CommitRecord
+from actors.steps.consensus.committed_view import FEWEST_VOTERS
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.messages import Accepted, Promise
 from actors.steps.consensus.timeline import Returns, timeline_of
@@ -365,6 +366,8 @@ class LivenessChecks:
 
     def _check_the_dead(self, observer: Home, participant: StepProtocol) -> None:
         context, now = participant.context, self._now()
+        if context.setup.hosted and len(context.view.members) <= FEWEST_VOTERS:  # they keep their votes
+            return
         for member in context.view.members:
             home = self._homes[member.peer_id]
             limit = MAX_DEAD_S.get(home.condition)

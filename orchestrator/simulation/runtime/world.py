@@ -15,7 +15,7 @@ import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 
 from actors.interface.spec import ParticipantSpec
 from actors.steps.core import effects
@@ -100,6 +100,8 @@ class RuntimeWorld:
         engine: makes the engines of another model, from a spec and a seed. Their values are not checked.
     """
 
+    crypto = StubCrypto
+
     def __init__(
         self,
         seed: int,
@@ -146,7 +148,7 @@ class RuntimeWorld:
             first = tuple(f"memory:{place + 1}" for place in range(min(3, len(self.homes))) if place != number)
             self._start(home, first)
 
-    def __enter__(self) -> RuntimeWorld:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -189,7 +191,7 @@ class RuntimeWorld:
             )
             return made
 
-        crypto = StubCrypto(self._secrets, home.peer)
+        crypto = self.crypto(self._secrets, home.peer)
         watcher = SimulatedFaults(home, self._seen)
         start(home, self.kernel, self.hub, crypto, first, shards, lambda spec, victim: watcher, self._ended)
 

@@ -1,0 +1,60 @@
+"""In a hosted run, a pause may last a night and end with a power cut. So each member saves the commit of the pause."""
+
+from __future__ import annotations
+
+from actors.steps.core.effects import SaveSnapshot
+from actors.steps.core.hooks import DecisionChange
+from actors.steps.core.part import Part
+from actors.steps.core.step_state import StepContext
+
+
+class PauseSnapshots(Part):
+    """Writes snapshots beside those that `train.local_snapshot_interval` asks for."""
+
+    def __init__(self, context: StepContext) -> None:
+        super().__init__(context)
+        self._asked: SaveSnapshot | None = None
+
+    def save_now(self) -> bool:
+        """Write a snapshot of the newest commit. Return whether it is on the disk, or there is nothing to save."""
+        context, commit = self._context, self._context.step
+        if not context.setup.trains or commit in context.rollback_candidates:
+            return True
+        if not context.ready:
+            return context.held.applying is None
+        if (effect := SaveSnapshot(context.timeline_of(commit), commit)) != self._asked:
+            self._asked = effect
+            context.out.append(effect)
+        return False
+
+    def _save_if_paused(self) -> None:
+        context = self._context
+        served = {one.stage for one in context.view.members if one.peer_id in context.peers.reachable}
+        is_paused = context.peers.stopping or not context.has_quorum or len(served) < context.setup.stages
+        if is_paused and context.step > context.setup.first_commit:
+            self.save_now()
+
+    def slot_begun(self) -> None:
+        """The view may have lost a stage."""
+        self._save_if_paused()
+
+    def parameters_ready(self) -> None:
+        """The last commit before a pause may have been applied only now."""
+        self._save_if_paused()
+
+    def peer_lost(self, peer: str) -> None:
+        """The run may need it."""
+        self._save_if_paused()
+
+    def checkpoints_changed(self) -> None:
+        """A stop may have ordered its checkpoint."""
+        self._save_if_paused()
+
+    def decided(self, change: DecisionChange) -> None:
+        """Another stage has other snapshots."""
+        if change.stage_changed:
+            self._asked = None
+
+    def shards_lost(self) -> None:
+        """The request is lost with them."""
+        self._asked = None

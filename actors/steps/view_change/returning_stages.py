@@ -1,0 +1,58 @@
+"""The policy for lost stages in a hosted run, where a stage is usually missing because its members are switched off."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from actors.run_events.planning import RollbackProposed
+from actors.steps.consensus.decision import Decision
+from actors.steps.core.setup import LostStagePolicy
+from actors.steps.planning.member_reports import MemberReports
+from actors.steps.view_change.admission_queue import AdmissionQueue
+from actors.steps.view_change.lost_stage import LostStageWatch
+from actors.steps.view_change.rollback import NoRollback, checkpoint_rollback, lost_stages, snapshot_rollback
+
+
+class ReturningStages(LostStageWatch):
+    """Waits until each stage has a machine that knows what is on its disk, and then gives up the fewest steps."""
+
+    def apply_policy(
+        self, missing: Sequence[int], member_reports: MemberReports, admission_queue: AdmissionQueue
+    ) -> Decision | NoRollback:
+        """Return the rollback to propose, or why there is none. See `LostStageWatch`."""
+        context, assigned = self._context, self._context.decision.assignments
+        if context.setup.on_stage_lost is LostStagePolicy.STOP:
+            return super().apply_policy(missing, member_reports, admission_queue)
+        reports = member_reports.reports | {peer: join.report for peer, join in admission_queue.joiners.items()}
+        here = {peer: assigned[peer][-1] for peer in context.peers.reachable if peer in assigned}
+        if empty := sorted(set(missing) - set(here.values())):
+            return NoRollback("; ".join(map(self._awaited, empty)))
+        starting = [peer for peer in here if peer in reports and reports[peer].restoring]
+        if starting:
+            return NoRollback(f"{context.names(sorted(starting))} must first load a stage")
+        lost = lost_stages(context, member_reports, missing)
+        if awaited := sorted(set(missing) - set(lost)):
+            return NoRollback("; ".join(map(self._awaited, awaited)))
+        if any(
+            here.get(peer) in lost and context.step in (one.commit, *one.snapshots) for peer, one in reports.items()
+        ):
+            return NoRollback("a member that is back must first be admitted")
+        by_snapshots = snapshot_rollback(context, member_reports, admission_queue, lost)
+        if isinstance(by_snapshots, Decision) and self._is_best(by_snapshots, member_reports, admission_queue, lost):
+            context.notify(RollbackProposed(context.step, by_snapshots.step, tuple(lost)))
+            return by_snapshots
+        return super().apply_policy(missing, member_reports, admission_queue)
+
+    def _is_best(self, rollback: Decision, reports: MemberReports, queue: AdmissionQueue, lost: Sequence[int]) -> bool:
+        """Whether no checkpoint is later than these snapshots."""
+        context = self._context
+        if context.setup.on_stage_lost is not LostStagePolicy.ROLLBACK:
+            return True
+        other = checkpoint_rollback(context, reports, queue, lost)
+        return isinstance(other, NoRollback) or other.step <= rollback.step
+
+    def _awaited(self, stage: int) -> str:
+        context = self._context
+        holders = [peer for peer, stages in context.decision.assignments.items() if stages[-1] == stage]
+        known = [peer for peer in holders if peer in context.peers.names or context.view.member(peer) is not None]
+        return f"stage {stage} waits for {' or '.join(sorted(map(context.name, known))) or 'a machine'}"

@@ -1,0 +1,1 @@
+"""Hosted trainings whose homes are off at night."""

@@ -1,0 +1,174 @@
+"""A hosted training in the joint world: the shipped settings, a folder of checkpoints for each home, and trustees."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, replace
+from typing import Any
+
+from actors.interface.config import MeshConfig
+from actors.interface.spec import ParticipantSpec
+from actors.interface.status import RunPhase
+from actors.participant.storage.state_dir import KEPT
+from actors.steps.consensus.committed_view import Voter
+from actors.steps.consensus.decision import Decision
+from actors.transport.security.identity import Owner
+from checkpoint.catalog import CheckpointState, catalog
+from checkpoint.format.manifest import Manifest
+from checkpoint.kept import missing_bytes
+from checkpoint.storage.store import Store
+from orchestrator.config.given import from_file
+from orchestrator.config.validation import validated
+from orchestrator.hosting.settings import DEFAULTS, KEEPERS, kept_url
+from orchestrator.installation.run_configs import RUN_CONFIGS
+from orchestrator.ledger.genesis import Genesis, founding_text, settings_hash
+from orchestrator.simulation.membership.stub_crypto import StubCrypto
+from orchestrator.simulation.runtime.home import Home
+from orchestrator.simulation.runtime.numpy_model import base_spec
+from orchestrator.simulation.runtime.world import RuntimeWorld
+from orchestrator.trustee.key_folder import KeyFolder
+from orchestrator.trustee.members import hosted_trustees
+from orchestrator.trustee.rules import Policy
+from orchestrator.trustee.service import Trustee
+from orchestrator.trustee.stored_runs import StoredRuns, endorsement_text, post_genesis
+
+HOST_ADDRESS = "memory:1"
+ANSWER_S = 2.0
+"""The time between two looks of a trustee while somebody loads a checkpoint."""
+
+
+def club_spec(stages: int, steps: int, file: str = "club.yaml") -> ParticipantSpec:
+    """Return the worlds' tiny model with the protocol's settings of `tessera host` and of a shipped config."""
+    shipped, tiny = validated({**DEFAULTS, **from_file(str(RUN_CONFIGS / file))}), base_spec(stages, 1)
+    return replace(
+        tiny,
+        model=replace(tiny.model, intermediate_size=512),  # its halves are then nearly equal
+        optimizer=replace(tiny.optimizer, lr=1e-4),  # rounding errors stay small for many thousand steps
+        layout=replace(shipped.layout, stages=stages),
+        train=replace(shipped.train, steps=steps, seq_len=tiny.train.seq_len, microbatch_size=1),
+        averaging=shipped.averaging,
+        consensus=shipped.consensus,
+        mesh=MeshConfig(profile=shipped.mesh.profile, hosted=True, contacts=[HOST_ADDRESS]),
+        checkpoint=replace(shipped.checkpoint, keepers=KEEPERS, trustees=[], training=tiny.run_id),
+    )
+
+
+@dataclass
+class _Person:
+    key: KeyFolder
+    trustee: Trustee | None = None
+
+
+class _TicketCrypto(StubCrypto):
+    """Everybody but the host has come with a ticket."""
+
+    def ticket(self, credential: bytes) -> str:
+        host = next(peer for peer in self._secrets if peer)
+        return "" if credential[:32].hex() == host else credential[:16].hex()
+
+
+class ClubWorld(RuntimeWorld):
+    """The first home hosts, and the founders are the trustees. The arguments are those of `RuntimeWorld`."""
+
+    crypto = _TicketCrypto
+
+    def __init__(self, seed: int, layout: Sequence[int], spec: ParticipantSpec, **options: Any) -> None:
+        self._people: dict[str, _Person] = {}
+        super().__init__(seed, layout, spec, **options)
+        self._answer()
+
+    def _start(self, home: Home, first: tuple[str, ...]) -> None:
+        if not self._people:
+            self._found()
+        settings = replace(self.spec.checkpoint, url=kept_url(home.folder))
+        home.spec = replace(home.spec, checkpoint=settings)
+        if person := self._people.get(home.peer):
+            runs = StoredRuns(self.store(home), StubCrypto(self._secrets, ""))
+            person.trustee = Trustee(person.key, runs, self._policy, lambda line: self.say(home, line))
+        super()._start(home, (HOST_ADDRESS,))
+
+    def _found(self) -> None:
+        """Do what the host's lobby does."""
+        homes = list(self.homes.values())
+        self._people = {one.peer: _Person(KeyFolder.load_or_create(f"{one.folder}/{one.name}")) for one in homes}
+        keys = [person.key.key for person in self._people.values()]
+        spec = replace(self.spec, checkpoint=hosted_trustees(self.spec.checkpoint, [str(one.public) for one in keys]))
+        shared = {name: asdict(getattr(spec, name)) for name in ("model", "layout", "checkpoint")}
+        self.spec, self._policy = replace(spec, config_hash=settings_hash(shared)), Policy(frozenset({keys[0].public}))
+        authority = Owner.create(self.folder / "authority")
+        members = tuple(Voter(home.peer, 0, home.name, home.spec.stage.index) for home in homes)
+        signature = authority.sign(founding_text(spec.run_id, members)).hex()
+        genesis = Genesis(spec.run_id, members, authority.ca_pem.decode(), signature, shared)
+        founders = tuple((one.peer_id, one.stage) for one in members)
+        for home in homes:
+            home.spec = replace(home.spec, config_hash=self.spec.config_hash, founders=founders)
+            post_genesis(self.store(home), genesis, keys[0].sign(endorsement_text(spec.run_id, genesis.authority)))
+
+    def _answer(self) -> None:
+        if any(home.participant and home.participant.context.timeouts.is_running(("fetch",)) for home in self.up()):
+            for home in self.up():
+                if (person := self._people.get(home.peer)) and person.trustee:
+                    person.trustee.answer_all()
+        self.kernel.after(ANSWER_S, self._answer)
+
+    def store(self, home: Home) -> Store:
+        """Return a home's folder of checkpoints."""
+        return Store.open(str(home.folder / KEPT))
+
+    @property
+    def newest(self) -> Decision | None:
+        """The last decision that anybody knows."""
+        return next(reversed(self.invariants.decisions.values()), None)
+
+    @property
+    def step(self) -> int:
+        """The number of committed steps."""
+        return self.newest.step if self.newest else 0
+
+    @property
+    def steps_lost(self) -> int:
+        """The number of committed steps that rollbacks have given up."""
+        return sum(step - commit for step, commit in self.newest.rollbacks) if self.newest else 0
+
+    @property
+    def has_trustees(self) -> bool:
+        """Whether enough trustees are on to open a checkpoint."""
+        return sum(home.peer in self._people for home in self.up()) >= self.spec.checkpoint.trustees_needed
+
+    def shut_down(self, *homes: Home) -> None:
+        """Send SIGTERM to these homes, and switch each off when it has ended. That has to take less than 90 s."""
+        for home in homes:
+            assert home.runtime is not None
+            home.inside(home.runtime.leave, "it shuts down")
+
+        def are_off() -> bool:
+            for home in homes:
+                if home.runtime is not None and home.runtime.phase() is RunPhase.LEFT:
+                    self.crash(home, machine=True)
+            return not any(home.up for home in homes)
+
+        self.until(are_off, 90, f"the shutdown of {', '.join(home.name for home in homes)}")
+
+    def switch_on(self, home: Home) -> None:
+        """Repeat a home's command."""
+        home.gone = False
+        self.restart(home)
+
+    def wipe(self, home: Home) -> None:
+        """Lose a home's disk for good, with its trustee's key."""
+        self.crash(home, machine=True)
+        home.gone = True
+        shutil.rmtree(home.folder)
+
+    def checkpoints(self) -> list[Manifest]:
+        """Return those that any home has a manifest of, the newest first."""
+        entries = (one for home in self.homes.values() for one in catalog(self.store(home)))
+        found = {one.id: one.manifest for one in entries if one.manifest and one.state is CheckpointState.GOOD}
+        return [found[id] for id in sorted(found, reverse=True)]
+
+    def copies(self, manifest: Manifest, homes: Sequence[Home] | None = None) -> int:
+        """Return on how many of these disks, or of all, the rarest part of a checkpoint is."""
+        stores = [self.store(home) for home in (self.homes.values() if homes is None else homes)]
+        parts = [replace(stage, parts=(part,)) for stage in manifest.stages for part in stage.parts]
+        return min(sum(not missing_bytes(one, replace(manifest, stages=(part,))) for one in stores) for part in parts)
