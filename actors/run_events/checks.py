@@ -41,6 +41,16 @@ class PartDisputed(WorkDisputed):
     )
 
 
+@event("work-disputed", Severity.ERROR)
+class RoundDisputed(WorkDisputed):
+    """A member's later local steps keep giving unrelated results, or it claims some before it can have taken any."""
+
+    template = (
+        "{witness} reports in step {step} that the local steps of {name} do not fit those of {others}. Nothing can "
+        "prove who is right, because their weights differ: if the loss suffers, revoke the one that you do not trust"
+    )
+
+
 @event("part-refused", Severity.WARNING)
 class PartRefused(RunEvent):
     """A replica's part of an average does not fit those of the others."""

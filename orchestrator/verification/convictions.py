@@ -41,7 +41,11 @@ class Convictions:
         if decision.convicted == known:
             return ""
         is_next = before is not None and before.slot + 1 == decision.slot  # a guest's file has gaps
-        if before is not None and is_next and (wrong := convictions_error(self._proofs, before, decision)):
+        if (
+            before is not None
+            and is_next
+            and (wrong := convictions_error(self._proofs, before, decision, recorded=True))
+        ):
             return f"decision {decision.slot} is signed, but {wrong}"
         for peer in decision.convicted[len(known) :]:
             member = before.view.member(peer) if before is not None else None

@@ -27,6 +27,10 @@ class PartSize:
     count: int
     """Microbatches in it."""
     norm: float
+    steps: int = field(default=1, metadata=ADDED)
+    """With local steps, this is the number of the round's steps in which it has worked."""
+    length: int = field(default=1, metadata=ADDED)
+    """This is the number of all steps of the round. Receivers use the one that they know."""
 
 
 @dataclass(frozen=True)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 
 import numpy as np
 
@@ -36,9 +37,19 @@ MEASURED_STEPS = 100
 """For how long rounded slices are measured after an average was larger than its parts."""
 
 
-def largest_like(known: PartSize, count: int) -> float:
-    """Return how large a part of `count` microbatches can be: gradients add up like equal or like unrelated vectors."""
-    return known.norm * max(count / known.count, math.sqrt(count / known.count))
+def steps_of(work: Iterable[int], num_microbatches: int) -> int:
+    """Return to how many steps of a round these microbatches belong; at least one."""
+    return max(1, len({index // num_microbatches for index in work}))
+
+
+def largest_like(known: PartSize, count: int, steps: int = 1, length: int = 1) -> float:
+    """Return how large a part of `count` microbatches can be: gradients add up like equal or like unrelated vectors.
+
+    With local steps, a part is the replica's share of the round's microbatches times the distance that its weights
+    have moved. That distance grows with the `steps` that it has taken in the round of `length` steps.
+    """
+    ratio = count / known.count
+    return known.norm * max(ratio, math.sqrt(ratio), ratio * known.length / length * steps / known.steps)
 
 
 def smallest_like(known: PartSize, count: int) -> float:
@@ -63,7 +74,9 @@ class PartSizes:
         self._on_grid = False
         self._counts: dict[str, int] = {}
         """Of the group's microbatches, if the leader's order has all."""
-        self._total = 0
+        self._steps: dict[str, int] = {}
+        """In how many steps each of these replicas has worked."""
+        self._total, self._length = 0, 1
         self._parts: dict[str, PartSize] = {}
         """Of the round under way, the own one included."""
         self._measured: dict[tuple[str, bool], float] = defaultdict(float)
@@ -90,6 +103,8 @@ class PartSizes:
         me = self._context.me.peer_id
         counts = {peer: len(work[peer]) for peer in group if peer in work}
         self._counts, self._total = counts if sum(counts.values()) == total else {}, total
+        self._steps = {peer: steps_of(work[peer], self._context.setup.num_microbatches) for peer in self._counts}
+        self._length = own.length
         self._group_sizes.add(len(group))
         self._on_grid = on_grid
         self._group, self._parts, self._declared[me] = group, {me: own}, own
@@ -110,14 +125,18 @@ class PartSizes:
     def _believable(self, part: PartSize | None) -> PartSize:
         if part is None or not 0 <= part.count <= self._context.most_microbatches:
             return PartSize(0, math.inf)
-        return part if 0 <= part.norm < math.inf else PartSize(part.count, math.inf)
+        longest = self._context.most_microbatches // self._context.setup.num_microbatches
+        length = self._length if self._group_sizes else longest  # a slice may come before the leader's order
+        steps = max(1, min(part.steps, part.count, length))
+        return PartSize(part.count, part.norm if 0 <= part.norm < math.inf else math.inf, steps, length)
 
     def declare(self, peer: str, part: PartSize | None) -> bool:
         """A slice of the round has come. Return whether all parts are known by it."""
         if peer in self._parts or peer not in self._group:
             return False
         part = self._believable(part)
-        self._parts[peer] = PartSize(min(part.count, self._counts.get(peer, self._total)), part.norm)
+        count = min(part.count, self._counts.get(peer, self._total))
+        self._parts[peer] = replace(part, count=count, steps=self._steps.get(peer, part.steps))
         return len(self._parts) == len(self._group)
 
     @property
@@ -144,7 +163,8 @@ class PartSizes:
         if len(known) < MIN_KNOWN or not self._knows_whole_rounds(known):
             return False
         squares = max(self._measured.get((peer, is_sum), 0.0) for is_sum in (False, True))
-        return math.sqrt(squares) > SLACK * max(largest_like(one, self._total) for one in known) + 1e-20
+        largest = max(largest_like(one, self._total, self._length, self._length) for one in known)
+        return math.sqrt(squares) > SLACK * largest + 1e-20
 
     @property
     def _is_repeated(self) -> bool:
@@ -169,9 +189,8 @@ class PartSizes:
             if peer != me and math.sqrt(self._measured.get((peer, False), 0.0)) > SLACK * part.norm + 1e-20:
                 self._accuse(peer)
                 return self._refuse(peer)
-        largest = sorted(
-            self._parts, key=lambda peer: -self._parts[peer].norm / math.sqrt(self._parts[peer].count or 1e-9)
-        )
+        scaled = {peer: one.norm / math.sqrt(one.count or 1e-9) / one.steps for peer, one in self._parts.items()}
+        largest = sorted(scaled, key=lambda peer: -scaled[peer])
         working = [peer for peer in largest if self._parts[peer].count]
         for peer in dict.fromkeys((largest[0], *working[:1], *working[-1:])):  # only they can stand out
             if peer != me and len(self._group) > 2 and self._stands_out(peer):
@@ -190,8 +209,8 @@ class PartSizes:
         known, repeated = [*others, *self._history], [norm for other, norm in self._refused.items() if other != peer]
         if not known or self._is_repeated:
             return False
-        largest = max(largest_like(one, part.count) for one in known)
-        together = sum(largest_like(one, part.count) for one in others)
+        largest = max(largest_like(one, part.count, part.steps, part.length) for one in known)
+        together = sum(largest_like(one, part.count, part.steps, part.length) for one in others)
         limit = max(LEAST * largest, min(together, MOST * largest), LEAST * max(repeated, default=0.0))
         is_small = part.norm < SMALL * min(smallest_like(one, part.count) for one in known)
         is_large = part.norm > limit and (math.isinf(part.norm) or self._knows_whole_rounds(known))
@@ -201,7 +220,10 @@ class PartSizes:
         """An average is at most as large as its parts together. If it is larger, measure the slices to see why."""
         context, parts = self._context, self._parts.values()
         unknown = self._total - sum(one.count for one in parts) if len(parts) < len(self._group) else 0
-        allowed = max((largest_like(one, max(0, unknown)) for one in parts if one.count), default=math.inf)
+        allowed = max(
+            (largest_like(one, max(0, unknown), self._length, self._length) for one in parts if one.count),
+            default=math.inf,
+        )
         if not norm > SLACK * (sum(one.norm for one in parts) + allowed) + 1e-20:
             return None
         self._measured_until = context.step + context.setup.averaging.interval + MEASURED_STEPS
@@ -233,7 +255,7 @@ class PartSizes:
         working = [one for one in known if one.count]
         if not working:
             return False
-        too_large = part.norm > MOST * max(largest_like(one, part.count) for one in working)
+        too_large = part.norm > MOST * max(largest_like(one, part.count, part.steps, part.length) for one in working)
         return too_large or part.norm < ZERO * min(smallest_like(one, part.count) for one in working)
 
     def has_worked(self, peer: str) -> bool:

@@ -12,7 +12,7 @@ from actors.steps.averaging.allreduce import MAX_WINDOW, AllReduce, SliceOut
 from actors.steps.averaging.formats import AverageFormat, format_of_step
 from actors.steps.averaging.grid import grid_of
 from actors.steps.averaging.messages import AllReducePhase, GradientSlice, PartSize
-from actors.steps.averaging.part_sizes import PartSizes
+from actors.steps.averaging.part_sizes import PartSizes, steps_of
 from actors.steps.consensus.leader_messages import AveragingStalled, StartAveraging
 from actors.steps.core.arrays import Chunk, Float32, KeptGradient, average_digest, largest_chunk, same_squares
 from actors.steps.core.effects import ExportGradient, GiveWay
@@ -173,7 +173,8 @@ class ReplicaRound(Part):
         self._judged, grid = None, grid_of(context, len(group))
         if self.sizes is not None and not context.setup.codec_steps.calibrates(order.step):
             self._judged = self.sizes, format_
-            own = PartSize(len(order.work.get(context.me.peer_id, ())), math.sqrt(squares))
+            work = order.work.get(context.me.peer_id, ())
+            own = PartSize(len(work), math.sqrt(squares), steps_of(work, context.setup.num_microbatches), order.length)
             total = order.length * context.setup.num_microbatches
             self.sizes.begin(group, own, order.work, total, on_grid=grid is not None)
         self._reduce = AllReduce(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from actors.run_events.checks import PartDisputed, WorkDisputed
+from actors.run_events.checks import PartDisputed, RoundDisputed, WorkDisputed
 from actors.steps.checks.messages import Dispute
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_message
@@ -21,11 +21,11 @@ class Disputes(Part):
         for peer in [peer for peer in context.disputes if context.view.member(peer) is None]:
             del context.disputes[peer]
 
-    def report(self, peer: str, others: tuple[str, ...], *, of_parts: bool = False) -> None:
+    def report(self, peer: str, others: tuple[str, ...], *, of_parts: bool = False, in_round: bool = False) -> None:
         """This participant has seen that a member and others of its stage disagree."""
         context = self._context
         if self._is_news(peer) and peer not in context.evidence:
-            dispute = Dispute(peer, others[:MAX_NAMED], of_parts)
+            dispute = Dispute(peer, others[:MAX_NAMED], of_parts, in_round)
             self.disputed(context.me.peer_id, dispute)
             (context.send_voters if len(context.view.members) > context.setup.max_links else context.send_members)(
                 dispute
@@ -41,6 +41,6 @@ class Disputes(Part):
         context, others = self._context, message.others[:MAX_NAMED]
         if all(context.view.member(one) for one in (message.peer, *others)) and self._is_news(message.peer):
             context.disputes[message.peer] = (context.step, others)
-            kind = PartDisputed if message.of_parts else WorkDisputed
+            kind = PartDisputed if message.of_parts else RoundDisputed if message.in_round else WorkDisputed
             names = tuple(map(context.name, others))
             context.notify(kind(context.step, context.name(message.peer), names, context.name(sender)))

@@ -129,3 +129,5 @@ class Dispute(Message):
     others: tuple[str, ...]
     of_parts: bool = False
     """In the size of their parts of the average, and not about a microbatch."""
+    in_round: bool = False
+    """Whether it is about local steps, whose weights no twin has."""

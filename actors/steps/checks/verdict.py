@@ -25,13 +25,14 @@ TOLERANCE = 0.1
 """Of the `distance` between results of the same weights."""
 LOCAL_TOLERANCE, LOCAL_FACTOR = 1.1, 10.0
 """Within a round of local steps, replicas have other weights. This is the tolerance of the distance between the
-directions then, which is 1.41 for unrelated ones; and the factor by which the sizes may differ."""
+directions then, which is 1.41 for unrelated ones; and the factor by which the sizes may differ. Honest replicas
+exceed both when the loss is low, so this tolerance only decides who is checked more often."""
 SPREADS = 2.0
 """A result may also be this many times as far away as the twin's own moves with other rounding."""
 STEPS_APART = 2
-"""A twin's inner steps may differ from the member's by so many, and a quarter."""
+"""In old evidence, a twin's inner steps may differ from the member's by so many, and a quarter."""
 OPPOSITE, ABSURD = (1.8, 2.1), 7.0
-"""Distances that no number of inner steps explains: of opposite directions, and above a factor of 50 in size."""
+"""In old evidence, these distances count with any inner steps: opposite directions, and a factor of 50 in size."""
 MARGIN = 2.0
 """An answer has to be this many times as far from the twins as they are from each other."""
 
@@ -85,6 +86,14 @@ def differs(answer: SignedAnswer, finding: TwinFinding) -> bool:
     return difference(answer, finding) > tolerance(answer, finding)
 
 
+def points_elsewhere(finding: TwinFinding) -> bool:
+    """Whether an answer has hardly anything in common with the twin's result, whatever their sizes are."""
+    if not 0 < (apart := distance(finding.claimed, finding.own)) < math.inf:
+        return apart > 0
+    a, b = (np.frombuffer(one, "<f4").astype(np.float64) for one in (finding.claimed, finding.own))
+    return bool(np.linalg.norm(a / np.linalg.norm(a) - b / np.linalg.norm(b)) > LOCAL_TOLERANCE)
+
+
 def is_finding(proofs: DecisionProofs, answer: SignedAnswer, finding: TwinFinding) -> bool:
     """Whether a finding is well-formed, about this answer, and signed by its twin."""
     whole = len(finding.claimed) == len(finding.own) == 4 * PROJECTIONS and 0 <= finding.spread < math.inf
@@ -115,8 +124,12 @@ def accusers_needed(decision: Decision) -> int:
     return max(2, decision.liars + 1)
 
 
-def proves(proofs: DecisionProofs, known: Decision, evidence: Evidence) -> bool:
-    """Whether evidence convicts a participant after this decision. It does not expire."""
+def proves(proofs: DecisionProofs, known: Decision, evidence: Evidence, *, recorded: bool = False) -> bool:
+    """Whether evidence convicts a participant after this decision. It does not expire.
+
+    Only results of equal weights convict. Up to version 0.4, those of later local steps did too, so they are accepted
+    in a decision that is `recorded` with the signatures of a quorum.
+    """
     peer, answer = evidence.peer, evidence.answer
     if answer is not None:
         accusers, stages = [one.twin for one in evidence.twins], {answer.stage}
@@ -132,21 +145,22 @@ def proves(proofs: DecisionProofs, known: Decision, evidence: Evidence) -> bool:
         return all(one.peer == peer and is_signed(proofs, one.witness, one) for one in evidence.parts)
     return (
         answer.peer == peer
+        and (recorded or not any(is_local(answer, one) for one in evidence.twins))
         and is_signed(proofs, peer, answer)
         and all(is_finding(proofs, answer, one) for one in evidence.twins)
         and are_conclusive(answer, evidence.twins)
     )
 
 
-def convictions_error(proofs: DecisionProofs, known: Decision, decision: Decision) -> str:
-    """Why a decision cannot follow on another, as far as convictions are concerned; empty if it can."""
+def convictions_error(proofs: DecisionProofs, known: Decision, decision: Decision, *, recorded: bool = False) -> str:
+    """Why a decision cannot follow on another, as far as convictions are concerned; empty if it can. See `proves`."""
     if decision.convicted[: len(known.convicted)] != known.convicted:
         return "a convicted participant would be forgotten"
     new = decision.convicted[len(known.convicted) :]
     if len(new) > 1 or (new and (decision.record is not None or decision.rollbacks != known.rollbacks)):
         return "a conviction needs a decision of its own"
     if new != tuple(one.peer for one in decision.evidence) or not all(
-        proves(proofs, known, one) for one in decision.evidence
+        proves(proofs, known, one, recorded=recorded) for one in decision.evidence
     ):
         return "its evidence does not prove that work was wrong"
     back = any(decision.view.member(peer) is not None for peer in decision.convicted)

@@ -20,9 +20,9 @@ from actors.steps.checks.messages import CheckOrder, CheckRequest, CheckResult
 from actors.steps.checks.part_accusations import PartAccusations
 from actors.steps.checks.records import Record, Records
 from actors.steps.checks.rules import SEED_BYTES
-from actors.steps.checks.verdict import accusers_needed, differs, is_finding, proves, signed
+from actors.steps.checks.verdict import accusers_needed, differs, is_finding, is_local, points_elsewhere, proves, signed
 from actors.steps.consensus.evidence import Evidence, SignedAnswer, TwinFinding
-from actors.steps.consensus.planned_route import PlannedRoute
+from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
 from actors.steps.core.events import Computed
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_message, on_timer
@@ -37,6 +37,8 @@ WATCHED_SHARE, WATCHED_STEPS = 0.25, 20
 """Of the passes of a newcomer, and of a member after a dispute, at least this share is checked, for so many steps."""
 MAX_FIRST_SHARE = 0.5
 """Half of a round's checks are made in its first step, which has the common weights; but not more than this share."""
+UNRELATED_IN_A_ROW = 16
+"""The owner is told after so many checks of a member's later local steps that all point elsewhere than the twin's."""
 MAX_OPEN = 16
 """Checks at a time; further ones are counted and not made."""
 SPARE_TWINS = 2
@@ -87,6 +89,12 @@ class Witness(Part, PassWatch):
         """Member -> the step until which it is checked more often."""
         self._silent: dict[str, int] = {}
         """Twin that has not answered in time -> the step until which others are asked first."""
+        self._doubted: dict[str, int] = {}
+        """Member whose later local steps have differed -> the step until which all its first steps are checked."""
+        self._unrelated: dict[str, int] = {}
+        """Member -> how many checks of its later local steps in a row have pointed elsewhere."""
+        self._opening: PlanNumber | None = None
+        """The first plan of the round."""
         self._held: Callable[[], None] | None = None
 
     def decided(self, change: DecisionChange) -> None:
@@ -99,7 +107,8 @@ class Witness(Part, PassWatch):
             self._checks.clear()
         if change.stage_changed or change.convicts:
             self._activations, self._gradients, self._losses, self._turns = Sizes(), Sizes(), Losses(), Turns()
-        for until in (self._watched, self._silent):
+        self._unrelated = {peer: count for peer, count in self._unrelated.items() if view.member(peer) is not None}
+        for until in (self._watched, self._silent, self._doubted):
             for peer in [peer for peer, step in until.items() if step <= context.step]:
                 del until[peer]
         if view.number != change.view_before.number and change.view_before.number > 0:
@@ -118,8 +127,21 @@ class Witness(Part, PassWatch):
 
     # Passes
 
+    def round_opened(self, plan: PlanNumber) -> None:
+        """A replica takes its first inner step only after all its passes of this plan."""
+        self._opening = plan
+
     def admits(self, message: Forward | Backward, payload: Payload) -> bool:
-        """Whether the sender has signed what has come."""
+        """Whether the sender has signed what has come, and does not evade the checks that can convict it."""
+        if not self._record(message, payload):
+            return False
+        is_answer = isinstance(message, Backward) or (message.purpose is Purpose.TRAIN and message.stage > 0)
+        if is_answer and message.route.plan == self._opening and message.signed[0].inner_steps:
+            self._disputes.report(message.signed[0].peer, (self._context.me.peer_id,), in_round=True)
+            return False
+        return True
+
+    def _record(self, message: Forward | Backward, payload: Payload) -> bool:
         if isinstance(message, Backward):
             assert isinstance(payload, tuple)
             return self._records.take_gradient(message, payload)
@@ -165,6 +187,8 @@ class Witness(Part, PassWatch):
         chance, seed = int.from_bytes(drawn[:6]) / 2**48, drawn[-SEED_BYTES:]
         chosen = at_random and chance < self._share(route.replicas[stage], index)
         result = record.given if stage < context.me.stage else record.gradient
+        has_common_weights = result.answer is not None and not result.answer.inner_steps
+        chosen |= has_common_weights and route.replicas[stage] in self._doubted
         chosen |= self._repeats.is_repeat(result.tensors, (context.step_id, index))
         if not (chosen or unusual or self._parts.doubts_inputs) or seed in self._checks:
             return
@@ -226,6 +250,10 @@ class Witness(Part, PassWatch):
             for answer, finding in message.findings[:2]
             if (answer.peer, finding.twin) == (checked, peer) and is_finding(context.proofs, answer, finding)
         ]
+        if any(answer.inner_steps for answer, _ in valid):
+            self._compare_local(check, valid)
+            return
+        valid = [one for one in valid if not is_local(*one)]  # the twin had to use the common weights
         differing = [one for one in valid if differs(*one)]
         if valid and not differing:
             self._watched |= dict.fromkeys(check.disagreeing, context.place(check.index)[0] + WATCHED_STEPS)
@@ -243,6 +271,22 @@ class Witness(Part, PassWatch):
                     return
             earlier.append(finding)
         self._ask(check)
+
+    def _compare_local(self, check: _Check, findings: list[tuple[SignedAnswer, TwinFinding]]) -> None:
+        """End a check with unequal weights. A difference proves nothing, so it only leads to further checks."""
+        context, checked = self._context, check.route.replicas[check.stage]
+        differing = [finding for answer, finding in findings if differs(answer, finding)]
+        if differing:
+            self._doubted[checked] = context.step + context.setup.rounds.length(context.step) + 1
+            self._parts.inputs_disputed()
+        if any(map(points_elsewhere, differing)):
+            self._watched[checked] = context.place(check.index)[0] + WATCHED_STEPS
+            self._unrelated[checked] = self._unrelated.get(checked, 0) + 1
+            if self._unrelated[checked] >= UNRELATED_IN_A_ROW:
+                self._disputes.report(checked, (check.asked[-1],), in_round=True)
+        else:
+            self._unrelated.pop(checked, None)
+        self._end(check, is_disputed=False)
 
     @on_timer("check")
     def overdue(self, timer: str, seed: bytes, text: str) -> None:

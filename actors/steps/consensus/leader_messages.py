@@ -69,6 +69,8 @@ class Plan(SlotMessage):
     """In a member's part of a plan (`cut_orders.py`), in place of `workers`: a bitmap of the other members."""
     rows: PackedRows | None = field(default=None, metadata=ADDED)
     """In a member's part, in place of the rows of `routes`."""
+    opens_round: bool = field(default=False, metadata=ADDED)
+    """Whether it is the first plan of a round of local steps, so that its routes meet only the common weights."""
 
 
 @dataclass(frozen=True)

@@ -142,6 +142,8 @@ class PlanFollower(Part):
         context.plan.workers = workers_of(context.view, plan)
         context.plan.interrupted = (context.plan.interrupted - context.peers.reachable) & context.plan.workers
         context.adopt_plan(context.plan.last_order, routes_of(plan, context.setup.stages))
+        if plan.opens_round:
+            self._worker.watch.round_opened(context.plan.last_order)
         if not context.view.tolerated:  # a liar could lead all later microbatches past the other replicas of its stage
             context.speeds.slow_links = plan.slow_links
             self._worker.slowed_to(plan.slow_workers.get(context.me.peer_id, 0.0))

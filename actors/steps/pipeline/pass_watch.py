@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from actors.steps.consensus.evidence import SignedAnswer
+from actors.steps.consensus.planned_route import PlanNumber
 from actors.steps.core.events import Computed
 from actors.steps.core.shard_jobs import Payload
 from actors.steps.pipeline.messages import Backward, Forward
@@ -12,6 +13,9 @@ from actors.steps.pipeline.messages import Backward, Forward
 
 class PassWatch:
     """Checks nothing; `actors.steps.checks.witness` does."""
+
+    def round_opened(self, plan: PlanNumber) -> None:
+        """This plan is the first of a round of local steps."""
 
     def admits(self, message: Forward | Backward, payload: Payload) -> bool:
         """Whether an activation or gradient that the stage expects is computed."""

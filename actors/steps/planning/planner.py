@@ -265,6 +265,7 @@ class Planner:
         place = (context.paxos.slot, context.paxos.promised, number)
         self._active = member_reports.by_stage(workers)
         routes = self._routes(place, workers, left)
+        opens_round = self.round.is_local and not (context.plan.routes or member_reports.counted.ever_counted)
         self._open = set(routes)
         chosen = {
             index for (purpose, index), route in routes.items() if purpose is Purpose.TRAIN and route.plan == place
@@ -282,7 +283,7 @@ class Planner:
         if self.round.is_local:
             validated = () if left.validate else tuple(self._losses())
             table = replace(table, losses=tuple(self.round.losses), validated=validated)
-        return Plan(*place, context.step, table, tuple(workers), reset, *slow)
+        return Plan(*place, context.step, table, tuple(workers), reset, *slow, opens_round=opens_round)
 
     def _routes(self, place: PlanNumber, workers: list[str], left: RemainingWork) -> dict[Key, PlannedRoute]:
         context, member_reports, before = self._context, self._member_reports, self._context.plan.routes

@@ -8,7 +8,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from actors.steps.checks.verdict import convictions_error, distance, proves, signed
+from actors.steps.checks.verdict import convictions_error, distance, points_elsewhere, proves, signed
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.evidence import Evidence, PartFinding, SignedAnswer, TwinFinding
@@ -56,9 +56,7 @@ def test_the_distance_sees_signs_and_sizes(other, wanted: float) -> None:
     assert distance(TRUE.tobytes(), other.tobytes()) == pytest.approx(wanted)
 
 
-@pytest.mark.parametrize(
-    "evidence", [against(), against(1.2 * TRUE), against(-TRUE, inner_steps=5), of_parts("a", "b")]
-)
+@pytest.mark.parametrize("evidence", [against(), against(1.2 * TRUE), against(-TRUE), of_parts("a", "b")])
 def test_two_replicas_convict(evidence: Evidence) -> None:
     assert convictions_error(proofs("x"), KNOWN, convicting(evidence)) == ""
 
@@ -75,6 +73,7 @@ WORTHLESS = {
     "a twin that agrees": against(finding={"claimed": TRUE.tobytes()}),
     "twins that disagree": against(finding={"own": (-TRUE).tobytes()}),
     "a result that depends on rounding": against(finding={"spread": 1.0}),
+    "a twin without the common weights": against(finding={"inner_steps": 1}),
     "a twin that is far ahead": against(inner_steps=1, finding={"inner_steps": 9}),
     "a finding about another answer": against(finding={"answer": b"other"}),
     "other projections": against(finding={"seed": b"other"}),
@@ -91,9 +90,16 @@ def test_a_leader_cannot_convict_by(what: str) -> None:
     assert "does not prove" in convictions_error(proofs("x"), KNOWN, convicting(WORTHLESS[what]))
 
 
-@pytest.mark.parametrize("claimed", [0 * TRUE, -TRUE, 100 * TRUE])
-def test_no_number_of_inner_steps_excuses_zeros_or_a_flipped_sign(claimed) -> None:
-    assert proves(proofs("x"), KNOWN, against(claimed, inner_steps=1, finding={"inner_steps": 30}))
+@pytest.mark.parametrize("claimed", [0 * TRUE, -TRUE, 100 * TRUE, OTHER])
+def test_unequal_weights_convict_nobody_but_such_a_decision_of_an_old_run_still_verifies(claimed) -> None:
+    decision, old_run = convicting(against(claimed, inner_steps=5)), Convictions(proofs("x"))
+    assert "does not prove" in convictions_error(proofs("x"), KNOWN, decision)
+    assert [old_run.follow(one) for one in (KNOWN, decision)] == ["", ""]
+
+
+def test_only_the_direction_of_a_later_local_step_can_lead_to_a_dispute() -> None:
+    assert all(points_elsewhere(against(one).twins[0]) for one in (0 * TRUE, -TRUE, OTHER, math.nan * TRUE))
+    assert not any(points_elsewhere(against(one).twins[0]) for one in (TRUE, 1000 * TRUE, TRUE + OTHER))
 
 
 def test_evidence_holds_for_one_run_and_needs_more_twins_than_may_lie() -> None:

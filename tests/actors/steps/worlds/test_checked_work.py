@@ -15,6 +15,7 @@ from actors.steps.averaging.messages import AllReducePhase, GradientSlice
 from actors.steps.checks.disputes import Disputes
 from actors.steps.checks.messages import Accusation, CheckRequest, CheckResult, Recorded, RecordRequest
 from actors.steps.checks.verdict import signed
+from actors.steps.checks.witness import Witness
 from actors.steps.core.effects import Send
 from actors.steps.core.setup import ConsensusConfig
 from actors.steps.pipeline.messages import Backward, Forward
@@ -143,6 +144,38 @@ def test_an_answer_that_claims_more_inner_steps_than_the_round_has_had_is_not_co
     assert not any(record.counted.get("s0r0") for record in world.decided.values())
 
 
+@pytest.mark.parametrize(("name", "claimed"), [("s0r0", 1), ("s1r0", 2)])
+def test_a_claim_of_inner_steps_in_the_first_plan_is_dropped_and_reported(name, claimed, monkeypatch) -> None:
+    def inner_steps(worker: StageWorker) -> int:
+        return max(worker._inner_steps.taken, claimed * (worker._context.me.name == name))
+
+    monkeypatch.setattr(StageWorker, "inner_steps", property(inner_steps))
+    world = checked((3, 3), 0.01, name, steps=4, averaging=AveragingConfig(2, growth=0.0))
+    assert convicted(world) == []
+    assert any("has not signed" in why for node in world.up() for why in node.core.context.ignored)
+    told = [text for _, _, kind, text in world.said if kind == "work-disputed"]
+    assert told and all(f"local steps of {name}" in text for text in told)
+
+
+@pytest.mark.usefixtures("even_gradients")
+def test_a_difference_within_a_round_has_the_next_first_step_checked(monkeypatch) -> None:
+    """No pass of a first step is chosen here by chance or for its values."""
+    choose = Witness._choose
+    monkeypatch.setattr(Witness, "_share", lambda self, _, index: float(index >= self._context.setup.num_microbatches))
+    monkeypatch.setattr(Witness, "_choose", lambda *given, **named: choose(*given[:-1], [], **named))
+    world = checked((1, 3), 0.01, "s1r1", Lie.NOISE, steps=8, averaging=AveragingConfig(4, growth=0.0))
+    assert convicted(world) == ["s1r1"]
+    assert max(step for step, record in world.decided.items() if record.counted.get("s1r1")) == 3
+
+
+@pytest.mark.usefixtures("even_gradients")
+def test_the_owner_is_told_of_a_member_that_cheats_only_after_the_first_step_of_a_round() -> None:
+    world = checked((1, 3), 1.0, "s1r1", Lie.FLIP, steps=16, averaging=AveragingConfig(16, growth=0.0))
+    assert convicted(world) == []
+    told = [text for _, _, kind, text in world.said if kind == "work-disputed"]
+    assert told and all("local steps of s1r1" in text for text in told)
+
+
 def test_a_twin_that_never_answers_delays_a_step_by_one_timeout_at_most() -> None:
     world = checked((3, 3), 0.5, "s1r0", min_timeout_s=3.0)
     meddling(world, lambda send, _: [] if isinstance(send.message, CheckResult) else [send])
@@ -185,7 +218,7 @@ def test_newcomers_are_checked_more_often_and_nobody_hears_of_its_own_checks() -
 @pytest.mark.parametrize("interval", [1, 3])
 def test_random_faults_break_no_step_and_convict_nobody(interval: int, monkeypatch) -> None:
     """The exact model's parts differ greatly in size, as at a loss spike: they are repeated, and results stay exact."""
-    monkeypatch.setattr(Disputes, "report", lambda *_, of_parts=False: of_parts or pytest.fail("twins disagree"))
+    monkeypatch.setattr(Disputes, "report", lambda *_, of_parts=False, **__: of_parts or pytest.fail("twins disagree"))
     reached: Counter[str] = Counter()
     for seed in range(by_effort(quick=2, usual=4, long=150)):
         reached += seeds.one(seed, consensus=ConsensusConfig(seed % 2, 0.5), **local_steps(seed, interval))
