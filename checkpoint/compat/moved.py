@@ -149,6 +149,8 @@ def deprecated(name: str) -> None:
 
 def moved_name(module: str, name: str) -> Any:
     """Return what a module had under this name; for its `__getattr__`. Raises AttributeError."""
+    if name == "__all__":
+        return _all_names(module)
     old = f"{module}.{name}"
     new = NAMES.get(old, f"{MODULES[module]}.{name}" if module in MODULES and not name.startswith("__") else "")
     if not new:
@@ -157,6 +159,13 @@ def moved_name(module: str, name: str) -> Any:
     found = getattr(importlib.import_module(new_module), new_name)
     warn(old, new, stacklevel=4)
     return found
+
+
+def _all_names(module: str) -> list[str]:
+    """Return what `from module import *` gives: the names that are there now, and those that have moved away."""
+    present = vars(importlib.import_module(MODULES.get(module, module)))
+    moved = [name for place, _, name in (old.rpartition(".") for old in NAMES) if place == module]
+    return [*(name for name in present if not name.startswith("_")), *moved]
 
 
 class Importer:

@@ -136,6 +136,27 @@ def test_a_merged_module_is_found_by_the_first_import_of_a_process(module: str) 
     assert done.returncode == 0 and f"{module}.{name} is now {MODULES[module]}.{name}" in done.stderr
 
 
+def test_a_former_module_of_sharding_is_found_by_the_first_import_of_a_process() -> None:
+    former = [old for old in MODULES if old.startswith("sharding.")]
+    done = subprocess.run([sys.executable, "-c", f"import {', '.join(former)}"], capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize(
+    ("module", "names"),
+    [
+        ("actors.transport.links.rate", {"RateMeter"}),
+        ("checkpoint.catalogue", {"catalogue", "State", "newest_good"}),
+        ("orchestrator.data.corpus.rows", {"read_csv", "matching_names"}),
+    ],
+)
+def test_a_star_import_gives_the_moved_names_and_the_others(module: str, names: set[str]) -> None:
+    imported: dict = {}
+    with pytest.warns(FutureWarning, match="is now"):
+        exec(f"from {module} import *", imported)
+    assert names <= imported.keys()
+
+
 def test_constructors_take_their_released_arguments_by_position() -> None:
     usual = RunConfig()
     first = "run_id model optimizer train data layout local consensus codec mesh limits emulate ray".split()  # noqa: SIM905

@@ -5,6 +5,7 @@ from __future__ import annotations
 from actors.run_events.planning import MembersReadmitted, NoMicrobatchDone
 from actors.steps.consensus.decision import Decision, MemberReport
 from actors.steps.consensus.messages import Promise
+from actors.steps.durability.checkpoint_saver import LAST_SAVE_TIMEOUTS as LAST_SAVE_TIMEOUTS  # its released place
 from actors.steps.durability.checkpoint_saver import CheckpointSaver, last_save_s
 from actors.steps.durability.messages import Halted
 from actors.steps.leadership.leader_phase import LeaderPhase, Phase
