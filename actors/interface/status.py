@@ -205,3 +205,13 @@ class MeshStatus:
     """Names of replicas that have computed different results, where no third one could decide."""
     authority: str = ""
     """`authority_id` of the run's owner; empty if the participant does not say."""
+    hosted: bool = False
+    """Whether it is a hosted run, in which it is normal that members are away."""
+    stages: int = 0
+    """The number of stages, with those that nobody serves now."""
+    away: dict[str, int] = field(default_factory=dict)
+    """Name -> stage, of those that were given a stage and cannot be reached now."""
+    without_stage: tuple[str, ...] = ()
+    """Names of those that are connected and wait for a stage."""
+    checkpoint: tuple[int, int] | None = None
+    """Timeline and commit of the newest checkpoint that a decision names."""

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import islice
 from typing import Protocol
 
 from actors.interface.spec import ParticipantSpec
-from actors.interface.status import GroupShare, LinkStatus, MeshStatus, ParticipantStatus, RunPhase, VoteStatus
+from actors.interface.status import Event, GroupShare, LinkStatus, MeshStatus, ParticipantStatus, RunPhase, VoteStatus
 from actors.membership.membership import Membership
 from actors.membership.state.statements import MemberRecord
 from actors.membership.view import state_of
 from actors.messaging.gossip_driver import GossipDriver
 from actors.messaging.peer_links import MeshTransport
 from actors.participant.event_log import EventLog
+from actors.run_events.participant import ProcessorWait
 from actors.steps.consensus.commit_record import CommitRecord, StepProfile, add_profiles
+from actors.steps.consensus.committed_view import Voter
+from actors.steps.consensus.decision import NO_CHECKPOINT
 from actors.steps.consensus.holdings import group_of, holdings_of, largest_share
 from actors.steps.core.step_state import StepContext
 from actors.steps.protocol import StepProtocol
@@ -48,6 +52,7 @@ def describe_run(runtime: DescribedRuntime, protocol: StepProtocol | None) -> Me
     spec = runtime.spec
     core = runtime.gossip.core
     changes = protocol.context.proofs.view_changes if protocol else ()
+    saved = protocol.context.decision.newest_checkpoint if protocol else NO_CHECKPOINT
     links = tuple(
         LinkStatus(
             link.name,
@@ -72,7 +77,7 @@ def describe_run(runtime: DescribedRuntime, protocol: StepProtocol | None) -> Me
         failure=runtime.failure,
         participants=_members(runtime, core),
         links=links,
-        events=tuple(event for _, event in list(runtime.log.events)[-MAX_EVENTS_SHOWN:]),
+        events=_newest_events(runtime.log),
         refused={**runtime.transport.refused, **core.refused},
         view=f"{core.view_hash:016x}",
         health=core.health,
@@ -91,7 +96,36 @@ def describe_run(runtime: DescribedRuntime, protocol: StepProtocol | None) -> Me
         convicted=tuple(map(protocol.context.name, protocol.context.decision.convicted)) if protocol else (),
         disputes=_disputes(protocol.context) if protocol else (),
         view_decision=changes[-1].decision.reference if changes else "",
+        hosted=spec.mesh.hosted,
+        stages=spec.layout.stages,
+        away=_away(spec, core, protocol),
+        without_stage=tuple(sorted(one.name for one in _present(core) if one.stage < 0)),
+        checkpoint=None if saved == NO_CHECKPOINT else saved,
     )
+
+
+def _present(core: Membership) -> list[MemberRecord]:
+    return [one for one in core.records.values() if state_of(core, one) not in ("dead", "left")]
+
+
+def _away(spec: ParticipantSpec, core: Membership, protocol: StepProtocol | None) -> dict[str, int]:
+    """Gossip forgets those who are away for long, so the first members and the last views are asked, too."""
+    stages = {name: stage for name, stage, _ in spec.places}
+    if protocol is not None and protocol.started:
+        context = protocol.context
+        earlier = [one.decision for one in context.proofs.view_changes] if spec.mesh.hosted else []
+        known: list[MemberRecord | Voter] = [*core.records.values()]
+        known += [member for decision in (*earlier, context.decision) for member in decision.members]
+        for one in known:
+            stages[one.name] = -1 if context.decision.is_barred(one.peer_id) else one.stage
+    here = {one.name for one in _present(core)}
+    return {name: stage for name, stage in stages.items() if stage >= 0 and name not in here}
+
+
+def _newest_events(log: EventLog) -> tuple[Event, ...]:
+    """Each sum of the waits for a processor replaces the one before, and the status has a line for them."""
+    events = (event for _, event in reversed(log.events) if event.name != ProcessorWait.__name__)
+    return tuple(islice(events, MAX_EVENTS_SHOWN))[::-1]
 
 
 def _disputes(context: StepContext) -> tuple[tuple[str, ...], ...]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from actors.steps.core.round_bounds import RARE_ROUNDS, equal_length
 from orchestrator.config.run_config import RunConfig
 
@@ -17,8 +19,16 @@ def round_notes(config: RunConfig) -> list[str]:
     ends = {"train.validate_every": every} if every >= RARE_ROUNDS * interval else {}
     if config.checkpoint.url or config.checkpoint.keep_model:
         ends["checkpoint.interval"] = config.checkpoint.interval
+    growth = config.averaging.growth
+    longest = min(interval, 1 + int(growth * (config.train.steps - 1))) if growth else interval
+    if longest < interval:
+        notes.append(
+            f"Rounds of local steps begin with 1 step, and in this run none has more than {longest}: with "
+            f"averaging.growth={growth:g} they would reach averaging.interval={interval} only after "
+            f"{math.ceil((interval - 1) / growth):,} steps."
+        )
     for name, steps in ends.items():
-        if steps < config.train.steps and (length := equal_length(steps, interval)) < MIN_LENGTH * interval:
+        if steps < config.train.steps and (length := equal_length(steps, interval)) < MIN_LENGTH * longest:
             notes.append(
                 f"{name}={steps} shortens the rounds of averaging.interval={interval} to {length} steps, so replicas "
                 f"average more often. With {name}={-(-steps // interval) * interval} they do not."

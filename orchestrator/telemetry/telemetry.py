@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,7 @@ from orchestrator.telemetry.config import TelemetryConfig
 from orchestrator.telemetry.incidents.arrivals import awaited
 from orchestrator.telemetry.incidents.incident import Incident
 from orchestrator.telemetry.incidents.rising_validation import RisingValidation
+from orchestrator.telemetry.incidents.waiting import waiting_for
 from orchestrator.telemetry.profile.bottleneck import codec_of
 from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.sinks.base import OutputDelayedError, Sink
@@ -126,11 +128,13 @@ class Telemetry:
 
     def phase(self, text: str) -> None:
         """Show what is done before training starts."""
+        self._report.waiting = text
         self._each(lambda sink: sink.phase(text))
 
     def commit(self, record: CommitRecord) -> None:
         """Take a committed step."""
         self._expected, self.last_commit = None, record.commit
+        self._report.waiting = ""
         if self._report.add_commit(record):
             self._each(lambda sink: sink.commit(record))
             if rising := self._validation.take(record.step, record.validation_loss):
@@ -168,14 +172,21 @@ class Telemetry:
 
     def status(self, status: MeshStatus) -> None:
         """Take a snapshot of the mesh, with the events in it."""
+        status, starting = _as_at_the_end(status), ""
+        if self._expected is not None and status.phase == RunPhase.STARTING:
+            starting = awaited(status, self._expected)
+        self._report.waiting = starting or waiting_for(status)
         self._report.set_participants(status.participants)
+        self._report.set_away(status.away)
+        if status.checkpoint is not None:
+            self._report.add_checkpoint(status.checkpoint)
         if status.largest_share is not None:
             self._report.add_share(status.largest_share.share, status.largest_share.group)
         self._each(lambda sink: sink.status(status))
         for event in status.events:
             self.event(event)
-        if self._expected is not None and status.phase == RunPhase.STARTING:
-            self.phase(awaited(status, self._expected))
+        if starting:
+            self.phase(starting)
         self._tell(self._report.incidents.advance)
 
     def event(self, event: Event) -> None:
@@ -254,6 +265,16 @@ class Telemetry:
     def _warn(self, event: RunEvent) -> None:
         log.warning("%s", event.sentence)
         self.report(event)
+
+
+def _as_at_the_end(status: MeshStatus) -> MeshStatus:
+    """Everybody leaves the mesh once the run has ended. Those who were members until then have not left the run."""
+    if status.phase not in (RunPhase.FINISHED, RunPhase.STOPPED):
+        return status
+    members = {vote.name for vote in (*status.votes, *status.non_voters)}
+    stayed = {one.name for one in status.participants if one.state == "left"} & members
+    participants = tuple(replace(one, state="active") if one.name in stayed else one for one in status.participants)
+    return replace(status, participants=participants, away={})
 
 
 def _announced(page: LivePage, console: Console) -> LivePage:

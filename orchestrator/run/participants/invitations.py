@@ -241,8 +241,9 @@ def invited_specs(config: RunConfig, members: list[Member]) -> list[ParticipantS
     """Return the specs of the invited participants that run at this site. Raises ConfigError."""
     addresses = addresses_here(config, members)
     replicas: Counter[int] = Counter()
-    specs = []
+    specs, places = [], []
     for member in members:
+        places.append((member.name, member.stage, replicas[member.stage]))
         if member.name in addresses:
             folder = str(config.site.folder / member.name)
             address = addresses[member.name]
@@ -250,4 +251,4 @@ def invited_specs(config: RunConfig, members: list[Member]) -> list[ParticipantS
             specs.append(participant_spec(config, member.name, stage, replicas[member.stage], folder, address))
         replicas[member.stage] += 1
     founders = tuple((member.peer_id, member.stage) for member in members) if config.site.founds else ()
-    return [dataclasses.replace(spec, founders=founders) for spec in specs]
+    return [dataclasses.replace(spec, founders=founders, places=tuple(places)) for spec in specs]

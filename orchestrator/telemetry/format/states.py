@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from actors.interface.status import MeshStatus
 
 STATES = {
@@ -13,6 +15,27 @@ STATES = {
     "dead": ("○", "red"),
 }
 """Symbol and colour of each state. The symbols alone distinguish the states."""
+ABSENT = ("dead", "left")
+AWAY = ("○", "bright_black")
+"""The symbol and colour of both in a hosted run."""
+
+
+def look_of(state: str, *, hosted: bool) -> tuple[str, str, str]:
+    """Return the word, the symbol and the colour of a state."""
+    return ("away", *AWAY) if hosted and state in ABSENT else (state, *STATES.get(state, ("?", "white")))
+
+
+def empty_stages(status: MeshStatus) -> list[int]:
+    """Return the stages of which no participant is here."""
+    served = {member.stage for member in status.participants if member.state not in ABSENT}
+    return [stage for stage in range(status.stages) if stage not in served]
+
+
+def group_name(group: str, participants: Iterable[str]) -> str:
+    """Return how people call a group that shares one limit: `site-ada` is Ada if a participant has that name."""
+    if group == "site-cluster":
+        return "the owner's machines"
+    return next((name for name in participants if f"site-{name.lower()}" == group), group)
 
 
 def members_with_other_view(status: MeshStatus) -> list[str]:

@@ -15,6 +15,7 @@ from actors.run_events.planning import ViewChanged
 from actors.run_events.run_end import ParticipantLeft, RunFinished
 from orchestrator.telemetry.incidents.incident import Incident, about, names
 from orchestrator.telemetry.incidents.run_history import RunHistory
+from orchestrator.telemetry.incidents.waiting import waiting_for
 
 
 @dataclass
@@ -191,9 +192,15 @@ def awaited(status: MeshStatus, expected: Sequence[str]) -> str:
     """
     states = {member.name: member.state for member in status.participants}
     missing = [name for name in expected if states.get(name, "dead") in ("dead", "left")]
+    if (status.hosted or not missing) and (needed := waiting_for(status)):
+        return needed
     if missing:
         return f"waiting for {len(missing)} of {len(expected)} participants: {names(missing)}"
     building = [name for name in expected if states[name] == "joining"]
     if building:
         return f"building the model: {len(building)} of {len(expected)} participants are not ready ({names(building)})"
+    if not expected:  # a guest does not know with whom the run begins
+        return f"{status.observer} waits for the run to admit it"
+    if not status.total_steps:
+        return "all participants are here, and load the model"
     return "all participants are ready, the first step is under way"

@@ -36,6 +36,7 @@ from orchestrator.telemetry.incidents.arrivals import Arrivals
 from orchestrator.telemetry.incidents.incident import Incident, Notice, about
 from orchestrator.telemetry.incidents.outages import Outages, in_few_lines
 from orchestrator.telemetry.incidents.run_history import RunHistory, StepTime
+from orchestrator.telemetry.incidents.waiting import Absences
 
 GATHER_S = 2.0
 """After this time a notice is shown, with the number of participants that report the same."""
@@ -47,6 +48,8 @@ UNUSUAL_REFUSALS = ("wrong-version", "wrong-run", "wrong-identity", "handler-fai
 """Reasons. Others occur whenever a participant restarts, or a port scanner comes by; `tessera status` counts them."""
 SUBJECTS = ("participant", "peer", "name", "leader")
 """Fields that say who reports, not what."""
+WAITS = ("TrusteesAwaited", "KeepersAwaited")
+"""The events that hold only until their participant has its state."""
 MIN_PAUSE_S = 5.0
 """Shorter pauses are part of what caused them."""
 FOLLOWED: dict[str, type[RunEvent]] = {
@@ -73,10 +76,14 @@ class Notices:
         self._history = history
         self._known: dict[object, Notice] = {}
         self._unsettled: deque[Notice] = deque(maxlen=MAX_KNOWN)
+        self._loading: dict[str, list[Notice]] = {}
+        """Participant -> the notices that say what it lacks to load a checkpoint."""
 
     def take(self, at: float, event: Event) -> None:
         """Take an event."""
         self._follow_partition(event)
+        if event.name in (SnapshotRestored.__name__, StateFetched.__name__):
+            self._end_waits(at, event.participant)
         if event.severity == Severity.DETAIL or (_is_refusal(event) and self._is_expected(event)):
             return
         key = _key(event)
@@ -93,6 +100,18 @@ class Notices:
             del self._known[next(iter(self._known))]
         self._unsettled.append(notice)
         self._history.add(notice)
+        if event.name in WAITS:
+            self._loading[event.participant] = [*self._loading.get(event.participant, [])[-MAX_KNOWN:], notice]
+
+    def _end_waits(self, at: float, name: str) -> None:
+        """The page must not go on showing a wait as a problem once it is over."""
+        if not (waits := self._loading.pop(name, None)):
+            return
+        for notice in waits:
+            self._history.remove(notice)
+        self._known = {key: one for key, one in self._known.items() if one not in waits}
+        text = f"{name} has its part of the model, after waiting {about(at - waits[0].began)} for it"
+        self._history.add(Notice(at, Severity.INFO, name, at, is_settled=True, text=text))
 
     def _is_expected(self, refusal: Event) -> bool:
         return self._history.is_over or refusal.data.get("reason") not in UNUSUAL_REFUSALS
@@ -167,7 +186,9 @@ class Pauses:
                 self._end(at)
                 self._rollbacks.add((step, commit))
                 self._history.rolled_back_at = at
-                self._history.add(Notice(at, Severity.WARNING, ended=at, text=self._rollback(step, commit)))
+                self._history.add(
+                    Notice(at, Severity.WARNING, ended=at, is_settled=True, text=self._rollback(step, commit))
+                )
                 self._lost_stages = ()
             case _:
                 pass
@@ -201,9 +222,10 @@ class IncidentLog:
     Args:
         began: when the user started the run, Unix time in seconds as everywhere here.
         expected: participants that the run begins with; 0 if that is not known.
+        hosted: whether it is normal that members are away.
     """
 
-    def __init__(self, began: float, expected: int = 0) -> None:
+    def __init__(self, began: float, expected: int = 0, *, hosted: bool = False) -> None:
         self._waiting: list[tuple[float, int, Event | StepTime]] = []
         self._count = itertools.count()
         self._history = RunHistory()
@@ -211,6 +233,7 @@ class IncidentLog:
         self._arrivals = Arrivals(self._history, began, expected)
         self._outages = Outages(self._history)
         self._pauses = Pauses(self._history)
+        self._absences = Absences(self._history) if hosted else None
 
     def add(self, event: Event) -> None:
         """Take an event. Several participants may report the same."""
@@ -272,6 +295,8 @@ class IncidentLog:
             self._settle(at, committed=True)
             return
         self._settle(at)
+        if self._absences is not None and self._absences.take(at, item):
+            return
         self._notices.take(at, item)
         try:
             event = FOLLOWED[item.name](**item.data)

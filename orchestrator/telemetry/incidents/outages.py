@@ -41,11 +41,15 @@ class Outage(Incident):
     """False while only the driver misses it."""
     source: str = ""
     effect: str = ""
+    has_restarted: bool = False
+    """Its new process runs, and lacks only the state."""
 
     @property
     def sentence(self) -> str:
         """What happened, how long it took, where the state came from, and what the run has lost."""
         what = f"{self.participant} {self.cause}"
+        if self.ended is None and self.has_restarted:
+            return f"{self.participant} has started again, and waits for the state of its stage"
         if self.ended is None:
             return f"{what} and is not back yet"
         if self.cut_short:
@@ -63,23 +67,28 @@ class Outages:
         """They have ended, and the step under way is not committed yet."""
         self._alive: dict[str, int] = {}
         """Incarnation of a participant that has returned: reports of earlier deaths are late."""
+        self._restarted: set[str] = set()
+        """These meet everybody as if for the first time."""
 
     def take(self, at: float, reporter: str, event: RunEvent) -> None:
         """Take an event."""
         match event:
+            case MemberJoined(name=name, returned=False) if reporter in self._restarted and name in self._open:
+                if not self._open[name].needs_state and self._open[name].until is None:
+                    self._end(at, name)
             case MemberDied(name=name) | MemberJoined(name=name) if reporter in self._open and reporter != name:
                 pass  # who is cut off misses all others
             case FaultInjected(participant=name, fault=fault) if name and parse(fault).what is FaultKind.LIE:
                 lie = parse(fault).lie
                 does = f"does wrong work from now on: {lie}" if lie in CHEATS else f"lies about its {lie}"
                 text = f"{name} {does} (fault schedule)"
-                self._history.add(Notice(at, Severity.WARNING, name, at, text=text))
+                self._history.add(Notice(at, Severity.WARNING, name, at, is_settled=True, text=text))
             case FaultInjected(participant=name) if name:
                 self._fault(at, event)
             case ParticipantKilled(participant=name):
                 self._open.pop(name, None)
                 self._history.gone.add(name)
-                self._history.add(Notice(at, Severity.WARNING, name, at, text=event.sentence))
+                self._history.add(Notice(at, Severity.WARNING, name, at, is_settled=True, text=event.sentence))
             case ParticipantLost(participant=name, died=died) if name not in self._open:
                 self._begin(at, name, DIED if died else SILENT).seen_by_mesh = False
             case ParticipantAnswers(participant=name) if name in self._open and not self._open[name].seen_by_mesh:
@@ -88,7 +97,9 @@ class Outages:
                 if incarnation >= self._alive.get(name, 0):
                     self._begin(at, name, DIED if refused else SILENT)
             case ProcessRestarted(participant=name):
-                self._begin(at, name, DIED).needs_state = True
+                outage = self._begin(at, name, DIED)
+                outage.needs_state = outage.has_restarted = True
+                self._restarted.add(name)
             case StateDropped(participant=name, planned=False):
                 self._begin(at, name, NO_SHARDS).needs_state = True
             case MemberJoined(name=name, incarnation=incarnation, returned=True):
@@ -134,7 +145,8 @@ class Outages:
         for outage in list(self._unsettled):
             assert outage.ended is not None
             if committed or now - outage.ended >= SETTLE_S:
-                outage.effect, outage.is_settled = self._history.effect(outage.began, outage.ended), True
+                outage.effect = self._history.effect(outage.began, outage.ended, committed=committed)
+                outage.is_settled = True
                 self._unsettled.remove(outage)
 
 

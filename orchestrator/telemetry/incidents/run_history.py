@@ -104,8 +104,8 @@ class RunHistory:
             with contextlib.suppress(ValueError):
                 incidents.remove(incident)
 
-    def effect(self, began: float, ended: float) -> str:
-        """Return what an incident has cost, as the end of a sentence."""
-        parts = [self.steps.delay(began, ended), "nothing lost" if self.rolled_back_at < began else ""]
+    def effect(self, began: float, ended: float, *, committed: bool = True) -> str:
+        """Return what an incident has cost, as the end of a sentence. It may cost more until a step is committed."""
+        parts = [self.steps.delay(began, ended), "nothing lost" if committed and self.rolled_back_at < began else ""]
         text = ", ".join(part for part in parts if part)
         return f"; {text}" if text else ""

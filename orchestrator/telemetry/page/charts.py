@@ -1,4 +1,4 @@
-"""Charts over steps: lines with points, and stacked bars."""
+"""Charts over steps: lines with points, and stacked bars. Steps count from 1, as in the terminal."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ def _line(series: Series, across: Scale, up: Scale) -> Markup:
         if noisy:
             parts.append(
                 _polyline(
-                    _smooth([places[i] for i in samples([x for x, _ in series.points], series.every)]),
+                    _smooth([places[i] for i in samples([x - 1 for x, _ in series.points], series.every)]),
                     f"curve {series.css}",
                 )
             )
@@ -204,7 +204,7 @@ def stacked_bars(
     across = Scale(min(steps) - 0.5, max(steps) + 0.5, LEFT, WIDTH - RIGHT)
     bars = []
     for n, part in enumerate(bins):
-        first, last = steps[part[0]], min(steps[part[-1]] // every * every + every - 1, max(steps))
+        first, last = steps[part[0]], min(math.ceil(steps[part[-1]] / every) * every, max(steps))
         left, right = across(first - 0.5), across(last + 0.5)
         head = f"step {first}" if first == last else f"steps {first}–{last}, {'mean' if every == 1 else 'sample'}"
         rows = [(name, css, means[k][n]) for k, (name, css, _) in enumerate(layers)]

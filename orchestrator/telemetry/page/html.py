@@ -8,12 +8,13 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from orchestrator.telemetry.format.states import look_of
 from orchestrator.telemetry.format.text import count, layers, loss, loss_unit, moment, share, size
 from orchestrator.telemetry.page.charts import Series, line_chart, samples, stacked_bars
 from orchestrator.telemetry.page.markup import Markup, join, svg, tag
 from orchestrator.telemetry.page.mesh_picture import mesh_picture, stage_class
 from orchestrator.telemetry.page.page_style import SCRIPT, STYLE
-from orchestrator.telemetry.page.tiles import microbatches, tiles, trains
+from orchestrator.telemetry.page.tiles import is_hosted, microbatches, tiles, trains
 from orchestrator.telemetry.page.timeline import ACTIVITIES, GLYPHS, LEGEND, step_timeline, time_bars, timeline, tone
 
 TONES = {"finished": "good", "failed": "bad", "stopped": "note"}
@@ -42,8 +43,7 @@ def document(run_id: str, sections: Sequence[Markup], more_script: str = "") -> 
 
 
 def _sections(report: Mapping[str, Any], box: Markup | None) -> list[Markup]:
-    failure = report["totals"]["failure"]
-    parts = [_header(report), tag("div", failure, class_="failure") if failure else Markup(), tiles(report)]
+    parts = [_header(report), _banner(report), tiles(report)]
     parts += [box] if box else []
     parts += [tag("p", text, class_="hint") for text in _coverage(report)]
     if report["participants"]:
@@ -57,7 +57,7 @@ def _sections(report: Mapping[str, Any], box: Markup | None) -> list[Markup]:
     if report["timeline"] is not None:
         parts.append(_step(report))
     if report["participants"]:
-        hint = "Colour shows the stage; pale while joining, dotted after a loss. "
+        hint = "Colour shows the stage; pale while joining, dotted while absent. "
         hint += "✕ problem, ▲ problem that has passed, ◆ other event."
         parts.append(_section("Participants over time", hint, timeline(report)))
     if lines := report.get("data"):
@@ -65,13 +65,26 @@ def _sections(report: Mapping[str, Any], box: Markup | None) -> list[Markup]:
     return [*parts, _incidents(report), _details(report), _footer(report)]
 
 
+def _banner(report: Mapping[str, Any]) -> Markup:
+    """Say why the run has ended, or what it waits for. Only a failure is red."""
+    outcome, text = report["totals"]["outcome"], report["totals"]["failure"]
+    if text and outcome == "stopped":
+        return tag("div", text if text.startswith(outcome) else f"stopped: {text}", class_="failure calm")
+    if text:
+        return tag("div", text, class_="failure")
+    if not (text := report.get("progress", {}).get("waiting")):
+        return Markup()
+    calm = " The run goes on by itself when they are here." * (is_hosted(report) and text.startswith("waiting for"))
+    return tag("div", f"{text[0].upper()}{text[1:]}.{calm}", class_="failure calm")
+
+
 def _coverage(report: Mapping[str, Any]) -> list[str]:
     """Say which steps the page does not show, and which the totals do not count."""
     series, steps, sentences = report.get("series", {}), report["steps"], []
     if steps and steps[0]["step"] > 0:
-        sentences.append(f"This report and its totals begin with step {steps[0]['step']:,}.")
+        sentences.append(f"This report and its totals begin with step {steps[0]['step'] + 1:,}.")
     if missing := series.get("steps_missing"):
-        ranges = [f"{a:,}" if a == b else f"{a:,} to {b:,}" for a, b in series["missing_ranges"]]
+        ranges = [f"{a + 1:,}" if a == b else f"{a + 1:,} to {b + 1:,}" for a, b in series["missing_ranges"]]
         which = ", ".join(ranges[:MAX_RANGES]) + (" and others" if len(ranges) > MAX_RANGES else "")
         sentences.append(f"Steps that never reached this report are not in its totals, {missing:,} in all: {which}.")
     if series.get("thinned"):
@@ -93,7 +106,8 @@ def _section(title: str, hint: str, *content: str) -> Markup:
 
 def _header(report: Mapping[str, Any]) -> Markup:
     began = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(report["started"])) if report["started"] > 1e8 else ""
-    return page_header(report["run_id"], began, report["command"], report["totals"]["outcome"] or "running")
+    state = "waiting" if report.get("progress", {}).get("waiting", "").startswith("waiting") else "running"
+    return page_header(report["run_id"], began, report["command"], report["totals"]["outcome"] or state)
 
 
 def page_header(run_id: str, subtitle: str, detail: str, outcome: str) -> Markup:
@@ -121,14 +135,15 @@ def _mesh(report: Mapping[str, Any]) -> Markup:
     average = report["totals"]["averaging_bytes"] / trained if trained else 0
     entries = [("activations and their gradients", "boundary-bytes")]
     entries += [(f"gradient averaging, {size(average)} per step", "averaging-bytes")] if average else []
-    picture = tag("div", mesh_picture(report["participants"], speed, mean), class_="scroll")
+    members = [one | {"state": look_of(one["state"], hosted=is_hosted(report))[0]} for one in report["participants"]]
+    picture = tag("div", mesh_picture(members, speed, mean), class_="scroll")
     devices = Counter(one["devices"] for one in report["participants"] if one.get("devices"))
     hint = "; ".join(f"{number} on {name}" for name, number in devices.most_common(MAX_DEVICE_KINDS))
     return _section("The mesh", hint and f"Participants: {hint}.", _legend(entries), picture)
 
 
 def _loss(report: Mapping[str, Any]) -> Markup:
-    training = [(step["step"], step["loss"]) for step in report["steps"] if step["loss"] is not None]
+    training = [(step["step"] + 1, step["loss"]) for step in report["steps"] if step["loss"] is not None]
     held_out = [(point["step"], point["loss"]) for point in report["validation"] if point["loss"] is not None]
     series = [
         Series("training", "loss", training, every=_every(report)),
@@ -143,7 +158,7 @@ def _loss(report: Mapping[str, Any]) -> Markup:
 
 def _throughput(report: Mapping[str, Any]) -> Markup:
     points = [
-        (step["step"], step["tokens"] / step["seconds"])
+        (step["step"] + 1, step["tokens"] / step["seconds"])
         for step in report["steps"]
         if step["seconds"] is not None and step["seconds"] > 0
     ]
@@ -154,9 +169,9 @@ def _throughput(report: Mapping[str, Any]) -> Markup:
 
 
 def _bytes(report: Mapping[str, Any]) -> Markup:
-    steps = [report["steps"][i] for i in samples([step["step"] for step in report["steps"]], _every(report))]
+    steps = [report["steps"][i] for i in samples([one["step"] for one in report["steps"]], _every(report))]
     stack = [(name, css, [step[f"{name}_bytes"] for step in steps]) for name, css in PURPOSES]
-    chart = stacked_bars([step["step"] for step in steps], stack, "Bytes per step by purpose", size, _every(report))
+    chart = stacked_bars([step["step"] + 1 for step in steps], stack, "Bytes per step by purpose", size, _every(report))
     return _section("Bytes per step", "", _legend(PURPOSES), tag("div", chart, class_="chart"))
 
 
@@ -189,9 +204,9 @@ def _time(report: Mapping[str, Any]) -> Markup:
 
 def _step(report: Mapping[str, Any]) -> Markup:
     schedule = report["config"].get("train", {}).get("schedule")
-    title, hint, averaged = "One step", f"Step {report['timeline']['step']}", "gradients"
+    title, hint, averaged = "One step", f"Step {report['timeline']['step'] + 1}", "gradients"
     if steps := report["timeline"].get("round"):
-        title, hint, averaged = "One round", f"Steps {steps[0]} to {steps[1] - 1}", "weights"
+        title, hint, averaged = "One round", f"Steps {steps[0] + 1} to {steps[1]}", "weights"
     hint += f" with the schedule {schedule}" if schedule else ""
     hint += f", from the decision before it until the {averaged} are averaged."
     return _section(title, hint, _legend(LEGEND), step_timeline(report["timeline"]))

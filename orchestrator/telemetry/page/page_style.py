@@ -40,6 +40,11 @@ header .sub{color:var(--soft);font-size:13.5px}header .title{flex:1 1 300px;min-
 .chip.note{color:var(--note);background:var(--notebg)}
 .failure{border-left:4px solid var(--bad);background:var(--badbg);padding:10px 16px;border-radius:6px;margin:0 0 16px;
 overflow-wrap:anywhere}
+.failure.calm{border-color:var(--note);background:var(--notebg)}
+progress{appearance:none;width:100%;height:8px;border:0;border-radius:4px;overflow:hidden;background:var(--rule)}
+progress::-webkit-progress-bar{background:var(--rule)}progress::-webkit-progress-value{background:var(--loss)}
+progress::-moz-progress-bar{background:var(--loss)}
+.tile .words{font-size:17px;white-space:normal;overflow-wrap:anywhere}
 .tiles{display:grid;grid-template-columns:repeat(auto-fit,minmax(168px,1fr));gap:12px;margin-bottom:16px}
 .tile,section{background:var(--card);border:1px solid var(--rule);border-radius:12px}
 .tile{padding:13px 16px}.tile .label{color:var(--soft);font-size:12.5px}
@@ -67,7 +72,8 @@ _CHARTS = """
 .dot{fill:var(--mark);stroke:var(--card);stroke-width:1.5}.fill{fill:var(--mark)}
 .band{fill:transparent}.band:hover,g:hover>.band{fill:var(--hover)}
 .node .box{fill:var(--card);stroke:var(--stage);stroke-width:1.4}.node .mark{fill:var(--stage)}
-.node:hover .box{fill:var(--hover)}.node.dead{opacity:.5}.node.dead .box,.node.joining .box{stroke-dasharray:4 3}
+.node:hover .box{fill:var(--hover)}.node:is(.dead,.away){opacity:.5}
+.node:is(.dead,.away,.joining) .box{stroke-dasharray:4 3}
 .name{fill:var(--ink);font-size:12.5px;font-weight:600}.stage-name{fill:var(--ink);font-size:13px;font-weight:650}
 .boundary path{fill:none;stroke:var(--boundary);stroke-width:1.4;opacity:.38}.boundary:hover path{opacity:.9}
 .pill{fill:var(--card);stroke:var(--rule);stroke-width:1.2}.pill-text{fill:var(--ink);font-size:11.5px;font-weight:600}

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
+from orchestrator.telemetry.format.states import ABSENT, group_name
 from orchestrator.telemetry.format.text import count, duration, loss, loss_unit, share, shorten, size
-from orchestrator.telemetry.page.markup import Markup, tag
+from orchestrator.telemetry.page.markup import Markup, join, tag
 
 MAX_TILES = 6
 """So many fit into one row."""
@@ -16,8 +17,20 @@ MAX_TILES = 6
 def tiles(report: Mapping[str, Any]) -> Markup:
     """Return tiles with loss, speed and size of a run."""
     usual = (_own_work, _loss, _speed, _tokens, _participants, _share, _bytes)
-    found = [tile(report) for tile in (usual if trains(report) else (_participants, _share))]
-    return tag("div", *[tile for tile in found if tile][:MAX_TILES], class_="tiles")
+    rows = ((_steps, _time_left, _model, _checkpoint, _requests), usual)
+    if not trains(report):
+        return _row(report, (_requests, _model, _checkpoint, _participants, _share))
+    return join([_row(report, row) for row in rows])
+
+
+def _row(report: Mapping[str, Any], makers: Iterable[Callable[[Mapping[str, Any]], Markup | None]]) -> Markup:
+    found = [tile for make in makers if (tile := make(report))]
+    return tag("div", *found[:MAX_TILES], class_="tiles") if found else Markup()
+
+
+def is_hosted(report: Mapping[str, Any]) -> bool:
+    """Whether it is normal in this run that members are away."""
+    return bool(report["config"].get("mesh", {}).get("hosted"))
 
 
 def trains(report: Mapping[str, Any]) -> bool:
@@ -43,6 +56,48 @@ def _tile(label: str, value: str, unit: str = "", more: str = "") -> Markup:
         tag("div", more, class_="more"),
         class_="tile",
     )
+
+
+def _steps(report: Mapping[str, Any]) -> Markup | None:
+    progress = report.get("progress", {})
+    if not (total := progress.get("total_steps")):
+        return None
+    bar = tag("progress", value=progress["steps"], max=total)
+    return _tile("Steps", f"{progress['steps']:,}", f"of {total:,}", bar)
+
+
+def _time_left(report: Mapping[str, Any]) -> Markup | None:
+    progress = report.get("progress", {})
+    if not progress.get("total_steps") or report["totals"]["outcome"] == "finished":
+        return None
+    left = progress["remaining_s"]
+    return _tile("Time left", duration(left), "", "known after the first step" if left is None else "without pauses")
+
+
+def _model(report: Mapping[str, Any]) -> Markup | None:
+    model = report["config"].get("model", {})
+    if not (model.get("pretrained") or model.get("pretrained_hash")):
+        return None
+    name = str(model.get("pretrained") or "the owner's").rstrip("/").rpartition("/")[2]
+    more = f"with LoRA of rank {model['lora_rank']}" if model.get("lora_rank") else ""
+    return _tile("Base model", tag("span", shorten(name, 60), class_="words"), "", more)
+
+
+def _checkpoint(report: Mapping[str, Any]) -> Markup | None:
+    progress = report.get("progress", {})
+    if (commit := progress.get("checkpoint")) is None:
+        is_expected = progress and report["config"].get("checkpoint", {}).get("url")
+        return _tile("Last checkpoint", "none", "", "that this machine knows of") if is_expected else None
+    later = progress["steps"] - commit
+    more = f"{later:,} step{'s' * (later != 1)} ago" if later > 0 else ""
+    return _tile("Last checkpoint" if trains(report) else "Checkpoint", f"step {commit:,}", "", more)
+
+
+def _requests(report: Mapping[str, Any]) -> Markup | None:
+    progress = report.get("progress", {})
+    if not progress or (trains(report) and not progress["requests"]):
+        return None
+    return _tile("Requests", f"{progress['requests']:,}", "", f"{count(progress['completion_tokens'])} tokens written")
 
 
 def _own_work(report: Mapping[str, Any]) -> Markup | None:
@@ -72,6 +127,9 @@ def _loss(report: Mapping[str, Any]) -> Markup:
 
 def _speed(report: Mapping[str, Any]) -> Markup:
     totals = report["totals"]
+    if is_hosted(report) and (seconds := report.get("progress", {}).get("training_s")):
+        more = f"over {duration(seconds)} of training"
+        return _tile("Throughput", count(totals["tokens"] / seconds), "tokens/s", more)
     more = f"over {duration(totals['seconds'])}" if totals["steps"] else ""
     return _tile("Throughput", count(totals["tokens_per_s"]), "tokens/s", more)
 
@@ -91,6 +149,8 @@ def _participants(report: Mapping[str, Any]) -> Markup | None:
     alive = sum(member["state"] != "dead" for member in members)
     stages = Counter(member["stage"] for member in members)
     lost = f", {len(members) - alive} lost" if alive < len(members) else ""
+    if is_hosted(report) and (away := sum(member["state"] in ABSENT for member in members)):
+        lost = f", {away} away"
     plural = "s" if len(stages) > 1 else ""
     return _tile("Participants", str(len(members)), "", f"serving {len(stages)} stage{plural}{lost}")
 
@@ -102,7 +162,8 @@ def _share(report: Mapping[str, Any]) -> Markup | None:
     whole = max((m["parameters"] / m["share"] for m in report["participants"] if m["share"]), default=0)
     more = f"of {count(whole)} parameters" if whole else ""
     if (most := report.get("max_group_share")) is not None:
-        more = f"ever, by {shorten(str(report.get('max_share_group')), 40)}; one stage is {share(largest)}"
+        who = group_name(str(report.get("max_share_group")), (member["name"] for member in report["participants"]))
+        more = f"ever, by {shorten(who, 40)}; one stage is {share(largest)}"
     return _tile("Largest model share", share(largest if most is None else most), "", more)
 
 

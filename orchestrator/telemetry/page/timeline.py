@@ -132,7 +132,7 @@ def _percent(moment: float, span: tuple[float, float]) -> float:
 
 
 def _state_css(state: str) -> str:
-    return state if state in ("joining", "dead") else "active"
+    return {"joining": "joining", "dead": "dead", "left": "dead"}.get(state, "active")
 
 
 def step_timeline(timeline: Mapping[str, Any]) -> Markup:

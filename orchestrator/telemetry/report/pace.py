@@ -29,6 +29,7 @@ class Pace:
     def __init__(self) -> None:
         self._recent: list[_Decided] = []
         self._earlier_steps, self._earlier_s = 0, 0.0
+        self._has_paused = False
 
     def add(self, record: CommitRecord) -> bool:
         """Take a step, and return whether it includes a pause. A step that is older than the last one is ignored."""
@@ -40,7 +41,11 @@ class Pace:
                 self._earlier_steps += recent[0].steps
                 self._earlier_s += recent[0].steps * _unpaused_s(recent[0], recent)
             self._recent = [*recent[1 - RECENT :], new]
-        return bool(recent) and _unpaused_s(new, recent) < new.step_s
+        if not recent:
+            return False
+        is_paused = _unpaused_s(new, recent) < new.step_s
+        self._has_paused |= is_paused or _unpaused_s(recent[0], self._recent) < recent[0].step_s
+        return is_paused
 
     def _measured(self) -> tuple[int, int, float]:
         """Return steps, tokens and seconds, without the first decision: it includes the time to build the stages."""
@@ -60,12 +65,13 @@ class Pace:
         measured, _, seconds = self._measured()
         return max(steps, 0) * seconds / measured if measured else None
 
-    @property
-    def mean_step_s(self) -> float:
-        """The mean duration of all steps so far, without pauses."""
+    def without_pauses(self, steps: int, seconds: float) -> float:
+        """Return the time of training, given the number of all steps so far and the sum of their durations."""
         recent = self._recent
-        seconds = self._earlier_s + sum(one.steps * _unpaused_s(one, recent) for one in recent)
-        return seconds / max(1, self._earlier_steps + sum(one.steps for one in recent))
+        if not self._has_paused:
+            return seconds
+        measured_s = self._earlier_s + sum(one.steps * _unpaused_s(one, recent) for one in recent)
+        return steps * measured_s / (self._earlier_steps + sum(one.steps for one in recent))
 
 
 def _unpaused_s(one: _Decided, recent: Sequence[_Decided]) -> float:

@@ -13,7 +13,8 @@ from typing import Any
 from pydantic import TypeAdapter
 
 from actors.interface.status import Event, ParticipantStatus
-from actors.run_events.checks import MemberConvicted, PartDisputed, WorkDisputed
+from actors.run_events.checkpoints import CheckpointCompleted
+from actors.run_events.checks import MemberConvicted, PartDisputed, RoundDisputed, WorkDisputed
 from actors.run_events.codec import CodecChecked
 from actors.run_events.driver import DataFound
 from actors.run_events.membership import MemberDied, MemberJoined, MemberLeft
@@ -22,6 +23,7 @@ from actors.run_events.planning import RolledBack, ViewChanged
 from actors.run_events.shares import SiteAboveShare
 from actors.steps.consensus.commit_record import CommitRecord, StepProfile
 from checkpoint.compat.moved import moved_name
+from checkpoint.format.names import CheckpointId
 from orchestrator.compat.setting_names import with_old_names
 from orchestrator.installation.versions import versions
 from orchestrator.output.files import Journal, dump, plain, write_atomic
@@ -45,7 +47,7 @@ EVENT_KEYS = ("time", "kind", "participant", "detail", "data")
 MAX_HEARD = 2 * MAX_EVENTS
 SHARED_FACTS = frozenset(
     one.__name__ for one in (MemberDied, MemberJoined, MemberLeft, PeerUnreachable, RolledBack, ViewChanged)
-) | {one.__name__ for one in (MemberConvicted, PartDisputed, WorkDisputed)}
+) | {one.__name__ for one in (MemberConvicted, PartDisputed, RoundDisputed, WorkDisputed)}
 """Events that every participant reports."""
 SAME_FACT_S = 60.0
 """Those with equal content are the same within this time."""
@@ -135,6 +137,12 @@ class ParticipantTimelines:
         for lane in map(ParticipantTimeline.from_dict, entries):
             self._lanes.setdefault(lane.status.name, lane)
 
+    def set_away(self, names: Iterable[str], time: float) -> None:
+        """Mark those as absent whose last status is from an earlier process."""
+        for lane in filter(None, map(self._lanes.get, names)):
+            if not lane.is_watched:
+                lane.update(dataclasses.replace(lane.status, state="dead"), time)
+
     def close(self, time: float) -> None:
         """Extend the last segments of all participants that are not dead to the end of the run."""
         for lane in self._lanes.values():
@@ -186,6 +194,7 @@ class Report:
         """The last step that was committed."""
         self.waiting = ""
         """For what the run waits now; empty while it works."""
+        self._checkpoint: tuple[int, int] | None = None
         self.served = (0, 0)
         """The number of requests, and of the tokens that were written for them."""
         self._series = StepSeries()
@@ -206,7 +215,7 @@ class Report:
         self._lanes = ParticipantTimelines()
         self._profile = RunProfile(codec_of(self._config))
         self._started = self._clock()
-        self.incidents = IncidentLog(self._started, self._expected)
+        self.incidents = IncidentLog(self._started, self._expected, hosted=self.is_hosted)
         self._ended: float | None = None
         self._outcome: str | None = None
         self._failure = ""
@@ -265,6 +274,8 @@ class Report:
             self._disputed.pop(str(event.data.get("name")), None)
         if event.kind == WorkDisputed.kind:
             self._disputed.setdefault(str(event.data.get("name")), dict(event.data))
+        if event.name == CheckpointCompleted.__name__ and (id := CheckpointId.parse(str(event.data.get("folder")))):
+            self.add_checkpoint((id.timeline, id.commit))
         if event.kind == DataFound.kind:
             self._data = [str(line) for line in event.data.get("lines", ())]
         # which participants say something may matter there; the clock of their machine may be ahead
@@ -303,6 +314,29 @@ class Report:
         participants = list(participants)
         self._profile.set_participants(participants)
         self._lanes.update(participants, self._clock() if at is None else at)
+
+    def set_away(self, names: Iterable[str]) -> None:
+        """These cannot be reached. A process that has just started has no status of them."""
+        self._lanes.set_away(names, self._clock())
+
+    def add_checkpoint(self, place: tuple[int, int]) -> None:
+        """The checkpoint with this timeline and commit is complete."""
+        self._checkpoint = max(place, self._checkpoint or place)
+
+    def _progress(self) -> dict[str, Any]:
+        """Return the part of the report that describes this moment. Nobody signs it."""
+        resumed = self._config.get("checkpoint", {}).get("resume_commit")
+        done = self.newest.commit if self.newest is not None else resumed or 0
+        return {
+            "steps": done,
+            "total_steps": self._total_steps,
+            "remaining_s": self.pace.seconds_for(self._total_steps - done) if self._total_steps else None,
+            "training_s": self.pace.without_pauses(self.sums.steps, self.sums.duration_s),
+            "waiting": "" if self._outcome else self.waiting,
+            "checkpoint": resumed if self._checkpoint is None else self._checkpoint[1],
+            "requests": self.served[0],
+            "completion_tokens": self.served[1],
+        }
 
     def add_share(self, share: float, group: str) -> None:
         """A group has held this much of the model."""
@@ -344,6 +378,7 @@ class Report:
             "max_group_share": self._largest_share and self._largest_share[0],
             "max_share_group": self._largest_share and self._largest_share[1],
             "bottleneck": bottleneck.to_dict() if bottleneck is not None else None,
+            "progress": self._progress(),
             "data": self._data,
             "codec_check": self._codec_check,
             "convicted": list(self._convicted.values()),

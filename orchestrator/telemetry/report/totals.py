@@ -58,6 +58,11 @@ class StepSums:
         self.boundary_bytes: Counter[str] = Counter()
         self.microbatches: Counter[str] = Counter()
 
+    @property
+    def duration_s(self) -> float:
+        """`seconds` as a float."""
+        return _representable(self.seconds)
+
     def add(self, figures: StepFigures, sign: int = 1) -> None:
         """Add a step, or take it away with the sign -1."""
         if not figures.trains:
@@ -90,7 +95,7 @@ def totals(
 ) -> dict[str, Any]:
     """Return the `totals` of a report from its steps and validation points. If they are thinned, `sums` are of all."""
     sums = sums or StepSums.of(steps)
-    seconds = max(wall_seconds(steps), _representable(sums.seconds))
+    seconds = max(wall_seconds(steps), sums.duration_s)
     boundaries = {*(+sums.boundary_bytes), *boundary_totals(steps)}
     return {
         "steps": sums.steps,

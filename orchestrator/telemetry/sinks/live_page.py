@@ -130,7 +130,8 @@ class LivePage:
         return self._content
 
     def phase(self, text: str) -> None:
-        """Show nothing: the page has no place for it."""
+        """Show it when somebody looks."""
+        self._render_if_asked()
 
     def commit(self, record: CommitRecord) -> None:
         """Show the step when somebody looks."""

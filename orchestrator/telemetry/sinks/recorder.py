@@ -21,7 +21,7 @@ from actors.steps.core.round_bounds import is_due
 from checkpoint.storage.retry import RetryPolicy
 from orchestrator.ledger.genesis import Genesis, LedgerError
 from orchestrator.ledger.ledger_file import Ledger, LedgerFile
-from orchestrator.ledger.serving_file import RunIdentity
+from orchestrator.ledger.serving_file import RunIdentity, counted_requests
 from orchestrator.output.files import Journal
 from orchestrator.output.ranges import Ranges
 from orchestrator.telemetry.incidents.incident import Incident
@@ -32,6 +32,8 @@ from orchestrator.telemetry.sinks.base import OutputDelayedError
 MIN_REPORT_INTERVAL_S = 10.0
 MAX_REPORT_SHARE = 0.05
 """Share of the time that is spent on writing the report. If writing is slow, the interval grows."""
+COUNT_S = 2.0
+"""The least time between two counts of the served requests."""
 MAX_EVENT_LINES, EVENT_WINDOW_S = 100_000, 86_400.0
 """Events that are written in a day. A bound is needed because a stranger's connection attempts cause events."""
 
@@ -51,6 +53,9 @@ class Recorder:
         self._report, self._folder, self._clock, self._retry = report, folder, clock, retry or RetryPolicy()
         self._lines, self._lines_since = 0, clock()
         self._closed = False
+        self._count_at = 0.0
+        self._written: object = None
+        """What the report said when a status last had it written."""
         self._run: RunIdentity | None = None
         self._own_events = deque[Event](maxlen=MAX_EVENTS)
         """Those of this process before the run has begun. They stay if the files turn out to be of another run."""
@@ -157,7 +162,15 @@ class Recorder:
             self._next = self._clock() + max(MIN_REPORT_INTERVAL_S, took / MAX_REPORT_SHARE)
 
     def status(self, status: MeshStatus) -> None:
-        """Write nothing: `Telemetry` adds participants to the report."""
+        """Count the requests, and write the report of a run that serves or waits. Raises OutputDelayedError."""
+        report, now = self._report, self._clock()
+        if self._run is not None and now >= self._count_at:
+            report.served = counted_requests(self._folder, self._run)
+            self._count_at = now + max(COUNT_S, (self._clock() - now) / MAX_REPORT_SHARE)
+        if (state := (report.waiting, report.served, self._commits)) != self._written and now >= self._next:
+            with _tried_again():
+                self._write_if_due()
+                self._written = state
 
     def event(self, event: Event) -> None:
         """Append the event to the journal. A process that continues the report after a crash reads it from there.
@@ -220,6 +233,8 @@ class Recorder:
 
     def _write_all(self) -> None:
         """Write the report even if a journal cannot be read or written."""
+        if self._run is not None:
+            self._report.served = counted_requests(self._folder, self._run)
         try:
             self._read_journals()
             self._events.flush()

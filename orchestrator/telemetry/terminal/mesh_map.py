@@ -14,8 +14,9 @@ from rich.text import Text
 from actors.interface.status import MeshStatus, ParticipantStatus
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.output.files import plain
-from orchestrator.telemetry.format.states import STATES, members_with_other_view
+from orchestrator.telemetry.format.states import empty_stages, group_name, look_of, members_with_other_view
 from orchestrator.telemetry.format.text import count, duration, flops, layers, loss, moment, share, shorten, size
+from orchestrator.telemetry.incidents.waiting import OF_ABSENCE, waiting_for
 from orchestrator.telemetry.profile.bottleneck import find_bottleneck
 from orchestrator.telemetry.profile.run_profile import ACTIVITIES, layers_by_stage, time_shares
 from sharding.plan.partition import is_within
@@ -48,13 +49,26 @@ def stage_map(status: MeshStatus) -> Group:
     """Return a line for each stage, at most MAX_STAGES, with its layers and its participants."""
     stages = _by_stage(status)
     total = _layers(status)
-    lines = [_stage_line(stage, members, total) for stage, members in list(stages.items())[:MAX_STAGES]]
+    lines = [_stage_line(stage, members, total, status.hosted) for stage, members in list(stages.items())[:MAX_STAGES]]
     if len(stages) > MAX_STAGES:
         lines.append(Text(f"… and {len(stages) - MAX_STAGES} more stages", "dim"))
-    return Group(*lines)
+    return Group(*lines, *_unfilled(status))
 
 
-def _stage_line(stage: int, members: list[ParticipantStatus], total: int) -> Text:
+def _unfilled(status: MeshStatus) -> list[Text]:
+    """Return lines for what the participants' rows lack: stages without anybody, and guests without a stage."""
+    shown, lines = {member.name for member in status.participants}, []
+    empty = [stage for stage in empty_stages(status) if stage not in _by_stage(status)]
+    for stage in empty[:MAX_STAGES]:
+        away = sorted(name for name, held in status.away.items() if held == stage and name not in shown)
+        text = f"nobody is here; away: {_first(away)}" if away else "needs a machine"
+        lines.append(Text().append(f"stage {stage:<2} ", "bold").append(text))
+    if status.without_stage:
+        lines.append(Text(f"waiting for a stage: {_first(status.without_stage)}"))
+    return lines
+
+
+def _stage_line(stage: int, members: list[ParticipantStatus], total: int, hosted: bool) -> Text:
     """The terminal cuts the line at its edge, so the most important comes first."""
     active = sum(member.state == "active" for member in members)
     crowded = len(members) > MAX_DETAILED
@@ -63,7 +77,7 @@ def _stage_line(stage: int, members: list[ParticipantStatus], total: int) -> Tex
     line.append_text(layer_bar(members[0], total))
     line.append(f" {active}/{len(members)}".ljust(5), "" if active == len(members) else "yellow")
     for member in shown:
-        line.append("  ").append_text(_named(member, speed=not crowded))
+        line.append("  ").append_text(_named(member, speed=not crowded, hosted=hosted))
     return line
 
 
@@ -85,9 +99,10 @@ def render_status(status: MeshStatus) -> RenderableType:
     if status.processor_waits:
         waits = _first([f"{name} waits {share(wait)}" for name, wait in status.processor_waits.items()])
         parts.append(Text(f"SHORT OF PROCESSORS: {waits} of the time for one", "bold yellow"))
-    parts += [Text(), _participants(status)]
+    parts += [Text(), _participants(status), *_unfilled(status)]
     if (most := status.largest_share) is not None:
-        line = f"largest share ever held: {share(most.share)} by {shorten(most.group, 60)} (limit {share(most.limit)})"
+        who = group_name(most.group, [*(member.name for member in status.participants), *status.away])
+        line = f"largest share ever held: {share(most.share)} by {shorten(who, 60)} (limit {share(most.limit)})"
         parts.append(Text(line, "dim" if is_within(most.share, most.limit) else "yellow"))
     parts += device_lines(status)
     other = sorted(member.name for member in status.participants if not member.data_ok)
@@ -104,6 +119,8 @@ def render_status(status: MeshStatus) -> RenderableType:
     if status.refused:
         reasons = ", ".join(f"{shorten(reason, 60)} {number}×" for reason, number in sorted(status.refused.items()))
         parts += [Text(), Text(f"refused messages: {reasons}", "yellow")]
+    if status.hosted:
+        status = replace(status, events=tuple(event for event in status.events if event.name not in OF_ABSENCE))
     if status.events:
         parts += [Text(), *_events(status)]
     return Group(*parts)
@@ -123,12 +140,13 @@ def status_json(status: MeshStatus) -> dict[str, Any]:
     clean: dict[str, Any] = plain(asdict(status))
     for vote in clean["votes"]:
         vote["life"] = vote["generation"]  # its old name
-    return clean
+    return clean | {"waiting": waiting_for(status)}
 
 
 def _headline(status: MeshStatus) -> Text:
     colour = {"failed": "red", "finished": "green"}.get(status.phase, "cyan")
-    line = Text(shorten(status.run_id, 40), "bold").append("  ").append(status.phase, f"bold {colour}")
+    phase = "waiting" if status.hosted and waiting_for(status) else status.phase
+    line = Text(shorten(status.run_id, 40), "bold").append("  ").append(phase, f"bold {colour}")
     line.append(f"  step {status.step}/{status.total_steps}" if status.total_steps else "")  # none if it only serves
     line.append(f"  commit {status.commit}")
     return line.append(f"  reported by {shorten(status.observer, 30)}", "dim")
@@ -155,7 +173,7 @@ def _participants(status: MeshStatus) -> Table:
     total = _layers(status)
     for members in _by_stage(status).values():
         for member in members:
-            mark, colour = STATES.get(member.state, ("?", "white"))
+            state, mark, colour = look_of(member.state, hosted=status.hosted)
             what = layers(member.first_layer, member.last_layer, member.embedding, member.head)
             table.add_row(
                 Text(f"{mark} ", colour).append(shorten(member.name, 40), "default"),
@@ -164,7 +182,7 @@ def _participants(status: MeshStatus) -> Table:
                 what.replace("embedding", "emb").replace("layers ", "").replace("layer ", ""),
                 share(member.share),
                 count(member.tokens_per_s),
-                Text(member.state, colour),
+                Text(state, colour),
             )
     return table
 
@@ -181,12 +199,14 @@ def device_lines(status: MeshStatus) -> list[Text]:
 def vote_lines(status: MeshStatus) -> list[Text]:
     """Return why the run is paused, who votes unless all do, and which voters are lost."""
     lines = [Text(f"PAUSED: {shorten(status.paused, 500)}", "bold yellow")] if status.paused else []
+    if (status.hosted or not lines) and (needed := waiting_for(status)):
+        lines = [Text(shorten(needed, 500), "cyan")]
     if status.non_voters:
         members = len(status.votes) + len(status.non_voters)
         names = _first([vote.name for vote in status.votes], 16)
         lines.append(Text(f"{len(status.votes)} of {members} members vote: ", "dim").append(names, "default"))
     lost = [vote for vote in status.votes if vote.lost]
-    if lost and status.committed_view > 0:
+    if lost and status.committed_view > 0 and not status.hosted:
         names = _first([f"{vote.name} ({vote.lost})" for vote in lost], 9)
         text = f"view {status.committed_view}: {len(lost)} of {len(status.votes)} voters are lost: "
         lines.append(Text(text + names, "yellow"))
@@ -203,9 +223,9 @@ def view_lines(status: MeshStatus) -> list[Text]:
     else:
         line.append("all agree", "green")
     lines = [line]
-    if status.health:
+    if status.health and not (status.hosted and status.away):
         lines.append(Text(f"health score {status.health} of 8 (0 is best): the observer misses answers", "yellow"))
-    if status.beyond:
+    if status.beyond and not status.hosted:
         text = f"PARTITION: {len(status.beyond)} members became unreachable together: {_first(status.beyond)}"
         lines.append(Text(text, "bold red"))
     if status.split:
@@ -230,10 +250,10 @@ def _mesh(status: MeshStatus) -> Table:
     table.add_column("suspected by", no_wrap=True, overflow="ellipsis", max_width=22)
     ordered = sorted(status.participants, key=lambda member: (member.state == "active", member.stage, member.name))
     for member in ordered[:MAX_MEMBERS]:
-        mark, colour = STATES.get(member.state, ("?", "white"))
+        state, mark, colour = look_of(member.state, hosted=status.hosted)
         table.add_row(
             Text(shorten(member.name, 40)),
-            Text(f"{mark} {member.state}", colour),
+            Text(f"{mark} {state}", colour),
             str(member.incarnation),
             "–" if member.rtt_ms is None else f"{member.rtt_ms:.1f} ms",
             _view(member, status.view),
@@ -276,12 +296,12 @@ def _events(status: MeshStatus) -> list[Text]:
     ]
 
 
-def _named(member: ParticipantStatus, *, speed: bool) -> Text:
-    mark, colour = STATES.get(member.state, ("?", "white"))
+def _named(member: ParticipantStatus, *, speed: bool, hosted: bool) -> Text:
+    state, mark, colour = look_of(member.state, hosted=hosted)
     text = Text(f"{mark} ", colour).append(shorten(member.name, 20), "default")
     if speed and member.state == "active" and member.tokens_per_s > 0:
         return text.append(f" {count(member.tokens_per_s)}/s", "dim")
-    return text if member.state == "active" else text.append(f" {member.state}", colour)
+    return text if member.state == "active" else text.append(f" {state}", colour)
 
 
 def _by_stage(status: MeshStatus) -> dict[int, list[ParticipantStatus]]:

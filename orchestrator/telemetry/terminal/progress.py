@@ -17,6 +17,7 @@ from actors.run_events.base import Severity
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.telemetry.format.text import count, duration, loss, shorten, size, sparkline
 from orchestrator.telemetry.incidents.incident import Incident
+from orchestrator.telemetry.incidents.waiting import waiting_for
 from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.sinks.base import Sink
 from orchestrator.telemetry.terminal.mesh_map import stage_map
@@ -26,6 +27,8 @@ SYMBOLS = {Severity.INFO: "·", Severity.WARNING: "!", Severity.ERROR: "✗"}
 """Before a line. They alone distinguish the severities."""
 WAIT_INTERVAL_S = 20.0
 """Between lines that say for whom a run waits."""
+WAIT_TOLD_S = 3.0
+"""A shorter wait of a hosted run gets no line."""
 COLOURS = {Severity.INFO: "", Severity.WARNING: "yellow", Severity.ERROR: "bold red"}
 MAX_BOUNDARIES = 4
 """With more boundaries than this their mean and range are shown instead of each."""
@@ -56,6 +59,7 @@ class LineProgress:
         self._console, self._verbose, self._clock = console, verbose, clock
         self._stats = ProgressStats(steps, codec, clock)
         self._phase, self._phase_at = "", 0.0
+        self._waiting, self._waiting_since = "", 0.0
 
     def phase(self, text: str) -> None:
         """Print what is done before training starts. Who is awaited changes often, and is printed less often."""
@@ -90,10 +94,21 @@ class LineProgress:
             self._print(" | ".join(parts))
 
     def status(self, status: MeshStatus) -> None:
-        """Print the steps of a round of local steps as they are completed."""
+        """Print the steps of a round of local steps as they are completed, and for whom a hosted run waits."""
+        if status.hosted and status.phase != RunPhase.STARTING:
+            self._say_waiting(waiting_for(status))
         self._stats.set_participants(status.participants)
         for step in self._stats.add_round(status.round_losses):
             self._print(" | ".join(self._step(step, status.round_losses[step], [])))
+
+    def _say_waiting(self, text: str) -> None:
+        """Print a wait once, if it lasts: members need a moment to find each other."""
+        if text != self._waiting:
+            self._waiting, self._waiting_since = text, self._clock()
+        if text != self._phase and self._clock() - self._waiting_since >= WAIT_TOLD_S:
+            self._phase = text
+            if text:
+                self._print(f"· {text}")
 
     def _step(self, step: int, step_loss: float | None, traffic: list[str]) -> list[str]:
         stats = self._stats
@@ -166,6 +181,7 @@ class LiveProgress:
     def commit(self, record: CommitRecord) -> None:
         """Show a step."""
         self._check()
+        self._phase = ""
         self._stats.add(record)
 
     def status(self, status: MeshStatus) -> None:
@@ -212,17 +228,21 @@ class LiveProgress:
             return Text(f"display: {type(error).__name__}", "red")
 
     def _picture(self) -> RenderableType:
-        if (status := self._status) is not None and status.phase == RunPhase.SERVING:
+        status = self._status
+        needed = "" if status is None or status.phase == RunPhase.STARTING else waiting_for(status)
+        if status is not None and status.phase == RunPhase.SERVING:
             title = Text(f"tessera {shorten(self._run_id, 26)}", "bold")
             title.append(f"  serving commit {status.commit}  {duration(self._clock() - self._began)}", "not bold")
-            return Group(title, stage_map(status))
+            return Group(title, *[Text(shorten(needed, 300), "cyan")] * bool(needed), stage_map(status))
         lines: list[RenderableType] = [self._bar()]
         last = self._stats.last
         if last is None and not self._stats.uncommitted:
             waited = Text(f"{duration(self._clock() - self._began)}  ", "dim", no_wrap=True, overflow="ellipsis")
-            lines.append(waited.append(self._phase, "default"))
+            lines.append(waited.append(shorten(needed or self._phase, 300), "default"))
         else:
             lines += [self._losses(), *([] if last is None else [self._traffic(last)])]
+            if text := self._phase if status is None or status.phase == RunPhase.STARTING else needed:
+                lines.append(Text(shorten(text, 300), "cyan"))
         if self._status is not None:
             lines.append(stage_map(self._status))
         return Group(*lines)

@@ -88,7 +88,7 @@ class ProgressStats:
         self.losses = [one.loss for one in trained if one.loss is not None]
         self._stride = max(1, sums.steps // len(trained))
         self.validation = next((one.validation_loss for one in records[::-1] if one.validation_loss is not None), None)
-        self._count, self._tokens, self._seconds = sums.steps, sums.tokens, float(sums.seconds)
+        self._count, self._tokens, self._seconds = sums.steps, sums.tokens, sums.duration_s
 
     def add_round(self, losses: Mapping[int, float]) -> list[int]:
         """Take the complete steps of the round under way, if it follows on the last commit; return the new ones."""
@@ -143,7 +143,7 @@ class ProgressStats:
         if self.last is not None:
             seconds = max(self._seconds, self._ended - self._began)  # with pauses, as in the report
             if not self.pauses_count:
-                seconds = self._count * self._pace.mean_step_s
+                seconds = self._pace.without_pauses(self._count, self._seconds)
             speed = count(self._tokens / seconds) if seconds > 0 else "–"
             steps = f"{self.committed_steps}/{self.steps}" if self.steps else f"{self.committed_steps}"
             took = duration(seconds) + " of training" * (not self.pauses_count)

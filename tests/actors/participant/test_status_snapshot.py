@@ -14,6 +14,7 @@ from actors.interface.status import LinkStatus, MeshStatus
 from actors.membership.state.statements import MemberState
 from actors.participant.event_log import EventLog
 from actors.participant.status_snapshot import describe_run
+from actors.run_events.participant import ProcessorWait
 from actors.run_events.run_end import RunFailed
 from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.transport.wire.values import LinkInfo, LinkState
@@ -69,7 +70,7 @@ class Context:
     proofs = proofs_of("p0")
     plan = SimpleNamespace(losses=())
     step = 7
-    decision = SimpleNamespace(convicted=())
+    decision = SimpleNamespace(convicted=(), newest_checkpoint=(0, 4))
     disputes = MappingProxyType({})
     name = str
 
@@ -123,6 +124,7 @@ def test_the_newest_twenty_events_are_shown(mesh: SmallMesh) -> None:
     def prepare(node: Any) -> None:
         for number in range(25):
             node.log.add(RunFailed(str(number)))
+            node.log.add(ProcessorWait("n0", number, 1.0))
 
     shown = told(mesh.cores[0], prepare=prepare).events
     assert [event.detail for event in shown] == [str(number) for number in range(5, 25)]

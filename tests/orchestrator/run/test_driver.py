@@ -52,6 +52,7 @@ class Participant:
     def __init__(self) -> None:
         self.ended = self.killed = self.cleaned = 0
         self.stops: list[str] = []
+        self.spec = types.SimpleNamespace(name="amber-bear", folder="")
         self.actor = types.SimpleNamespace(
             end=types.SimpleNamespace(remote=self._end),
             remove_files=types.SimpleNamespace(remote=self._remove_files),
@@ -95,7 +96,7 @@ class Scene:
         monkeypatch.setattr(driver, "resolve_config", lambda config, *_: config)
         monkeypatch.setattr(driver, "RunMonitor", self._monitor)
 
-    def _monitor(self, *_: object) -> object:
+    def _monitor(self, *_: object, **options: object) -> object:
         return types.SimpleNamespace(wait_for_end=self.results.pop(0), has_ended=self.has_stopped, all_have_left=False)
 
     def _launch(self, config: RunConfig, report: object, show_phase: object, started: list[Any], *_: object) -> None:
@@ -387,7 +388,7 @@ def test_a_finished_run_without_a_report_is_not_a_success(
 def test_a_finished_run_whose_final_parameters_are_not_saved_is_not_a_success(
     scene: Scene, monkeypatch: pytest.MonkeyPatch, events: list[RunEvent], code: int
 ) -> None:
-    def monitor(started: object, first: int, telemetry: Telemetry, *_: object) -> object:
+    def monitor(started: object, first: int, telemetry: Telemetry, *_: object, **options: object) -> object:
         def wait_for_end() -> str:
             for event in events:
                 telemetry.report(event, "amber-bear")

@@ -216,3 +216,18 @@ def test_a_participant_that_ends_early_does_not_cut_off_the_last_checkpoint_of_o
 
     outcome, telemetry = watch(lambda now, step: answered("stopped"), saving)
     assert (outcome, telemetry.events[-1]) == ("stopped", ("saved", "b"))
+
+
+def test_a_hosted_run_waits_for_its_participant_without_a_limit(watch: Watch) -> None:
+    def silent(now: float, step: int) -> PollAnswer | None:
+        return None if now < 20 * ALL_LOST_AFTER_S else finishing()(now, step)
+
+    outcome, telemetry = watch(silent, is_patient=True, after=RECORDS[2])
+    assert (outcome, telemetry.steps) == ("finished", [3, 4, 5])
+
+
+def test_a_machine_that_has_slept_does_not_blame_its_participant(watch: Watch, monkeypatch: pytest.MonkeyPatch) -> None:
+    sleep, night = Clock.sleep, [36_000.0]
+    monkeypatch.setattr(Clock, "sleep", lambda clock, seconds: sleep(clock, night.pop() if night else seconds))
+    outcome, telemetry = watch(lambda now, step: None if now < 36_005 else finishing()(now, step))
+    assert (outcome, telemetry.events) == ("finished", [])

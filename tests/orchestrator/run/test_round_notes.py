@@ -17,6 +17,7 @@ from orchestrator.run.round_notes import round_notes
         ("train.validate_every=25", ["at the beginning of the round"]),
         ("train.validate_every=100", ["to 25 steps, so replicas average more often. With train.validate_every=128"]),
         ("train.validate_every=0 checkpoint.url=saved checkpoint.interval=10", ["to 10 steps"]),
+        ("train.validate_every=0 checkpoint.url=saved checkpoint.interval=16 train.steps=48", ["none has more than 3"]),
     ],
 )
 def test_only_settings_that_do_not_fit_are_named(settings: str, said: list[str]) -> None:

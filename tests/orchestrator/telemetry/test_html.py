@@ -156,7 +156,7 @@ def test_the_page_draws_the_newest_timelines_on_one_time_axis_also_from_a_journa
         timed = dataclasses.replace(record, profiles=profiles if record.step < 2 else {}, stages={"ada": 0, "ben": 1})
         report.add_commit(record_from(json.loads(json.dumps(timed.to_dict()))))
     reader = read(render_page(report.to_dict()))
-    assert "Step 1, from the decision" in reader.text
+    assert "Step 2, from the decision" in reader.text
     lanes = [one for kind, one in reader.seen if kind == "svg" and "preserveaspectratio" in one]
     assert [one["viewbox"] for one in lanes] == ["0 0 8 20", "0 0 4 20"], "4 s in slices of each"
     assert re.fullmatch(

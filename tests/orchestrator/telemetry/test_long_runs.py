@@ -117,7 +117,7 @@ def test_missing_steps_are_named_until_they_arrive(records):
     report = reported([*records[5:40], *records[60:]])
     document = report.to_dict()
     assert (document["series"]["steps_missing"], document["series"]["missing_ranges"]) == (20, [[40, 59]])
-    assert "20 in all: 40 to 59." in (page := render_page(document)) and "begin with step 5." in page
+    assert "20 in all: 41 to 60." in (page := render_page(document)) and "begin with step 6." in page
     for record in [*records[:60], replace(records[70], tokens=1)]:
         report.add_commit(record, runs.START + 2 * record.step)
     assert report.to_dict()["series"]["steps_missing"] == 0

@@ -1,0 +1,67 @@
+"""Says for whom a run waits. In a hosted run people switch their machines off, so none of this is a fault."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from actors.interface.status import Event, MeshStatus, RunPhase
+from actors.run_events.base import Severity
+from actors.run_events.leadership import QuorumLost, StepPaused
+from actors.run_events.membership import MemberDied, MemberJoined, MemberLeft, PartitionDetected, PartitionHealed
+from actors.run_events.participant import LeaveAnnounced, PeerUnreachable, ProcessRestarted
+from actors.run_events.run_end import ParticipantLeft
+from orchestrator.telemetry.format.states import empty_stages
+from orchestrator.telemetry.incidents.incident import MAX_NAMES, Notice, about, names
+from orchestrator.telemetry.incidents.run_history import RunHistory
+
+GOES = frozenset(one.__name__ for one in (MemberDied, MemberLeft, ParticipantLeft))
+OF_ABSENCE = GOES | {
+    one.__name__
+    for one in (
+        LeaveAnnounced, PartitionDetected, PartitionHealed, PeerUnreachable, ProcessRestarted, QuorumLost, StepPaused,
+    )
+}  # fmt: skip
+"""The events that a machine causes by being switched off and on."""
+
+
+def waiting_for(status: MeshStatus) -> str:
+    """Return what has to happen before the next step, with the names of those who are needed; empty if nothing."""
+    if status.phase in (RunPhase.FINISHED, RunPhase.STOPPED, RunPhase.LEFT, RunPhase.FAILED):
+        return ""
+    if status.phase == RunPhase.STARTING and status.away:  # the first decision needs all first members
+        return f"waiting for {names([f'{name} (stage {stage})' for name, stage in sorted(status.away.items())])}"
+    needs, named = [], set[str]()
+    for stage in empty_stages(status):
+        holders = sorted(name for name, held in status.away.items() if held == stage)[:MAX_NAMES]
+        needs.append(f"{' or '.join(holders)} (stage {stage})" if holders else f"a machine for stage {stage}")
+        named.update(holders if len(holders) == 1 else ())
+    lost = sorted(vote.name for vote in status.votes if vote.lost and vote.name in status.away.keys() - named)
+    lacking = status.quorum - (len(status.votes) - len(lost))
+    if lost and lacking > 0:
+        needs.append(f"{f'{lacking} of ' * (lacking < len(lost))}{names(lost)} (to vote)")
+    if needs:
+        return f"waiting for {names(needs)}"
+    return status.paused and f"waiting: {status.paused}"
+
+
+@dataclass
+class Absences:
+    """Tells in one calm line that a member of a hosted run has gone, and in one that it is back."""
+
+    history: RunHistory
+
+    def __post_init__(self) -> None:
+        self._since: dict[str, float] = {}
+
+    def take(self, at: float, event: Event) -> bool:
+        """Take an event, and return whether that has said all about it."""
+        name = str(event.data.get("name", event.participant))
+        if event.name in GOES and name not in self._since and not self.history.is_over:
+            self._since[name] = at
+            self._tell(at, name, "is away")
+        elif event.name in (MemberJoined.__name__, ProcessRestarted.__name__) and name in self._since:
+            self._tell(at, name, f"is back after {about(at - self._since.pop(name))}")
+        return event.name in OF_ABSENCE
+
+    def _tell(self, at: float, name: str, what: str) -> None:
+        self.history.add(Notice(at, Severity.INFO, name, at, is_settled=True, text=f"{name} {what}"))

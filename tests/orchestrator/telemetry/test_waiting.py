@@ -1,0 +1,139 @@
+"""What people see of a run that waits, sleeps at night and starts again."""
+
+from __future__ import annotations
+
+import io
+from dataclasses import replace
+
+import pytest
+from rich.console import Console
+
+from actors.interface.status import VoteStatus
+from actors.run_events.checkpoints import TrusteesAwaited
+from actors.run_events.leadership import StepPaused
+from actors.run_events.membership import MemberLeft, PartitionDetected
+from actors.run_events.parameters import SnapshotRestored
+from actors.run_events.participant import ProcessRestarted
+from actors.run_events.planning import RolledBack
+from orchestrator.telemetry.incidents.arrivals import awaited
+from orchestrator.telemetry.incidents.log import IncidentLog
+from orchestrator.telemetry.incidents.waiting import waiting_for
+from orchestrator.telemetry.page.html import render_page
+from orchestrator.telemetry.report.report import Report
+from orchestrator.telemetry.telemetry import Telemetry
+from orchestrator.telemetry.terminal.mesh_map import render_status
+from orchestrator.telemetry.terminal.progress import LineProgress
+from tests.orchestrator.telemetry import runs
+from tests.orchestrator.telemetry.test_incidents import back, dead, told
+
+NIGHT_S = 36_000.0
+
+
+def club(number, stages, *away, **changes):
+    """Return the status that ada reports, while these members are away."""
+    members = runs.participants(number, stages)
+    votes = tuple(VoteStatus(one.name, one.name, 1, "cannot be reached" * (one.name in away)) for one in members)
+    status = runs.status([one for one in members if one.name not in away], 3, 100)
+    gone = {one.name: one.stage for one in members if one.name in away}
+    status = replace(status, hosted=True, stages=stages, away=gone, votes=votes, quorum=number // 2 + 1)
+    return replace(status, committed_view=2, **changes)
+
+
+def watched():
+    clock, console = runs.Clock(), Console(file=io.StringIO(), width=160)
+    config = {"mesh": {"hosted": True}, "model": {"pretrained": "org/<Smol>"}}
+    report = Report("club", config=config, clock=clock, total_steps=100)
+    telemetry = Telemetry(report, clock=clock)
+    telemetry.add("progress", lambda: LineProgress(console, 100, clock=clock))
+    return telemetry, report, clock, console
+
+
+@pytest.mark.parametrize(
+    ("status", "sentence"),
+    [
+        (club(4, 2, "ben"), ""),
+        (club(4, 2, "ben", phase="starting"), "waiting for ben (stage 1)"),
+        (club(3, 3, "ben", "cleo"), "waiting for ben (stage 1) and cleo (stage 2)"),
+        (club(5, 2, "ben", "dora"), "waiting for ben or dora (stage 1)"),
+        (club(4, 2, "cleo", "dora"), "waiting for 1 of cleo and dora (to vote)"),
+        (club(2, 3), "waiting for a machine for stage 2"),
+        (club(2, 2, "ben", phase="finished"), ""),
+    ],
+)
+def test_only_those_who_are_needed_are_awaited(status, sentence):
+    assert waiting_for(status) == sentence
+
+
+def test_terminal_page_and_status_name_who_is_away_without_alarm():
+    telemetry, report, clock, console = watched()
+    status = club(2, 2, "ben", phase="paused", paused="no quorum", beyond=("ben",), checkpoint=(0, 2))
+    for record in runs.commits(3, []):
+        telemetry.commit(record)
+    for event in (
+        MemberLeft("ben", "b"),
+        dead("ben", refused=True),
+        PartitionDetected(("ben",), 1),
+        StepPaused(3, "", ""),
+    ):
+        telemetry.report(event, "ada")
+    for _ in range(10):
+        clock.now += NIGHT_S / 10
+        telemetry.status(status)
+    page = render_page(report.to_dict())
+    assert all(text in page for text in ("Waiting for ben (stage 1).", "of 100", "&lt;Smol&gt;", "1 step ago"))
+    telemetry.report(back("ben"), "ada")
+    clock.now += 5
+    telemetry.status(club(2, 2))
+    said = ["· ben is away", "· waiting for ben (stage 1)", "· ben is back after 10 h"]
+    assert console.file.getvalue().splitlines()[3:] == said and not report.waiting
+    with console.capture() as shown:
+        console.print(render_status(status))
+    assert "waiting for ben" in shown.get() and not any(word in shown.get() for word in ("PAUSED", "PARTITION", "lost"))
+
+
+def test_a_guest_without_a_stage_and_an_empty_stage_are_shown():
+    status, console = club(1, 2, hosted=False, phase="starting", without_stage=("[gus]",)), watched()[3]
+    assert awaited(status, []) == "waiting for a machine for stage 1"
+    assert "ready" not in awaited(replace(status, stages=1), [])
+    console.print(render_status(status))
+    assert "stage 1  needs a machine\nwaiting for a stage: [gus]" in console.file.getvalue()
+
+
+@pytest.mark.parametrize("length", [1, 32])
+@pytest.mark.parametrize("night", [0, 40, 95])
+def test_a_night_changes_neither_the_speed_nor_the_time_left(length, night):
+    telemetry, report, _, console = watched()
+    for record in runs.commits(96, []):
+        first = record.step // length * length
+        seconds = 2.0 + NIGHT_S / length * (first <= night < first + length)
+        telemetry.commit(replace(record, seconds=seconds, tokens=100, round=(first, first + length)))
+    progress = report.to_dict()["progress"]
+    assert (progress["remaining_s"], progress["training_s"]) == (8.0, 192.0)
+    assert console.file.getvalue().endswith("| 50 tokens/s | 8.0 s left\n")
+
+
+def test_a_rollback_is_told_at_once_and_no_line_before_it_promises_that_nothing_is_lost():
+    log, said = IncidentLog(0.0), []
+    for at, event in ((10, ProcessRestarted("ann")), (60, SnapshotRestored("ann", 7)), (110, RolledBack(9, 7))):
+        log.add(*told(at, event, "ann"))
+        said += [one.sentence for one in log.advance(at + 40)]
+    assert "has started again" in said[0] and "nothing lost" not in said[1] and "8 to 9 are trained again" in said[2]
+
+
+def test_the_wait_for_keys_is_no_problem_once_the_stage_is_loaded():
+    log = IncidentLog(0.0)
+    for at, event, severity in (
+        (10, TrusteesAwaited("ann", 7, ""), "warning"),
+        (50, SnapshotRestored("ann", 7), "info"),
+    ):
+        log.add(*told(at, event, "ann"))
+        log.advance(at + 5)
+        assert [one["severity"] for one in log.to_list()] == [severity]
+
+
+def test_members_of_a_finished_run_have_not_left_it():
+    telemetry, report, _, _ = watched()
+    status = club(3, 3, phase="finished")
+    gone = tuple(replace(one, state="left") for one in status.participants)
+    telemetry.status(replace(status, participants=gone, votes=status.votes[:2]))
+    assert [one["state"] for one in report.to_dict()["participants"]] == ["active", "active", "left"]
