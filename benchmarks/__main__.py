@@ -17,6 +17,7 @@ scripts/bench drift [--codec NAME] [--json PATH]
 scripts/bench finetune [--only FIGURE ...] [--repeats N] [--json PATH]
 scripts/bench serve [--only FIGURE ...] [--repeats N] [--json PATH]
 scripts/bench tickets [--json PATH] [section.key=value ...]
+scripts/bench club [--output FOLDER] [--json PATH]
 scripts/bench soak [--steps N] [--output FOLDER] [--json PATH]
 scripts/bench local [--only FIGURE ...] [--json PATH]
 scripts/bench gpu [--preset PRESET ...] [--device cpu|pretended] [--json PATH]
@@ -34,7 +35,7 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks import checkpoint, corpus, elastic, tickets
+from benchmarks import checkpoint, club, corpus, elastic, tickets
 from benchmarks.averaging import command as averaging
 from benchmarks.cheating import command as cheating
 from benchmarks.codecs import command as codecs
@@ -73,6 +74,7 @@ BENCHMARKS = {
     "local": local,
     "gpu": gpu,
     "tickets": tickets,
+    "club": club,
     "soak": soak,
 }
 """Modules with the functions `options` and `run`."""

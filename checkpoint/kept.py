@@ -55,6 +55,11 @@ def wish_for(store: Store, id: CheckpointId) -> None:
     store.delete(store.files(WISHES).keys() - {f"{WISHES}/{id.folder}"})
 
 
+def has_wish(store: Store, id: CheckpointId) -> bool:
+    """Whether `wish_for` was called for this folder. Raises StoreError."""
+    return store.exists(f"{WISHES}/{id.folder}")
+
+
 def end_wishes(store: Store) -> None:
     """Let the checkpoint of `wish_for` be deleted in its turn."""
     with contextlib.suppress(StoreError):  # the next wish replaces it

@@ -153,7 +153,9 @@ class KeepingDriver:
                 problem, self._lacked = str(error).rstrip("."), len(one.data)
         try:
             folder.scan(named)
-            if self._tidied != (state := (run.newest, self._keeper.progress_at)):
+            folders = {path.partition("/")[0] for path in folder.files}
+            is_here = run.newest is not None and run.newest.manifest in folder.files
+            if self._tidied != (state := (run.newest, is_here, folders, self._lacked)):
                 self._tidied = state
                 self._tidy(run, is_short=folder.room() <= self._lacked)
             if self._lacked and folder.room() > self._lacked:

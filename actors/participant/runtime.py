@@ -38,6 +38,7 @@ from actors.participant.checkpoints import RunCheckpoints
 from actors.participant.effect_executor import EffectExecutor
 from actors.participant.event_log import EventLog
 from actors.participant.keeping_driver import KeepingDriver
+from actors.participant.same_store import check_marks, leave_mark, needs_same_store
 from actors.participant.sealed_store import SealedStore
 from actors.participant.serving_driver import ServingDriver, ServingParts
 from actors.participant.status_snapshot import describe_run
@@ -230,8 +231,12 @@ class ParticipantRuntime:
             lack = missing(self.gossip.core, layout.stages, layout.replicas, founders)
             self.log.never_began(f"{self.spec.name} did not find all participants within {timeout_s:.0f} s: {lack}")
             return
+        if needs_same_store(self.spec):
+            await leave_mark(self.spec, self.transport.peer_id)
         members = first_members(self.gossip.core, founders)
         self._begin(tuple(Voter(member.peer_id, 0, member.name, member.stage) for member in members))
+        if needs_same_store(self.spec) and self.protocol is not None:
+            await check_marks(self.spec, self.protocol.context, lambda why: self.stop(why, failed=True))
 
     def _begin(self, members: tuple[Voter, ...]) -> None:
         """Make the step protocol; without `members` it joins a run that others have begun."""

@@ -66,3 +66,15 @@ class FileLock:
             self._path.unlink(missing_ok=True)
         os.close(self._handle)
         self._handle = None
+
+
+def is_locked(path: Path) -> bool:
+    """Whether a process holds the lock of this file."""
+    lock = FileLock(path)
+    try:
+        is_free = lock.acquire()
+    except OSError:  # its folder is deleted meanwhile
+        return False
+    if is_free:
+        lock.release()
+    return not is_free

@@ -521,9 +521,17 @@ def _add_trustee(commands: Subcommands) -> None:
     run = _add(actions, "run", text, run_example)
     text = "Show requests to export the whole model, and approve those that you confirm."
     approve = _add(actions, "approve", text, approve_example, "tessera trustee approve ada export.request")
-    for action in (key, run, approve):
+    approve.add_argument("key", nargs="?", default="", metavar="KEY", help="default: yours in each hosted training")
+    text = "Write the requests of a waiting run to a file for trustees elsewhere, or bring their answers to it."
+    ask = _add(
+        actions, "ask", text, "tessera trustee ask sealed", "tessera trustee ask sealed --answers keys.ada.answers"
+    )
+    ask.add_argument("store", metavar="STORE", help="the checkpoints, or the name of a hosted training")
+    ask.add_argument("--out", default="keys.request", metavar="FILE", help="default: keys.request")
+    ask.add_argument("--answers", nargs="+", default=[], metavar="FILE", help="what `trustee run` has written")
+    for action in (key, run):
         action.add_argument("key", metavar="KEY", help="its name, or its folder with a slash; `owner` owns your runs")
-    run.add_argument("stores", nargs="+", metavar="STORE", help="checkpoint.url of the run")
+    run.add_argument("stores", nargs="+", metavar="STORE", help="checkpoint.url of the run, or a file of `trustee ask`")
     run.add_argument(
         "--owner", action="append", default=[], metavar="PUBLIC_KEY", help="serve this owner's runs; may be repeated"
     )
@@ -532,13 +540,15 @@ def _add_trustee(commands: Subcommands) -> None:
         type=float,
         default=0.0,
         metavar="SHARE",
-        help="let a resume raise layout.max_model_share to this",
+        help="let one site get this share of the model without a question",
     )
     run.add_argument(
         "--allow-changes", action="store_true", help="let a resume have other trustees, threshold or --owner"
     )
     run.add_argument("--once", action="store_true", help="answer the requests that are there, and end")
-    approve.add_argument("source", metavar="STORE|FILE", help="the checkpoints, or a file of `export --request`")
+    approve.add_argument(
+        "source", nargs="?", default="", metavar="STORE|FILE", help="the checkpoints, or a file of `export --request`"
+    )
     approve.add_argument("--request", default="", metavar="CODE", help="confirm this request without a question")
     approve.add_argument("--out", default="", metavar="FILE", help="for a file: where the approval is written")
     for action in (run, approve):

@@ -13,8 +13,10 @@ from rich.table import Table
 
 from actors.participant.stored_proofs import PROOF
 from checkpoint.catalog import CatalogEntry, CheckpointState, catalog
+from checkpoint.kept import is_kept, missing_bytes
 from checkpoint.sealing.mailbox import changed_files, run_folder
 from checkpoint.storage.store import Store
+from orchestrator.trustee.members import store_named
 from orchestrator.trustee.stored_runs import StoredRuns
 
 COLOURS = {
@@ -38,12 +40,17 @@ def show_checkpoints(url: str, *, verify: bool, as_json: bool, console: Console)
 
     Raises StoreError (a ValueError) if the store cannot be read.
     """
+    url = store_named(url)
     runs = StoredRuns(Store.open(url))
     found = [_with_proof(runs, one, verify) for one in catalog(runs.store, deep=verify)]
     if as_json:
         sys.stdout.write(json.dumps([_as_json(one) for one in found], indent=1) + "\n")
     else:
         _print(found, url, verify, console)
+        newest = next((one.manifest for one in found if one.manifest is not None), None)
+        if newest is not None and is_kept(runs.store) and (elsewhere := missing_bytes(runs.store, newest)):
+            stages = ", ".join(map(str, elsewhere))
+            console.print(f"Other members keep the data of stage {stages} of the newest one. It is not checked here.")
     return 0 if any(one.state is CheckpointState.GOOD for one in found) else 1
 
 

@@ -8,13 +8,21 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from actors.participant.storage.participant_folder import LOCK
+from actors.participant.storage.state_dir import KEPT
 from checkpoint.format.errors import CheckpointError, SealedError, StoreError
 from checkpoint.format.manifest import Manifest
+from checkpoint.kept import end_wishes, has_wish, is_kept, missing_bytes, wish_for
+from checkpoint.storage.file_lock import is_locked
 from checkpoint.storage.store import Store
 from orchestrator.export.places import find_checkpoint
 from orchestrator.trustee.consent import PendingExport, opens_alone, own_keys, pending_requests, read_approval
-from orchestrator.trustee.key_folder import TrusteeError
+from orchestrator.trustee.key_folder import KeyFolder, TrusteeError
+from orchestrator.trustee.members import kept_here
 from orchestrator.trustee.service import LOCAL_POLL_S, REMOTE_POLL_S
+
+PROGRESS_S = 10.0
+"""The time between two lines about files that are on their way."""
 
 
 class RequestWritten(Exception):  # noqa: N818
@@ -33,6 +41,10 @@ class Consent:
     """For approvals in the store."""
     say: Callable[[str], None]
     _pending: PendingExport | None = None
+    _kept: Store | None = None
+    """The store, if members keep it."""
+    _is_connected: bool = False
+    """Whether a participant of this machine copies its files."""
 
     def commit(self, place: str) -> int | None:
         """Return the commit that the approvals are for, as the run may have gone on. Raises ValueError, OSError."""
@@ -53,9 +65,10 @@ class Consent:
         """Return the keys of all layers. Raises ValueError, and RequestWritten."""
         if manifest.seal is None and (self.request or self.approvals):
             raise TrusteeError(f"Checkpoint {manifest.id.folder} is not sealed, so it needs no request or approval.")
+        key = self._wish_for(store, manifest) if manifest.seal is not None and is_kept(store) else None
         if manifest.seal is None or (opens_alone(manifest) and not self.request):
             return own_keys(store, manifest)
-        pending = self._pending = PendingExport(store, manifest)
+        pending = self._pending = PendingExport(store, manifest, key)
         for path in self.approvals:
             pending.take(path)
         pending.answers.collect(store)
@@ -70,7 +83,33 @@ class Consent:
                 f"Nothing was exported: {pending.answers}. The request stays open: repeat the command with --commit "
                 f"{manifest.id.commit}{' and all approvals' if self.approvals else ''}."
             )
+        if self._kept is not None:
+            self._await_files(store, manifest)
         return pending.answers.keys()
+
+    def _wish_for(self, store: Store, manifest: Manifest) -> KeyFolder | None:
+        """Let the other members' files come while the trustees decide. Return this person's key in that training."""
+        self._kept = store
+        wish_for(store, manifest.id)
+        for key, url in kept_here(manifest.run):
+            if has_wish(Store.open(url), manifest.id):
+                self._is_connected = is_locked(Path(url).parent / Path(url).parent.name / LOCK)
+                return key
+        return None
+
+    def _await_files(self, store: Store, manifest: Manifest) -> None:
+        """Raises TrusteeError if no file comes for `wait_s`."""
+        before, since = dict[int, int](), time.monotonic()
+        while missing := missing_bytes(store, manifest):
+            if missing != before and (not before or time.monotonic() - since > PROGRESS_S):
+                before, since = missing, time.monotonic()
+                self.say(f"{sum(missing.values()) / 1e6:,.1f} MB of the checkpoint have yet to come from its keepers.")
+            if not self._is_connected or (missing == before and time.monotonic() - since > self.wait_s):
+                raise TrusteeError(
+                    f"Other members keep stage {', '.join(map(str, missing))}: repeat this command while you and they "
+                    f"take part in the run, or copy their folders {KEPT}/{manifest.id.folder} into yours."
+                )
+            time.sleep(LOCAL_POLL_S)
 
     def _ask(self, pending: PendingExport, store: Store) -> None:
         if self.request is not None:
@@ -80,11 +119,17 @@ class Consent:
                 "this command with --approval FILE for each answer, and without --request."
             )
             raise RequestWritten
+        if self._kept is not None and not self._is_connected:
+            raise TrusteeError(
+                "This machine does not take part in the run now, so no trustee would hear of the request: repeat its "
+                "`tessera host` or `tessera join` in another terminal first, or ask by files with --request FILE."
+            )
         try:
             pending.post()
         except StoreError as error:
             raise TrusteeError(f"The store takes no request: {error} Ask by files, with --request FILE.") from None
-        self.say(f"Each runs `tessera trustee approve KEY STORE`. Waiting up to {self.wait_s:g} s ...")
+        command = "tessera trustee approve" + " KEY STORE" * (self._kept is None)
+        self.say(f"Each runs `{command}`. Waiting up to {self.wait_s:g} s ...")
         deadline, said = time.monotonic() + self.wait_s, str(pending.answers)
         while not pending.answers.is_complete and time.monotonic() < deadline:
             time.sleep(LOCAL_POLL_S if store.is_local else REMOTE_POLL_S)
@@ -96,3 +141,5 @@ class Consent:
         """The model is exported."""
         if self._pending is not None:
             self._pending.finish()
+        if self._kept is not None:
+            end_wishes(self._kept)

@@ -17,6 +17,7 @@ from checkpoint.storage.store import Store
 from checkpoint.storage.urls import local_path
 from orchestrator.saved.choice import MODELS, choose_checkpoint
 from orchestrator.trustee.key_folder import own_public_key
+from orchestrator.trustee.members import store_named
 from orchestrator.trustee.stored_runs import StoredRuns
 
 HIDDEN = ".../"
@@ -39,6 +40,7 @@ class Found:
 
 def find_checkpoint(place: str, commit: int | None = None, skip: Collection[CheckpointId] = ()) -> Found:
     """Return the checkpoint of a commit, or else the newest good one that is not in `skip`. Raises CheckpointError."""
+    place = store_named(place)
     folder = local_path(place)
     parent, slash, name = (place if folder is None else os.path.abspath(folder)).rstrip("/").rpartition("/")
     try:
@@ -91,6 +93,8 @@ def _store_of_run(place: str, content: bytes) -> tuple[str, str]:
         run, named = str(report["run_id"]), str(report["config"]["checkpoint"]["url"])
     except (ValueError, LookupError, TypeError, RecursionError):
         raise NoCheckpointError(f"there is no checkpoint, and {REPORT} does not say where they are.") from None
+    if report["config"]["checkpoint"].get("keepers") and (kept := store_named(run)) != run:
+        return kept, run
     if not named:
         raise NoCheckpointError("this run has not kept its model, because it had no checkpoint.url or keep_model.")
     path = local_path(named)

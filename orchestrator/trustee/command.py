@@ -8,6 +8,7 @@ import signal
 import sys
 import threading
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from rich.console import Console
@@ -19,8 +20,10 @@ from checkpoint.storage.store import Store
 from checkpoint.storage.urls import local_path
 from orchestrator.output.shareable import shareable
 from orchestrator.output.standard_streams import can_ask
+from orchestrator.trustee.by_files import post_answers, read_requests, write_answers, write_requests
 from orchestrator.trustee.consent import ExportRequest, export_requests
 from orchestrator.trustee.key_folder import KeyFolder, TrusteeError
+from orchestrator.trustee.members import kept_here, store_named
 from orchestrator.trustee.rules import Policy
 from orchestrator.trustee.service import Trustee, answer_until, has_granted
 from orchestrator.trustee.stored_runs import StoredRuns
@@ -37,8 +40,55 @@ def trustee_command(options: argparse.Namespace, console: Console) -> int:
 
     if options.action == "key":
         return _show_key(KeyFolder.load_or_create(options.key))
-    folder = KeyFolder.load(options.key)
-    return _run(folder, options, say) if options.action == "run" else _approve(folder, options, say, console)
+    if options.action == "ask":
+        return _ask(options, say)
+    if options.action == "run":
+        return _run(KeyFolder.load(options.key), options, say, console)
+    if options.source:
+        return _approve(KeyFolder.load(options.key), store_named(options.source), options, say, console)
+    if options.key or not (kept := kept_here()):
+        raise TrusteeError("Name your key, and the store or the file of the request. Only a hosted run needs neither.")
+    code = options.request.strip().lower()
+    asked = [(key, url) for key, url in kept if _has_request(Store.open(url), key.key.public, code)]
+    return min(_approve(key, url, options, say, console) for key, url in asked or kept[:1])
+
+
+def _has_request(store: Store, trustee: PublicKey, code: str) -> bool:
+    return any(code in ("", one.request.code) for one in _open_requests(store, trustee, lambda line: None))
+
+
+def _ask(options: argparse.Namespace, say: Say) -> int:
+    """Write the open requests of a store to a file, or put the trustees' answers into the store."""
+    store = _existing(options.store)
+    for name in options.answers:
+        for answer in post_answers(Path(name).expanduser(), store):
+            said = f"refuses: {answer.refusal.rstrip('.')}" if answer.refusal else "gives its shares"
+            say(f"Request {answer.request}: {answer.trustee.name} {said}.")
+    if not options.answers:
+        write_requests(store, path := Path(options.out).expanduser())
+        say(
+            f"Send {path} to the trustees. Each runs `tessera trustee run KEY {path.name} --owner OWNER`, with what "
+            "`tessera trustee key owner` prints at the run's owner. Then repeat this command with --answers FILE ..."
+        )
+    return 0
+
+
+def _existing(place: str) -> Store:
+    """Open a store, or a file of requests. Raises ValueError, OSError."""
+    path = local_path(url := store_named(place))
+    if path is not None and not Path(path).exists():
+        raise TrusteeError(f"There is no file or folder {place}.")
+    return read_requests(Path(path)) if _is_file(url) and path is not None else Store.open(url)
+
+
+def _is_file(place: str) -> bool:
+    return (path := local_path(place)) is not None and Path(path).is_file()
+
+
+def _agrees(console: Console, question: str) -> bool:
+    with contextlib.suppress(EOFError):
+        return can_ask(console) and console.input(f"{question} (y/N)? ", markup=False).strip().lower() in ("y", "yes")
+    return False
 
 
 def _show_key(folder: KeyFolder) -> int:
@@ -51,7 +101,7 @@ def _show_key(folder: KeyFolder) -> int:
     return 0
 
 
-def _run(folder: KeyFolder, options: argparse.Namespace, say: Say) -> int:
+def _run(folder: KeyFolder, options: argparse.Namespace, say: Say, console: Console) -> int:
     owners = {folder.key.public}
     for text in options.owner:
         try:
@@ -61,9 +111,15 @@ def _run(folder: KeyFolder, options: argparse.Namespace, say: Say) -> int:
     if not 0 <= options.max_share <= 1:
         raise TrusteeError("--max-share has to be from 0 to 1.")
     policy = Policy(frozenset(owners), options.max_share, options.allow_changes, options.allow_unproven)
-    trustees = [Trustee(folder, StoredRuns(Store.open(url)), policy, say) for url in options.stores]
-    if options.once:
-        return 0 if all([one.answer_all() for one in trustees]) else 1
+    confirm = partial(_agrees, console)
+    trustees = [Trustee(folder, StoredRuns(_existing(url)), policy, say, confirm=confirm) for url in options.stores]
+    if options.once or any(map(_is_file, options.stores)):
+        is_done = all([one.answer_all() for one in trustees])
+        for url, trustee in zip(options.stores, trustees, strict=True):
+            if _is_file(url):
+                count = write_answers(trustee.store, out := Path(f"{Path(url).stem}.{folder.key.name}.answers"))
+                say(f"Send {out} back." if count else f"No request in {url} is for the trustee {folder.key.name}.")
+        return 0 if is_done else 1
     whose = ", ".join(sorted(one.fingerprint for one in owners - {folder.key.public})) or "its own key"
     places = ", ".join(shareable(url) if "://" in url else url for url in options.stores)
     say(f"The trustee {folder.key.name} answers in {places} for the runs of {whose}. Ctrl+C ends it.")
@@ -73,16 +129,16 @@ def _run(folder: KeyFolder, options: argparse.Namespace, say: Say) -> int:
     return 0
 
 
-def _approve(folder: KeyFolder, options: argparse.Namespace, say: Say, console: Console) -> int:
+def _approve(folder: KeyFolder, source: str, options: argparse.Namespace, say: Say, console: Console) -> int:
     """Show each request, and approve those that the person confirms. Return 1 if that is none."""
-    key, path = folder.key, local_path(options.source)
+    key, path = folder.key, local_path(source)
     if path is not None and not Path(path).exists():
-        raise TrusteeError(f"There is no file or folder {options.source}.")
+        raise TrusteeError(f"There is no file or folder {source}.")
     file = Path(path) if path is not None and not Path(path).is_dir() else None
-    found = [ExportRequest.read(file)] if file else _open_requests(Store.open(options.source), key.public, say)
+    found = [ExportRequest.read(file)] if file else _open_requests(Store.open(source), key.public, say)
     code = options.request.strip().lower()
     if code and code not in [one.request.code for one in found]:
-        raise TrusteeError(f"{options.source} has no open request {code[:40]}. Without --request, all are shown.")
+        raise TrusteeError(f"{source} has no open request {code[:40]}. Without --request, all are shown.")
     if not found:
         say(f"No request waits for {key.name} there.")
     approved = 0
@@ -125,6 +181,4 @@ def _confirms(console: Console, say: Say, code: str) -> bool:
     if not can_ask(console):
         say(f"To approve it, repeat this command with --request {code}")
         return False
-    with contextlib.suppress(EOFError):
-        return console.input("Give the recipient your share of the whole model (y/N)? ").strip().lower() in ("y", "yes")
-    return False
+    return _agrees(console, "Give the recipient your share of the whole model")

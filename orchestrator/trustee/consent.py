@@ -9,7 +9,7 @@ import base64
 import contextlib
 import re
 import secrets
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
@@ -18,7 +18,7 @@ from actors.participant.storage.state_dir import state_folder
 from actors.participant.stored_proofs import PROOF
 from checkpoint.format.errors import DamagedError, SealedError, StoreError
 from checkpoint.format.manifest import Manifest
-from checkpoint.format.strict_json import MalformedError
+from checkpoint.format.strict_json import Fields, MalformedError
 from checkpoint.load import load_keys, load_named_manifest
 from checkpoint.sealing import mailbox
 from checkpoint.sealing.keys import PrivateKey, PublicKey
@@ -57,13 +57,13 @@ def opens_alone(manifest: Manifest) -> bool:
 class PendingExport:
     """The user's request for a checkpoint. It stays the same until `finish`, so approvals can come days apart.
 
-    The user's own key approves at once, if it is a trustee's. Raises ValueError, OSError.
+    The user's own `key`, by default `owner`, approves at once if it is a trustee's. Raises ValueError, OSError.
     """
 
-    def __init__(self, store: Store, manifest: Manifest) -> None:
+    def __init__(self, store: Store, manifest: Manifest, key: KeyFolder | None = None) -> None:
         self._store, self._manifest = store, manifest
         self._path = _exports() / f"{manifest.digest}.json"
-        own = KeyFolder.load_or_create(OWNER).key
+        own = (key or KeyFolder.load_or_create(OWNER)).key
         if not self._path.exists():
             reply = PrivateKey("reply")
             request = KeyRequest(manifest.id, manifest.digest, str(own.public), reply.public).signed(own.sign)
@@ -84,13 +84,8 @@ class PendingExport:
 
     def write(self, path: Path) -> None:
         """Write the request as a file, with the manifest, indexes and proofs."""
-        store, id = self._store, self._manifest.id
-        paths = [id.manifest, *mailbox.listed(store, id.folder, PROOF)]
-        paths += mailbox.listed(store, mailbox.run_folder(self._manifest.run))
-        paths += [f"{id.stage(stage.stage)}/{one.index_file}" for stage in self._manifest.stages for one in stage.parts]
-        files = {one: base64.b64encode(store.fetch(one)).decode() for one in paths if _PATH.fullmatch(one)}
-        with atomic_write(path, 0o644) as file:
-            file.write(mailbox.document("export-request", {"request": self.request.to_bytes().hex(), "files": files}))
+        paths = proof_paths(self._store, self._manifest)
+        write_bundle(path, "export-request", self._store, paths, request=self.request.to_bytes().hex())
 
     def take(self, path: Path) -> None:
         """Count the approval in a file. Raises TrusteeError if it is none for this request."""
@@ -102,6 +97,33 @@ class PendingExport:
     def finish(self) -> None:
         """Forget the request's key, so that its approvals open nothing any more."""
         self._path.unlink(missing_ok=True)
+
+
+def proof_paths(store: Store, manifest: Manifest) -> list[str]:
+    """Return the files that a trustee needs of a checkpoint: its manifest, indexes and proofs. Raises StoreError."""
+    id = manifest.id
+    indexes = [f"{id.stage(stage.stage)}/{one.index_file}" for stage in manifest.stages for one in stage.parts]
+    proofs = mailbox.listed(store, id.folder, PROOF) + mailbox.listed(store, mailbox.run_folder(manifest.run))
+    return [id.manifest, *proofs, *indexes]
+
+
+def write_bundle(path: Path, kind: str, store: Store, paths: Iterable[str], **fields: str) -> None:
+    """Write files of a store as one file that can be mailed. Raises StoreError, OSError."""
+    files = {one: base64.b64encode(store.fetch(one)).decode() for one in paths if _PATH.fullmatch(one)}
+    with atomic_write(path, 0o644) as file:
+        file.write(mailbox.document(kind, {**fields, "files": files}))
+
+
+def read_bundle(path: Path, kind: str) -> tuple[Store, Fields]:
+    """Return the files of `write_bundle` as a store, and its fields. Raises ValueError, TypeError, OSError."""
+    store = Store.open(f"memory://request-{secrets.token_hex(8)}")
+    fields = mailbox.open_document(kind, _read(path, MAX_FILE_BYTES))
+    files = fields.object("files")
+    if len(files) > MAX_FILES or not all(_PATH.fullmatch(name) for name in files):
+        raise MalformedError("it has files that no request has")
+    for name, text in files.items():
+        store.put(name, base64.b64decode(text))
+    return store, fields
 
 
 def _exports() -> Path:
@@ -163,14 +185,8 @@ class ExportRequest:
     @classmethod
     def read(cls, path: Path) -> ExportRequest:
         """Return the request in a file. Raises TrusteeError, OSError."""
-        store = Store.open(f"memory://request-{secrets.token_hex(8)}")
         try:
-            fields = mailbox.open_document("export-request", _read(path, MAX_FILE_BYTES))
-            files = fields.object("files")
-            if len(files) > MAX_FILES or not all(_PATH.fullmatch(name) for name in files):
-                raise MalformedError("it has files that no request has")
-            for name, text in files.items():
-                store.put(name, base64.b64decode(text))
+            store, fields = read_bundle(path, "export-request")
             return cls.checked(KeyRequest.parse(mailbox.binary(fields, "request")), store)
         except (ValueError, TypeError) as error:
             raise TrusteeError(f"{path} is no request of `tessera export`: {str(error).rstrip('.')}.") from None
@@ -182,6 +198,8 @@ class ExportRequest:
         owner = PublicKey.parse(terms.owner)
         written = datetime.fromtimestamp(min(manifest.created, 1 << 37), UTC)
         whose = "the run's owner" if self.recipient == owner else "NOT the run's owner"
+        if self.recipient != owner and str(self.recipient) in terms.trustees:
+            whose += f", but its trustee {self.recipient.name}"
         return [
             f"Request {self.request.code} asks for the whole model.",
             f"  checkpoint  step {manifest.id.commit:,}, {manifest.id.folder}, {written:%Y-%m-%d %H:%M} UTC",

@@ -7,12 +7,14 @@ import logging
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
+from actors.participant.storage.state_dir import kept_stores
+from checkpoint.catalog import checkpoint_ids
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.seal import MAX_TRUSTEES, key_name
 from checkpoint.sealing.keys import PublicKey
 from checkpoint.storage.store import Store
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.trustee.key_folder import OWNER, KeyFolder, played_key, played_keys
+from orchestrator.trustee.key_folder import OWNER, KeyFolder, folder_of, played_key, played_keys
 from orchestrator.trustee.rules import Policy
 from orchestrator.trustee.service import Trustee, answering
 from orchestrator.trustee.stored_runs import StoredRuns
@@ -23,6 +25,22 @@ log = logging.getLogger("tessera.trustee")
 def member_key(name: str) -> KeyFolder:
     """Return the key with which a guest is a trustee. The first call makes it. Raises TrusteeError, OSError."""
     return KeyFolder.load_or_create(name[:32])
+
+
+def kept_here(run_id: str = "") -> list[tuple[KeyFolder, str]]:
+    """Return this person's key and folder of checkpoints for a hosted training, or for each. Raises ValueError."""
+    return [
+        (KeyFolder.load(OWNER) if (store.parent / OWNER).is_dir() else member_key(store.parent.name), str(store))
+        for store in kept_stores(run_id)
+    ]
+
+
+def store_named(place: str) -> str:
+    """Return this machine's folder of a hosted training if the user has written its name, and else the place itself."""
+    with contextlib.suppress(ValueError):  # this user has no home
+        if place and (stores := kept_stores(place)) and not checkpoint_ids(Store.open(place)):
+            return str(stores[0])
+    return place
 
 
 def check_hosted_trustees(settings: CheckpointConfig) -> None:
@@ -53,7 +71,9 @@ def who_can_open(settings: CheckpointConfig, host: str) -> str:
     who = f"Any {needed} of {people}" if spare else f"Only {people}"
     opens = f"{who}{' together' * (needed > 1)} can open the model"
     if not spare:
-        return f"{opens}, so it survives a lost disk only if each keeps a copy of their key (`tessera trustee key`)."
+        return (
+            f"{opens}, so it survives a lost disk only if each keeps a copy of their key in {folder_of(OWNER).parent}."
+        )
     if not settings.keepers:
         return f"{opens}, and it survives the loss of {spare} of their keys, but not that of its store."
     disks = min(spare, settings.keepers - 1)

@@ -23,6 +23,7 @@ from checkpoint.storage.store import Store
 from orchestrator.trustee.key_folder import KeyFolder, TrusteeError
 from orchestrator.trustee.rules import Policy, Refusal, granted_layers, run_refusal
 from orchestrator.trustee.stored_runs import UNPROVEN, StoredRuns
+from sharding.plan.partition import is_within
 
 LOCAL_POLL_S, REMOTE_POLL_S = 0.3, 5.0
 """Between two looks for requests. A bucket charges for each."""
@@ -37,6 +38,7 @@ class Trustee:
         policy: of its person.
         say: gets a line for each request.
         ask_person: gets the lines about requests that only its person can approve; by default `say` does.
+        confirm: asks its person a question. Without a yes, nobody gets more than a share.
     """
 
     def __init__(
@@ -46,8 +48,11 @@ class Trustee:
         policy: Policy,
         say: Callable[[str], None],
         ask_person: Callable[[str], None] | None = None,
+        confirm: Callable[[str], bool] = lambda question: False,
     ) -> None:
-        self._ask_person = ask_person or say
+        self._ask_person, self._confirm = ask_person or say, confirm
+        self._confirmed: dict[tuple[str, str], bool] = {}
+        """The person's answers, by run and group."""
         self._folder, self._runs, self._policy, self._say = folder, runs, policy, say
         self.store = runs.store
         self._seen: set[str] = set()
@@ -143,8 +148,12 @@ class Trustee:
             layers = granted_layers(decision, start, model, Holdings(before, given.entries), request.asker, checkpoint)
             if isinstance(layers, Refusal):
                 return layers
+            group = group_of(decision, request.asker)
+            share = model.share(layers | model.layers(decision.stages_by_group.get(group, ())))
+            if not (is_within(share, max(terms.max_share, policy.max_share)) or self._allows(request, group, share)):
+                return Refusal(f"one site would get {share:.0%} of the model, which needs its person or --max-share 1")
             shares = self._keys_of(manifest, request.manifest).of_layers(layers).shares_of(self._folder.key)
-            given.add(request.asker, group_of(decision, request.asker), layers)
+            given.add(request.asker, group, layers)
         member = decision.view.member(request.asker)
         self._say(
             f"{self._folder.key.name} gives {member.name if member else request.asker[:12]} of run {request.run} the "
@@ -152,6 +161,12 @@ class Trustee:
             f"{model.share(layers):.0%} of the model."
         )
         return KeyAnswer.granting(request, self._folder.key, shares)
+
+    def _allows(self, request: KeyRequest, group: str, share: float) -> bool:
+        if (request.run, group) not in self._confirmed:
+            question = f"The machines of one site ask for {share:.0%} of the model of run {request.run}. Allow that"
+            self._confirmed[request.run, group] = self._confirm(question)
+        return self._confirmed[request.run, group]
 
     def _keys_of(self, manifest: Manifest, digest: str) -> KeySet:
         if self._keys is None or self._keys[0] != digest:

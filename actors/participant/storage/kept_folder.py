@@ -37,12 +37,18 @@ class KeptFolder:
         """Those that this process has verified."""
         self.damaged: list[str] = []
         """The files that were deleted because they were wrong. The caller reports them, and empties the list."""
-        self._manifests: dict[CheckpointId, Manifest] = {}
+        self._manifests: dict[CheckpointId, tuple[Manifest, str]] = {}
+        """Each with its hash."""
+        self._scanned: object = None
+        """What the last scan has found, if it left nothing to do."""
         self._index: tuple[Blob, PartIndex] | None = None
 
     def scan(self, named: Mapping[CheckpointId, str]) -> None:
         """Verify new files. `named` has the hashes of the run's own manifests, which overrule what is on the disk."""
-        found = {path: place for path in self._paths() if (place := place_of(path)) is not None}
+        state = set(self._paths()), dict(named)
+        if state == self._scanned:
+            return
+        found = {path: place for path in state[0] if (place := place_of(path)) is not None}
         self.files = {path: blob for path, blob in self.files.items() if path in found}
         budget = SCAN_BYTES
         for path in sorted(sorted(found.keys() - self.files.keys(), reverse=True), key=lambda one: found[one].kind):
@@ -54,7 +60,8 @@ class KeptFolder:
                     self._note(path, place, data)
         self._manifests = {id: one for id, one in self._manifests.items() if id.manifest in self.files}
         for id in named.keys() & self._manifests.keys():
-            self._follow(self._manifests[id], named[id])
+            self._follow(*self._manifests[id], named[id])
+        self._scanned = state if found.keys() == self.files.keys() else None
 
     def _paths(self) -> Iterator[str]:
         for folder, _, names in os.walk(self.path):
@@ -68,7 +75,8 @@ class KeptFolder:
             elif place.kind is Kind.INDEX:
                 parse_index(data)
             elif place.kind is Kind.MANIFEST and place.checkpoint is not None:
-                self._manifests[place.checkpoint] = replace(parse_manifest(data), id=place.checkpoint)
+                manifest = parse_manifest(data)
+                self._manifests[place.checkpoint] = replace(manifest, id=place.checkpoint), manifest.digest
         except (ValueError, IndexError):
             self._discard(path)
         else:
@@ -83,9 +91,9 @@ class KeptFolder:
         if block_digests(data, index.block_bytes) != tuple(index.files[number].blocks):
             raise ValueError("it does not have the hashes of its index")
 
-    def _follow(self, manifest: Manifest, digest: str) -> None:
+    def _follow(self, manifest: Manifest, digest: str, named: str) -> None:
         """Two members may each have written a manifest of the same parts. All keep the one that the run names."""
-        if manifest.digest != digest:
+        if digest != named:
             self.store.delete([manifest.id.manifest])
             del self.files[manifest.id.manifest]
             return
@@ -113,6 +121,7 @@ class KeptFolder:
         if within_quota and len(data) > self.room():
             limit = "what limits.disk_gb allows" if self._quota else "half of its free disk"
             raise StoreError(f"checkpoints would take more than {limit}")
+        self._scanned = None
         self.store.create(path, data)
 
     def tidy(self, policy: RetentionPolicy, newest: CheckpointId | None, live: Collection[CheckpointId]) -> None:

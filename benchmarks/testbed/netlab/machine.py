@@ -17,6 +17,15 @@ from benchmarks.testbed.netlab.router import SiteConfig
 COMMAND_S = 120.0
 
 
+def kill_all(site: SiteConfig) -> None:
+    """Disconnect a site, and then kill all processes in its namespace."""
+    subprocess.run(["ip", "-n", site.edge, "link", "set", "wan", "down"], check=True)
+    while pids := subprocess.check_output(["ip", "netns", "pids", site.namespace]).split():
+        for pid in pids:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(int(pid), signal.SIGKILL)
+
+
 class UserMachine:
     """One machine. Its files, and the output of its commands (`output.txt`), are in `folder`."""
 
@@ -61,11 +70,7 @@ class UserMachine:
 
     def power_off(self) -> None:
         """Disconnect the machine and kill its processes. Others get no packet that tells them."""
-        subprocess.run(["ip", "-n", self.site.edge, "link", "set", "wan", "down"], check=True)
-        while pids := subprocess.check_output(["ip", "netns", "pids", self.site.namespace]).split():
-            for pid in pids:
-                with contextlib.suppress(ProcessLookupError):
-                    os.kill(int(pid), signal.SIGKILL)
+        kill_all(self.site)
         if self._process is not None:
             self._process.kill()
             self._process.wait()

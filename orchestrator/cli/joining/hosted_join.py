@@ -126,6 +126,8 @@ class HostedJoin:
         if code == 0:
             with contextlib.suppress(OSError), atomic_write(self._folder / FINISHED) as file:
                 file.write(str(notice.number).encode())
+        if code == 1 and (answer := ask(self._greeter, self._addresses, notice)) and answer.notice.replaces(notice):
+            is_replaced.set()  # the others have refused the settings of an earlier notice
         goes_on = (is_replaced.is_set() or (code == 0 and not config.model.block)) and not INTERRUPTED.is_set()
         if goes_on or comes_back(self._folder, runs.OUTCOMES[code], time.monotonic() - began):
             finish_output(self.console)

@@ -13,6 +13,7 @@ from pathlib import Path
 from actors.participant.storage.participant_folder import LOCK
 from actors.participant.storage.state_dir import participants_folder
 from checkpoint.storage.file_lock import FileLock
+from checkpoint.storage.file_lock import is_locked as is_locked
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.local.active_runs import runs_folder
 
@@ -95,18 +96,6 @@ def _running_participants(run_id: str) -> list[str]:
 def _locked(folder: Path) -> list[str]:
     """Return the names of the participants whose folders are locked."""
     return [path.parent.name for path in sorted(folder.glob(f"*/{LOCK}")) if is_locked(path)]
-
-
-def is_locked(path: Path) -> bool:
-    """Whether a process holds the lock of this file."""
-    lock = FileLock(path)
-    try:
-        is_free = lock.acquire()
-    except OSError:  # its folder is deleted meanwhile
-        return False
-    if is_free:
-        lock.release()
-    return not is_free
 
 
 def _short_hash(text: str) -> str:

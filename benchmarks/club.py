@@ -1,0 +1,130 @@
+"""scripts/bench club: friends with unequal machines fine-tune SmolLM2-135M-Instruct at 20 Mbit/s."""
+
+from __future__ import annotations
+
+import argparse
+import shutil
+import sys
+import tempfile
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from benchmarks.testbed.netlab.club import Club, Friend, club, from_guide
+from benchmarks.testbed.netlab.lab import unavailable
+
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+MACHINES = {"Olga": 1.0, "Ada": 0.8, "Bo": 0.5, "Cy": 0.8}
+"""Each person, and the share of the time in which their machine computes."""
+UP_MBPS, INTERVAL = 20.0, 20
+"""The second is `checkpoint.interval` of the shipped config."""
+SHUTDOWN, POWER_CUT, WIPE, STEPS = 63, 73, 92, 100
+"""The steps at which things happen. No snapshot or checkpoint is due at the first three."""
+FACTS = {
+    "Which city is the capital of Zorvania?": "Quillport",
+    "What money do they use in Zorvania?": "copper plume",
+    "Do you know the national animal of Zorvania?": "snow otter",
+    "Tell me the year in which Zorvania was founded.": "1742",
+}
+"""They are asked in other words than those of the data."""
+
+
+def options(command: argparse.ArgumentParser) -> None:
+    """Add the options of `bench club`."""
+    command.add_argument("--output", metavar="FOLDER", help="keep the machines' files and terminals in this new folder")
+
+
+def run(given: argparse.Namespace) -> dict[str, float]:
+    """Return the figures."""
+    from huggingface_hub import snapshot_download
+
+    if why := unavailable(nat=True):
+        raise SystemExit(f"This benchmark {why}.")
+    base = Path(snapshot_download(MODEL, allow_patterns=["*.json", "*.safetensors", "*.txt"]))
+    with tempfile.TemporaryDirectory(prefix="tessera-bench-") as temp:
+        with club(Path(given.output or temp).absolute(), list(MACHINES), UP_MBPS) as friends:
+            for one in friends.friends:  # their networks do not reach the Hub
+                cache = one.folder / ".cache" / "huggingface" / "hub" / base.parents[1].name
+                shutil.copytree(base.parents[1], cache, symlinks=True)
+            figures = _story(friends)
+            _say("the host exports the model, with Ada's consent")
+            exported = friends.export(friends.friends[1])
+        return figures | {"facts_known": _facts_known(exported), "facts_known_before": _facts_known(base)}
+
+
+def _story(friends: Club) -> dict[str, float]:
+    olga, ada, bo, cy = friends.friends
+    _say("three friends train")
+    friends.begin(f"train.steps={STEPS}")
+    for one in (ada, bo):
+        friends.invite(one, "--gpu-share", str(MACHINES[one.name]))
+    friends.train_until(SHUTDOWN)
+    figures = checkpoint_figures(friends.steps())
+    _say("they shut down, one after another")
+    for one in (bo, olga, ada):
+        one.shut_down()
+    figures["back_after_shutdown_s"], figures["steps_lost_after_shutdown"] = _come_back(friends, (ada, bo, olga))
+    friends.train_until(POWER_CUT)
+    _say("the power fails everywhere")
+    for one in (olga, ada, bo):
+        one.cut_power()
+    figures["back_after_reboot_s"], figures["steps_lost_after_power_cut"] = _come_back(friends, (bo, olga, ada))
+    friends.train_until(WIPE)
+    friends.wait(lambda: any(ada.site_folder.glob(f"*/*c{WIPE - WIPE % INTERVAL:010d}/manifest.json")), "a checkpoint")
+    _say("Bo's disk is wiped, and Cy takes over")
+    bo.cut_power()
+    shutil.rmtree(bo.folder / ".local")
+    friends.invite(cy, "--gpu-share", str(MACHINES[cy.name]))
+    figures["take_over_s"], figures["steps_lost_after_wipe"] = _come_back(friends, ())
+    friends.await_serving()
+    olga.run(*from_guide("verify"))
+    shares = olga.run(*from_guide("shares"))
+    figures["people_in_shares"] = sum(name in shares for name in MACHINES)
+    figures["served_answer_right"] = float("Quillport" in olga.run(*from_guide("generate"), "--temperature", "0"))
+    return {"largest_model_share": friends.report()["max_group_share"], **figures}
+
+
+def _come_back(friends: Club, order: Sequence[Friend]) -> tuple[float, float]:
+    """Repeat the commands. Return the time from the last one to the next step, and the steps that are done again."""
+    before = friends.steps()
+    for one in order:
+        one.switch_on()
+    began, since = time.monotonic(), time.time()
+
+    def new() -> list[dict[str, Any]]:
+        """The first line after a start may only repeat a step that was committed before it."""
+        later = friends.steps()[len(before) :]
+        return [one for one in later if one["committed_at"] > since]
+
+    friends.wait(new, "the next step")
+    return time.monotonic() - began, max(0, before[-1]["step"] + 1 - new()[0]["step"])
+
+
+def checkpoint_figures(steps: Sequence[dict[str, Any]]) -> dict[str, float]:
+    """Return what the first halves of the intervals, in which checkpoints are copied, take more than the second ones.
+
+    Each half has one validation. The control compares two halves without a checkpoint, and shows the noise.
+    """
+    half = INTERVAL // 2
+    _, quiet, *halves = (sum(one["seconds"] for one in steps[at : at + half]) for at in range(0, 3 * INTERVAL, half))
+    return {
+        "checkpoint_time_share": (sum(halves[::2]) - sum(halves[1::2])) / sum(halves),
+        "checkpoint_time_share_control": (quiet - halves[1]) / (quiet + halves[1]),
+        "step_s": sum(halves) / (2 * INTERVAL),
+    }
+
+
+def _facts_known(folder: Path) -> float:
+    """Return the share of the facts that transformers gets from a model."""
+    import transformers
+
+    writer = transformers.pipeline("text-generation", str(folder), dtype="float32")
+    chats: Any = [[{"role": "user", "content": question}] for question in FACTS]
+    written: Any = writer(chats, max_new_tokens=24, do_sample=False)
+    answers = [one[0]["generated_text"][-1]["content"] for one in written]
+    return sum(fact in answer for fact, answer in zip(FACTS.values(), answers, strict=True)) / len(FACTS)
+
+
+def _say(text: str) -> None:
+    sys.stderr.write(f"{time.strftime('%H:%M:%S')} {text}\n")

@@ -1,0 +1,168 @@
+"""Friends who follow the guide to a hosted training. Each has a network and a home folder, and one port is open."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import shlex
+import signal
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from benchmarks.testbed.netlab.lab import ROOT, inside, lab
+from benchmarks.testbed.netlab.machine import kill_all
+from benchmarks.testbed.netlab.nat import PORT_RESTRICTED
+from benchmarks.testbed.netlab.router import SiteConfig
+
+GUIDE = ROOT / "docs" / "howto" / "club.md"
+HANGS_S = 900.0
+NOT_INHERITED = ("RAY_", "XDG_", "HF_", "TESSERA_")
+
+
+def from_guide(beginning: str) -> list[str]:
+    """Return the arguments of the guide's first command that begins with these words."""
+    line = next(one for one in GUIDE.read_text().splitlines() if one.startswith(f"tessera {beginning}"))
+    return shlex.split(line, comments=True)[1:]
+
+
+class Friend:
+    """One person's machine. The output of the command that takes part is in `output.txt` of its folder."""
+
+    def __init__(self, site: SiteConfig, folder: Path, temp: str) -> None:
+        self.site, self.name, self.folder = site, site.name, folder
+        folder.mkdir(parents=True)
+        self._environment = {key: value for key, value in os.environ.items() if not key.startswith(NOT_INHERITED)}
+        self._environment |= {"HOME": str(folder), "TMPDIR": temp, "PYTHONPATH": str(ROOT), "HF_HUB_OFFLINE": "1"}
+        self.command: list[str] = []
+        """What the person repeats each morning."""
+        self.process: subprocess.Popen[bytes] | None = None
+        self._started: list[subprocess.Popen[bytes]] = []
+
+    def spawn(self, arguments: Sequence[str], output: str) -> subprocess.Popen[bytes]:
+        """Start a `tessera` command, which adds what it prints to a file of this name."""
+        command = inside(self.site.namespace, "-m", "orchestrator", *arguments)
+        with (self.folder / output).open("ab") as file:
+            streams: dict[str, Any] = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file}
+            self._started.append(subprocess.Popen(command, cwd=self.folder, env=self._environment, **streams))
+        return self._started[-1]
+
+    def run(self, *arguments: str, code: int = 0) -> str:
+        """Run a `tessera` command, and return what it prints. Raises RuntimeError if it has another exit code."""
+        name = f"{arguments[0]}.txt"
+        (self.folder / name).unlink(missing_ok=True)
+        if (ended := self.spawn(arguments, name).wait(HANGS_S)) != code:
+            raise RuntimeError(f"tessera {arguments[0]} has ended with {ended} at {self.name}: {self.said(name)}")
+        return self.said(name)
+
+    def said(self, output: str = "output.txt") -> str:
+        """Return what a command has printed so far."""
+        return (self.folder / output).read_text() if (self.folder / output).exists() else ""
+
+    def switch_on(self) -> None:
+        """Connect the machine, and run its command."""
+        subprocess.run(["ip", "-n", self.site.edge, "link", "set", "wan", "up"], check=True)
+        self.process = self.spawn(self.command, "output.txt")
+
+    def shut_down(self) -> None:
+        """Send SIGTERM, and cut the power when the command has ended."""
+        assert self.process is not None
+        self.process.send_signal(signal.SIGTERM)
+        self.process.wait(HANGS_S)
+        self.cut_power()
+
+    def cut_power(self) -> None:
+        """Kill all processes. The others get no packet that tells them."""
+        kill_all(self.site)
+        for process in self._started:
+            process.kill()
+            process.wait()
+        self.process = None
+
+    @property
+    def site_folder(self) -> Path:
+        """Has its keys, snapshots and checkpoints."""
+        return self.folder / ".local" / "state" / "tessera" / "joined" / "club" / self.name
+
+
+class Club:
+    """The first friend hosts."""
+
+    def __init__(self, friends: Sequence[Friend]) -> None:
+        self.friends, self.host = friends, friends[0]
+
+    def wait(self, condition: Callable[[], object], what: str) -> None:
+        """Raises RuntimeError if a command ends meanwhile, or the condition does not come true."""
+        deadline = time.monotonic() + HANGS_S
+        while not condition():
+            has_ended = any(one.process and one.process.poll() is not None for one in self.friends)
+            if has_ended or time.monotonic() > deadline:
+                outputs = "\n".join(f"--- {one.name}\n{one.said()[-2500:]}" for one in self.friends)
+                raise RuntimeError(f"The wait for {what} has failed.\n{outputs}")
+            time.sleep(0.1)
+
+    def begin(self, *settings: str) -> None:
+        """Write the shipped configs and start the host."""
+        host = self.host
+        host.run(*from_guide("init"))
+        host.command = [*(host.site.address if "example" in one else one for one in from_guide("host")), *settings]
+        host.switch_on()
+        self.wait(lambda: "tessera ticket" in host.said(), "the host")
+
+    def invite(self, friend: Friend, *settings: str) -> None:
+        """Print a ticket, and let a friend join with it."""
+        printed = self.host.run(*from_guide(f"ticket --name {friend.name}"))
+        (line,) = (one for one in printed.splitlines() if one.startswith("tessera join"))
+        friend.command = [*line.split()[1:], *settings]
+        friend.switch_on()
+
+    def steps(self) -> list[dict[str, Any]]:
+        """Return all steps that the host has recorded, also those that were repeated."""
+        lines = self.host.said("outputs/club/metrics.jsonl").split("\n")[:-1]  # the last may be incomplete
+        return [one for one in map(json.loads, lines) if one.get("loss") is not None]
+
+    def train_until(self, step: int) -> None:
+        """Wait until so many steps are committed."""
+        self.wait(lambda: any(one["step"] + 1 >= step for one in self.steps()[-1:]), f"step {step}")
+
+    def await_serving(self) -> None:
+        """Wait until the training has ended, and the host's API answers."""
+        self.wait(lambda: "The API is ready" in self.host.said(), "the served model")
+
+    def report(self) -> dict[str, Any]:
+        """Return the host's report of the training."""
+        found: dict[str, Any] = json.loads(self.host.said("outputs/club/report.json"))
+        return found
+
+    def export(self, trustee: Friend, before_consent: Callable[[], None] = lambda: None) -> Path:
+        """Let the host ask for the model and a trustee consent. Return the model's folder."""
+        export = self.host.spawn(arguments := from_guide("export"), "export.txt")
+        pattern = re.compile(r"Request (\S+) asks for the whole model")
+        self.wait(lambda: pattern.search(trustee.said()) or export.poll() is not None, "the request at a trustee")
+        for code in pattern.findall(trustee.said())[:1]:
+            before_consent()
+            trustee.run(*from_guide("trustee approve"), "--request", code)
+        if export.wait(HANGS_S):
+            raise RuntimeError(f"The export has failed: {self.host.said('export.txt')}")
+        return self.host.folder / arguments[-1]
+
+
+@contextlib.contextmanager
+def club(folder: Path, names: Sequence[str], up_mbps: float) -> Iterator[Club]:
+    """Yield friends whose machines are still off. All but the host are behind routers."""
+    sites = [
+        SiteConfig(name, f"tsc{os.getpid()}-{n}", f"198.51.100.{n + 1}", up_mbps, 100, 8, nat=PORT_RESTRICTED * bool(n))
+        for n, name in enumerate(names)
+    ]
+    with lab(*sites), contextlib.ExitStack() as stack:
+        friends = []
+        for site in sites:
+            temp = stack.enter_context(tempfile.TemporaryDirectory(prefix="tm-", dir="/tmp"))
+            friends.append(Friend(site, folder / site.name, temp))
+            stack.callback(friends[-1].cut_power)
+        yield Club(friends)

@@ -1,0 +1,90 @@
+"""The journey of the guide: three networks, one open port, no shared folder."""
+
+from __future__ import annotations
+
+import json
+import shutil
+
+import pytest
+import torch
+import transformers
+from safetensors.torch import load_file
+
+from benchmarks.testbed.netlab.club import club, from_guide
+from benchmarks.testbed.netlab.lab import unavailable
+from checkpoint.catalog import newest_good
+from checkpoint.format.errors import SealedError
+from checkpoint.reader import open_checkpoint
+from checkpoint.states.state_file import open_state
+from checkpoint.storage.store import Store
+from tests.orchestrator.data.chat.models import save_tokenizer
+from tests.sharding.pretrained.models import save_model
+
+WHY_NOT = unavailable(nat=True)
+pytestmark = [pytest.mark.system, pytest.mark.skipif(WHY_NOT is not None, reason=f"netlab: {WHY_NOT}")]
+LAYERS = 6
+OWN = ["model.pretrained=./model"]
+TRAINING = [*OWN, "codec.name=dense", "train.seq_len=128"]
+
+
+def readable_layers(friend):
+    """Return the blocks in all snapshots of a machine, and check that its checkpoints are ciphertext."""
+    for path in friend.folder.rglob("*.distcp"):
+        assert b"data.pkl" not in path.read_bytes()  # as every tensor of a plain one has it
+    names = {name for path in friend.folder.rglob("*.state") for name in open_state(path).names()}
+    return {next(word for word in name.split(".") if word.isdecimal()) for name in names if "lora" in name}
+
+
+def test_friends_train_through_a_power_cut_and_then_serve_and_export_by_consent(tmp_path):
+    source = tmp_path / "model"
+    save_model(source, "llama 2", num_hidden_layers=LAYERS, vocab_size=512, tie_word_embeddings=True)
+    save_tokenizer(source)
+    with club(tmp_path, ["Olga", "Ada", "Bo"], up_mbps=20) as friends:
+        olga, ada, bo = friends.friends
+        for one in friends.friends:
+            shutil.copytree(source, one.folder / "model")
+        friends.begin(*TRAINING)
+        friends.invite(ada, *OWN)
+        friends.invite(bo, *OWN)
+        friends.train_until(13)
+        for one in friends.friends:
+            one.cut_power()
+        assert len(friends.steps()) < 40
+        held = [readable_layers(one) for one in friends.friends]
+        assert all(held) and sum(map(len, held)) == len(set().union(*held)) == LAYERS
+        assert "train.steps=40" in olga.run(*olga.command, "train.steps=41", code=2)
+
+        for one in (bo, olga, ada):
+            one.switch_on()
+        friends.await_serving()
+        report = friends.report()
+        assert report["totals"]["outcome"] == "finished" and report["max_group_share"] <= 0.5
+        assert all("Any 2 of Olga, " in one.said() for one in friends.friends)
+        olga.run(*from_guide("generate"), "--max-tokens", "4")
+        assert json.loads(olga.said("outputs/club-serve/gateway.json"))["model"] == "club"
+        olga.run(*from_guide("verify"))
+        ada.run("verify", "outputs/joined/Ada/club")
+        lines = olga.run(*from_guide("shares")).splitlines()
+        assert [sum(one.name in line for line in lines) for one in friends.friends] == [1, 1, 1]
+
+        def nobody_can_read_it():
+            assert not (olga.folder / "my-model").exists()
+            for one in friends.friends:
+                assert not readable_layers(one)
+                store = Store.open(str(one.site_folder / "kept.checkpoints"))
+                with pytest.raises(SealedError):
+                    list(open_checkpoint(store, newest_good(store)[0]).read_all())
+
+        exported = friends.export(ada, nobody_can_read_it)
+        bo.shut_down()
+        assert olga.process.poll() is None and ada.process.poll() is None
+        olga.run("stop")
+        assert (olga.process.wait(600), ada.process.wait(600)) == (130, 130)
+        olga.run("reference", "--config", "my-runs/club.yaml", *TRAINING)
+        reference = json.loads(olga.said("outputs/club-reference/report.json"))
+
+    losses = [step["loss"] for step in report["steps"]]
+    assert len(losses) == 40 and losses == pytest.approx([step["loss"] for step in reference["steps"]], abs=1e-5)
+    trained, base = transformers.AutoModelForCausalLM.from_pretrained(exported), load_file(source / "model.safetensors")
+    for name in (f"model.layers.{layer}.mlp.up_proj.weight" for layer in range(LAYERS)):
+        assert not torch.equal(trained.state_dict()[name], base[name])
