@@ -13,11 +13,9 @@ from safetensors.torch import load_file
 from benchmarks.testbed.netlab.club import club, from_guide
 from benchmarks.testbed.netlab.lab import unavailable
 from checkpoint.catalog import newest_good
-from checkpoint.format.errors import SealedError
-from checkpoint.reader import open_checkpoint
 from checkpoint.states.state_file import open_state
 from checkpoint.storage.store import Store
-from tests.orchestrator.data.chat.models import save_tokenizer
+from tests.orchestrator.data.chat.models import model_folder
 from tests.sharding.pretrained.models import save_model
 
 WHY_NOT = unavailable(nat=True)
@@ -38,7 +36,7 @@ def readable_layers(friend):
 def test_friends_train_through_a_power_cut_and_then_serve_and_export_by_consent(tmp_path):
     source = tmp_path / "model"
     save_model(source, "llama 2", num_hidden_layers=LAYERS, vocab_size=512, tie_word_embeddings=True)
-    save_tokenizer(source)
+    model_folder(source)
     with club(tmp_path, ["Olga", "Ada", "Bo"], up_mbps=20) as friends:
         olga, ada, bo = friends.friends
         for one in friends.friends:
@@ -72,8 +70,9 @@ def test_friends_train_through_a_power_cut_and_then_serve_and_export_by_consent(
             for one in friends.friends:
                 assert not readable_layers(one)
                 store = Store.open(str(one.site_folder / "kept.checkpoints"))
-                with pytest.raises(SealedError):
-                    list(open_checkpoint(store, newest_good(store)[0]).read_all())
+                manifest, _ = newest_good(store)
+                assert (manifest.id.commit, manifest.seal.threshold, len(manifest.seal.trustees)) == (40, 2, 3)
+                assert len(list(one.folder.rglob("trustee.key"))) == 1
 
         exported = friends.export(ada, nobody_can_read_it)
         bo.shut_down()

@@ -54,7 +54,7 @@ from orchestrator.run.interrupts import end_with_terminal
 from orchestrator.run.local.join_lock import joined_folder, only_join
 from orchestrator.run.participants.addresses import invited_address
 from orchestrator.run.participants.guest_store import RESUME, STORE_SETTINGS, URL, with_store_if_there
-from orchestrator.run.participants.run_settings import check_free, may_share, with_own_source
+from orchestrator.run.participants.run_settings import SOURCE, check_free, may_share, with_own_source
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.run.resolve import resolve_data
 from tessera import runs
@@ -176,6 +176,8 @@ def joining_config(ticket: Ticket, folder: Path, settings: Sequence[str]) -> Run
     """Return the config of the participant: the run's settings, and those of this machine. Raises ConfigError."""
     for setting in settings:
         check_free(NEW_NAMES.get(key, key) for key in from_argument(setting))
+    if ticket.is_hosted and not ticket.data.vocab_size:  # only the host's notice says which model it is
+        settings = [one for one in settings if not from_argument(one).keys() & set(SOURCE)]
     allowed = STORE_SETTINGS if ticket.settings.get("checkpoint.trustees") else ()
     others = {key: value for key, value in ticket.settings.items() if key not in allowed}
     if foreign := [key for key, value in others.items() if not may_share(NEW_NAMES.get(key, key), value)]:
