@@ -113,13 +113,13 @@ def remove_abandoned(
 ) -> tuple[CheckpointId, ...]:
     """Delete the unfinished checkpoints before the one that the run has `begun`, and return them.
 
-    The last one before it stays, because a slow member may be writing its manifest just now, unless it is the one that
+    The last one before it stays, because a slow member may be writing its manifest just now, unless it or a later one
     is known to have `failed`. Raises StoreError.
     """
     earlier = [one for one in recent_catalog(store, policy) if one.id < begun]
     removed = []
     for one in earlier:
-        is_abandoned = one is not earlier[0] or one.id == failed
+        is_abandoned = one is not earlier[0] or (failed is not None and one.id <= failed)
         if is_abandoned and one.state is CheckpointState.UNFINISHED and not store.exists(one.id.manifest):
             store.delete_folder(one.id.folder)
             removed.append(one.id)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import logging
 import socket
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -20,6 +21,7 @@ from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import CheckpointCompleted, CheckpointsNotListed
 from actors.run_events.shares import HoldingsNotRecorded
 from actors.steps.consensus.commit_record import CommitRecord
+from actors.steps.consensus.decision import NO_CHECKPOINT
 from actors.steps.consensus.holdings import holdings_of
 from actors.steps.core import effects, events
 from actors.steps.core.named_manifests import known_manifests
@@ -33,12 +35,17 @@ from checkpoint.format.names import CheckpointId
 from checkpoint.format.receipts import PartReceipt, StageReceipt
 from checkpoint.format.seal import SEALED_VERSION
 from checkpoint.kept import data_files
-from checkpoint.retention import RetentionPolicy, clean_up, recent_catalog
+from checkpoint.retention import RetentionPolicy, clean_up, recent_catalog, remove_abandoned
 from checkpoint.storage.claim_lease import RENEWAL_S, is_owner, renew
 from checkpoint.storage.holding_marks import HOLDINGS, marks_of, stored_marks, write_marks
 from checkpoint.storage.retry import PATIENT
 from checkpoint.storage.run_claims import check_writable, read_claims
 from checkpoint.storage.store import Store
+
+log = logging.getLogger(__name__)
+
+CLEANERS = 3
+"""So many guests of each stage make room after a failed checkpoint. All other writers do: guests may lack the right."""
 
 
 @dataclass(eq=False, repr=False)
@@ -62,6 +69,8 @@ class RunCheckpoints:
     _marks: set[str] = field(default_factory=set)
     """Of holdings: those that are known to be in the store."""
     _marking: asyncio.Lock = field(default_factory=asyncio.Lock)
+    _begun: tuple[int, int] = NO_CHECKPOINT
+    """The newest checkpoint of which this participant has begun to write a part."""
 
     async def list_whole(self) -> None:
         """List the checkpoints that have all their files; `CheckpointsListed` answers, unless the store fails."""
@@ -98,6 +107,31 @@ class RunCheckpoints:
             self.tell(events.SaveFailed(effect.timeline, effect.commit, str(error)))
         else:
             execute(effect)
+
+    async def make_room(self, effect: effects.SavePart) -> None:
+        """Clean the store when a checkpoint begins and the one before it has not been completed.
+
+        Otherwise only a complete checkpoint leads to deletions, and a store that is full would never get one.
+        """
+        context, rules = self.protocol.context, self.spec.checkpoint
+        before, self._begun = self._begun, (effect.timeline, effect.commit)
+        is_cleaner = not rules.keepers and (effect.part < CLEANERS or not self.spec.mesh.joins)
+        if not (is_cleaner and context.saved.newest_checkpoint < before < self._begun):
+            return
+        begun = CheckpointId(*self._begun)
+        failed = CheckpointId(*before) if context.saved.failed_checkpoint == before else None
+        named = sorted(CheckpointId(*one) for one in known_manifests(context))[-rules.keep_last :]
+
+        def clean() -> None:
+            store = Store.open(rules.url)
+            _check_owner(self.spec, store)
+            remove_abandoned(store, _policy(self.spec), begun, failed)
+            _clean_up(self.spec, store, begun, named)
+
+        try:
+            await asyncio.to_thread(clean)
+        except Exception as error:  # an error of any store library must not end the training
+            log.info("Abandoned checkpoints stay in the store for now: %s", error)
 
     async def commit(self, effect: effects.CommitCheckpoint) -> None:
         """Write the manifest, and delete old checkpoints; `CheckpointCommitted` or `SaveFailed` answers."""

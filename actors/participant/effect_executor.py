@@ -65,6 +65,9 @@ class EffectExecutor:
                 self.spawn(self.checkpoints.list_whole())
             case effects.FinalizeStage() if self.checkpoints.keeping is not None:
                 self.spawn(self.checkpoints.finalize(effect, self.shards.execute))
+            case effects.SavePart():
+                self.spawn(self.checkpoints.make_room(effect))
+                self.shards.execute(effect)
             case effects.CommitCheckpoint():
                 self.spawn(self.checkpoints.commit(effect))
             case effects.FetchCheckpoint() if self.checkpoints.sealed is not None:

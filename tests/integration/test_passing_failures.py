@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from actors.steps.core.setup import ConsensusConfig
+from checkpoint.catalog import CheckpointState, catalog
 from checkpoint.format.errors import StoreError
 from checkpoint.storage.store import Store
 from orchestrator.simulation.runtime.numpy_engine import NumpyEngine
@@ -64,3 +66,34 @@ def test_a_rollback_keeps_its_checkpoint_while_the_store_fails(remedy: str, tmp_
         assert world.settle(900) == ""
         assert {commit for _, commit in context.decision.rollbacks} == {6}
         assert_trained(world)
+
+
+@pytest.mark.parametrize("refused", ["the writes of one stage", "deletions"])
+def test_checkpoints_succeed_again_after_a_failure_has_filled_the_store(refused: str, tmp_path: Path, monkeypatch):
+    training, put, delete = Training(tmp_path, f"{tmp_path}/store"), Store._put_local, Store.delete
+
+    def used(folders: str = "t0*") -> int:
+        return sum(one.stat().st_size for one in tmp_path.glob(f"store/{folders}/stage-*/*"))
+
+    def limited_put(store, path, data, **options):
+        if refused == "the writes of one stage" and "stage-0001" in path:
+            raise PermissionError("the credentials have expired")
+        if "stage-" in path and used() + len(data) > room:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        put(store, path, data, **options)
+
+    def limited_delete(store, paths):
+        if refused == "deletions":
+            raise StoreError("deleting is not allowed.")
+        delete(store, paths)
+
+    with training.world([1, 1], train={"steps": 20, "local_snapshot_interval": 0}, keep_last=1) as world:
+        committed(world, 3)
+        room = 2.2 * used(catalog(training.store)[-1].id.folder)
+        monkeypatch.setattr(Store, "_put_local", limited_put)
+        monkeypatch.setattr(Store, "delete", limited_delete)
+        committed(world, 13)
+        assert max(one.id.commit for one in catalog(training.store) if one.state is CheckpointState.GOOD) <= 4
+        refused = ""
+        assert world.settle(600) == ""
+    assert [(one.id.commit, one.state) for one in catalog(training.store)] == [(20, CheckpointState.GOOD)]
