@@ -32,6 +32,8 @@ def out_of_range(counts: Counter[str], seeds: int, ranges: dict[str, tuple[float
     wrong = {}
     for kind, (low, high) in ranges.items():
         found = counts[f"{TOTAL}{kind}"]
-        if not low * seeds - 4 * math.sqrt(low * seeds) <= found <= high * seeds + 4 * math.sqrt(high * seeds):
+        # Four sigma alone would allow none at all with the usual number of worlds.
+        fewest = max(low * seeds - 4 * math.sqrt(low * seeds), int(low * seeds >= 4))
+        if not fewest <= found <= high * seeds + 4 * math.sqrt(high * seeds):
             wrong[kind] = found / seeds
     return wrong

@@ -39,7 +39,7 @@ def test_runs_grow_and_shrink_under_faults() -> None:
         print(f"{count:6} seeds reached {kind}")  # noqa: T201  (shown with -s, and when it fails)
     assert not broken, broken[0]
     for kind in ("assigned", "donates", "leaving", "moves", "lost"):  # denials have a test of their own
-        assert reached[f"note {kind}"] > 0 or SEEDS < 50, f"no seed met {kind}"
+        assert reached[f"note {kind}"] > 0, f"no seed met {kind}"
     assert reached["ended: all committed"] > 0.85 * SEEDS
 
 

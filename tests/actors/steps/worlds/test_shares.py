@@ -34,10 +34,10 @@ HOLES = {
 
 
 def test_nobody_gets_more_than_its_share() -> None:
-    seeds = range(by_effort(quick=4, usual=8, long=1000))
+    seeds = range(by_effort(quick=8, usual=8, long=1000))
     reached, broken = many(one, seeds, 2) if len(seeds) > 8 else (sum(map(one, seeds), Counter()), [])
     assert broken == []
-    assert len(seeds) < 8 or [what for what in REACHED if not reached[what]] == []
+    assert [what for what in REACHED if not reached[what]] == []
 
 
 @pytest.mark.parametrize("hole", HOLES)
