@@ -37,9 +37,9 @@ def from_file(path: str) -> Given:
     return from_mapping(read_config_file(path), f"The config file {path}")
 
 
-def config_files(path: str | Sequence[str] | None) -> Sequence[str]:
+def config_files(path: str | Path | Sequence[str] | None) -> Sequence[str]:
     """Return the files of `--config`, which may be given several times or not at all."""
-    return [path] if isinstance(path, str) else path or ()
+    return [str(path)] if isinstance(path, str | Path) else path or ()
 
 
 def from_mapping(nested: Mapping[str, Any], source: str = "The config") -> Given:

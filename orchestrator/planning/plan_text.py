@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import math
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
 
 from rich.console import Group, RenderableType
 from rich.table import Table
@@ -17,6 +19,7 @@ from orchestrator.planning.steps.pipeline_simulation import PipelineTimes
 from orchestrator.planning.traffic_settings import loss_costs
 from orchestrator.telemetry.format.text import count, duration, share, shorten, size
 from orchestrator.telemetry.terminal.mesh_map import STAGE_COLOURS
+from sharding.plan.layer_shares import LayerShares
 from sharding.plan.presets import parameter_count
 
 MAX_PARTICIPANTS = 24
@@ -131,6 +134,22 @@ def reason(plan: RunPlan) -> str:
     return text
 
 
+def _stand_in_notes(plan: RunPlan) -> Iterator[str]:
+    """Name the stages that the share limit keeps all holders of other stages from taking over."""
+    cuts = {plan.best.layout.layers: "the best layout"}
+    if plan.configured is not None:
+        cuts.setdefault(plan.configured.layout.layers, "the config")
+    for layers, name in cuts.items():
+        layout = replace(plan.config.layout, stages=len(layers), layers_per_stage=list(layers))
+        if closed := LayerShares.of(plan.costs.model, layout).without_stand_in():
+            needed = math.ceil(100 * max(closed.values())) / 100
+            yield (
+                f"In {name}, no holder of another stage may stand in for stage {' or '.join(map(str, closed))}: "
+                "if its holders leave for good, the run needs a newcomer."
+                + (f" layout.max_model_share={needed:g} allows a stand-in." if needed < 1 else "")
+            )
+
+
 def notes(plan: RunPlan) -> list[str]:
     """Return what the best layout costs in loss and safety, and what its settings do not say."""
     layout = plan.best.layout
@@ -143,6 +162,7 @@ def notes(plan: RunPlan) -> list[str]:
         found.append(
             f"{_number(more, 'more participant')} {verb} by ticket; the run puts each where it is needed most."
         )
+    found += _stand_in_notes(plan)
     if layout.replicas == 1:
         found.append("A stage with one replica has no copy: when that machine goes off, the run pauses.")
     return found

@@ -48,3 +48,12 @@ class LayerShares:
     def allows(self, layers: Iterable[int]) -> bool:
         """Whether one key or group may have all these layers."""
         return is_within(self.share(layers), self.limit)
+
+    def without_stand_in(self) -> dict[int, float]:
+        """Return the stages that no holder of another stage may take over, with the least share that one would get."""
+        stages = range(len(self.stages))
+        least = {
+            one: min((self.share(self.layers([one, other])) for other in stages if other != one), default=0.0)
+            for one in stages
+        }
+        return {stage: share for stage, share in least.items() if not is_within(share, self.limit)}
