@@ -85,7 +85,7 @@ class EffectExecutor:
                 if tokens_per_s := record.throughput.get(self.gossip.core.record.name):
                     self.gossip.report_throughput(tokens_per_s)
             case effects.DecisionTaken(proven):
-                self.event_log.decisions.append(proven)
+                self.event_log.decided(proven)
                 if self.checkpoints.sealed is not None:
                     self.checkpoints.sealed.decided(proven)
             case effects.DetailsFetched(slot, details):

@@ -35,6 +35,7 @@ from actors.messaging.send_queues import send_limits
 from actors.messaging.tensor_admission import TensorAdmission
 from actors.participant.accounts_driver import AccountsDriver
 from actors.participant.checkpoints import RunCheckpoints
+from actors.participant.decision_archive import DecisionArchive
 from actors.participant.effect_executor import EffectExecutor
 from actors.participant.event_log import EventLog
 from actors.participant.keeping_driver import KeepingDriver
@@ -197,6 +198,11 @@ class ParticipantRuntime:
         own = self.gossip.core.record.addresses
         self.gossip.join(tuple(f"tcp:{address}" for address in bootstrap if f"tcp:{address}" not in own))
         self._spawn(self.shards.open())
+        self.log.archive = DecisionArchive.of(self.spec, self.log.add)
+        if self._acceptor_state is not None:
+            self.log.recall(self._acceptor_state)
+        if self.log.archive is not None:
+            self._spawn(self.log.archive.run())
         if self.spec.mesh.hosted and self._crypto.ticket(self._crypto.credential):
             self._spawn(self._call_host(tuple(f"tcp:{address}" for address in bootstrap)))
         if self.serving is not None:

@@ -651,6 +651,8 @@ def _add_shares(commands: Subcommands) -> None:
     shares.add_argument("--amount", metavar="1500.00", help="also divide this into payouts that add up to it")
     shares.add_argument("--decimals", type=int, metavar="N", help="of the payouts (default: the amount's, at least 2)")
     shares.add_argument("--payees", default="", metavar="FILE", help="CSV with the columns participant and payee")
+    shares.add_argument("--save", default="", metavar="FILE", help="keep this statement in a new file, for --since")
+    shares.add_argument("--since", default="", metavar="FILE", help="count only tokens served after that statement")
     shares.add_argument("--no-later", action="store_true", help="leave out runs that have trained on from RUN")
     form = shares.add_mutually_exclusive_group()
     for name in ("csv", "json"):

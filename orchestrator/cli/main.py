@@ -149,6 +149,8 @@ def _run(options: argparse.Namespace, command_line: str, console: Console) -> in
                 payees=options.payees,
                 form=options.form,
                 later=not options.no_later,
+                since=options.since,
+                save=options.save,
             )
         case "serve":
             from orchestrator.cli.serve import serve_command

@@ -16,9 +16,11 @@ from orchestrator.export.places import REPORT, find_checkpoint
 from orchestrator.ledger.genesis import LedgerError
 from orchestrator.ledger.ledger_file import NAME
 from orchestrator.ledger.shares_config import SharesConfig
+from orchestrator.shares.disputes import disputes_of
 from orchestrator.shares.division import shares_of, stated_rule
 from orchestrator.shares.lineage import Lineage, lineage_of, newest_resume
 from orchestrator.shares.payees import Payees, read_payees
+from orchestrator.shares.period import Counted, read_counted, save_statement
 from orchestrator.shares.statement import Statement
 from orchestrator.shares.stored_runs import StoredRun, StoredRuns
 from orchestrator.telemetry.config import TelemetryConfig
@@ -35,6 +37,8 @@ def show_shares(
     payees: str = "",
     form: Literal["text", "csv", "json"] = "text",
     later: bool = True,
+    since: str = "",
+    save: str = "",
 ) -> int:
     """Print the shares; return 1 if a record is false, else 0. Raises ValueError if nothing can be divided.
 
@@ -45,6 +49,8 @@ def show_shares(
         payees: file that says who gets the shares of which participants.
         form: of the output.
         later: also count runs that have trained on from that run.
+        since: file with an earlier statement, whose served tokens do not count again.
+        save: new file for this statement, as JSON.
     """
     table = read_payees(payees) if payees else Payees()
     runs = StoredRuns()
@@ -55,19 +61,31 @@ def show_shares(
         lineage = lineage_of(runs, run, checkpoint)
         stated = [(one.stored, rule) for one in lineage.runs if (rule := stated_rule(one)) is not None]
         deciding, rule = max(stated, key=lambda pair: pair[0].order, default=(run, SharesConfig()))
+        before = read_counted(since, lineage.runs) if since else Counted()
+        counted, notes = before.advanced(lineage.runs), list(_notes(lineage))
+        lineage.missing += [
+            f"{since} has counted more tokens of run {name} than its records here have."
+            for name in before.lacking(lineage.runs)
+        ]
+        lineage.runs = [before.rest_of(one) for one in lineage.runs]
         shares = shares_of(lineage.runs, rule, table.of)
     except (KeyError, TypeError, AttributeError) as error:
         raise LedgerError(f"The settings in a ledger near {places[0]} are not those of a run: {error!r}") from None
     if not shares and not lineage.problems:
-        why = " ".join(lineage.missing)
+        why = " ".join([*lineage.missing, *[f"Only tokens since {since} count."] * bool(since)])
         raise LedgerError(f"Run {run.genesis.run_id} has no proven work with a weight, so there are no shares. {why}")
-    notes = [*_notes(lineage), *table.doubts()]
+    if since:
+        notes.insert(0, f"Served tokens count since the statement {since}. Training counts in every period.")
+    notes += table.doubts()
     if others := [one.genesis.run_id for one, other in stated if other != rule]:
         notes.append(f"The rule is that of run {deciding.genesis.run_id}. Another was signed in {', '.join(others)}.")
     if rule != SharesConfig() and (newer := [one.stored for one in lineage.runs if one.stored.order > deciding.order]):
         names = ", ".join(one.genesis.run_id for one in newer)
         notes.append(f"The rule of run {deciding.genesis.run_id} holds on: only defaults were signed in {names}.")
-    statement = Statement(lineage, rule, shares, amount, notes)
+    disputes = [dispute for one in lineage.runs for dispute in disputes_of(one)]
+    statement = Statement(lineage, rule, shares, amount, notes, disputes, counted)
+    if save:
+        save_statement(save, statement.to_json())
     if form == "json":
         sys.stdout.write(json.dumps(statement.to_json(), indent=1) + "\n")
     elif form == "csv":

@@ -5,7 +5,7 @@ from __future__ import annotations
 import csv
 import io
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from decimal import Decimal
 from typing import Any
 
@@ -15,8 +15,10 @@ from rich.text import Text
 
 from orchestrator.ledger.shares_config import SharesConfig
 from orchestrator.output.plain_names import spreadsheet_text, visible
+from orchestrator.shares.disputes import Dispute
 from orchestrator.shares.division import Share, divided
 from orchestrator.shares.lineage import Lineage, ranges_text
+from orchestrator.shares.period import Counted
 from orchestrator.verification.served_tokens import KeyUsage, merged_usage
 from orchestrator.verification.tables import MAX_SHOWN, keys_text, usage_table
 
@@ -33,6 +35,9 @@ class Statement:
     shares: Sequence[Share]
     amount: Decimal | None
     notes: Sequence[str]
+    disputes: Sequence[Dispute] = ()
+    counted: Counted = field(default_factory=Counted)
+    """The next period begins after this."""
 
     def _parts(self, whole: Decimal | None) -> Sequence[str | None]:
         if whole is None:
@@ -46,6 +51,7 @@ class Statement:
         """Return what a reader must know beside the table."""
         wrong = [text for text in self.lineage.problems if text not in self.lineage.missing]
         lines = [*self.notes, *(f"Missing: {text}" for text in self.lineage.missing)]
+        lines += [f"Disputed: {one.sentence}" for one in self.disputes]
         lines += [f"Wrong: {text}" for text in wrong[:MAX_SHOWN]]
         lines += [f"{len(wrong) - MAX_SHOWN} more records are wrong."] if len(wrong) > MAX_SHOWN else []
         return [visible(line) for line in lines]
@@ -72,6 +78,8 @@ class Statement:
             "notes": list(self.notes),
             "missing": self.lineage.missing,
             "problems": self.lineage.problems,
+            "disputes": [asdict(one) for one in self.disputes],
+            "counted": self.counted.to_json(),
         }
 
     def to_csv(self) -> str:

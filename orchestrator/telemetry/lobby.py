@@ -68,14 +68,16 @@ class LobbyView:
 
 def lobby_page(view: LobbyView) -> str:
     """Return the page. It refreshes itself, and so turns into the run's page when that takes its address."""
-    cell = "text-align:left;padding:4px 28px 4px 0"
+    cell = "text-align:left;padding:4px 28px 4px 0;white-space:nowrap"
     rows = [tag("tr", *(tag("td", one, style=cell) for one in row)) for row in view.rows]
     table = tag("table", tag("tr", *(tag("th", one, style=cell) for one in COLUMNS)), *rows)
     bar = tag("progress", value=round(100 * view.covered), max=100, style="width:100%")
+    before, command, after = HOW_TO_INVITE.split("`")
+    invite = tag("p", before, tag("code", command), after, style="margin-bottom:0")
     sections = [
         page_header(view.run_id, f"Friends connect to {view.address}", view.model, "waiting"),
         tag("section", tag("h2", "What is missing"), bar, tag("p", view.state)),
-        tag("section", tag("h2", "Who has come"), table, tag("p", HOW_TO_INVITE, class_="hint")),
+        tag("section", tag("h2", "Who has come"), tag("div", table, class_="scroll"), invite),
     ]
     return document(view.run_id, sections, REFRESH)
 

@@ -22,6 +22,7 @@ PURPOSES = (("boundary", "boundary-bytes"), ("averaging", "averaging-bytes"), ("
 MAX_DEVICE_KINDS = 8
 MAX_INCIDENTS = 500
 MAX_RANGES = 5
+DAY_S = 86_400
 
 
 def render_page(report: Mapping[str, Any], more_script: str = "", box: Markup | None = None) -> str:
@@ -216,10 +217,15 @@ def _incidents(report: Mapping[str, Any]) -> Markup:
     incidents = report["incidents"]
     if not incidents:
         return _section("What happened", "", tag("p", "Nothing unusual.", class_="empty"))
+    has_dates = int(report["started"] // DAY_S) < max(incident["began"] for incident in incidents) // DAY_S
+
+    def when(unix: float) -> str:
+        return time.strftime("%b %d, ", time.gmtime(unix)) * has_dates + moment(unix)
+
     rows = [
         tag(
             "tr",
-            tag("td", moment(incident.get("time", incident["began"]))),
+            tag("td", when(incident.get("time", incident["began"]))),
             tag("td", tag("span", GLYPHS[tone(incident)], class_=tone(incident))),
             tag("td", incident["sentence"]),
         )

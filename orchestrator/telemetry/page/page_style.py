@@ -49,8 +49,9 @@ progress::-moz-progress-bar{background:var(--loss)}
 .tile,section{background:var(--card);border:1px solid var(--rule);border-radius:12px}
 .tile{padding:13px 16px}.tile .label{color:var(--soft);font-size:12.5px}
 .tile .value{font-size:24px;font-weight:650;letter-spacing:-.02em;line-height:1.25;font-variant-numeric:tabular-nums}
-.tile .value small{font-size:13px;font-weight:500;color:var(--soft);letter-spacing:0;margin-left:5px}
-.tile .value{white-space:nowrap}.tile .more{color:var(--soft);font-size:12.5px}
+.tile .value small{font-size:13px;font-weight:500;color:var(--soft);letter-spacing:0}
+.tile .value{display:flex;flex-wrap:wrap;align-items:baseline;column-gap:5px;white-space:nowrap}
+.tile .more{color:var(--soft);font-size:12.5px}
 .pair{display:grid;grid-template-columns:repeat(2,minmax(0,1fr));gap:16px}
 section{padding:16px 20px;margin-bottom:16px;min-width:0}
 h2{font-size:15px;margin:0 0 2px}.hint{color:var(--soft);font-size:12.5px;margin:0 0 10px}
@@ -109,6 +110,7 @@ table{border-collapse:collapse;width:100%;font-size:13px}.rows{max-height:420px;
 th{text-align:left;color:var(--soft);font-weight:500;position:sticky;top:0;background:var(--card)}
 td,th{padding:5px 14px 5px 0;border-bottom:1px solid var(--rule);vertical-align:top;overflow-wrap:anywhere}
 td:first-child{white-space:nowrap;font-variant-numeric:tabular-nums;color:var(--soft)}
+.rows td:last-child{width:100%}.rows th{white-space:nowrap}
 td .good{color:var(--good)}td .bad{color:var(--bad)}td .note{color:var(--note)}
 details{border-top:1px solid var(--rule);padding:9px 0}details:first-of-type{border-top:0}
 summary{cursor:pointer;font-weight:600;font-size:14px}

@@ -6,6 +6,7 @@ import csv
 import io
 import json
 import shutil
+from dataclasses import asdict, replace
 from decimal import Decimal
 from fractions import Fraction
 from pathlib import Path
@@ -15,6 +16,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from actors.accounting.tallies import OwnTallies
+from actors.interface.status import Event
+from actors.run_events.checks import WorkDisputed
+from actors.run_events.membership import InvitationRevoked
 from actors.serving.requests import Ending, RouteEnded
 from actors.steps.consensus.decision import Decision
 from actors.transport.security.identity import Identity
@@ -187,6 +191,65 @@ def test_decisions_that_are_missing_or_repeated_are_named(tmp_path, shares):
     path.write_text("".join([*lines, lines[-1]]))
     answer = shares(path, code=1)
     assert steps(answer) == {"run": [[1, 5]]} and "comes after" in answer["problems"][0]
+
+
+def test_a_served_token_weighs_as_much_as_its_own_stage(tmp_path, shares, monkeypatch):
+    monkeypatch.setattr("orchestrator.shares.division.parameters_of", lambda genesis: [1000, 3000])
+    served(run := trained(tmp_path, "run", range(1)))
+    answer = shares(run.report)  # 400 trained tokens weigh 1200, and 100 served ones 100
+    assert column(answer, "serving_share") == {"A": 25 / 1300, "B": 0, "C": 75 / 1300, "D": 0}
+    assert column(answer, "training_share") == {"A": 225 / 1300, "B": 75 / 1300, "C": 450 / 1300, "D": 450 / 1300}
+
+
+def test_each_served_token_is_paid_in_one_period(tmp_path, shares, capsys):
+    run, (may, june, july) = trained(tmp_path, "run", range(1)), (tmp_path / name for name in ("5", "6", "7"))
+    served(run)
+    shares(run.report, "--save", may)
+    served(run, key="bob", tokens=70)
+    answer = shares(run.report, "--since", may, "--save", june)
+    assert column(answer, "served_tokens") == {"A": 70, "B": 0, "C": 70, "D": 0}
+    assert column(answer, "trained_tokens")["A"] == 300 and [one["key"] for one in answer["api_keys"]] == ["bob"]
+    mislaid = (run.report / "serving.jsonl").rename(tmp_path / "mislaid")
+    assert "has counted more" in shares(run.report, "--since", june, "--save", july)["missing"][0]
+    mislaid.rename(run.report / "serving.jsonl")
+    assert not any(column(shares(run.report, "--since", july), "served_tokens").values())
+    other = RELEASES / "shares_statement.json"
+    assert not shares(RELEASES / "4e95974", "--since", other)["missing"]
+    for option, path, why in (
+        ("--save", may, "exists"),
+        ("--since", other, "another model"),
+        ("--since", __file__, "not a"),
+    ):
+        assert main(["shares", str(run.report), option, str(path)]) == 2 and why in capsys.readouterr().err
+
+
+def test_open_disputes_and_revocations_are_shown_and_change_no_share(tmp_path, shares, capsys):
+    run = trained(tmp_path, "run", range(2), convicted="D")
+    before = shares(run.report)
+    events = [*(WorkDisputed(1, name, (other,), "A") for name, other in ("AB", "BA", "CD")), InvitationRevoked("C")]
+    (run.report / "events.jsonl").write_text("\n".join(json.dumps(asdict(Event.of(one, 0.0, ""))) for one in events))
+    answer = shares(run.report)
+    assert [(one["name"], one["kind"]) for one in answer["disputes"]] == [("A", "disputed"), ("C", "revoked")]
+    assert answer["contributors"] == before["contributors"]
+    assert main(["shares", str(run.report), "--csv"]) == 0 and "those of B in step 2" in capsys.readouterr().err
+
+
+def test_the_machines_of_a_person_have_one_line(tmp_path, shares, capsys):
+    names, sites = {"A": "Ada", "B": "Ada-2", "C": "Ada-3", "D": "Dan"}, {"C": "site-cluster", "D": "site-cluster"}
+
+    def plan(members):
+        groups = tuple((one.peer_id, sites.get(one.name, "site-ada")) for one in members)
+        named = tuple(replace(one, name=names[one.name]) for one in members)
+        counted = {names[name]: indices for name, indices in COUNTED.items()}
+        record = commit_record(0, counted=counted, stages={one.name: one.stage for one in named}, tokens=400)
+        yield Decision(2, 2, named, 1, record, groups=groups, finished=True)
+
+    folder = SignedRun(tmp_path, plan=plan).write()
+    assert column(shares(folder), "trained_tokens") == {"Ada": 400, "Ada-3": 200, "Dan": 200}
+    (table := tmp_path / "payees.csv").write_text("participant,payee\nAda,Mrs King\n")
+    assert column(shares(folder, "--payees", table), "trained_tokens")["Mrs King"] == 400
+    assert main(["verify", str(folder)]) == 0
+    assert "2 keys" in (text := capsys.readouterr().out) and "Ada-2" not in text
 
 
 def test_a_convicted_member_earns_nothing(tmp_path, shares):
