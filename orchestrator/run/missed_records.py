@@ -13,6 +13,7 @@ from pathlib import Path
 from actors.accounting.tallies import Tally, TallyBook
 from actors.participant.decision_archive import RECORDS, Page, pages_of
 from actors.steps.consensus.proof import ProvenDecision
+from actors.steps.consensus.roster import UNREADABLE
 from checkpoint.format.errors import StoreError
 from checkpoint.sealing import mailbox
 from checkpoint.storage.retry import RetryPolicy
@@ -83,7 +84,11 @@ class MissedDecisions:
         for page in pages:
             for proven in page.read(self._store) if page.last > chain.slot else ():
                 decision = proven.decision
-                if decision.slot <= last and decision.has_details and not chain.follow(proven):
+                try:
+                    is_proven = decision.slot <= last and decision.has_details and not chain.follow(proven)
+                except UNREADABLE:  # an invented decision may not even have a digest
+                    break
+                if is_proven:
                     yield proven
 
     def _founding(self) -> Genesis:

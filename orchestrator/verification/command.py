@@ -148,6 +148,7 @@ def _print(
             console.print(shown)
     if run.has_gap:
         say(f"Missing: {run.problem}, so the report cannot be checked. Verify that of a site that was present.")
+        say("A member of a hosted run gets the missing decisions by itself, once it is connected to one that has them.")
     for text in wrong[run.has_gap : MAX_SHOWN]:
         say(f"Wrong: {text}")
     if len(wrong) > MAX_SHOWN:

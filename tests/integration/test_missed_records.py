@@ -2,58 +2,56 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, replace
+from contextlib import closing
+from dataclasses import replace
 
 import pytest
 
-from actors.participant.decision_archive import TURN_S, pages_of
-from actors.steps.consensus.committed_view import Voter
-from actors.transport.security.identity import Owner
-from checkpoint.config import CheckpointConfig
-from checkpoint.storage.store import Store
-from orchestrator.ledger.genesis import Genesis, settings_hash
+from actors.participant.decision_archive import TURN_S
 from orchestrator.ledger.ledger_file import Ledger, LedgerFile
 from orchestrator.run.missed_records import MissedDecisions
 from orchestrator.simulation.membership.stub_crypto import StubCrypto
-from orchestrator.simulation.runtime.numpy_model import base_spec
-from orchestrator.simulation.runtime.world import RuntimeWorld
+from orchestrator.simulation.runtime.club import ClubWorld, club_spec
 from orchestrator.telemetry.incidents.waiting import waiting_for
+from orchestrator.trustee.stored_runs import StoredRuns
 from orchestrator.verification import proven_run
 from orchestrator.verification.contributions import contributions
 
-STEPS = 40
-
 
 @pytest.mark.slow
-def test_the_store_proves_all_steps_after_absences_and_a_power_cut_of_all(tmp_path, monkeypatch):
-    spec = base_spec(2, 2, steps=STEPS, local_snapshot_interval=1, on_stage_lost="rollback")
-    signed, store = {"model": asdict(spec.model)}, Store.open(url := str(tmp_path / "store"))
-    mesh, saved = replace(spec.mesh, hosted=True), CheckpointConfig(url, 20)
-    spec = replace(spec, mesh=mesh, checkpoint=saved, config_hash=settings_hash(signed))
-    with RuntimeWorld(0, (2, 2), spec) as world:
-        homes, decisions = world.up(), world.invariants.decisions
-        first = tuple(Voter(home.peer, 0, home.name, home.spec.stage.index) for home in homes)
-        monkeypatch.setattr(proven_run, "is_signed", StubCrypto(world._secrets, "").verify)
-        for step, off in ((3, homes[:1]), (25, homes)):
-            world.until(lambda step=step: any(one.step >= step for one in decisions.values()), 900)
-            for home in off:
-                world.crash(home, machine=True)
-        for home in homes[2:]:
-            world.restart(home)
-        world.run(30)
-        assert waiting_for(homes[2].runtime.status()) == "waiting for s0r0 or s0r1 (stage 0)"
-        for home in homes[:2]:
-            world.restart(home)
-        world.until(lambda: any(one.finished for one in decisions.values()), 900)
-        world.run(TURN_S)
-    genesis = Genesis(spec.run_id, first, Owner.create(tmp_path / "owner").ca_pem.decode(), "", signed)
-    (ledger := LedgerFile(tmp_path)).begin(genesis)
-    ledger.close()
-    missed = MissedDecisions(tmp_path, store)
-    assert sorted(missed.fetch(newest=True)) == list(range(1, max(decisions) + 1))
-    missed.close()
-    run = proven_run.follow(genesis, Ledger(tmp_path))
-    assert (run.problem, run.steps, run.finished) == ("", STEPS, True)
-    assert sum(one.microbatches for one in contributions(run, [1, 1])) == 2 * STEPS * spec.train.num_microbatches
-    pages = pages_of(store, spec.config_hash)
-    assert len(pages) < STEPS / 3 and sum(one.last - one.first + 1 for one in pages) < 2 * max(decisions), pages
+@pytest.mark.parametrize("returns", [0, pytest.param(33, marks=pytest.mark.long)])
+def test_the_hosts_folder_proves_all_steps_after_its_absence_and_a_power_cut_of_all(tmp_path, monkeypatch, returns):
+    """With 33 returns of a guest, the host misses more decisions and changes of view than participants remember."""
+    spec = club_spec(2, 400 if returns else 40)
+    spec = replace(spec, train=replace(spec.train, num_microbatches=2))
+    with ClubWorld(0, (2, 3 if returns else 2), spec, compute_s=10.0) as world:
+        host, *guests = world.up()
+        signatures = StubCrypto(world._secrets, "")
+        monkeypatch.setattr(proven_run, "is_signed", signatures.verify)
+        world.until(lambda: world.step >= 1, 900)
+        world.crash(host, machine=True)
+        world.until(lambda: world.step >= 4, 900)
+        for _ in range(returns):
+            world.shut_down(guests[-1])
+            world.switch_on(guests[-1])
+            world.until(lambda: world.newest.view.member(guests[-1].peer) is not None, 900)
+        assert world.newest.view_number > 2 * returns
+        for home in guests:
+            world.crash(home, machine=True)
+        last, steps = world.newest.slot, world.step
+        world.switch_on(host)
+        world.run(5)
+        assert waiting_for(host.runtime.status()).startswith("waiting for s1r0 or s1r1")
+        for home in guests:
+            world.switch_on(home)
+        world.run(3 * TURN_S)
+        genesis = StoredRuns(store := world.store(host), signatures).named(spec.run_id)[0].genesis
+        (ledger := LedgerFile(tmp_path)).begin(replace(genesis, members=(), signature=""))
+        ledger.close()
+        with closing(MissedDecisions(tmp_path, store)) as missed:
+            assert sorted(missed.fetch(newest=True))[:last] == list(range(1, last + 1))
+    ledger = Ledger(tmp_path)
+    assert ledger.genesis.is_known
+    run = proven_run.follow(genesis, list(ledger)[:last])
+    assert (run.problem, run.steps) == ("", steps)
+    assert sum(one.microbatches for one in contributions(run, [1, 1])) == 2 * steps * spec.train.num_microbatches

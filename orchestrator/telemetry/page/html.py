@@ -217,7 +217,7 @@ def _incidents(report: Mapping[str, Any]) -> Markup:
     incidents = report["incidents"]
     if not incidents:
         return _section("What happened", "", tag("p", "Nothing unusual.", class_="empty"))
-    has_dates = int(report["started"] // DAY_S) < max(incident["began"] for incident in incidents) // DAY_S
+    has_dates: bool = report["started"] // DAY_S < max(incident["began"] for incident in incidents) // DAY_S
 
     def when(unix: float) -> str:
         return time.strftime("%b %d, ", time.gmtime(unix)) * has_dates + moment(unix)
