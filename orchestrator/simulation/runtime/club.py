@@ -75,13 +75,15 @@ class ClubWorld(RuntimeWorld):
 
     def __init__(self, seed: int, layout: Sequence[int], spec: ParticipantSpec, **options: Any) -> None:
         self._people: dict[str, _Person] = {}
+        self.absent_trustees: set[str] = set()
+        """The homes whose trustees do not answer, although their participants may run."""
         super().__init__(seed, layout, spec, **options)
         self._answer()
 
     def _start(self, home: Home, first: tuple[str, ...]) -> None:
         if not self._people:
             self._found()
-        settings = replace(self.spec.checkpoint, url=kept_url(home.folder))
+        settings = replace(self.spec.checkpoint, url=self.spec.checkpoint.url or kept_url(home.folder))
         home.spec = replace(home.spec, checkpoint=settings)
         if person := self._people.get(home.peer):
             runs = StoredRuns(self.store(home), StubCrypto(self._secrets, ""))
@@ -108,13 +110,13 @@ class ClubWorld(RuntimeWorld):
     def _answer(self) -> None:
         if any(home.participant and home.participant.context.timeouts.is_running(("fetch",)) for home in self.up()):
             for home in self.up():
-                if (person := self._people.get(home.peer)) and person.trustee:
+                if (person := self._people.get(home.peer)) and person.trustee and home.peer not in self.absent_trustees:
                     person.trustee.answer_all()
         self.kernel.after(ANSWER_S, self._answer)
 
     def store(self, home: Home) -> Store:
-        """Return a home's folder of checkpoints."""
-        return Store.open(str(home.folder / KEPT))
+        """Return a home's folder of checkpoints, or the store that all share."""
+        return Store.open(self.spec.checkpoint.url or str(home.folder / KEPT))
 
     @property
     def newest(self) -> Decision | None:

@@ -74,7 +74,7 @@ class Home:
         """Whether its process runs."""
         return self.condition is Condition.UP
 
-    def inside(self, call: Callable[..., None], *args: object) -> None:
+    def inside(self, call: Callable[..., object], *args: object) -> None:
         """Schedule a call in the current process."""
         assert self.loop is not None
         self.loop.call_soon(call, *args)

@@ -315,6 +315,10 @@ class RunInvariants:
             if error > self._tolerance:
                 self._broken(f"{name} holds {key} of commit {commit} with an error of {error:.1e}")
 
+    def hash_of(self, stage: int, timeline: int, commit: int) -> str | None:
+        """Return the hash of the parameters that the replicas of a stage have held, if any has."""
+        return self._parameters.get((stage, timeline, commit))
+
     def exports(self, engine: NumpyEngine) -> None:
         """Note what a participant's shards have exported."""
         if self._rounds is not None:

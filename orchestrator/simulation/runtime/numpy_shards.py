@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import replace
 from typing import Any, TypeVar
 
+import numpy as np
 import numpy.typing as npt
 
 from actors.interface.seal_terms import seal_terms
@@ -26,6 +27,8 @@ from checkpoint.format.slices import TensorSlice, part_of
 from checkpoint.storage.store import Store
 from checkpoint.write_part import write_in_steps
 from orchestrator.simulation.runtime.numpy_engine import NumpyEngine
+from orchestrator.simulation.runtime.numpy_model import Values, forward
+from sharding.generation.batch import NO_TOKEN, Batch
 
 T = TypeVar("T")
 Array = npt.NDArray[Any]
@@ -68,6 +71,9 @@ class NumpyShardGroup:
         self._times = ShardTimes()
         self.engine: NumpyEngine = (engine or NumpyEngine)(spec, rng.getrandbits(32))
         self._shard = Shard(spec, 0, self.engine)
+        self._versions: dict[int, Values] = {}
+        self._prompts: dict[int, int] = {}
+        """How many tokens of its prompt each sequence still lacks."""
 
     # --- time ------------------------------------------------------------------------------------------------------
 
@@ -188,6 +194,33 @@ class NumpyShardGroup:
         if self._closed:
             raise self._lost()
         return self._shard.finish(operation)
+
+    def keep_versions(self, versions: tuple[int, ...]) -> Awaitable[None]:
+        """Keep these versions of the weights for generation. A new one is that of the last commit."""
+
+        def keep() -> None:
+            self._versions = {one: self._versions.get(one) or self.engine.values() for one in versions}
+
+        return self._do(EXPORT_S, keep)
+
+    def generate(self, batch: Batch) -> Awaitable[Array]:
+        """Start a batch. The model has no attention, so it needs no cache, and it chooses the likeliest token."""
+        return self._do(EXPORT_S, lambda: self._generate(batch))
+
+    def _generate(self, batch: Batch) -> Array:
+        self._prompts |= {one.slot: one.prompt_tokens for one in batch.opened}
+        stage, inputs = self._spec.stage, batch.ids if batch.inputs is None else batch.inputs
+        if inputs is None:
+            return np.empty(0, np.int32)
+        values = self._versions[batch.version]
+        x_RD = forward(values, stage, inputs).hidden[-1]
+        if not stage.head:
+            return x_RD
+        tokens, row = [], -1
+        for slot, length in batch.pieces:
+            row, self._prompts[slot] = row + length, self._prompts[slot] - length
+            tokens.append(NO_TOKEN if self._prompts[slot] > 0 else int(np.argmax(x_RD[row] @ values["head"])))
+        return np.array(tokens, np.int32)
 
     # --- parts of checkpoints: the product writes them in a thread, and a world has none -----------------------------
 

@@ -1,0 +1,1 @@
+"""The joint world with everything on: a seed draws the features of a hosted training, and its faults."""

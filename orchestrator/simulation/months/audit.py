@@ -1,0 +1,79 @@
+"""What the disks must hold after a training: a model that opens, and records that prove everybody's work."""
+
+from __future__ import annotations
+
+import shutil
+from collections import Counter
+from contextlib import closing
+from typing import Any
+from unittest.mock import patch
+
+from actors.participant.decision_archive import publish
+from actors.shards.storage.part_saver import load_checkpoint
+from checkpoint.load import load_keys
+from checkpoint.storage.store import Store
+from orchestrator.ledger.ledger_file import Ledger, LedgerFile
+from orchestrator.ledger.shares_config import SharesConfig
+from orchestrator.run.missed_records import MissedDecisions
+from orchestrator.shares import stored_runs
+from orchestrator.shares.division import shares_of
+from orchestrator.shares.lineage import lineage_of
+from orchestrator.simulation.months.world import MonthsWorld
+from orchestrator.simulation.runtime.numpy_engine import NumpyEngine
+from orchestrator.trustee.stored_runs import StoredRuns
+from orchestrator.verification import proven_run
+
+
+def audit(world: MonthsWorld) -> None:
+    """Check the files of all surviving homes together, as members go on copying while they serve. Raises Violation."""
+    url = str(world.folder / "together")
+    for home in reversed(world.survivors):  # where files differ, those of the host count
+        publish(home.folder, world.store(home))
+        shutil.copytree(home.spec.checkpoint.url, url, dirs_exist_ok=True)
+    runs = StoredRuns(Store.open(url), world.signatures)
+    try:
+        _open_model(world, runs, url)
+        with patch.object(proven_run, "is_signed", world.signatures.verify):
+            _pay(world, runs)
+    except ValueError as error:
+        raise world.violation(str(error)) from error
+
+
+def _open_model(world: MonthsWorld, runs: StoredRuns, url: str) -> None:
+    """The newest proven checkpoint is of the last step, and has exactly the weights that the members have held."""
+    manifest, _ = runs.newest(lambda: "", (), "")
+    id, stages = manifest.id, world.spec.layout.stages
+    if id.commit != world.story.steps:
+        raise ValueError(f"the newest proven checkpoint is {id.folder}")
+    if world.copies(manifest) < world.spec.checkpoint.keepers - (len(world.homes) - len(world.survivors)):
+        raise ValueError(f"too few homes keep {id.folder}")
+    sealed = load_keys(runs.store, manifest)
+    keys = sealed.combine({sealed.number_of(key.public): sealed.shares_of(key) for key in world.trustee_keys})
+    for stage in range(stages):
+        engine: Any = NumpyEngine(world.spec.serving(stage), 0)
+        place = url, id.timeline, id.commit
+        load_checkpoint(engine, place, stage, stages, reads=True, named=manifest.digest, keys=keys)
+        if engine.parameter_hash() != world.invariants.hash_of(stage, id.timeline, id.commit):
+            raise ValueError(f"{id.folder} has other weights than stage {stage} has held")
+
+
+def _pay(world: MonthsWorld, runs: StoredRuns) -> None:
+    """The signatures prove each step, and everybody is paid for the tokens that the world has seen committed."""
+    folder, train = world.folder / "report", world.spec.train
+    folder.mkdir()
+    with closing(LedgerFile(folder)) as file:
+        file.begin(runs.named(world.spec.run_id)[0].genesis)
+    with closing(MissedDecisions(folder, runs.store)) as missed:
+        missed.fetch(newest=True)
+    ledger = Ledger(folder)
+    proven = proven_run.follow(ledger.genesis, ledger)
+    if proven.problem or proven.steps != train.steps:
+        raise ValueError(f"the records prove {proven.steps} of {train.steps} steps. {proven.problem}")
+    found = stored_runs.StoredRuns()
+    shares = shares_of(lineage_of(found, found.add(folder)).runs, SharesConfig(), lambda run, name, peer: name)
+    worked = Counter[str]()
+    for step in range(train.steps):
+        for name, counted in world.invariants.steps[step].counted.items():
+            worked[name] += len(counted) * train.microbatch_size * train.seq_len
+    if (paid := Counter({one.name: one.trained_tokens for one in shares if one.share})) != worked:
+        raise ValueError(f"the members are paid for {dict(paid)} tokens, but have computed {dict(worked)}")

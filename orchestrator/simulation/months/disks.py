@@ -1,0 +1,45 @@
+"""Disks that are full and stores that fail, for the processes of some homes."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import stat
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+from unittest.mock import patch
+
+from checkpoint.format.errors import StoreError
+from checkpoint.storage.store import Store
+
+
+def _caller() -> str:
+    """Return the name of the home whose process runs now. It is empty for the world itself."""
+    return getattr(asyncio._get_running_loop(), "name", "")
+
+
+@contextmanager
+def failing_disks(full: set[str], cut_off: set[str]) -> Iterator[None]:
+    """Fail all durable writes of the homes named in `full`, and all calls to the store of those in `cut_off`.
+
+    The caller changes both sets while the block lasts. Participants use real files, so the calls are replaced.
+    """
+    repeat, free_bytes = Store._repeat, Store.free_bytes
+
+    def fsync(handle: int) -> None:
+        if _caller() in full and stat.S_ISREG(os.fstat(handle).st_mode):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+    def attempt(store: Store, doing: str, operation: Callable[[], Any]) -> Any:
+        if _caller() in cut_off and store._root.endswith(".checkpoints"):  # snapshots are read through a Store, too
+            raise StoreError(f"{doing} failed: timed out.")
+        return repeat(store, doing, operation)
+
+    with (
+        patch.object(os, "fsync", fsync),
+        patch.object(Store, "_repeat", attempt),
+        patch.object(Store, "free_bytes", lambda store: 0 if _caller() in full else free_bytes(store)),
+    ):
+        yield

@@ -1,0 +1,114 @@
+"""What a seed draws: the settings of a hosted training, and what goes wrong in it."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass, replace
+from enum import StrEnum
+from itertools import combinations
+
+from actors.interface.spec import ParticipantSpec
+from orchestrator.simulation.runtime.club import club_spec
+
+STEPS, MICROBATCHES, CHECKPOINT_INTERVAL = 18, 3, 6
+"""These replace the shipped numbers, so that a whole training costs seconds."""
+CONFIGS = ("club.yaml", "home.yaml", "mixed_homes.yaml")
+SMALL_LAYOUTS, LARGE_LAYOUTS = ((1, 1), (1, 1, 1), (1, 1, 1), (1, 2), (2, 2)), ((2, 2), (1, 3), (2, 3))
+
+
+class Feature(StrEnum):
+    """What a training may use. Its checkpoints are always sealed."""
+
+    LOCAL_STEPS = "local steps"
+    CHECKS = "checks"
+    KEEPERS = "keepers"
+    BUCKET = "bucket"
+    COMMITTEE = "committee"
+    LIARS = "liars=1"
+    SERVING = "serving"
+    SPEEDS = "unequal speeds"
+
+
+class Trouble(StrEnum):
+    """What may go wrong."""
+
+    SHUTDOWN = "shutdown"
+    POWER_CUT = "power cut"
+    SLEEP = "sleep"
+    STOP = "stop"
+    FULL_DISK = "full disk"
+    STORE_OUTAGE = "store outage"
+    ABSENT_TRUSTEES = "absent trustees"
+    WIPED_DISK = "wiped disk"
+    PARTITION = "partition"
+    LOST_SHARD = "lost shard"
+
+
+LAST_STEP = "fault at the last step"
+NAMES = (*CONFIGS, *Feature, *Trouble, LAST_STEP)
+PAIRS = tuple(
+    pair
+    for pair in combinations(NAMES, 2)
+    if not (set(pair) <= set(CONFIGS) or pair == (Feature.KEEPERS, Feature.BUCKET))
+)
+"""All that can meet in one world, which has one config and one kind of store."""
+
+
+@dataclass(frozen=True)
+class Incident:
+    """A trouble that begins `delay_s` after the run has reached a step, at the homes with these numbers."""
+
+    trouble: Trouble
+    step: int
+    homes: tuple[int, ...]
+    seconds: float = 60.0
+    delay_s: float = 0.0
+    apart_s: float = 0.0
+    """The time after which it reaches the next home."""
+
+
+@dataclass(frozen=True)
+class Story:
+    """One world. Tests write stories by hand, since any change of the protocol changes what a seed meets."""
+
+    seed: int
+    layout: tuple[int, ...]
+    features: frozenset[Feature] = frozenset({Feature.KEEPERS})
+    incidents: tuple[Incident, ...] = ()
+    config: str = CONFIGS[0]
+    steps: int = STEPS
+
+    def spec(self, bucket: str) -> ParticipantSpec:
+        """Return the shipped settings with the story's features. `bucket` is used if all share a store."""
+        spec, has = club_spec(len(self.layout), self.steps, self.config), self.features.__contains__
+        interval = max(4, spec.averaging.interval) if has(Feature.LOCAL_STEPS) else 1
+        store = replace(spec.checkpoint, url=bucket, keepers=0) if has(Feature.BUCKET) else spec.checkpoint
+        return replace(
+            spec,
+            optimizer=replace(spec.optimizer, lr=0.01),
+            train=replace(spec.train, num_microbatches=MICROBATCHES, validation_microbatches=1),
+            averaging=replace(spec.averaging, interval=interval, growth=1.0),
+            consensus=replace(spec.consensus, liars=int(has(Feature.LIARS)), check_share=0.3 * has(Feature.CHECKS)),
+            checkpoint=replace(store, interval=CHECKPOINT_INTERVAL),
+            serve=replace(spec.serve, while_training=has(Feature.SERVING), max_context=16),
+        )
+
+
+def story_of(seed: int) -> Story:
+    """Draw the story of a seed."""
+    rng = random.Random(f"months {seed}")
+    features = {one for one in Feature if one is not Feature.KEEPERS and rng.random() < 0.35}
+    if Feature.BUCKET not in features:
+        features.add(Feature.KEEPERS)
+    if (config := rng.choice(CONFIGS[:1] + CONFIGS)) != CONFIGS[0]:
+        features |= {Feature.LOCAL_STEPS, Feature.CHECKS}
+    fewest = 3 + len(features & {Feature.COMMITTEE, Feature.LIARS})  # with fewer homes, these would have no effect
+    layout = rng.choice([one for one in LARGE_LAYOUTS if sum(one) >= fewest] if fewest > 3 else SMALL_LAYOUTS)
+    steps = [rng.randint(1, STEPS - 1), rng.choice([CHECKPOINT_INTERVAL, 2 * CHECKPOINT_INTERVAL, STEPS, STEPS])]
+    incidents = []
+    for trouble in rng.sample(list(Trouble), rng.randint(3, 6)):  # they share two steps, so that they overlap
+        step, count = rng.choice(steps), rng.choice([1, 1, 2, sum(layout)])
+        homes = tuple(rng.sample(range(sum(layout)), count))
+        seconds, delay_s = rng.choice([5, 40, 120]) * rng.uniform(0.5, 1.5), rng.choice([0, 2, 10]) * rng.random()
+        incidents.append(Incident(trouble, step, homes, round(seconds), round(delay_s, 1), rng.choice([0, 1, 15])))
+    return Story(seed, layout, frozenset(features), tuple(incidents), config)

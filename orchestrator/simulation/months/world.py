@@ -1,0 +1,197 @@
+"""Plays a story in the joint world."""
+
+from __future__ import annotations
+
+import random
+import tempfile
+from collections.abc import Callable
+from contextlib import ExitStack
+from dataclasses import replace
+from functools import partial
+from unittest.mock import Mock, patch
+
+from actors.interface.spec import step_setup
+from actors.interface.status import RunPhase
+from actors.serving.events import Answered, Refused, Requested
+from actors.serving.requests import Request
+from actors.steps.core import effects
+from checkpoint.sealing.keys import PrivateKey
+from orchestrator.simulation.faults import WorldFault
+from orchestrator.simulation.membership.stub_crypto import StubCrypto
+from orchestrator.simulation.months.disks import failing_disks
+from orchestrator.simulation.months.story import LAST_STEP, Feature, Incident, Story, Trouble
+from orchestrator.simulation.runtime.club import ClubWorld
+from orchestrator.simulation.runtime.faults import begin
+from orchestrator.simulation.runtime.home import EPOCH, Home
+from orchestrator.simulation.runtime.world import SHM
+from orchestrator.simulation.trace import Trace, Violation
+
+COMPUTE_S, SPEEDUP = 0.5, 40.0
+STALL_S = 300.0
+"""Without a fault, the next step has to follow within this time."""
+KILL_S = 90.0
+"""A shutdown kills the processes that have not ended after this time."""
+NIGHT_S, REQUEST_S = 36_000.0, 7.0
+
+
+class Stalled(Violation):
+    """All faults have ended, but the training does not go on."""
+
+
+class Convicted(Violation):
+    """A member was removed for wrong work or a lie, although all are honest."""
+
+
+class MonthsWorld(ClubWorld):
+    """Only one may be open at a time, since it replaces calls to the disk and the source of keys."""
+
+    def __init__(self, story: Story) -> None:
+        self.story, self._waiting = story, list(story.incidents)
+        self.met: set[str] = {story.config, *story.features} - {Feature.SERVING}
+        """The features and troubles that have really occurred."""
+        self._full, self._cut_off = set[str](), set[str]()
+        self._quiet_at = 0.0
+        self._off_until: dict[str, float] = {}
+        self._requests: dict[tuple[object, float], Home] = {}
+        """Those without an answer, by the process that was asked and the time."""
+        with ExitStack() as stack:
+            bucket = stack.enter_context(tempfile.TemporaryDirectory(".checkpoints", dir=SHM if SHM.is_dir() else None))
+            stack.enter_context(failing_disks(self._full, self._cut_off))
+            # Keys and dates are part of the names of files, which decide from whom a file is fetched.
+            stack.enter_context(patch("secrets.token_bytes", random.Random(f"keys {story.seed}").randbytes))
+            stack.enter_context(patch("actors.participant.checkpoints.time", Mock(time=lambda: EPOCH + self.now)))
+            if Feature.COMMITTEE in story.features:  # otherwise it would take ten homes
+                setup = "actors.participant.runtime.step_setup"
+                stack.enter_context(patch(setup, lambda spec: replace(step_setup(spec), committee_size=3)))
+            super().__init__(story.seed, story.layout, story.spec(bucket), compute_s=COMPUTE_S, trace=Trace())
+            self._replaced = stack.pop_all()
+        self.founders, self.signatures = list(self.homes.values()), StubCrypto(self._secrets, "")
+        self.watch = self._note
+        if Feature.SPEEDS in story.features:
+            self.speeds[self.founders[-1].name] = SPEEDUP
+        if Feature.SERVING in story.features:
+            self.kernel.after(REQUEST_S, self._ask)
+
+    def close(self) -> None:
+        """Also restore what was replaced."""
+        super().close()
+        self._replaced.close()
+
+    @property
+    def survivors(self) -> list[Home]:
+        """The homes that still have their disks."""
+        return [home for home in self.homes.values() if home.folder.exists()]
+
+    @property
+    def trustee_keys(self) -> list[PrivateKey]:
+        """The keys that were not lost with a disk."""
+        return [self._people[home.peer].key.key for home in self.survivors if home.peer in self._people]
+
+    def train(self) -> None:
+        """Let the story happen, until a decision ends the training. Raises Violation."""
+        assert self.trace is not None
+        step, advanced_at = 0, 0.0
+        while not (self.newest and self.newest.finished):
+            self.kernel.run(self.now + 0.5)
+            self._repeat_commands()
+            if self.now < self._quiet_at:
+                self.liveness.disturbed_at = advanced_at = self.now
+                step = self.step
+            if self.newest and (self.newest.convicted or self.newest.liars_removed):
+                raise Convicted(self.seed, "an honest member was removed for good", self.trace)
+            self.check()
+            self._check_requests()
+            if self.step > step:
+                step, advanced_at = self.step, self.now
+            if self.now - advanced_at > STALL_S:
+                raise Stalled(self.seed, f"nothing follows commit {self.step} within {STALL_S:.0f} s", self.trace)
+
+    def _note(self, home: Home, effect: effects.Effect) -> None:
+        if isinstance(effect, effects.Notify):
+            self.say(home, effect.event)
+        assert home.participant is not None
+        for incident in [one for one in self._waiting if one.step <= home.participant.step]:
+            self._waiting.remove(incident)
+            is_single = incident.trouble in (Trouble.STOP, Trouble.WIPED_DISK)
+            for turn, number in enumerate(incident.homes[: 1 if is_single else None]):
+                self._later(incident.delay_s + turn * incident.apart_s, partial(self._strike, incident, number))
+
+    def _later(self, seconds: float, action: Callable[[], object] = lambda: None) -> None:
+        """Schedule a part of a fault. No progress is expected until then."""
+        self._quiet_at = max(self._quiet_at, self.now + seconds)
+        self.kernel.after(seconds, action)
+
+    def _repeat_commands(self) -> None:
+        """Do what people do: switch off a machine whose command has ended, and start it again later."""
+        for home in self.survivors:
+            if home.up and home.runtime and home.runtime.phase() in (RunPhase.LEFT, RunPhase.STOPPED):
+                self.crash(home, machine=True)
+            elif home.runtime is None and self.now >= self._off_until.get(home.peer, 0.0):
+                self.switch_on(home)
+
+    def _stays_off(self, home: Home, seconds: float) -> None:
+        self._off_until[home.peer] = self.now + seconds
+        self._later(seconds)
+
+    def _strike(self, incident: Incident, number: int) -> None:
+        trouble, seconds = incident.trouble, incident.seconds
+        home = self.founders[0 if trouble is Trouble.STOP else number]
+        runtime = home.runtime if home.up else None
+        match trouble:
+            case Trouble.SHUTDOWN if runtime:
+                home.inside(runtime.leave, "it shuts down")
+                self.kernel.after(KILL_S, lambda: self.crash(home, machine=True) if home.runtime is runtime else None)
+                self._stays_off(home, seconds)
+            case Trouble.POWER_CUT if home.runtime:
+                self.crash(home, machine=True)
+                self._stays_off(home, seconds)
+            case Trouble.SLEEP if runtime:
+                self.pause(home, seconds)
+                home.clock_off_s += NIGHT_S
+            case Trouble.STOP if runtime:
+                home.inside(partial(runtime.stop, "the host stops it", save=True))
+                for one in self.up():
+                    self._stays_off(one, seconds * self.kernel.rng.random())
+            case Trouble.FULL_DISK | Trouble.STORE_OUTAGE:
+                names = self._full if trouble is Trouble.FULL_DISK else self._cut_off
+                names.add(home.name)
+                self._later(seconds, partial(names.discard, home.name))
+            case Trouble.ABSENT_TRUSTEES:
+                self.absent_trustees.add(home.peer)
+                self._later(2 * seconds, partial(self.absent_trustees.discard, home.peer))
+            case Trouble.WIPED_DISK if len(self.founders) > 2 and self._has_kept_checkpoint():
+                self.wipe(home := self.founders[number or 1])  # the host's disk has the authority, and is needed
+                self._later(seconds, partial(self.arrive, "new"))
+            case Trouble.PARTITION:
+                begin(self, WorldFault(self.now, "partition", (home.name,), seconds))
+            case Trouble.LOST_SHARD if runtime:
+                begin(self, WorldFault(self.now, "kill-shard", (home.name,), 0.0))
+            case _:
+                return
+        self._later(seconds)
+        self.say(home, f"{trouble} at commit {self.step}, for {seconds:.0f} s")
+        self.met |= {trouble, LAST_STEP} if self.step >= self.story.steps else {trouble}
+
+    def _has_kept_checkpoint(self) -> bool:
+        return any(home.participant.context.saved.manifests for home in self.up() if home.participant)
+
+    def _ask(self) -> None:
+        """Send a request to some home, as its gateway would."""
+        self.kernel.after(REQUEST_S, self._ask)
+        home = self.kernel.rng.choice(self.founders)
+        if not (home.up and home.runtime and home.runtime.serving):
+            return
+        self._requests[key := (home.runtime, self.now)] = home
+
+        def receive(reply: object) -> None:
+            if is_answered := isinstance(reply, Answered) and reply.update.finish:
+                self.met.add(Feature.SERVING)
+            if is_answered or isinstance(reply, Refused):
+                del self._requests[key]
+
+        home.inside(home.runtime.serving.ask, lambda number: Requested(number, Request((1, 2), 3)), receive)
+
+    def _check_requests(self) -> None:
+        for (runtime, asked_at), home in self._requests.items():
+            if home.runtime is runtime and self.now - max(asked_at, home.since) > STALL_S:
+                raise self.violation(f"{home.name} has neither answered nor refused a request")
