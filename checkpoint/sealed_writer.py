@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 import secrets
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from checkpoint.format.names import PartPlace
+from checkpoint.format.errors import StoreError
+from checkpoint.format.names import PartPlace, data_file
 from checkpoint.format.part_index import Entry, PartIndex
 from checkpoint.format.seal import TAG_BYTES, SealedKey, SealTerms
 from checkpoint.format.slices import TensorSlice
@@ -40,6 +42,13 @@ class SealedPartWriter(PartWriter):
         """Of each data file."""
         self._encryptor: BlockEncryptor | None = None
         """Of the file that is being filled."""
+
+    def discard(self) -> None:
+        """Abort, and delete the data files: no later attempt replaces them, and they may have filled the disk."""
+        self.abort()
+        place = self._place
+        with contextlib.suppress(StoreError):  # a guest may lack the right
+            self._store.delete(f"{place.folder}/{data_file(place.part, place.writer, n)}" for n in range(self._files))
 
     def _append(self, rows: TensorSlice, values: Tensor) -> None:
         layer = self._terms.layer_of(rows.name)

@@ -75,6 +75,10 @@ def write_in_steps(
         if names:
             raise ValueError(f"{len(names)} tensors of the inventory are missing, the first is {names[0]!r}.")
         return writer.finish()
+    except Exception:
+        if isinstance(writer, SealedPartWriter):
+            writer.discard()
+        raise
     finally:
         writer.abort()
 

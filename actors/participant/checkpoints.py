@@ -76,6 +76,8 @@ class RunCheckpoints:
         """List the checkpoints that have all their files; `CheckpointsListed` answers, unless the store fails."""
         try:
             found = await asyncio.to_thread(_listed, self.spec.checkpoint.url, _policy(self.spec))
+            if self.sealed is not None and self.spec.mesh.hosted:
+                await self.sealed.announce_signed(found.manifests)
         except Exception as error:
             self.report(CheckpointsNotListed(str(error) or type(error).__name__))
             return

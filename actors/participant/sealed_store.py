@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable
 from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import Any
 
 from actors.interface.spec import ParticipantSpec
 from actors.participant.keeping_driver import KeepingDriver
-from actors.participant.stored_proofs import StoredProof, manifest_text, packed, post_proof, post_views
+from actors.participant.stored_proofs import PROOF, StoredProof, manifest_text, packed, post_proof, post_views
 from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import KeepersAwaited, ProofNotStored, TrusteesAwaited
 from actors.steps.consensus.decision import NamedManifest
@@ -23,6 +23,7 @@ from actors.steps.core.store_access import has_store
 from checkpoint.format.errors import CheckpointError, SealedError, StoreError
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
+from checkpoint.format.strict_json import MalformedError
 from checkpoint.kept import data_files
 from checkpoint.load import load_keys, load_named_manifest
 from checkpoint.sealing import mailbox
@@ -123,6 +124,32 @@ class SealedStore:
             post_proof(store, manifest.id, StoredProof(proven, me, signature))
 
         return sign
+
+    async def announce_signed(self, manifests: Iterable[NamedManifest]) -> None:
+        """Announce the listed checkpoints whose writers were lost before the run heard of them. Raises StoreError.
+
+        A member's signature in the store is worth as much as its announcement. Without this the run could neither use
+        such a checkpoint nor write it again.
+        """
+        context = self.context
+        for timeline, commit, digest in sorted(manifests):
+            if (timeline, commit) in known_manifests(context) or (timeline, commit) < context.saved.newest_checkpoint:
+                continue
+            proofs = await asyncio.to_thread(self._stored_proofs, CheckpointId(timeline, commit))
+            members = {*context.view.peers, *context.decision.holders}
+            members -= {*context.decision.convicted, *context.decision.liars_removed}
+            text = manifest_text(self.spec.run_id, digest.hex())
+            if context.may_exist((timeline, commit)) and any(
+                one.signer in members and context.proofs.has_signed(one.signer, text, one.signature) for one in proofs
+            ):
+                self.tell(events.CheckpointCommitted(timeline, commit, digest))
+
+    def _stored_proofs(self, id: CheckpointId) -> list[StoredProof]:
+        proofs = []
+        for data in mailbox.contents(Store.open(self.spec.checkpoint.url), id.folder, PROOF):
+            with contextlib.suppress(MalformedError):  # anybody may have put it there
+                proofs.append(StoredProof.parse(data))
+        return proofs
 
     @property
     def _proven(self) -> ProvenDecision:

@@ -106,7 +106,7 @@ class ShardSupervisor:
         """Groups built since the last update, and errors of shards since then."""
         self._chunks: ChunkWriter | None = None
         """Writes the state that is fetched from other replicas."""
-        self._saving = 0
+        self._saving: set[effects.SaveSnapshot] = set()
         """Snapshots that the present group is writing."""
         self._jobs, self._idle = 0, asyncio.Event()
         """Jobs of the training that the shards have, and whether there is none."""
@@ -150,7 +150,7 @@ class ShardSupervisor:
         await asyncio.sleep(BUILD_DELAYS_S[min(attempt, len(BUILD_DELAYS_S) - 1)])
         if self._closed or number != self._number - 1:
             return
-        self._saving = 0
+        self._saving = set()
         prepared = await self._prepare(required=self._founds and number == 0)
         if prepared is None or number != self._number - 1:
             return
@@ -320,10 +320,12 @@ class ShardSupervisor:
         if isinstance(operation, effects.SaveSnapshot | effects.LoadSnapshot) and self._snapshots is None:
             return
         if isinstance(operation, effects.SaveSnapshot):
-            if self._saving >= MAX_SAVING:
+            if operation in self._saving:  # a pause may ask for the snapshot that its interval has asked for
+                return
+            if len(self._saving) >= MAX_SAVING:
                 self._snapshot_failed(operation, "earlier snapshots are still being written")
                 return
-            self._saving += 1
+            self._saving.add(operation)
         if isinstance(operation, effects.ExportGradient):
             self._profiler.begin(averaging=True, step=operation.step)
         if isinstance(operation, effects.ApplyUpdate):
@@ -358,9 +360,9 @@ class ShardSupervisor:
             if isinstance(answer, events.Applied):
                 self._attempts = self._errors = 0
             self._tell(answer)
-        is_save = isinstance(operation, effects.SaveSnapshot)
-        self._saving -= is_save
-        if is_save or isinstance(answer, SnapshotFailed):
+        if isinstance(operation, effects.SaveSnapshot):
+            self._saving.discard(operation)
+        if isinstance(operation, effects.SaveSnapshot) or isinstance(answer, SnapshotFailed):
             self._list_snapshots()
 
     def _snapshot_failed(self, operation: Operation, reason: str) -> None:

@@ -203,6 +203,10 @@ class DecisionProofs:
 
     # Statements about work
 
+    def has_signed(self, peer: str, text: bytes, signature: bytes) -> bool:
+        """Whether a peer has signed a text that names its run and its purpose itself."""
+        return self._signatures.verify(peer, text, signature)
+
     def sign_statement(self, kind: str, statement: object) -> bytes:
         """Return this participant's signature of a value."""
         return self._signatures.sign(self._statement(kind, statement))

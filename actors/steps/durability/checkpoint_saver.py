@@ -43,6 +43,9 @@ LAST_SAVE_TIMEOUTS = 30.0
 LAST_SAVE_BYTES_PER_S = 1e6
 """It waits longer for a large stage: a second for so many bytes of its memory, of which 60 % are saved. That
 suffices for one replica with an uplink of 5 Mbit/s."""
+REWRITE_S = 6 * 3600.0
+"""A checkpoint that is ordered again takes the parts of earlier attempts, since further copies would fill the disks.
+After this time they are written anew, in case one of them is damaged."""
 MAX_EARLY = 256
 MAX_REASON = 400
 """Characters of a reason that is sent to others."""
@@ -124,6 +127,12 @@ class CheckpointSaver(Part):
         """When this member, as the leader, may order a checkpoint again."""
         self._warned: set[int] = set()
         """Stages of which the user knows that no replica has a store."""
+        self._written: dict[tuple[int, int], tuple[effects.SavePart, float, bytes]] = {}
+        """For each stage and part, the last one that was written here, with its time and its receipt."""
+        self._writing: dict[tuple[int, int, int], effects.SavePart] = {}
+        """What the shards of a hosted run are writing, by timeline, commit and part. A new order waits for that."""
+        self._lists_again = False
+        """Whether the store may have been listed before this process knew of the newest commit."""
 
     # Beginning and ending
 
@@ -132,18 +141,25 @@ class CheckpointSaver(Part):
         saved, doubts = self._context.saved, self._context.view.tolerated
         places = (saved.newest_checkpoint, NO_CHECKPOINT if doubts else change.decision.newest_checkpoint)
         saved.newest_checkpoint = max(filter(self._context.may_exist, places), default=NO_CHECKPOINT)
+        if change.rolled_back:  # its commits come again, and members must agree on whose turn it is
+            self._failed_at.clear()
         if change.rolled_back or change.stage_changed:
+            self._writing.clear()
             self.forget()
         if self._due is not None and not self._context.may_exist(self._due.place):
             self._due = None
         if change.next_step:
             self._plan(change.decision)
+            if self._lists_again:
+                self._lists_again = False
+                self._context.out.append(effects.ListCheckpoints())
         if change.decision.members != change.before.members:
             self.stores_changed()
 
     def shards_ready(self, event: events.ShardsReady) -> None:
         """A checkpoint that was written before a night may be in no decision, and all have forgotten it."""
         if self._context.setup.hosted and self._context.setup.checkpoint_interval:
+            self._lists_again = True
             self._context.out.append(effects.ListCheckpoints())
 
     def peer_forgotten(self, peer: str) -> None:
@@ -236,6 +252,7 @@ class CheckpointSaver(Part):
             context.ignore("an order for a checkpoint that is not the leader's")
         elif context.setup.checkpoint_interval:
             self.forget()
+            context.out.append(effects.ListCheckpoints())  # it may be complete, and its announcement lost
             self._failed_at.clear()
             context.saved.failed_checkpoint = NO_CHECKPOINT
             self._assign(writers(context, message.holders), for_stop=True)
@@ -310,6 +327,7 @@ class CheckpointSaver(Part):
     def shards_lost(self) -> None:
         """The shards are gone with the commit: tell the other holders. If it returns, write the part then."""
         context, lost, me = self._context, self._due or self._now, self._context.me.peer_id
+        self._writing.clear()
         if self._now is not None:
             self._now.asked = set(self._now.mine)
             self._now.sealing = self._now.committing = False
@@ -343,7 +361,15 @@ class CheckpointSaver(Part):
 
     def _write(self, now: CheckpointProgress, part: int) -> None:
         now.asked.add(part)
-        self._context.out.append(effects.SavePart(*now.place, part, len(now.writers)))
+        context, effect = self._context, effects.SavePart(*now.place, part, len(now.writers))
+        earlier, written_at, receipt = self._written.get((now.stage, part), (None, 0.0, b""))
+        if earlier == effect and context.now < written_at + REWRITE_S:
+            now.mine[part] = receipt
+            self._report_part(now, part)
+        elif (*now.place, part) not in self._writing:
+            context.out.append(effect)
+            if context.setup.hosted:
+                self._writing[*now.place, part] = effect
 
     def _take_over(self, *, late: bool = False) -> None:
         """The first other holder writes the parts of holders that are gone or late."""
@@ -405,9 +431,16 @@ class CheckpointSaver(Part):
     @on_event(events.PartSaved)
     def part_saved(self, event: events.PartSaved) -> None:
         """The shards have written a part."""
-        if self._now is not None and (event.timeline, event.commit) == self._now.place:
-            self._now.mine[event.part] = event.receipt
-            self._report_part(self._now, event.part)
+        context, now = self._context, self._now
+        if effect := self._writing.pop((event.timeline, event.commit, event.part), None):
+            self._written[context.me.stage, event.part] = effect, context.now, event.receipt
+        if now is None or (event.timeline, event.commit) != now.place:
+            return
+        if effect is None or effect.parts == len(now.writers):
+            now.mine[event.part] = event.receipt
+            self._report_part(now, event.part)
+        elif event.part in now.asked and context.held.commit == event.commit and context.held.applying is None:
+            self._write(now, event.part)  # a later order has divided the stage among other writers
 
     def _report_part(self, now: CheckpointProgress, part: int) -> None:
         receivers = now.writers
@@ -436,6 +469,7 @@ class CheckpointSaver(Part):
         context, now, place = self._context, self._now, (event.timeline, event.commit)
         me, alone = context.me.peer_id, True
         self._failed_at[me] = event.commit
+        self._writing = {key: one for key, one in self._writing.items() if key[:2] != place}
         if now is not None and place == now.place:
             now.sealing = now.committing = False
             others = self._able(now.holders if now.stage in now.stages else now.writers)
@@ -474,6 +508,9 @@ class CheckpointSaver(Part):
         elif message.stage == now.stage and 0 <= message.part < len(now.writers) and message.part not in now.parts:
             now.parts[message.part] = message.receipt
             now.unable.discard(peer)
+            if self._failed_at.get(peer, math.inf) < message.commit:  # its store works again, so it can help others
+                del self._failed_at[peer]
+                self._take_over()
             if now.written:
                 self._context.timeouts.done(self._context.now, ("save",))
                 self._await("stages")

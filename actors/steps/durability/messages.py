@@ -54,8 +54,6 @@ class CheckpointAnnounced(Message):
 class Stopping(Message):
     """To all, repeatedly: a user has asked the sender to stop the run with a last checkpoint."""
 
-    members_only = True
-
     slot: int
     """The newest decision that the sender knows."""
     reason: str

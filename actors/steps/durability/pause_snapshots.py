@@ -4,8 +4,11 @@ from __future__ import annotations
 
 from actors.steps.core.effects import SaveSnapshot
 from actors.steps.core.hooks import DecisionChange
-from actors.steps.core.part import Part
+from actors.steps.core.part import Part, on_timer
 from actors.steps.core.step_state import StepContext
+
+REPEAT_S, RETRY_S = 15.0, 300.0
+"""A snapshot that has failed is tried again: on any occasion after the first time, else after the second."""
 
 
 class PauseSnapshots(Part):
@@ -14,6 +17,7 @@ class PauseSnapshots(Part):
     def __init__(self, context: StepContext) -> None:
         super().__init__(context)
         self._asked: SaveSnapshot | None = None
+        self._asked_at = 0.0
 
     def save_now(self) -> bool:
         """Write a snapshot of the newest commit. Return whether it is on the disk, or there is nothing to save."""
@@ -22,8 +26,9 @@ class PauseSnapshots(Part):
             return True
         if not context.ready:
             return context.held.applying is None
-        if (effect := SaveSnapshot(context.timeline_of(commit), commit)) != self._asked:
-            self._asked = effect
+        effect = SaveSnapshot(context.timeline_of(commit), commit)
+        if effect != self._asked or context.now >= self._asked_at + REPEAT_S:
+            self._asked, self._asked_at = effect, context.now
             context.out.append(effect)
         return False
 
@@ -31,8 +36,14 @@ class PauseSnapshots(Part):
         context = self._context
         served = {one.stage for one in context.view.members if one.peer_id in context.peers.reachable}
         is_paused = context.peers.stopping or not context.has_quorum or len(served) < context.setup.stages
-        if is_paused and context.step > context.setup.first_commit:
-            self.save_now()
+        is_last = context.step == context.setup.steps and not context.finished  # it waits for its checkpoint's keepers
+        if (is_paused or is_last) and context.step > context.setup.first_commit and not self.save_now():
+            context.timeouts.after(context.now, ("resave",), RETRY_S, "")
+
+    @on_timer("resave")
+    def retry(self, timer: str, text: str) -> None:
+        """The disk may have room again."""
+        self._save_if_paused()
 
     def slot_begun(self) -> None:
         """The view may have lost a stage."""

@@ -5,7 +5,7 @@
 
 The step under way is given up, but a round of local steps ends with it and is committed first. Without a quorum nothing
 can be committed, so no leader is awaited. As with `Abort`, members follow when more voters say so than may lie, and
-guests have no say.
+guests have no say. In a hosted run the word of the host suffices, also while it waits for a vote.
 """
 
 from __future__ import annotations
@@ -112,11 +112,16 @@ class RunStop(Part):
         if is_guest(context, peer):
             context.ignore("a guest that wants to stop the run")
             return
+        if context.view.member(peer) is None:
+            if not context.setup.hosted:
+                context.ignore("a participant without a vote that wants to stop the run")
+                return
+            self._saver.peer_up(peer)  # checkpoints are announced only to members
         if not context.peers.stopping:  # one that too few have followed has ended alone
             since, gone = context.now - context.setup.min_timeout_s, context.peers.gone
             self._askers = {one: at for one, at in self._askers.items() if at >= since and one not in gone}
         self._askers[peer], self._words[peer] = context.now, (replace(message, reason=self._reason), context.now)
-        if len(self._askers) <= context.view.tolerated:
+        if len(self._askers) <= context.view.tolerated and not context.setup.hosted:
             return
         context.peers.stopping = frozenset(self._askers)
         if not context.timeouts.is_running(("stop",)):
@@ -165,6 +170,8 @@ class RunStop(Part):
         if not self._is_asked:  # the others' Abort may be lost
             if self._askers.keys() <= context.peers.gone.keys() or timeouts > limit + 1:
                 context.fail(self._reason, stopped=True, tell=False)
+            elif context.setup.hosted and self._is_host_back():
+                self._go_on()
             return
         unreachable = self._unreachable_stages()
         if not unreachable:
@@ -173,13 +180,26 @@ class RunStop(Part):
             self._end(f"no replica of stage {', '.join(map(str, unreachable))} with a store can be reached")
         elif timeouts > limit:
             self._end(f"it was not complete within {limit * setup.min_timeout_s:.0f} s")
-        elif timeouts > 1 and not context.peers.stopping:
+        elif timeouts > 1 and not (context.peers.stopping and (context.paxos.is_admitted or not setup.hosted)):
             self._end("too few voters were asked to stop the run")
         else:
             self._announce()
             ends_round = context.plan.losses and context.now < context.times.round_ends_by
             if (timeouts > 1 and not ends_round) or not context.has_quorum:
                 self._order()
+
+    def _is_host_back(self) -> bool:
+        """Whether the host is here and no longer asks. It has then restarted, and this member has missed the end."""
+        context = self._context
+        since = context.now - context.setup.min_timeout_s
+        return all(peer in context.peers.reachable and at < since for peer, at in self._askers.items())
+
+    def _go_on(self) -> None:
+        context = self._context
+        self._since = context.times.round_ends_by = math.inf
+        context.peers.stopping = frozenset()
+        context.timeouts.cancel(("stop",))
+        self._leader.consider_soon()
 
     def _unreachable_stages(self) -> list[int]:
         context = self._context

@@ -48,6 +48,10 @@ class ReturningStages(LostStageWatch):
         context = self._context
         if context.setup.on_stage_lost is not LostStagePolicy.ROLLBACK:
             return True
+        if (source := context.decision.resumed_from) is not None and source[1] == context.step:
+            failures = (one.unusable_checkpoints.get(f"{source[0]}/{source[1]}") for one in reports.reports.values())
+            if not any(one and one.damaged for one in failures):  # members keep trying a store that fails
+                return False
         other = checkpoint_rollback(context, reports, queue, lost)
         return isinstance(other, NoRollback) or other.step <= rollback.step
 
