@@ -18,6 +18,7 @@ scripts/bench finetune [--only FIGURE ...] [--repeats N] [--json PATH]
 scripts/bench serve [--only FIGURE ...] [--repeats N] [--json PATH]
 scripts/bench tickets [--json PATH] [section.key=value ...]
 scripts/bench club [--output FOLDER] [--json PATH]
+scripts/bench months [--seeds N] [--first K] [--jobs J] [--json PATH]
 scripts/bench soak [--steps N] [--output FOLDER] [--json PATH]
 scripts/bench local [--only FIGURE ...] [--json PATH]
 scripts/bench gpu [--preset PRESET ...] [--device cpu|pretended] [--json PATH]
@@ -35,7 +36,7 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks import checkpoint, club, corpus, elastic, tickets
+from benchmarks import checkpoint, club, corpus, elastic, months, tickets
 from benchmarks.averaging import command as averaging
 from benchmarks.cheating import command as cheating
 from benchmarks.codecs import command as codecs
@@ -75,6 +76,7 @@ BENCHMARKS = {
     "gpu": gpu,
     "tickets": tickets,
     "club": club,
+    "months": months,
     "soak": soak,
 }
 """Modules with the functions `options` and `run`."""

@@ -85,6 +85,7 @@ class Story:
         store = replace(spec.checkpoint, url=bucket, keepers=0) if has(Feature.BUCKET) else spec.checkpoint
         return replace(
             spec,
+            layout=replace(spec.layout, replicas=1),  # as the lobby sets it
             optimizer=replace(spec.optimizer, lr=0.01),
             train=replace(spec.train, num_microbatches=MICROBATCHES, validation_microbatches=1),
             averaging=replace(spec.averaging, interval=interval, growth=1.0),
@@ -97,7 +98,7 @@ class Story:
 def story_of(seed: int) -> Story:
     """Draw the story of a seed."""
     rng = random.Random(f"months {seed}")
-    features = {one for one in Feature if one is not Feature.KEEPERS and rng.random() < 0.35}
+    features: set[Feature] = {one for one in Feature if one is not Feature.KEEPERS and rng.random() < 0.35}
     if Feature.BUCKET not in features:
         features.add(Feature.KEEPERS)
     if (config := rng.choice(CONFIGS[:1] + CONFIGS)) != CONFIGS[0]:

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
+from typing import Any
 from unittest.mock import Mock, patch
 
 from actors.interface.spec import step_setup
@@ -60,6 +61,7 @@ class MonthsWorld(ClubWorld):
             # Keys and dates are part of the names of files, which decide from whom a file is fetched.
             stack.enter_context(patch("secrets.token_bytes", random.Random(f"keys {story.seed}").randbytes))
             stack.enter_context(patch("actors.participant.checkpoints.time", Mock(time=lambda: EPOCH + self.now)))
+            stack.enter_context(patch("actors.shards.supervisor.log.error", self._shards_failed))
             if Feature.COMMITTEE in story.features:  # otherwise it would take ten homes
                 setup = "actors.participant.runtime.step_setup"
                 stack.enter_context(patch(setup, lambda spec: replace(step_setup(spec), committee_size=3)))
@@ -76,6 +78,12 @@ class MonthsWorld(ClubWorld):
         """Also restore what was replaced."""
         super().close()
         self._replaced.close()
+
+    def crash(self, home: Home, *, machine: bool = False) -> None:
+        """Also tell the invariants of votes that a full disk has refused."""
+        if home.runtime is not None and home.runtime._storage.stale:
+            self.invariants.not_saved(home.peer)
+        super().crash(home, machine=machine)
 
     @property
     def survivors(self) -> list[Home]:
@@ -97,6 +105,8 @@ class MonthsWorld(ClubWorld):
             if self.now < self._quiet_at:
                 self.liveness.disturbed_at = advanced_at = self.now
                 step = self.step
+            if any(home.participant and home.participant.paused for home in self.up()):
+                self.liveness.disturbed_at = self.now  # votes cannot change meanwhile; `STALL_S` bounds the pause
             if self.newest and (self.newest.convicted or self.newest.liars_removed):
                 raise Convicted(self.seed, "an honest member was removed for good", self.trace)
             self.check()
@@ -116,7 +126,11 @@ class MonthsWorld(ClubWorld):
             for turn, number in enumerate(incident.homes[: 1 if is_single else None]):
                 self._later(incident.delay_s + turn * incident.apart_s, partial(self._strike, incident, number))
 
-    def _later(self, seconds: float, action: Callable[[], object] = lambda: None) -> None:
+    def _shards_failed(self, text: str, name: str, error: Exception, **options: object) -> None:
+        """A participant survives an exception in its shards, but no fault of a story is a reason for one."""
+        self.problems.append(f"the shards of {name} have raised {error!r}")
+
+    def _later(self, seconds: float, action: Callable[[], Any] = lambda: None) -> None:
         """Schedule a part of a fault. No progress is expected until then."""
         self._quiet_at = max(self._quiet_at, self.now + seconds)
         self.kernel.after(seconds, action)

@@ -197,6 +197,10 @@ class RunInvariants:
             self._broken(f"{peer[:8]} forgets its vote: {now} after {before}, (slot, promised, accepted)")
         self._given[peer, vote.generation] = max(now, before)
 
+    def not_saved(self, peer: str) -> None:
+        """A process ends whose disk has refused its newest votes. It has not sent them, so they bind nobody."""
+        self._given = {key: given for key, given in self._given.items() if key[0] != peer}
+
     def _voted(self, peer: str, vote: AcceptorState) -> None:
         if vote.accepted is None:
             return
@@ -382,7 +386,8 @@ class LivenessChecks:
             if not is_known and now - max(observer.since, self.disturbed_at) < MAX_UNKNOWN_S:
                 continue
             decided_since = context.now - context.times.decided_at < now - home.since - limit
-            if decided_since:
+            is_news = self._invariants.decided_at.get(context.decision.slot, now) >= observer.since
+            if decided_since and is_news:  # a restarted process takes the decision on its disk for a new one
                 self._broken(f"{home.name} is dead for {now - home.since:.0f} s, and still has a vote")
 
     def _check_vote(self, home: Home, participant: StepProtocol) -> None:

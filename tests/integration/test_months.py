@@ -1,0 +1,166 @@
+"""Hosted trainings with several features and faults at once finish, keep their model and pay everybody."""
+
+from __future__ import annotations
+
+from collections import Counter
+from functools import partial
+
+import pytest
+
+from actors.steps.core import effects
+from actors.steps.durability.local_snapshots import LocalSnapshots
+from actors.steps.durability.messages import CheckpointAnnounced
+from benchmarks import months
+from orchestrator.simulation.months.audit import audit
+from orchestrator.simulation.months.seeds import play
+from orchestrator.simulation.months.story import Feature, Incident, Story, Trouble, story_of
+from orchestrator.simulation.months.world import MonthsWorld, Stalled
+from orchestrator.simulation.trace import Violation
+
+pytestmark = pytest.mark.slow
+KEEPERS, BUCKET, LIARS = (frozenset({one}) for one in (Feature.KEEPERS, Feature.BUCKET, Feature.LIARS))
+long = partial(pytest.param, marks=pytest.mark.long)
+
+
+def until_effect(world: MonthsWorld, wanted, action) -> None:
+    """Call `action` with the home that is about to carry out the first such effect."""
+    usual = world.watch
+
+    def watch(home, effect):
+        usual(home, effect)
+        if wanted(home, effect):
+            world.watch = usual
+            action(home)
+
+    world.watch = watch
+    world.until(lambda: world.watch is usual, 200, "the effect")
+
+
+def finish(world: MonthsWorld) -> None:
+    world.train()
+    audit(world)
+
+
+@pytest.mark.parametrize("seed", [13, 38, *map(long, range(13))])
+def test_a_drawn_world_holds(seed):
+    """In seeds 13 and 38, members once differed about whose store still fails, and nobody completed a checkpoint."""
+    assert play(story_of(seed)).step >= story_of(seed).steps
+
+
+def test_a_stop_at_a_commit_whose_snapshot_is_due_writes_it_once():
+    world = play(Story(0, (1, 1), KEEPERS, (Incident(Trouble.STOP, 10, (0,), 5),), steps=11))
+    assert Trouble.STOP in world.met
+    assert world.steps_lost == 0
+
+
+def test_the_host_alone_stops_a_run_that_tolerates_a_liar():
+    with MonthsWorld(Story(0, (2, 2), KEEPERS | LIARS, (Incident(Trouble.STOP, 2, (0,), 5),), steps=4)) as world:
+        finish(world)
+        assert ([one.id.commit for one in world.checkpoints()], world.steps_lost) == ([4, 2], 0)
+
+
+def test_a_host_that_has_no_vote_yet_stops_the_run_without_a_loss():
+    with MonthsWorld(Story(0, (2, 2), BUCKET, steps=9)) as world:
+        host, world.may_end = world.founders[0], True
+        world.until(lambda: world.step >= 1, 100)
+        world.shut_down(host)
+        world.switch_on(host)
+        world.run(0.01)
+        host.inside(host.shards.pause, 100)
+        world.run(1)
+        assert not host.participant.is_admitted
+        host.inside(partial(host.runtime.stop, "enough", save=True))
+        world.until(lambda: all(home.runtime.failure for home in world.up()), 30)
+        assert world.checkpoints()[0].id.commit == world.step < 9
+
+
+def test_a_member_that_has_missed_the_end_of_a_stop_goes_on_with_the_host():
+    with MonthsWorld(Story(0, (1, 1), KEEPERS, (Incident(Trouble.STOP, 2, (0,), 0),), steps=5)) as world:
+        host, guest = world.founders
+
+        def lose_power(home):
+            world.crash(host, machine=True)
+
+        until_effect(world, lambda home, effect: home is guest and home.participant.context.peers.stopping, lose_power)
+        process = guest.runtime
+        finish(world)
+        assert guest.runtime is process
+
+
+@pytest.mark.parametrize(("layout", "features"), [((1, 1), BUCKET), long((2, 2), KEEPERS | LIARS)])
+def test_the_last_checkpoint_counts_although_all_lose_power_before_it_is_announced(layout, features):
+    with MonthsWorld(Story(0, layout, features, steps=3)) as world:
+        until_effect(
+            world,
+            lambda home, effect: isinstance(getattr(effect, "message", None), CheckpointAnnounced),
+            lambda home: [world.crash(one, machine=True) for one in world.up()],
+        )
+        finish(world)
+        assert world.steps_lost == 0
+
+
+def test_waiting_for_a_full_disk_at_the_last_step_fills_no_disk():
+    with MonthsWorld(Story(0, (1, 1), KEEPERS, (Incident(Trouble.FULL_DISK, 2, (1,), 130, 0.05),), steps=2)) as world:
+        finish(world)
+        assert world.now > 130
+        for home in world.founders:
+            assert Counter(path.parent.name for path in home.folder.rglob("*-00000.distcp")) == {
+                "stage-0000": 1,
+                "stage-0001": 1,
+            }
+
+
+def test_a_snapshot_that_a_full_disk_has_refused_is_written_at_the_shutdown():
+    incidents = (
+        Incident(Trouble.SHUTDOWN, 2, (0,), 70),
+        Incident(Trouble.FULL_DISK, 3, (1,), 30, 0.5),
+        Incident(Trouble.SHUTDOWN, 3, (1,), 30, 35),
+    )
+    assert play(Story(0, (1, 1), BUCKET, incidents, steps=5)).steps_lost == 0
+
+
+def test_a_second_order_waits_for_the_part_that_is_being_written():
+    with MonthsWorld(Story(0, (1, 1, 1), BUCKET, steps=2)) as world:
+        slow, other, _ = world.founders
+        until_effect(
+            world,
+            lambda home, effect: home is slow and isinstance(effect, effects.SavePart),
+            lambda home: home.shards.pause(15),
+        )
+        world.run(1)
+        world.crash(other)
+        finish(world)
+        assert sum(path.endswith("index.json") for path in world.store(slow).files("t0000-c0000000002/stage-0000")) == 1
+
+
+OUTAGE = (Incident(Trouble.POWER_CUT, 8, (1,), 5), Incident(Trouble.STORE_OUTAGE, 8, (1,), 90, 15))
+
+
+def test_a_store_that_fails_in_a_rollback_does_not_send_the_run_to_older_snapshots():
+    assert play(Story(0, (1, 1), BUCKET, OUTAGE, steps=9)).newest.rollbacks == ((8, 6),)
+
+
+def test_the_world_finds_a_failure_of_the_store_that_is_remembered_for_good(monkeypatch):
+    monkeypatch.setattr(LocalSnapshots, "_may_fetch", lambda self, one: not self._context.saved.unusable_checkpoints)
+    with pytest.raises(Stalled):
+        play(Story(0, (1, 1), BUCKET, OUTAGE, steps=9))
+
+
+@pytest.mark.parametrize(
+    ("target", "finding"),
+    [
+        ("actors.participant.decision_archive.DecisionArchive.decided", "prove 0 of 2 steps"),
+        ("actors.participant.sealed_store.post_views", "named by no decision"),
+    ],
+)
+def test_the_world_finds_missing_proofs(target, finding, monkeypatch):
+    monkeypatch.setattr(target, lambda *given: None)
+    with pytest.raises(Violation, match=finding):
+        play(Story(0, (1, 1), steps=2))
+
+
+def test_the_benchmark_counts_only_the_pairs_that_have_occurred(monkeypatch):
+    incidents = (Incident(Trouble.SLEEP, 1, (0,), 2), Incident(Trouble.STOP, 99, (0,)))
+    monkeypatch.setattr(months, "story_of", lambda seed: Story(seed, (1, 1), KEEPERS, incidents, steps=3))
+    pairs = {"club.yaml and keepers", "club.yaml and sleep", "keepers and sleep"}
+    assert months.outcome(0).keys() == {*pairs, "milliseconds"}
