@@ -34,6 +34,7 @@ BY_DISPATCHER = {
 }
 MADE = {**vars(protocol), **vars(checks)}
 PARTS = [one for one in MADE.values() if isinstance(one, type) and issubclass(one, Part)]
+PARTS.remove(protocol.Departure)  # GoingAway takes its place, and inherits its handlers
 
 
 def handled() -> dict[Any, type[Part]]:
