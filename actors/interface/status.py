@@ -215,3 +215,7 @@ class MeshStatus:
     """Names of those that are connected and wait for a stage."""
     checkpoint: tuple[int, int] | None = None
     """Timeline and commit of the newest checkpoint that a decision names."""
+    level: int = 0
+    """The decided level of the protocol; 0 before the run has begun."""
+    member_levels: dict[str, int | None] = field(default_factory=dict)
+    """Name -> the newest level of that member's release; None while it is away."""

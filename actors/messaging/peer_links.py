@@ -122,8 +122,8 @@ class PeerLinks:
     def _peer_up(self, peer_id: str) -> events.PeerUp:
         peer, record = self._peers.get(peer_id), self._gossip.core.records.get(peer_id)
         name, ticket = peer.name if peer is not None else "", record.ticket if record is not None else ""
-        capacity, group = (record.capacity, record.group) if record is not None else (0, "")
-        return events.PeerUp(peer_id, name, ticket, peer_id in self._presumed, capacity, group)
+        capacity, group, level = (record.capacity, record.group, record.level) if record is not None else (0, "", 0)
+        return events.PeerUp(peer_id, name, ticket, peer_id in self._presumed, capacity, group, level)
 
     def _refresh(self) -> None:
         """Keep links to all participants in the view that serve a stage or wait for one."""

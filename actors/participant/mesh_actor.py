@@ -18,6 +18,7 @@ import ray
 from actors.participant.checkpoints import check_store
 from actors.participant.process import ParticipantProcess
 from actors.shards.memory_fit import FreeMemory, free_memory
+from actors.steps.consensus.level_order import LevelOrder
 from sharding.zero.heap import keep_heap
 
 if TYPE_CHECKING:
@@ -136,6 +137,10 @@ class MeshActor:
     def send_renewals(self, certificates: dict[str, bytes]) -> None:
         """Pass on renewed certificates to the voters of these names."""
         self._call(lambda: self._process.send_renewals(certificates))
+
+    def raise_level(self, order: LevelOrder) -> None:
+        """Give the voters an order that the run's owner has signed."""
+        self._call(lambda: self._process.raise_level(order))
 
     def remove_voters(self, view_number: int, voters: dict[str, int], signature: str) -> None:
         """Remove permanently lost voters from the quorum; signed by the run's owner."""

@@ -47,6 +47,7 @@ from actors.run_events.storage import ReportNotWritten
 from actors.shards.memory_fit import free_memory, stage_capacity
 from actors.shards.processors import shared_device
 from actors.shards.ray_group import RayShardGroup, ShardRoom
+from actors.steps.consensus.level_order import LevelOrder
 from actors.steps.consensus.membership_messages import RemoveVoters
 from actors.transport.connections.address import is_loopback, is_wildcard, join_address, on_loopback, split_address
 from actors.transport.connections.messages import Renewal
@@ -456,6 +457,10 @@ class ParticipantProcess:
             _opened(self._runtime).gossip.show_credential(RunCrypto(identity, self._spec.run_id).credential)
         except (IdentityError, OSError) as error:  # any member can send one, and the owner tries again
             log.debug("%s does not take a renewed certificate: %s", self._spec.name, error)
+
+    def raise_level(self, order: LevelOrder) -> None:
+        """Give the voters an order that the run's owner has signed."""
+        _opened(self._runtime).raise_level(order)
 
     def remove_voters(self, view_number: int, voters: dict[str, int], signature: str) -> None:
         """Remove permanently lost voters from the quorum; signed by the run's owner."""

@@ -50,12 +50,14 @@ from actors.serving.messages import ServingMessage
 from actors.shards.profiler import StepProfiler
 from actors.shards.supervisor import MakeShards, ShardSupervisor, describe_failure
 from actors.steps.consensus.committed_view import Voter
-from actors.steps.consensus.membership_messages import RemoveVoters, removal_text
+from actors.steps.consensus.level_order import LevelOrder
+from actors.steps.consensus.membership_messages import RaiseLevel, RemoveVoters, removal_text
 from actors.steps.core import events
 from actors.steps.core.store_access import has_store
 from actors.steps.protocol import StepProtocol
 from actors.steps.state_transfer.messages import TransferKind, transfer_kind
 from actors.transport.connections.messages import SOFTWARE
+from actors.transport.wire.levels import NEWEST_LEVEL
 
 log = logging.getLogger("tessera.participant")
 MAX_GATHER_S = {"local": 180.0, "lan": 600.0, "wan": 3600.0}
@@ -103,6 +105,7 @@ class ParticipantRuntime:
             process then has to restart. None: such errors are only raised.
         capacity: the `StepSetup.stage_bytes` up to which it can serve a stage; 0 for any.
         device: the same for participants that share their processors; empty if it shares none.
+        newest_level: of this release. Simulations mix several.
     """
 
     def __init__(
@@ -118,12 +121,15 @@ class ParticipantRuntime:
         broken: Callable[[StateInDoubt], None] | None = None,
         capacity: int = 0,
         device: str = "",
+        newest_level: int = NEWEST_LEVEL,
     ) -> None:
         self._on_broken, self._in_doubt = broken, False
         self.log, self.transport = event_log, endpoint.transport
         self._clock, self._crypto = clock, crypto
         folder = Path(spec.folder) if spec.folder else None
-        self._storage = StableStorage(folder, spec.run_id, spec.name, event_log.add, spec.checkpoint.first_timeline)
+        self._storage = StableStorage(
+            folder, spec.run_id, spec.name, event_log.add, spec.checkpoint.first_timeline, newest_level
+        )
         self._first_stage = spec.stage.index
         """With which the run has begun; -1 for a participant that joins."""
         self._acceptor_state = self._storage.acceptor_state()
@@ -157,6 +163,7 @@ class ParticipantRuntime:
             (f"tcp:{endpoint.address}",) if endpoint.address else (),
             capacity=self._memory,
             version=SOFTWARE,
+            level=newest_level,
         )
         self.serving: ServingDriver | None = None
         """None in a run that answers no requests, and while gossip reports a stored revocation."""
@@ -249,8 +256,9 @@ class ParticipantRuntime:
         spec, state, credential = self.spec, self._acceptor_state, self._crypto.credential
         own = self.gossip.core.record  # gossip raises its generation above that of a process with a wrong clock
         generation = state.generation if state is not None else own.generation
+        group, ticket = self._crypto.group(credential), self._crypto.ticket(credential)
         protocol = StepProtocol(
-            replace(step_setup(spec), group=self._crypto.group(credential), ticket=self._crypto.ticket(credential)),
+            replace(step_setup(spec), group=group, ticket=ticket, newest_level=own.level),
             Voter(self.transport.peer_id, generation, spec.name, spec.stage.index),
             members,
             self._peers.traffic,
@@ -261,6 +269,7 @@ class ParticipantRuntime:
             state,
             spec.spare,
             profile=self._profiler.take,
+            is_owners=self._crypto.owner_signed,
         )
         checkpoints = RunCheckpoints(spec, protocol, self.handle, self.log.add, self.log.records)
         context, report = protocol.context, self.log.add
@@ -386,6 +395,10 @@ class ParticipantRuntime:
     def remove_voters(self, message: RemoveVoters) -> None:
         """Remove permanently lost voters from the quorum; the run's owner has signed the message."""
         self.handle(events.Received(self.transport.peer_id, message))
+
+    def raise_level(self, order: LevelOrder) -> None:
+        """Give the voters an order that the run's owner has signed."""
+        self.handle(events.Received(self.transport.peer_id, RaiseLevel(order)))
 
     def _owner_signed(self, message: RemoveVoters) -> bool:
         body = removal_text(self.spec.run_id, message.view_number, message.voters)

@@ -47,6 +47,7 @@ from actors.steps.member.roster_transfer import RosterTransfer
 from actors.steps.member.run_stop import RunStop
 from actors.steps.member.self_report import SelfReport
 from actors.steps.member.stage_state import StageState
+from actors.steps.member.upgrades import Upgrades
 from actors.steps.pipeline.microbatch_origin import MicrobatchOrigin
 from actors.steps.pipeline.stage_worker import StageWorker
 from actors.steps.sender_rules import RULES
@@ -74,6 +75,7 @@ class StepProtocol:
         spare: whether this participant follows a stage without working, as long as others work.
         arrange: see `Dispatcher`.
         profile: returns what this participant has spent its time on since it was last called.
+        is_owners: whether the run's owner has signed these bytes with this signature.
     """
 
     def __init__(
@@ -90,10 +92,12 @@ class StepProtocol:
         spare: bool = False,
         arrange: Arrange = lambda parts: None,
         profile: Callable[[], StepProfile] = StepProfile,
+        is_owners: Callable[[bytes, bytes], bool] = lambda body, signature: False,
     ) -> None:
         process = ThisProcess(memory, spare, vote.restart_count + 1 if vote is not None else 0)
         proofs = DecisionProofs(setup.run_id, signatures, owner_signed, setup.config_hash)
         self._context = context = _begin(setup, me, members, vote, process, proofs, now)
+        context.is_owners = is_owners
         self._seen: object = None
         self._kept_vote: object = None
         self._kept_view: object = None
@@ -122,6 +126,7 @@ class StepProtocol:
             WeightProvider(context),
             HoldingRecord(context),
             EmptyStages(context),
+            Upgrades(context, leader),
             *pauses,
         )
         transfers = (RosterTransfer(context), DetailsTransfer(context))
@@ -233,7 +238,7 @@ class StepProtocol:
     def _acceptor_state_to_save(self) -> list[Effect]:
         """If this event led to a promise or a vote, save it before its message is sent.
 
-        A new view is saved at once, too. If all voters forgot it, they would wait for a quorum of the view before it.
+        A new view or level is saved at once, too. If all voters forgot a view, they would wait for the one before it.
         A member without a vote saves a decision only with another committee or entry of its own, and with a state from
         which the run could go on.
         """
@@ -246,6 +251,7 @@ class StepProtocol:
         if not paxos.is_voter:
             saved = (context.saved.snapshots, context.saved.newest_checkpoint, context.timeline)
             view = (paxos.view.committee, paxos.view.member(context.me.peer_id), saved)
+        view = (view, paxos.decision.level)
         given, new_view = paxos.unsaved_state, self._kept_view != view
         if given is None or not (paxos.unsaved or (given != self._kept_vote and (new_view or paxos.has_promised))):
             return []

@@ -178,6 +178,8 @@ RULES: dict[type[Message], Rule | None] = {
     membership.RemoveVoters: None,
     membership.RequestDenied: None,
     membership.Abort: None,
+    membership.RaiseLevel: None,
+    membership.LevelNeeded: None,
     pipeline.Forward: _forward,
     pipeline.Backward: _backward,
     pipeline.PipelineDone: _pipeline_done,

@@ -49,6 +49,7 @@ def argument_parser() -> argparse.ArgumentParser:
     _add_status(commands)
     _add_stop_and_leave(commands)
     _add_remove_voters(commands)
+    _add_upgrade(commands)
     _add_checkpoints(commands)
     _add_trustee(commands)
     _add_export(commands)
@@ -445,6 +446,21 @@ def _add_remove_voters(commands: Subcommands) -> None:
     remove.add_argument("--owner", default="", metavar="FOLDER", help=OWNER_HELP)
     remove.add_argument("--yes", action="store_true", help="do not ask for confirmation")
     remove.add_argument("--address", default="", help=ADDRESS_HELP)
+
+
+def _add_upgrade(commands: Subcommands) -> None:
+    upgrade = _add(
+        commands,
+        "upgrade",
+        "Show who has a newer release, and raise the run's protocol level. It installs nothing.",
+        "tessera upgrade club",
+        "tessera upgrade club --raise",
+    )
+    complete_with(upgrade.add_argument("run", help="run id"), complete_run)
+    upgrade.add_argument("--raise", dest="raises", action="store_true", help="go to the next level (run owner only)")
+    upgrade.add_argument("--without-absent", action="store_true", help="do not wait for members who are away")
+    upgrade.add_argument("--owner", default="", metavar="FOLDER", help=OWNER_HELP)
+    upgrade.add_argument("--address", default="", help=ADDRESS_HELP)
 
 
 def _add_checkpoints(commands: Subcommands) -> None:

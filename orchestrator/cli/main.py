@@ -109,6 +109,11 @@ def _run(options: argparse.Namespace, command_line: str, console: Console) -> in
                 assume_yes=options.yes,
                 console=console,
             )
+        case "upgrade":
+            from orchestrator.cli.upgrade import upgrade
+
+            how = {"raises": options.raises, "without_absent": options.without_absent}
+            return upgrade(options.run, options.address, options.owner, console, **how)
         case "checkpoints":
             from orchestrator.cli.checkpoints import show_checkpoints
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import platform
 from importlib import metadata
 
+from actors.transport.wire.levels import NEWEST_LEVEL
+
 VERSION = "0.4.0"
 """Tessera's own version. pyproject.toml reads it from here."""
 PACKAGES = ("torch", "ray", "deepspeed", "numpy", "wandb", "rich", "omegaconf", "pydantic", "msgpack", "cryptography")
@@ -22,7 +24,7 @@ def versions() -> dict[str, str | None]:
 def version_line() -> str:
     """Return one line for `tessera --version`, such as `tessera 0.2.0 (torch 2.13.0, ray 2.61.0, python 3.11.7)`."""
     others = "".join(f"{name} {_version(name) or 'not installed'}, " for name in ("torch", "ray"))
-    return f"tessera {VERSION} ({others}python {platform.python_version()})"
+    return f"tessera {VERSION} ({others}python {platform.python_version()}, level {NEWEST_LEVEL})"
 
 
 def _version(name: str) -> str | None:

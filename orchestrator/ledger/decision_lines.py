@@ -27,6 +27,7 @@ from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.consensus.roster import MAX_ROSTER_BYTES, UNREADABLE, Roster, RosterChange
 from actors.steps.consensus.thinning import thinned
 from actors.transport.wire.fields import Budget, converter_for
+from actors.transport.wire.levels import NEWEST_LEVEL
 from actors.transport.wire.schema import MAX_HEADER, pack, unpack
 from orchestrator.ledger.genesis import LedgerError
 
@@ -86,7 +87,10 @@ class LineReader:
         """
         try:
             data = _bytes(line["head" if "head" in line else "decided"], MAX_HEADER)
-            proven: ProvenDecision = _PROVEN.unpack(unpack(data).get("proven"), Budget())
+            match plain := unpack(data).get("proven"):
+                case {"decision": {"level": int(level)}} if level > NEWEST_LEVEL:
+                    raise LedgerError(f"The run has reached level {level}. Install a newer Tessera to read it.")
+            proven: ProvenDecision = _PROVEN.unpack(plain, Budget())
             head = proven.decision
             if (head.thin is None) == ("head" in line):
                 raise ValueError("it has a decision of another format")
@@ -98,6 +102,8 @@ class LineReader:
             return replace(proven, decision=decision)
         except _RosterMissingError:
             return replace(proven, decision=head.with_roster(NO_ROSTER))
+        except LedgerError:
+            raise
         except (*UNREADABLE, zlib.error) as error:
             raise LedgerError(f"The line of decision {line.get('slot')} is damaged: {error}") from None
 

@@ -99,6 +99,8 @@ class MemberRecord:
     """What its shards compute on, for people; empty until they are built."""
     group: str = ""
     """The site or delegate in its certificate; empty for none."""
+    level: int = 0
+    """The newest level that its release speaks; 0 if it does not say."""
 
     @property
     def credential(self) -> bytes:
@@ -193,6 +195,7 @@ class LocalMember:
     state: MemberState = MemberState.JOINING
     version: str = ""
     devices: str = ""
+    level: int = 0
 
 
 class StatementSigner:
@@ -206,6 +209,7 @@ class StatementSigner:
 
     def sign_record(self, member: LocalMember, generation: int, incarnation: int) -> MemberRecord:
         """Sign this member's record."""
+        devices = member.devices.encode("ascii", "replace").decode()[:MAX_DEVICES]
         values = [
             bytes.fromhex(member.peer_id),
             member.name[:MAX_NAME],
@@ -217,7 +221,7 @@ class StatementSigner:
             incarnation,
             int(member.state),
             member.version[:MAX_VERSION],
-            *([member.devices.encode("ascii", "replace").decode()[:MAX_DEVICES]] if member.devices else []),
+            *([devices, member.level] if member.level else [devices] if devices else []),
         ]
         body: bytes = msgpack.packb(values)
         signature = self._crypto.sign(self._domain + body)
@@ -330,7 +334,8 @@ def _read_record(body: bytes, signature: bytes, credential: bytes) -> MemberReco
     key, name, stage, addresses, capacity, throughput, generation, incarnation, state, version = _typed(
         values[:10], bytes, str, int, list, int, float, int, int, int, str
     )
-    (devices,) = _typed(values[10:] or [""], str)
+    (devices,) = _typed(values[10:11] or [""], str)
+    (level,) = _typed(values[11:] or [0], int)
     if len(devices) > MAX_DEVICES or not devices.isprintable():
         raise RefusedError("malformed", "devices of a record")
     if len(name) > MAX_NAME or len(version) > MAX_VERSION or len(credential) > MAX_CREDENTIAL:
@@ -351,6 +356,7 @@ def _read_record(body: bytes, signature: bytes, credential: bytes) -> MemberReco
         state=MemberState(state),
         version=version,
         devices=devices,
+        level=_number(level, "level"),
         wire=msgpack.packb([_RECORD, body, signature, credential]),
         digest=int.from_bytes(hashlib.blake2b(body, digest_size=8).digest(), "big"),
     )

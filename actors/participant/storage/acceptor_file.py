@@ -28,6 +28,7 @@ from actors.steps.consensus.roster import Roster, RosterChange
 from actors.steps.consensus.thinning import restored, thinned
 from actors.transport.wire.errors import WireError
 from actors.transport.wire.fields import Budget, Converter, converter_for
+from actors.transport.wire.levels import FIRST_LEVEL, NEWEST_LEVEL, what_to_install
 from checkpoint.storage.atomic_file import atomic_write, fsync_folder
 
 FORMAT, WHOLE_FORMAT = 6, 5
@@ -54,6 +55,7 @@ class AcceptorFileError(Exception):
 
     AcceptorFileError
      ├── AcceptorStaleError   it cannot be replaced, and holds an older state or none
+     ├── AcceptorNewerError   a later release has written it
      └── AcceptorLostError    there is a file, but its state cannot be read
     """
 
@@ -66,15 +68,21 @@ class AcceptorLostError(AcceptorFileError):
     """There is a file, but its state cannot be read: its owner may have voted, and must not vote as the same voter."""
 
 
+class AcceptorNewerError(AcceptorFileError):
+    """The file needs a later release. The vote is not lost, so this one must not start and replace it."""
+
+
 class AcceptorFile:
     """One file in the participant's folder, and a folder beside it.
 
     Args:
         path: of the file.
         run_id: the state of another run is ignored.
+        newest_level: of this release.
     """
 
-    def __init__(self, path: Path, run_id: str) -> None:
+    def __init__(self, path: Path, run_id: str, newest_level: int = NEWEST_LEVEL) -> None:
+        self._newest_level = newest_level
         self._path, self._run_id = path, run_id
         self._views = path.with_name(f"{path.name}.views")
         self._written: set[str] | None = None
@@ -129,12 +137,14 @@ class AcceptorFile:
     def _write(self, path: Path, converter: Converter, value: object) -> None:
         value = _with_decisions(value, self._stored)
         plain = {"format": FORMAT, "run_id": self._run_id, "state": converter.pack(value, Budget(sys.maxsize))}
+        if isinstance(value, AcceptorState) and (level := max(one.level for one in _decisions(value))) > FIRST_LEVEL:
+            plain["level"] = level  # beside the state, which an earlier release may be unable to decode
         data = msgpack.packb(plain)
         with atomic_write(path) as file:
             file.write(_digest(data) + data)
 
     def read(self) -> AcceptorState | None:
-        """Return the state of an earlier process, None if there is none of this run. Raises AcceptorLostError."""
+        """Return the state of an earlier process, None if there is none of this run. Raises AcceptorFileError."""
         rosters: dict[bytes, Roster] = {}
         state: AcceptorState | None = self._read(self._path, _STATE, rosters)
         if state is None:
@@ -180,7 +190,11 @@ class AcceptorFile:
             plain = msgpack.unpackb(data, strict_map_key=False)
             if plain.get("run_id") != self._run_id:
                 return None
-            if (found := plain.get("format", 1)) not in (FORMAT, WHOLE_FORMAT):
+            if (level := plain.get("level", FIRST_LEVEL)) > self._newest_level:
+                raise AcceptorNewerError(what_to_install(self._newest_level, level))
+            if (found := plain.get("format", 1)) > FORMAT:
+                raise AcceptorNewerError(f"a later release of Tessera has written {path}. Install that one again")
+            if found not in (FORMAT, WHOLE_FORMAT):
                 raise AcceptorLostError(f"{path} has format {found}, and this Tessera reads format {FORMAT}")
             value = converter.unpack(plain.get("state"), Budget(sys.maxsize))
             if found == WHOLE_FORMAT:

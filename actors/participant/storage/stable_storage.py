@@ -9,7 +9,13 @@ import contextlib
 from collections.abc import Callable
 from pathlib import Path
 
-from actors.participant.storage.acceptor_file import AcceptorFile, AcceptorLostError, AcceptorStaleError
+from actors.interface.errors import CannotStartError
+from actors.participant.storage.acceptor_file import (
+    AcceptorFile,
+    AcceptorLostError,
+    AcceptorNewerError,
+    AcceptorStaleError,
+)
 from actors.run_events.base import RunEvent
 from actors.run_events.storage import (
     AcceptorStateLost,
@@ -21,6 +27,7 @@ from actors.run_events.storage import (
 from actors.steps.consensus.acceptor_state import AcceptorState
 from actors.steps.consensus.leader_messages import Heartbeat
 from actors.steps.consensus.messages import Accept, Accepted, Decided, Endorsed, Prepare, Promise
+from actors.transport.wire.levels import NEWEST_LEVEL
 
 ACCEPTOR = "vote"
 """File in the participant's folder: what it has promised and accepted."""
@@ -50,13 +57,20 @@ class StableStorage:
         name: of the participant.
         report: called with events for the user.
         first_timeline: of the run. What an earlier one has left is deleted.
+        newest_level: of this release.
     """
 
     def __init__(
-        self, folder: Path | None, run_id: str, name: str, report: Callable[[RunEvent], None], first_timeline: int = 0
+        self,
+        folder: Path | None,
+        run_id: str,
+        name: str,
+        report: Callable[[RunEvent], None],
+        first_timeline: int = 0,
+        newest_level: int = NEWEST_LEVEL,
     ) -> None:
         self._name, self._report = name, report
-        self._acceptor = AcceptorFile(folder / ACCEPTOR, run_id) if folder is not None else None
+        self._acceptor = AcceptorFile(folder / ACCEPTOR, run_id, newest_level) if folder is not None else None
         self._began = folder / BEGAN if folder is not None else None
         self._begun = self._reported = False
         self._unsaved: AcceptorState | None = None
@@ -94,12 +108,15 @@ class StableStorage:
     def acceptor_state(self) -> AcceptorState | None:
         """Return what an earlier process has promised and accepted in this run, None if that is lost or nothing.
 
-        A participant without it counts as a new voter, so it cannot vote twice.
+        A participant without it counts as a new voter, so it cannot vote twice. Raises CannotStartError if the state
+        needs a later release.
         """
         if self._acceptor is None or not self.began:
             return None
         try:
             return self._acceptor.read()
+        except AcceptorNewerError as error:
+            raise CannotStartError(f"{self._name} cannot start: {error}") from None
         except AcceptorLostError as error:
             self._report(AcceptorStateLost(self._name, str(error)))
             return None

@@ -14,6 +14,7 @@ from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.consensus.details import Details, summary
 from actors.steps.consensus.evidence import Evidence
+from actors.steps.consensus.level_order import LevelOrder
 from actors.steps.consensus.planned_route import PlanNumber, RouteTable
 from actors.steps.consensus.roster import Roster, RosterChange
 from actors.steps.consensus.timeline import plausible_rollbacks
@@ -21,6 +22,7 @@ from actors.steps.schema.bitmap import from_marks, to_marks
 from actors.steps.schema.digest import digest
 from actors.steps.schema.message import ADDED
 from actors.steps.schema.size import size_of
+from actors.transport.wire.levels import FIRST_LEVEL
 from checkpoint.format.holdings import Holding, Holdings
 
 NO_CHECKPOINT = (-1, -1)
@@ -152,6 +154,10 @@ class Decision:
     """Only in a head. No part of the protocol acts on one."""
     signed_whole: bool = field(default=False, metadata=ADDED)
     """Set when it is read from a file of a release whose voters signed all fields at once. It always travels whole."""
+    level: int = field(default=FIRST_LEVEL, metadata=ADDED)
+    """The level of the protocol from the next slot on. It fixes what members send, sign, store and compute."""
+    level_order: LevelOrder | None = field(default=None, metadata=ADDED)
+    """Only the decision that raises the level has it."""
 
     def is_barred(self, peer: str) -> bool:
         """Whether a participant is removed for good."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from actors.steps.consensus.decision import MemberReport
+from actors.steps.consensus.level_order import LevelOrder
 from actors.steps.schema.message import AskingMessage, Message, SlotMessage
 
 
@@ -103,3 +104,19 @@ class Abort(Message):
     """Timeline and commit of the checkpoint that the run cannot begin with because it is damaged."""
     alone: bool = False
     """Only the sender cannot continue. The run can, if its stage has other replicas."""
+
+
+@dataclass(frozen=True)
+class RaiseLevel(Message):
+    """From a participant of the run's owner, to the voters: go on at the next level when all members speak it."""
+
+    order: LevelOrder
+
+
+@dataclass(frozen=True)
+class LevelNeeded(Message):
+    """To a participant whose release does not speak the run's level. Its fields never change."""
+
+    is_direct = True
+
+    level: int

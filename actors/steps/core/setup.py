@@ -12,6 +12,7 @@ from annotated_types import Interval
 from actors.steps.consensus.committee import COMMITTEE_SIZE
 from actors.steps.consensus.decision import FEW
 from actors.steps.core.arrays import SMALLEST
+from actors.transport.wire.levels import NEWEST_LEVEL
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.holdings import Holding
 from sharding.codecs.gradient_layout import GradientLayout
@@ -113,6 +114,8 @@ class StepSetup(StepSections):
     """The ticket with which this participant has come; empty for none."""
     hosted: bool = False
     """Whether members switch off and come back; see `MeshConfig.hosted`."""
+    newest_level: int = NEWEST_LEVEL
+    """That of this release. What a participant sends and computes depends only on `Decision.level`."""
     trains: bool = True
     """False in a run that only answers requests: its leaders decide changes of view, and plan no step."""
 

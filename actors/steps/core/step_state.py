@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import zlib
 from collections import Counter, deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from actors.run_events.base import RunEvent
@@ -15,6 +15,7 @@ from actors.steps.consensus.decision import NO_CHECKPOINT, Decision, Equivocatio
 from actors.steps.consensus.details import KeptDetails
 from actors.steps.consensus.evidence import Evidence
 from actors.steps.consensus.leader_messages import ReadyToCommit
+from actors.steps.consensus.level_order import LevelOrder
 from actors.steps.consensus.membership_messages import Abort
 from actors.steps.consensus.messages import Decided
 from actors.steps.consensus.paxos import PaxosInstance
@@ -115,12 +116,15 @@ class KnownPeers:
     """In a large mesh: peer -> when its link has formed or brought a message of its own, if that was lately."""
     groups: dict[str, str] = field(default_factory=dict)
     """The site or delegate in each certificate that was seen; empty for none."""
+    levels: dict[str, int] = field(default_factory=dict)
+    """See `PeerUp`."""
 
     def forget(self, peer: str) -> None:
         """Drop all about a peer that has gone. If it returns, it is announced again."""
         for known in (self.capacities, self.gone, self.names, self.tickets, self.generations, self.stores):
             known.pop(peer, None)
         self.groups.pop(peer, None)
+        self.levels.pop(peer, None)
 
     def holder(self, peer: str) -> str:
         """Return who speaks through a peer: one ticket, a group of them or a delegate can bring several keys."""
@@ -253,6 +257,10 @@ class StepContext:
     """Member -> a step in which other replicas have disagreed with it, and those. Written by `Disputes`."""
     unwrapped: deque[tuple[str, object]] = field(default_factory=deque)
     """Messages that an envelope has brought, with their authors; handled within the same event."""
+    level_order: LevelOrder | None = None
+    """The owner's order that no decision has followed yet. Written by `Upgrades`."""
+    is_owners: Callable[[bytes, bytes], bool] = field(default=lambda body, signature: False)
+    """Returns whether the run's owner has made a signature."""
 
     @property
     def decision(self) -> Decision:

@@ -20,6 +20,7 @@ from actors.steps.leadership.leader import Leader
 from actors.steps.member.decision_check import DecisionCheck
 from actors.steps.member.departure import Departure
 from actors.steps.planning.commit_proposal import with_own_part
+from actors.transport.wire.levels import what_to_install
 
 
 class DecisionLog(Part):
@@ -103,6 +104,9 @@ class DecisionLog(Part):
         is_checked = decision.view is known.view and decision.roster is known.roster and known.slot > 0
         if not (is_checked or decision.is_plausible(context.setup.stages)) or earlier:
             context.ignore("an impossible decision")
+            return
+        if decision.level > (own := context.setup.newest_level):
+            context.fail(what_to_install(own, decision.level), alone=True, tell=False)
             return
         if context.finished or not context.paxos.on_decided(decision):
             return

@@ -68,6 +68,7 @@ def step_decision(
         groups=decision.groups,
         held_before=decision.held_before,
         above_share=decision.above_share,
+        level=decision.level,
     )
     return with_voters(context, commit)
 

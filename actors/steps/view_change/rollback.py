@@ -240,6 +240,7 @@ def rollback_to(
         receipts={},
         omitted_details=b"",
         evidence=(),
+        level_order=None,
         codec_learns=True,
         manifests=manifests_to_name(context, commit),
     )

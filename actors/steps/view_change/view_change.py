@@ -15,6 +15,7 @@ from actors.steps.consensus.committed_view import FEWEST_VOTERS, Voter
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.evidence import Evidence
 from actors.steps.consensus.membership_messages import AdmissionRequest
+from actors.steps.core.level_rules import next_level
 from actors.steps.core.named_manifests import manifests_to_name
 from actors.steps.core.stage_assignment import (
     certified_group,
@@ -262,7 +263,8 @@ def next_view(
     after, denied = draft.view, draft.denied
     spares = tuple(sorted(draft.spares))
     is_same = (after, draft.assignments, spares) == (view.members, decision.assignments, decision.spares)
-    if is_same and not (evidence or lacks_committee(context)):
+    level, order = next_level(context, between_rounds=idle and not spent and not context.plan.routes)
+    if is_same and not (evidence or order or lacks_committee(context)):
         return ViewChange(None, denied=denied)
     averages, holders, factor = decision.averages, decision.holders, decision.clip_factor
     slot, step = decision.slot + 1, context.step
@@ -290,6 +292,8 @@ def next_view(
         held_before=draft.shares.held_before,
         above_share=draft.shares.above_share,
         manifests=manifests_to_name(context),
+        level=level,
+        level_order=order,
     )
     proposal = with_voters(context, proposal)
     if proposal.committee != view.committee and not has_reachable_quorum(context, proposal):

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from actors.transport.wire.levels import FIRST_LEVEL, NEWEST_LEVEL
 from actors.transport.wire.schema import Lane, MessageRegistry
 
-PROTOCOL = 10
-"""Raised when messages change. Neighbouring versions understand each other; see "Upgrades" in docs/paths.md."""
-FIRST_UPGRADABLE = 10
+PROTOCOL = NEWEST_LEVEL
+"""Releases with neighbouring versions have a level in common, so they connect."""
+FIRST_UPGRADABLE = FIRST_LEVEL
 """Earlier versions work only with themselves: they fetch bytes by other messages."""
 SOFTWARE = "0.4.0"
 """Version of the package. It appears in refusals and is not compared."""

@@ -44,6 +44,10 @@ class Friend:
         self.process: subprocess.Popen[bytes] | None = None
         self._started: list[subprocess.Popen[bytes]] = []
 
+    def install(self, tree: Path) -> None:
+        """Let later commands use the sources in this folder."""
+        self._environment["PYTHONPATH"] = str(tree)
+
     def spawn(self, arguments: Sequence[str], output: str) -> subprocess.Popen[bytes]:
         """Start a `tessera` command, which adds what it prints to a file of this name."""
         command = inside(self.site.namespace, "-m", "orchestrator", *arguments)
