@@ -194,7 +194,7 @@ class Driver:
             telemetry.detach()
             raise
         except (RunFailedError, ConfigError, CannotStartError) as error:
-            failure = str(error)
+            failure = str(innermost_cause(error))  # what Ray passes on has the same class, and a traceback as text
         except ray.exceptions.RayTaskError as error:
             failure = reason(error) if is_explained(error) else f"A participant failed: {reason(error)}"
         except ray.exceptions.RayError as error:

@@ -69,5 +69,5 @@ def test_a_hosted_run_changes_its_release_and_its_level_without_losing_a_step(tm
         olga.install(ROOT)
         assert "Install a newer Tessera" in olga.run("verify", "outputs/club", code=2)
         assert olga.spawn(olga.command, "older.txt").wait(300) != 0
-        assert f"Install a release of level {NEXT}" in " ".join(olga.said("older.txt").split())
+        assert f"failed: Olga cannot start: the run is at level {NEXT}" in " ".join(olga.said("older.txt").split())
         assert (olga.site_folder / "Olga" / "vote").read_bytes() == vote
