@@ -54,5 +54,5 @@ def test_all_other_differences_are_refused(body: dict[str, object], other: bool)
 
 
 def test_versions_are_at_most_one_apart() -> None:
-    assert [other for other in range(12) if understand_each_other(10, other)] == [9, 10, 11]
-    assert [other for other in range(12) if understand_each_other(9, other)] == [9, 10]
+    assert [other for other in range(12) if understand_each_other(10, other)] == [10, 11]
+    assert [other for other in range(12) if understand_each_other(9, other)] == [9]
