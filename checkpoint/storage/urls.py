@@ -20,7 +20,7 @@ def local_path(text: str) -> str | None:
 
 def open_place(text: str) -> tuple[Any, str]:
     """Return the fsspec file system of a path or URL, and the absolute path in it. Raises what fsspec raises."""
-    import fsspec.core
+    import fsspec  # not a submodule: two threads that enter the package by different modules find it half imported
 
     if (path := local_path(text)) is not None:
         return fsspec.filesystem("file"), os.path.abspath(path)
