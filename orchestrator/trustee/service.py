@@ -56,6 +56,8 @@ class Trustee:
         self._folder, self._runs, self._policy, self._say = folder, runs, policy, say
         self.store = runs.store
         self._seen: set[str] = set()
+        self._early: dict[str, str] = {}
+        """The checkpoint's folder, by request. On the members' disks, a request can arrive before its manifest."""
         self._keys: tuple[str, KeySet] | None = None
         """Of the manifest with this hash: all members ask for the same one."""
         self._problem = ""
@@ -63,6 +65,10 @@ class Trustee:
     def answer_all(self) -> bool:
         """Answer the new requests; return False if the store fails. The next call tries again."""
         try:
+            folders = self.store.folders() if self._early else ()
+            for path in [path for path, folder in self._early.items() if folder in folders]:
+                del self._early[path]
+                self._seen.discard(path)
             for path in mailbox.listed(self.store, mailbox.REQUESTS, skip=self._seen):
                 self._answer(mailbox.read(self.store, path), path)
                 self._seen.add(path)
@@ -81,7 +87,9 @@ class Trustee:
             if has_granted(self.store, request, key.public):
                 return
             if request.is_export:
-                if request.asker != str(key.public) and self._is_open(request):
+                if not self._is_open(request):
+                    self._early[path] = request.checkpoint.folder
+                elif request.asker != str(key.public):
                     self._ask_person(
                         f"Request {request.code} asks for the whole model. `tessera trustee approve` shows it."
                     )
@@ -94,7 +102,8 @@ class Trustee:
             answer = self._decided(request, manifest)
         except StoreError:
             raise
-        except NoCheckpointError:  # of long ago
+        except NoCheckpointError:  # of long ago, or still being copied
+            self._early[path] = request.checkpoint.folder
             return
         except ValueError as error:
             self._say(f"Passing over {path}: {str(error).rstrip('.')}.")

@@ -56,6 +56,7 @@ def blocks(page: Path) -> list[Block]:
 def tessera_arguments(command: str) -> list[str] | None:
     """Return the arguments of a `tessera` command line, None for another program."""
     words = shlex.split(command)
+    words = words[: words.index(">")] if ">" in words else words
     for program in (["tessera"], ["python", "-m", "orchestrator"]):
         if words[: len(program)] == program:
             return words[len(program) :]

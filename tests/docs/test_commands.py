@@ -29,6 +29,7 @@ from orchestrator.run import driver, reference_driver
 from tests.checkpoint.support.small_checkpoint import save
 from tests.docs.pages import GUIDES, REFERENCE, ROOT, blocks, examples, tessera_arguments, write_texts
 
+NEED_THE_HUB = ("finetune.yaml", "club.yaml")
 FOLDERS = ("cluster_configs", "docs", "scripts")
 
 
@@ -93,7 +94,7 @@ def parse(command: str) -> None:
         options = parse_arguments(arguments)
         if options.command == "init":  # the next lines use its files
             assert main(arguments) == 0
-        elif getattr(options, "config", None) and options.config.endswith("finetune.yaml"):  # it needs the Hub
+        elif getattr(options, "config", None) and options.config.endswith(NEED_THE_HUB):
             assert Path(options.config).exists()
         elif options.command == "serve":  # its model is on the Hub, or of a real training
             load(None, options.set)

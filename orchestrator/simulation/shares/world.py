@@ -17,7 +17,7 @@ from actors.steps.core import effects, events
 from actors.steps.core.setup import LostStagePolicy, StepSetup
 from actors.steps.protocol import StepProtocol
 from actors.steps.state_transfer.chunks import ChunksInMemory
-from actors.steps.state_transfer.messages import StateChunk
+from actors.steps.state_transfer.messages import StateChunk, TransferKind
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.holdings import Holding, Holdings
 from checkpoint.storage.holding_marks import from_marks, marks_of
@@ -168,7 +168,9 @@ class ShareWorld(StepWorld):
             case effects.ApplyUpdate():
                 self._gets(node.peer, self._model.stages[node.core.stage], "training")
             case effects.Send(to, message) if type(message) in GIVES and node.name != self.liar and to in self.nodes:
-                self._gets(to, self._model.stages[node.core.stage], GIVES[type(message)])
+                is_frozen = isinstance(message, StateChunk) and message.part is TransferKind.WEIGHTS
+                route = "frozen weights" if is_frozen else GIVES[type(message)]
+                self._gets(to, self._model.stages[node.core.stage], route)
             case effects.FetchCheckpoint() if not training.is_sealed:
                 self._gets(node.peer, self._model.stages[node.core.stage], "a plain checkpoint")
             case effects.FetchCheckpoint(timeline, commit):

@@ -109,7 +109,7 @@ def test_a_part_of_the_samples_is_held_out_but_not_more_than_half(share: float) 
         # 8 x 32768 x 512 fp32 numbers are 512 MiB.
         (["train.seq_len=32768", "model.hidden_size=512", "codec.name=dense"], "has 512 MiB, more than the 256 MiB"),
         # Two stages of four layers each: half of eight blocks and an end are more than a half by the head's norm.
-        (["layout.stages=2"], "With layout.stages=2 one participant would hold 50.0"),
+        (["layout.stages=2", "layout.max_model_share=0.49"], "With layout.stages=2 one participant would hold 50"),
     ],
 )
 def test_a_combination_that_cannot_work_is_refused_with_advice(overrides: list[str], says: str) -> None:
@@ -130,6 +130,7 @@ def test_a_combination_that_cannot_work_is_refused_with_advice(overrides: list[s
         ["train.microbatch_size=6", "local.data_parallel=4"],  # two ranks get two sequences, the others one
         ["local.tensor_parallel=3"],  # four heads, unevenly
         ["layout.stages=2", "layout.max_model_share=0.51"],
+        ["layout.stages=2"],
     ],
 )
 def test_a_combination_that_works_is_accepted(overrides: list[str]) -> None:
