@@ -70,7 +70,9 @@ class Context:
     proofs = proofs_of("p0")
     plan = SimpleNamespace(losses=())
     step = 7
-    decision = SimpleNamespace(convicted=(), newest_checkpoint=(0, 4))
+    decision = SimpleNamespace(convicted=(), newest_checkpoint=(0, 4), assignments={}, level=10)
+    setup = SimpleNamespace(hosted=False)
+    peers = SimpleNamespace(reachable=())
     disputes = MappingProxyType({})
     name = str
 

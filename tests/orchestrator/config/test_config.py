@@ -64,7 +64,7 @@ def test_the_quickstart_config_is_shipped() -> None:
         ("trian.steps=3", "Did you mean train.steps?"),
         ("model.preset=tiny-15m", "Did you mean tiny-1.5m?"),
         ("layout.stages=9", "use fewer stages or more layers"),
-        ("layout.stages=1", "layout.max_model_share"),
+        ("layout.max_model_share=0.1", "layout.max_model_share"),
         ("model.num_heads=3", "heads"),
         ("local.zero_stage=4", "local.zero_stage=4 must be a whole number from 0 to 3."),
         ("train.num_microbatches=0", "must be a whole number from 1 to 100,000."),

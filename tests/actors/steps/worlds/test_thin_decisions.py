@@ -34,7 +34,7 @@ def with_newcomer(meddle=None) -> CommitteeWorld:
 def test_members_get_heads_and_a_newcomer_gets_pages_although_a_provider_lies(monkeypatch) -> None:
     for module in (download, roster_transfer):
         monkeypatch.setattr(module, "PAGE_BYTES", 100)
-    pages, details, lies = Counter[str](), Counter[bool](), set()
+    pages, details, lies = Counter[str](), Counter[bool](), []
 
     def meddle(name, effect):
         message = getattr(effect, "message", None)
@@ -47,14 +47,14 @@ def test_members_get_heads_and_a_newcomer_gets_pages_although_a_provider_lies(mo
             pages[name] += 1
             if name == next(iter(pages)):
                 message = replace(message, data=message.data[::-1])
-                lies.add((effect.to, message.name))
+                lies.append(message.chunk)  # while it is the only provider, each of its decisions starts a download
         if isinstance(message, Decided | ChunkPage):
             return [replace(effect, message=REGISTRY.decode(REGISTRY.encode(message)))]
         return [effect]
 
     world = with_newcomer(meddle)
     assert len(pages) > 1 and min(pages.values()) > 3 and details[True] and details[False]
-    assert world.repairs["ignored: a roster that is not the one that its decision names"] == len(lies) > 0
+    assert world.repairs["ignored: a roster that is not the one that its decision names"] == lies.count(0) > 0
 
 
 def test_a_world_finds_a_member_that_acts_without_the_new_assignments(monkeypatch) -> None:
