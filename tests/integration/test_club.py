@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from checkpoint.storage.store import Store
@@ -33,6 +35,20 @@ def test_shutdowns_lose_no_step(at_once):
             world.run(20)
         trains_on(world)
         assert world.steps_lost == 0
+
+
+def test_a_power_cut_of_all_goes_back_to_the_checkpoint_without_waiting_for_anybody():
+    spec = club_spec(3, 400)
+    spec = replace(spec, checkpoint=replace(spec.checkpoint, interval=6))
+    with ClubWorld(0, (1, 1, 1), spec, compute_s=0.5, trace=Trace()) as world:
+        world.until(lambda: world.step >= 8 and world.checkpoints(), 300)
+        for home in world.up():
+            world.crash(home, machine=True)
+        for home in world.homes.values():
+            world.switch_on(home)
+        world.until(lambda: world.newest.rollbacks, 25, "the rollback")
+        assert world.step == 6
+        trains_on(world)
 
 
 def every_manifest_has_its_copies(monkeypatch):

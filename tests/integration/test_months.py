@@ -133,17 +133,30 @@ def test_a_second_order_waits_for_the_part_that_is_being_written():
         assert sum(path.endswith("index.json") for path in world.store(slow).files("t0000-c0000000002/stage-0000")) == 1
 
 
-OUTAGE = (Incident(Trouble.POWER_CUT, 8, (1,), 5), Incident(Trouble.STORE_OUTAGE, 8, (1,), 90, 15))
+def outage_in_a_rollback():
+    """The store fails just when a member begins to read the checkpoint. Return the rollbacks."""
+    with MonthsWorld(Story(0, (1, 1), BUCKET, steps=9)) as world:
+        world.until(lambda: world.step >= 8, 300)
+        world.crash(guest := world.founders[1], machine=True)
+        world.run(5)
+        world.switch_on(guest)
+        until_effect(
+            world,
+            lambda home, effect: home is guest and isinstance(effect, effects.FetchCheckpoint),
+            lambda home: world._strike(Incident(Trouble.STORE_OUTAGE, 8, (1,), 90), 1),
+        )
+        finish(world)
+        return world.newest.rollbacks
 
 
 def test_a_store_that_fails_in_a_rollback_does_not_send_the_run_to_older_snapshots():
-    assert play(Story(0, (1, 1), BUCKET, OUTAGE, steps=9)).newest.rollbacks == ((8, 6),)
+    assert outage_in_a_rollback() == ((8, 6),)
 
 
 def test_the_world_finds_a_failure_of_the_store_that_is_remembered_for_good(monkeypatch):
     monkeypatch.setattr(LocalSnapshots, "_may_fetch", lambda self, one: not self._context.saved.unusable_checkpoints)
     with pytest.raises(Stalled):
-        play(Story(0, (1, 1), BUCKET, OUTAGE, steps=9))
+        outage_in_a_rollback()
 
 
 @pytest.mark.parametrize(

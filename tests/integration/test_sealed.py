@@ -51,8 +51,10 @@ def test_two_of_three_trustees_resume_a_run_on_its_layout_and_on_another_one(tra
         with trained.world(layout, train={"steps": first + 2}) as world:
             trained.serve(world, *numbers)
             assert_resumed(world, first)
-    given = sorted(line.split(" the shares of ")[1][:13] for line in trained.said if "run-2" in line)
-    assert given == sorted(f"layers {layers}" for layers in ["0 to 1", "2 to 2", "3 to 3", "4 to 5"] * 2)
+    given = sorted(line.split(" the shares of ")[1].split() for line in trained.said if "run-2" in line)
+    assert [words[1] for words in given] == list("00112233")
+    percents = [int(words[4].rstrip("%")) for words in given]
+    assert sum(percents) == pytest.approx(200, abs=4), "each trustee gives each layer once; the lines round"
 
 
 def test_a_resume_fails_and_says_why_unless_enough_trustees_agree_to_its_terms(trained: Training) -> None:

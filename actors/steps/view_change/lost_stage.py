@@ -63,7 +63,7 @@ class LostStageWatch:
                 context.out.append(ListCheckpoints())  # the members that knew of the newest one may be lost
         lost_at = max(min(self._since, context.times.stage_lost_at.get(stage, math.inf)) for stage in lost)
         listed_by = self._since + min(setup.heartbeat_s, setup.min_timeout_s)
-        left = max(lost_at + setup.min_timeout_s, listed_by) - context.now
+        left = max(lost_at + self._patience_s(), listed_by) - context.now
         if left > 0:
             context.timeouts.after(context.now, ("lost",), left, "")
             return NoRollback(why)
@@ -83,6 +83,10 @@ class LostStageWatch:
             context.timeouts.after(context.now, ("lost",), setup.min_timeout_s, "")
             context.out.append(ListCheckpoints())
         return NoRollback(f"{why}, and {result.reason}")
+
+    def _patience_s(self) -> float:
+        """Return how long to wait for a member that may still hold a lost stage."""
+        return self._context.setup.min_timeout_s
 
     def unusable_checkpoint(self, missing: Sequence[int], member_reports: MemberReports) -> StartFailure | None:
         """Return why the run cannot begin with its checkpoint, None as long as a replica of each stage may use it."""

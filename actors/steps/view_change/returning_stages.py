@@ -43,6 +43,11 @@ class ReturningStages(LostStageWatch):
             return by_snapshots
         return super().apply_policy(missing, member_reports, admission_queue)
 
+    def _patience_s(self) -> float:
+        context = self._context
+        are_back = all(peer in context.peers.reachable for peer in context.decision.assignments)
+        return 0.0 if are_back else super()._patience_s()
+
     def _is_best(self, rollback: Decision, reports: MemberReports, queue: AdmissionQueue, lost: Sequence[int]) -> bool:
         """Whether no checkpoint is later than these snapshots."""
         context = self._context
