@@ -18,6 +18,8 @@ from checkpoint.sealing.keys import PrivateKey
 from checkpoint.sealing.requests import KeyAnswer, KeyRequest
 from orchestrator.simulation.membership.stub_crypto import StubCrypto, credential_of
 from orchestrator.simulation.runtime.world import RuntimeWorld
+from orchestrator.trustee import by_files
+from orchestrator.trustee.service import Trustee
 from orchestrator.trustee.stored_runs import StoredRuns
 from tests.integration.helpers import assert_trained, committed, event_texts, of_stage, voters
 from tests.integration.sealed_world import AddOnly, Training
@@ -178,3 +180,23 @@ def test_where_voters_may_lie_a_manifest_is_named_once_the_store_shows_it(tmp_pa
         world.settle(1200)
         assert_trained(world)
     assert newest_good(training.store)[0].id == CheckpointId(1, 8)
+
+
+def test_a_trustee_answers_by_files_and_also_a_request_that_precedes_its_manifest(trained: Training, tmp_path) -> None:
+    with trained.world([1, 1], train={"steps": 6}) as world:
+        world.run(10)
+        assert by_files.write_requests(trained.store, tmp_path / "asked") == 2
+        trained.serve(world)  # nobody answers in the store
+        for number in (0, 1):
+            store = by_files.read_requests(tmp_path / "asked")
+            manifest, _ = newest_good(trained.store)
+            usual = trained.trustee(number)
+            trustee = Trustee(usual._folder, StoredRuns(store, trained.signatures), usual._policy, print)
+            store.delete([manifest.id.manifest])
+            trustee.answer_all()
+            assert by_files.write_answers(store, tmp_path / f"early-{number}") == 0
+            store.put(manifest.id.manifest, manifest.to_bytes())
+            trustee.answer_all()
+            assert by_files.write_answers(store, answers := tmp_path / f"answers-{number}") == 2
+            by_files.post_answers(answers, trained.store)
+        assert_resumed(world, 4)
