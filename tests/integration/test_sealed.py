@@ -197,6 +197,7 @@ def test_a_trustee_answers_by_files_and_also_a_request_that_precedes_its_manifes
             assert by_files.write_answers(store, tmp_path / f"early-{number}") == 0
             store.put(manifest.id.manifest, manifest.to_bytes())
             trustee.answer_all()
-            assert by_files.write_answers(store, answers := tmp_path / f"answers-{number}") == 2
+            answers = tmp_path / f"answers-{number}"
+            assert by_files.write_answers(store, answers) == 2
             by_files.post_answers(answers, trained.store)
         assert_resumed(world, 4)
