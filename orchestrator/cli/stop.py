@@ -14,8 +14,8 @@ from actors.limits.allowance import LEAVE
 from actors.participant.storage.state_dir import NOTICE
 from actors.run_events.run_end import RunStopping
 from orchestrator.config.loading import from_yaml
-from orchestrator.config.run_config import ConfigError
-from orchestrator.hosting.training import hosted_here
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.hosting.training import Training, hosted_here
 from orchestrator.run.checkpoints.final_checkpoint import show_checkpoint
 from orchestrator.run.local.join_lock import joined_folder, running_join
 from orchestrator.run.local.run_claim import is_under_way
@@ -45,6 +45,8 @@ def stop_run(run_id: str, address: str, console: Console) -> int:
         _wait_while(lambda: running_join(host.folder) is not None)
         console.print(f"The host of {training.run_id} has stopped. Its tickets stay valid.", highlight=False)
         return 0
+    if training is not None and running_join(training.folder) is not None:
+        return _stop_hosted(training, console)
     with connect(run_id, address, as_owner=True) as connection:
         import ray
 
@@ -68,8 +70,6 @@ def stop_run(run_id: str, address: str, console: Console) -> int:
                 ray.kill(actor, no_restart=True)
     if config and config.site.starts_all:  # so that the next command can continue in its store
         _wait_while(lambda: is_under_way(run_id))
-    if training is not None:  # so that the same command can follow at once
-        _wait_while(lambda: running_join(training.folder) is not None)
     console.print(f"Run {run_id} has stopped", highlight=False)
     if config and not config.site.trains:
         return 0
@@ -78,6 +78,34 @@ def stop_run(run_id: str, address: str, console: Console) -> int:
         show_checkpoint(config, events, finished=False, console=console, last_commit=step, is_remote=True)
     else:
         console.print("No participant has answered, so no last checkpoint was written.", highlight=False)
+    return 0
+
+
+def _stop_hosted(training: Training, console: Console) -> int:
+    """Wait for the host's command without a connection: its Ray ends with it, and would take this process along."""
+
+    def ask(*, save: bool) -> RunConfig:
+        with connect(training.run_id, "", as_owner=True) as connection:
+            actors = connection.actors().values()
+            texts = answers_in_time([actor.config_text.remote() for actor in actors], ANSWER_S)
+            if not texts:
+                raise ConfigError(f"The host of {training.run_id} does not answer. It may be starting: try again.")
+            answers_in_time([actor.stop.remote(REASON, save=save) for actor in actors], ANSWER_S)
+        return from_yaml(texts[0])
+
+    def has_ended() -> bool:
+        time.sleep(POLL_S)
+        return running_join(training.folder) is None
+
+    config = ask(save=True)
+    console.print(f"Stopping run {training.run_id} for all its members", highlight=False)
+    if not wait_for_stop(config, has_ended, last_checkpoint_limit_s(config) + GRACE_S, console):
+        with contextlib.suppress(ConfigError):  # it has ended meanwhile
+            ask(save=False)
+        _wait_while(lambda: not has_ended())
+    if not has_ended():
+        raise ConfigError(f"The host of {training.run_id} has not ended yet. Its terminal says what it waits for.")
+    console.print(f"Run {training.run_id} has stopped. The same commands continue it.", highlight=False)
     return 0
 
 

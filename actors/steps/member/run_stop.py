@@ -211,4 +211,7 @@ class RunStop(Part):
         context = self._context
         if why_not_saved and context.saved.newest_checkpoint[1] < context.step:
             context.notify(CheckpointNotWritten(context.step, why_not_saved))
+        for peer in () if why_not_saved or context.is_large else sorted(context.peers.reachable):
+            if is_guest(context, peer):  # this Abort may overtake another member's announcement of the checkpoint
+                self._saver.peer_up(peer)
         context.fail(self._reason, stopped=True)
