@@ -80,7 +80,10 @@ def test_links_stay_and_late_restarted_and_new_participants_follow(tmp_path: Pat
         then = step(ann)
         await until(lambda: step(ann) > then + 1)
         assert connections(ann, bob) == before
-        assert [event.kind for _, event in ann.poll(0, 0, 0).events[seen:] if event.kind != "validation"] == ["address"]
+        unrelated = ("validation", "processors")  # the second depends on the load of this machine
+        assert [event.kind for _, event in ann.poll(0, 0, 0).events[seen:] if event.kind not in unrelated] == [
+            "address"
+        ]
         assert await ann.listen_in_lan() == opened
 
         new = await listening(owner, tmp_path / "new", None)
