@@ -211,7 +211,10 @@ class Shard:
         self._hasher = ThreadPoolExecutor(1, "hash")
         self._hashes: dict[int, Future[str]] = {}
         """The newest one, by the number of its request."""
-        self._twin, self._checks = cast("TwinEngine", engine), spec.consensus.check_share > 0
+        # A `StageEngine` has parts for checks and calibration. The simpler engines of simulations do both themselves.
+        self._twin = cast("TwinEngine", getattr(engine, "checks", engine))
+        self._calibration = cast("CalibratingEngine", getattr(engine, "calibration", engine))
+        self._checks = spec.consensus.check_share > 0
         if self._checks:
             self._twin.measures = True
         self._cheater: Cheater | None = None
@@ -300,7 +303,7 @@ class Shard:
         engine, calibrates = self._engine, self._spec.codec_steps.calibrates(operation.step)
         export: Callable[..., Array] | None = None
         if calibrates:
-            export = cast("CalibratingEngine", engine).export_calibration
+            export = self._calibration.export_calibration
         if self._is_local(operation.step):
             self._saver.detach()  # the last inner step may still be open
             export = partial(cast("RoundEngine", engine).export_round, operation.step, operation.length)

@@ -34,13 +34,14 @@ def _serve(rank: int, rendezvous: str, connection: Connection, parents: list[Con
             spec = arguments[0]
             local = replace(spec.local, tensor_parallel=RANKS)
             engines[number] = StageEngine(replace(spec, local=local, rank=rank, rendezvous=rendezvous))
-            engines[number].measures = True
+            engines[number].checks.measures = True
         elif name == "enter":
-            stack.enter_context(engines[number].using_weights())
+            stack.enter_context(engines[number].checks.using_weights())
         elif name == "exit":
             stack.close()
         else:
-            found = getattr(engines[number], name)
+            parts = (engines[number].checks, engines[number], engines[number].calibration)
+            found = next(getattr(part, name) for part in parts if hasattr(part, name))
             result = found(*arguments, **named) if callable(found) else found
         connection.send(result)
 
@@ -85,6 +86,7 @@ class SplitEngine:
     def __init__(self, ranks: Ranks, spec: EngineSpec) -> None:
         self._ranks, self._number = ranks, ranks.engines
         ranks.engines += 1
+        self.checks = self.calibration = self
         self._first("build", spec)
 
     def _all(self, name: str, *arguments: Any, **named: Any) -> list[Any]:

@@ -8,6 +8,7 @@ several microbatches in flight; gradients would be wrong, in part without an err
 2. At a commit, `WeightUpdate` applies the average to the engine's master weights and optimizer state.
 
 With local steps, `inner_step` does that with the replica's own gradient, and a commit is `apply_round`.
+Steps that calibrate are the work of `CalibrationStep`, and checks of other replicas that of `StageChecks`.
 
 Legend: B batch, T tokens, D hidden size.
 """
@@ -17,8 +18,7 @@ from __future__ import annotations
 import math
 import os
 import warnings
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -28,21 +28,25 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from sharding.codecs.base import Array, Arrays, Known
+from sharding.codecs.base import Array, Arrays
 from sharding.codecs.learning_steps import collects_sums
 from sharding.codecs.shared_memory import share_memory
 from sharding.config import DENSE, CodecConfig
 from sharding.engine.accumulator import Accumulator, sum_of_squares
 from sharding.engine.broadcast import from_first_rank
+from sharding.engine.calibration_step import CalibrationStep
+from sharding.engine.checks import StageChecks
 from sharding.engine.common_state import CommonState
 from sharding.engine.device_choice import choose_device, prepare_device
-from sharding.engine.host_copies import copy_values, moved
-from sharding.engine.host_stash import HostStash
+from sharding.engine.former_members import FormerMembers
+from sharding.engine.host_copies import copy_values, host_tensor, moved, to_host
 from sharding.engine.named_state import NamedState, SliceAddress, StateSlice
 from sharding.engine.parameter_hash import ParameterHash
+from sharding.engine.passes import Microbatch as Microbatch
+from sharding.engine.passes import StagePasses
 from sharding.engine.process_group import import_deepspeed, join_group
-from sharding.engine.received_measures import UsualDirection, root_mean_square
 from sharding.engine.stage_codecs import Messages, StageCodecs
+from sharding.engine.step_work import StepWork
 from sharding.engine.weight_update import WeightUpdate, groups_by_name
 from sharding.measurement.device import peak_flops, peak_memory, synchronize
 from sharding.measurement.stopwatch import Activity, Stopwatch
@@ -58,7 +62,7 @@ from sharding.parallel.local_ranks import (
 )
 from sharding.parallel.slices import parameter_slices
 from sharding.parallel.weight_gradients import WeightGradients
-from sharding.plan.codec_steps import CodecSteps, Coding
+from sharding.plan.codec_steps import CodecSteps
 from sharding.plan.lr_schedule import learning_rate
 from sharding.plan.partition import StageSpec, trained_parameters
 from sharding.plan.rounds import outer_rule, stage_clip_factor
@@ -99,19 +103,6 @@ class EngineSpec(Sections):
 
 
 @dataclass(frozen=True)
-class Microbatch:
-    """What a stage keeps of a microbatch until its backward pass."""
-
-    x: Tensor
-    y: Tensor
-    known: Known
-    received: Arrays
-    """The message with `x`."""
-    sent: Arrays = ()
-    """The message with `y`."""
-
-
-@dataclass(frozen=True)
 class LossResult:
     """The result of a training microbatch on the last stage."""
 
@@ -121,7 +112,7 @@ class LossResult:
     """Gradient of the stage's input, encoded; None where the input is token ids."""
 
 
-class StageEngine:
+class StageEngine(FormerMembers):
     """One shard of a stage. With several ranks, all of them must make the same calls in the same order."""
 
     def __init__(self, spec: EngineSpec) -> None:
@@ -178,8 +169,6 @@ class StageEngine:
             self._named.load_parameters(values)
         self._accumulator = Accumulator(self._slices | self._codecs.slices, ranks, self.device)
         self._ranks = ranks
-        self._calibration: Accumulator | None = None
-        """Takes the place of the accumulator in a step that calibrates."""
         in_place = self._accumulator.add_product if compute_type == "fp32" and local.data_parallel == 1 else None
         # Factors that wait leave the cache and take memory, so they wait only if the schedule has a use for that.
         at_once = local.activation_checkpointing or spec.train.schedule != ScheduleName.ZERO_BUBBLE
@@ -188,22 +177,16 @@ class StageEngine:
         )
         self._others = {name: one for name, one in self._parameters.items() if name not in self._weights}
         """Parameters whose gradients torch computes in the backward pass."""
-        self._activations: dict[Key, Microbatch] = {}
-        self._stash = HostStash(stage, self.device)
-        self._counted: set[Key] = set()
-        self._stepped = 0
-        """So many of them have gone into inner steps."""
+        self._passes = StagePasses(stage, spec.stage, self._codecs, self._weights, self.device, self.stopwatch)
+        self._work = StepWork()
         local_steps = spec.averaging.has_local_steps
         self._common = CommonState(self._named, shapes, self._accumulator.parts, self.device) if local_steps else None
         self._kept: Tensor | None = None
         """See `keep_gradient`."""
-        self.measures, self.received_size = False, -1.0
-        """Whether passes measure the root mean square of the activation or gradient that they get, and the last one."""
-        self.received_turn = -1.0
-        """1 less the cosine between the last activation's mean over its tokens and those before it."""
-        self._direction = UsualDirection()
-        self.distort: Callable[[Array, bool], Array] | None = None
-        """Fault injection: changes what leaves the stage. Its second argument says whether that is a gradient."""
+        self.calibration = CalibrationStep(self._passes, ranks)
+        self.checks = StageChecks(
+            self._passes, spec.codec_steps, self._work, self._parameters, self._named, self._common
+        )
         hashed = self._named if self._common is None else self._common
         self._hash = ParameterHash(hashed, self._parameters, frozen_hash, self._trained_count, self.device)
         if local.world_size > 1:  # all process groups are formed by now
@@ -228,13 +211,12 @@ class StageEngine:
         The codec `transform` needs the labels at all stages.
         """
         coding = self.spec.codec_steps.coding(key[0], -1 if keep else key[1])
-        x_in, received, known = self._receive(x, labels_BT, coding)
-        with self._stash.during_forward() if keep else torch.no_grad():
-            y_BTD = self._engine.module(x_in)
+        given = self._passes.receive(x, labels_BT, coding)
+        y_BTD = self._passes.output(given, keep=keep)
         with self.stopwatch.during(Activity.CODEC):
-            sent = self._codecs.after.using(coding).forward.encode(self._leaving(y_BTD, False), known)
+            sent = self._codecs.after.using(coding).forward.encode(self._passes.leaving(y_BTD, False), given.known)
         if keep:
-            self._activations[key] = Microbatch(x_in, y_BTD, known, received, sent)
+            self._work.in_flight[key] = Microbatch(given.x, y_BTD, given.known, given.message, sent, given.context)
         return sent
 
     def backward(self, key: Key, gradient: Arrays) -> Arrays | None:
@@ -243,58 +225,41 @@ class StageEngine:
         A key's parameter gradients are added once in a step, those of weights by `finish_weight_gradients`. Raises
         KeyError without a `forward` that kept its activations.
         """
-        microbatch, after = self._activations.pop(key), self._codecs.after.using(self.spec.codec_steps.coding(key[0]))
+        microbatch, after = (
+            self._work.in_flight.pop(key),
+            self._codecs.after.using(self.spec.codec_steps.coding(key[0])),
+        )
         if not microbatch.y.requires_grad:  # an inner step has changed the weights since its forward pass
-            microbatch = replace(microbatch, y=self._engine.module(microbatch.x))
+            microbatch = replace(microbatch, y=self._passes.output(microbatch, keep=True))
         with self.stopwatch.during(Activity.CODEC):
             g_BTD = after.decode_gradient(gradient, microbatch.y, microbatch.sent, microbatch.known)
-        if self.measures:
-            self.received_size = root_mean_square(self._codecs.sent_channels(after.backward, g_BTD.detach()))
+        self._passes.arriving(g_BTD, after.backward, True)
         return self._differentiate(key, microbatch, g_BTD, gradient)
 
     def loss(self, key: Key, x: Array | Arrays, labels_BT: Array, weight: float) -> LossResult:
         """Run forward and `backward` of `weight` times the mean loss over this rank's tokens, on the last stage."""
-        x_in, received, known = self._receive(x, labels_BT, self.spec.codec_steps.coding(key[0]))
+        given = self._passes.receive(x, labels_BT, self.spec.codec_steps.coding(key[0]))
         with self.stopwatch.during(Activity.FORWARD):
-            loss = self._engine.module(x_in, None, self._tokens(labels_BT))
-        gradient = self._differentiate(key, Microbatch(x_in, loss, known, received), torch.full_like(loss, weight))
+            loss = self._passes.loss(given, labels_BT)
+        microbatch = Microbatch(given.x, loss, given.known, given.message)
+        gradient = self._differentiate(key, microbatch, torch.full_like(loss, weight))
         return LossResult(float(loss.detach()), gradient)
 
     def evaluate(self, x: Array | Arrays, labels_BT: Array, index: int = 0) -> float:
         """Return the mean loss over this rank's tokens of validation microbatch `index`, on the last stage."""
         coding = self.spec.codec_steps.coding(0, validation=index)
-        x_in, _, _ = self._receive(x, labels_BT, coding)
+        given = self._passes.receive(x, labels_BT, coding)
         with torch.no_grad():
-            return float(self._engine.module(x_in, None, self._tokens(labels_BT)))
-
-    def _receive(self, x: Array | Arrays, labels_BT: Array | None, coding: Coding) -> tuple[Tensor, Arrays, Known]:
-        """Return the stage's input, the message that brought it, and what is known about it."""
-        received = x if isinstance(x, tuple) else (x,)
-        known = self._codecs.known(labels_BT)
-        self.received_size = self.received_turn = -1.0
-        if self.spec.stage.embedding:
-            return self._tokens(received[0]), received, known
-        codec = self._codecs.before.using(coding).forward
-        with self.stopwatch.during(Activity.CODEC):
-            x_BTD = codec.decode(received, self.device, known)
-        if self.measures:
-            x_BTK = self._codecs.sent_channels(codec, x_BTD.detach())
-            self.received_size, self.received_turn = root_mean_square(x_BTK), self._direction.add(x_BTK)
-        return x_BTD.requires_grad_(True), received, known
-
-    def _leaving(self, x_BTD: Tensor, is_gradient: bool) -> Tensor:
-        distort = self.distort
-        return x_BTD if distort is None else _changed(x_BTD, lambda values: distort(values, is_gradient))
-
-    def _tokens(self, tokens_BT: Array) -> Tensor:
-        return share_memory(tokens_BT).to(self.device, torch.int64)
+            return float(self._passes.loss(given, labels_BT))
 
     def _differentiate(self, key: Key, microbatch: Microbatch, g: Tensor, gradient: Arrays = ()) -> Arrays | None:
         """Return the encoded gradient of the input. `g`: that of the output, which came as `gradient`."""
+        count = key not in self._work.counted
         if self.spec.codec_steps.calibrates(key[0]):
-            return self._observe(key, microbatch, g, gradient)
+            returned = self.calibration.backward(microbatch, g, gradient, count=count)
+            self._work.counted.add(key)
+            return returned
         inputs = [microbatch.x] if microbatch.x.requires_grad else []
-        count = key not in self._counted
         wanted = inputs + (list(self._others.values()) if count else [])
         if not wanted:
             return None
@@ -304,7 +269,7 @@ class StageEngine:
         sent: Arrays = ()
         if inputs:
             with self.stopwatch.during(Activity.CODEC):
-                g_BTD = self._leaving(gradients[0], True)
+                g_BTD = self._passes.leaving(gradients[0], True)
                 sent = self._codecs.before.encode_gradient(g_BTD, microbatch.received, microbatch.known)
         if count:
             for name, one in zip(self._others, gradients[len(inputs) :], strict=True):
@@ -312,28 +277,8 @@ class StageEngine:
             before, after = Messages(microbatch.received, sent), Messages(microbatch.sent, gradient)
             if collects_sums(self.spec.averaging, key[0]):
                 self._codecs.count(microbatch.known, before, after, self._accumulator.add)
-            self._counted.add(key)
+            self._work.counted.add(key)
         return sent or None
-
-    def _observe(self, key: Key, microbatch: Microbatch, g: Tensor, gradient: Arrays) -> Arrays | None:
-        """The same in a step that calibrates: the messages are counted, and no weight needs a gradient."""
-        sent: Arrays = ()
-        if microbatch.x.requires_grad:
-            with self._weights.recording(None):
-                (g_BTD,) = torch.autograd.grad((microbatch.y * g).sum(), microbatch.x)
-            with self.stopwatch.during(Activity.CODEC):
-                sent = self._codecs.before.using(Coding.CALIBRATION).backward.encode(g_BTD)
-        if key not in self._counted:
-            before, after = Messages(microbatch.received, sent), Messages(microbatch.sent, gradient)
-            with self.stopwatch.during(Activity.CODEC):
-                self._codecs.observe(microbatch.known, before, after, self._calibration_sums().add)
-            self._counted.add(key)
-        return sent or None
-
-    def _calibration_sums(self) -> Accumulator:
-        if self._calibration is None:
-            self._calibration = Accumulator(self._codecs.calibration_slices, self._ranks, self.device)
-        return self._calibration
 
     def finish_weight_gradients(self, key: Key) -> None:
         """Compute and add the weight gradients of a microbatch. A collective call.
@@ -342,83 +287,12 @@ class StageEngine:
         """
         self._weights.finish(key)
 
-    # Another replica's microbatch
-
-    def recompute(
-        self,
-        step: int,
-        x: Arrays,
-        labels_BT: Array,
-        backward: tuple[Arrays, Arrays] | float | None,
-        perturb: Callable[[Array], Array] | None = None,
-    ) -> tuple[Arrays, Arrays]:
-        """Return the messages with the stage's output and with its input's gradient, or (). Nothing is counted or kept.
-
-        Args:
-            backward: the message with the other replica's output, and that with its gradient; on the last stage the
-                `weight` of the loss; None for the forward pass alone.
-            perturb: changes the input, and both results before they are encoded.
-        """
-        coding = self.spec.codec_steps.coding(step)
-        before, after = self._codecs.before.using(coding), self._codecs.after.using(coding)
-        x_in, received, known = self._receive(x, labels_BT, coding)
-        if perturb is not None and x_in.requires_grad:
-            x_in = _changed(x_in, perturb).requires_grad_(True)
-        sent: Arrays = ()
-        if isinstance(backward, float):
-            product = self._engine.module(x_in, None, self._tokens(labels_BT)) * backward
-        else:
-            with torch.no_grad() if backward is None else self._stash.during_forward():
-                y_BTD = self._engine.module(x_in)
-            sent = after.forward.encode(self._leaving(_changed(y_BTD, perturb), False), known)
-            if backward is None:
-                return sent, ()
-            product = y_BTD * after.decode_gradient(backward[1], y_BTD, backward[0], known)
-        if not x_in.requires_grad:
-            return sent, ()
-        with self._weights.recording(None):
-            (g_BTD,) = torch.autograd.grad(product.sum(), x_in)
-        return sent, before.encode_gradient(self._leaving(_changed(g_BTD, perturb), True), received, known)
-
-    def values_of(self, step: int, message: Arrays, labels_BT: Array, *, is_gradient: bool) -> Array:
-        """Return what the receiver decodes of such a message, fp32 [B, T, channels that travel]."""
-        coding = self.spec.codec_steps.coding(step)
-        codec = self._codecs.before.using(coding).backward if is_gradient else self._codecs.after.using(coding).forward
-        decoded_BTD = codec.decode(message, self.device, self._codecs.known(labels_BT))
-        values: Array = self._codecs.sent_channels(codec, decoded_BTD).float().cpu().numpy()
-        return values
-
-    def copy_weights(self) -> dict[str, Tensor]:
-        """Return a copy of the trained weights that this replica computes with, on the CPU. A collective call."""
-        return {name: self._named.full_tensor(name).clone() for name in self._parameters}
-
-    @contextmanager
-    def using_weights(self, weights: Mapping[str, Tensor] | None = None) -> Iterator[None]:
-        """Compute with such a copy meanwhile; by default with the weights of the last commit. A collective call."""
-        if weights is None and not self._stepped:
-            yield
-            return
-        own = self.copy_weights()
-        if weights is not None:
-            self._named.load_parameters(lambda name, _: weights[name])
-        elif self._common is not None:
-            self._common.restore()
-        try:
-            yield
-        finally:
-            self._named.load_parameters(lambda name, _: own[name])
-            self._drop_graphs()
-
-    def _drop_graphs(self) -> None:
-        """The weights are written to, so `backward` has to repeat the forward passes that are in flight."""
-        self._activations = {key: replace(one, y=one.y.detach()) for key, one in self._activations.items()}
-
     # One step
 
     @property
     def counted(self) -> frozenset[Key]:
         """Microbatches whose gradients are exported."""
-        return frozenset(self._counted)
+        return frozenset(self._work.counted)
 
     def export_gradient(self, out: Array | None = None) -> Array:
         """Return a copy of this rank's part of the flat gradient, fp32; see `Accumulator`. A collective call.
@@ -426,7 +300,7 @@ class StageEngine:
         out: takes the copy.
         """
         self._weights.finish()
-        return _to_host(self._accumulator.export(), out)
+        return to_host(self._accumulator.export(), out)
 
     def keep_gradient(self) -> float:
         """Return the sum of the squares of that part, and leave it on the device for `apply`. A collective call."""
@@ -439,10 +313,6 @@ class StageEngine:
         """Number of elements of this rank's part of the flat gradient."""
         return self._accumulator.parts.length
 
-    def export_calibration(self, out: Array | None = None) -> Array:
-        """Return the sums that take the gradient's place in a step that calibrates. A collective call."""
-        return _to_host(self._calibration_sums().export(), out)
-
     def apply(self, average: Array | None, clip_factor: float, step: int) -> None:
         """Update the parameters with this rank's part of the averaged flat gradient, then clear the step.
 
@@ -451,9 +321,7 @@ class StageEngine:
         steps, flat = self.spec.codec_steps, self._kept if average is None else share_memory(average)
         assert flat is not None
         if steps.calibrates(step):
-            with self.stopwatch.during(Activity.CODEC):
-                sums = self._calibration_sums().all_gather(moved(flat, self.device))
-                self._codecs.calibrate(sums, finish=not steps.calibrates(step + 1))
+            self.calibration.apply(flat, finish=not steps.calibrates(step + 1))
             self.discard()
             return
         with self.stopwatch.during(Activity.OPTIMIZER):
@@ -492,18 +360,17 @@ class StageEngine:
 
         After an inner step, return to the start weights, and forget the moments: that work is in them, too.
         """
-        if self._common is not None and self._stepped:
+        if self._common is not None and self._work.stepped:
             self._common.restore()
             self._named.forget_moments()
         self._clear()
 
     def _clear(self) -> None:
-        self._activations.clear()
-        self._counted.clear()
-        self._stepped = 0
+        self._work.clear()
         self._weights.clear()
         self._accumulator.clear()
-        self._calibration = self._kept = None
+        self.calibration.clear()
+        self._kept = None
 
     # One round of local steps
 
@@ -512,19 +379,19 @@ class StageEngine:
 
         Returns the norm of that gradient before clipping; None if it has counted nothing. A collective call.
         """
-        spec, fresh = self.spec, len(self._counted) - self._stepped
+        spec, fresh = self.spec, len(self._work.counted) - self._work.stepped
         assert self._common is not None
         if not fresh:
             return None
         self._weights.finish()
         with self.stopwatch.during(Activity.OPTIMIZER):
-            self._drop_graphs()
+            self._work.drop_graphs()
             flat, scale = self._accumulator.export(), spec.num_microbatches / fresh
             norm = self._accumulator.norm(flat) * scale
             self._named.set_step_count(spec.codec_steps.updates_before(step))
             self._update(flat, scale * stage_clip_factor(norm, spec.optimizer.max_grad_norm, spec.stage.stages), step)
             self._accumulator.clear(self._parameters)  # the sums of the codecs are those of the whole round
-        self._stepped += fresh
+        self._work.stepped += fresh
         return norm
 
     def export_round(self, step: int, length: int, out: Array | None = None) -> Array:
@@ -535,10 +402,10 @@ class StageEngine:
         """
         assert self._common is not None
         self.inner_step(step + length - 1)
-        flat, sums = _host_tensor(self.gradient_length, out), self._accumulator.export()
+        flat, sums = host_tensor(self.gradient_length, out), self._accumulator.export()
         for here, _ in map(self._accumulator.parts.common, self._codecs.slices):
             copy_values(flat[here], sums[here])
-        self._common.write_difference(flat, len(self._counted) / (self.spec.num_microbatches * length))
+        self._common.write_difference(flat, len(self._work.counted) / (self.spec.num_microbatches * length))
         array: Array = flat.numpy()
         return array
 
@@ -636,19 +503,6 @@ class StageEngine:
         Another thread may compute microbatches and take inner steps meanwhile.
         """
         return self._hash()
-
-
-def _changed(tensor: Tensor, change: Callable[[Array], Array] | None) -> Tensor:
-    return tensor if change is None else torch.from_numpy(change(tensor.detach().float().cpu().numpy())).to(tensor)
-
-
-def _host_tensor(length: int, out: Array | None) -> Tensor:
-    return torch.empty(length, dtype=torch.float32) if out is None else torch.from_numpy(out)
-
-
-def _to_host(flat: Tensor, out: Array | None) -> Array:
-    array: Array = copy_values(_host_tensor(len(flat), out), flat).numpy()
-    return array
 
 
 class CheckpointState:

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 import torch
 from torch import Tensor
 
+from sharding.codecs.base import Array
 from sharding.devices import may_pin
 
 BLOCK = 1 << 22
@@ -52,6 +53,17 @@ def moved(values: Tensor, device: torch.device | str) -> Tensor:
     if values.is_cpu == (torch.device(device).type == "cpu"):
         return values
     return copy_values(torch.empty(values.shape, dtype=values.dtype, device=device), values)
+
+
+def host_tensor(length: int, out: Array | None) -> Tensor:
+    """Return room for so many fp32 values in the machine's memory: `out`, if there is one."""
+    return torch.empty(length, dtype=torch.float32) if out is None else torch.from_numpy(out)
+
+
+def to_host(flat: Tensor, out: Array | None) -> Array:
+    """Return an fp32 copy of a flat tensor in the machine's memory, in `out` if there is one."""
+    array: Array = copy_values(host_tensor(len(flat), out), flat).numpy()
+    return array
 
 
 def _staging(like: Tensor, dtype: torch.dtype) -> Tensor:

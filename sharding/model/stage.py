@@ -18,6 +18,7 @@ from sharding.model.blocks import Block, RMSNorm
 from sharding.model.head import Head
 from sharding.model.initial_values import InitialValues
 from sharding.model.initial_values import initial_value as initial_value
+from sharding.model.interface import NO_CONTEXT, PassContext, StageModule
 from sharding.model.kv_cache import KVCache
 from sharding.model.loss import mean_cross_entropy
 from sharding.model.own_block import new_block, own_forward, seeded_block
@@ -32,18 +33,12 @@ from sharding.plan.tensor_split import check_tensor_parallel
 from sharding.pretrained.names import is_adapter
 
 
-class Stage(nn.Module):
-    """A contiguous range of layers under their global names (`layers.5.attention.q.weight`).
-
-    A parameter has the same name in every partition, so checkpoints and hashes do not depend on the layout. With tensor
-    parallelism, it is this rank's slice of the parameter. With LoRA, only the adapters require gradients.
-    """
+class Stage(StageModule):
+    """A stage of Tessera's own decoder. With tensor parallelism, each parameter is this rank's slice."""
 
     def __init__(self, model: ModelConfig, spec: StageSpec, group: TensorParallelGroup = ALONE) -> None:
         super().__init__()
         self._group, self._tokens = group, group.share(model.vocab_size)
-        self.activation_checkpointing = False
-        """Whether blocks keep only their input, and run again in the backward pass."""
         self.embedding = (
             VocabParallelEmbedding(model.vocab_size, model.hidden_size, group, model.pad_token_id)
             if spec.embedding
@@ -57,13 +52,8 @@ class Stage(nn.Module):
         for name, parameter in self.named_parameters():
             parameter.requires_grad_(is_adapter(name) or not model.lora_rank)
 
-    def forward(self, x: Tensor, cache: KVCache | None = None, labels_BT: Tensor | None = None) -> Tensor:
-        """Map token ids [B, T] (integers, first stage) or x_BTD to x_BTD, or to logits_BTV on the last stage.
-
-        With tensor parallelism, the logits are those of this rank's token ids, and other outputs the same on all ranks.
-        With a `cache`, the tokens follow those of the earlier calls; that is for generation, without gradients.
-        With labels, the last stage returns the `mean_loss` of its logits, which it never has all at once.
-        """
+    def hidden(self, x: Tensor, cache: KVCache | None = None, context: PassContext = NO_CONTEXT) -> Tensor:
+        """Compute all but the head: return x_BTD for the next stage, or the head's input on the last stage."""
         tokens, x_BTD = x.shape[1], x if self.embedding is None else self.embedding(x)
         x_BTD = own_tokens(x_BTD, self._group)
         for layer, module in self.layers.items():
@@ -74,15 +64,9 @@ class Stage(nn.Module):
                 x_BTD = checkpoint(block, x_BTD, use_reentrant=False, preserve_rng_state=False)
             else:
                 x_BTD = block(x_BTD)
-        if self.norm is None or self.head is None:
+        if self.norm is None:
             return all_tokens(x_BTD, self._group, tokens)
-        y: Tensor = self.head(enter_layer(self.norm(x_BTD), self._group)[:, :tokens], labels_BT)
-        return y
-
-    def compile_blocks(self) -> None:
-        """Let torch compile each block when it first computes."""
-        for block in self.layers.values():
-            block.compile()
+        return enter_layer(self.norm(x_BTD), self._group)[:, :tokens]
 
     def mean_loss(self, logits_BTV: Tensor, labels_BT: Tensor) -> Tensor:
         """Return the mean cross-entropy of the last stage's output in nats; with tensor parallelism, of all ranks."""

@@ -67,10 +67,10 @@ def test_a_twin_that_has_taken_inner_steps_uses_the_common_weights_and_keeps_its
     shards = [shard_of(stage, AveragingConfig(4, growth=0.0)) for stage in range(3)]
     request, twin = passed(shards)[1], shards[1]
     twin.execute(effects.InnerStep(3))
-    own, flying = twin._engine.copy_weights(), Job(JobKind.FORWARD, 1, 0, Purpose.TRAIN, ())
+    own, flying = twin._engine.checks.copy_weights(), Job(JobKind.FORWARD, 1, 0, Purpose.TRAIN, ())
     twin.compute(flying, request.given)
     assert max(distances(twin.execute(request))) < 1e-6 < max(distances(twin.execute(replace(request, common=False))))
-    assert all(np.array_equal(own[name], values) for name, values in twin._engine.copy_weights().items())
+    assert all(np.array_equal(own[name], values) for name, values in twin._engine.checks.copy_weights().items())
     assert twin.compute(replace(flying, kind=JobKind.BACKWARD), request.gradient)[0]
 
 
@@ -87,12 +87,12 @@ def test_the_projections_of_data_parallel_ranks_add_up_and_show_other_labels() -
     shards[1].execute(effects.Cheat(Lie.FLIP))
     request, twin = passed(shards, 1)[1], shard_of(1)
     spec = replace(twin._spec, local=replace(twin._spec.local, data_parallel=2))
-    whole, parts = twin.execute(request), combine([recompute(twin._engine, spec, rank, request) for rank in (0, 1)])
+    whole, parts = twin.execute(request), combine([recompute(twin._twin, spec, rank, request) for rank in (0, 1)])
     assert np.allclose(parts.own, whole.own, atol=1e-4) and distances(parts) == pytest.approx([2, 2], abs=1e-3)
     relabelled = replace(honest, sent=(*honest.sent[:-1], honest.sent[-1][::-1]))
     assert distances(twin.execute(relabelled))[0] > TOLERANCE
     labels_BT = honest.sent[-1].copy()
     labels_BT[0, 0] ^= 1
     one_label = replace(honest, sent=(*honest.sent[:-1], labels_BT))
-    claims = [recompute(twin._engine, spec, rank, one_label).claimed for rank in (0, 1)]
+    claims = [recompute(twin._twin, spec, rank, one_label).claimed for rank in (0, 1)]
     assert all(np.isnan(one[0]).any() and not one[1].any() for one in claims), "no rank has a backward pass alone"

@@ -121,7 +121,7 @@ class Pipeline:
                 _, again = self.loss(step, index, data[index], waiting[index])
                 assert all(np.array_equal(a, b) for a, b in zip(gradient, again, strict=True))
             if double and index == 3:
-                self.engines[1]._counted.clear()
+                self.engines[1]._work.counted.clear()
                 self.loss(step, index, data[index], waiting[index])
             self.engines[0].backward((step, index), gradient)
             if index + 2 < MICROBATCHES:

@@ -1,0 +1,136 @@
+"""What a shard does for the checks of work: it measures what arrives, and repeats other replicas' microbatches.
+
+The wrong work that tests these checks is injected here, too; `actors.shards.cheats` decides what it is.
+
+Legend: B batch, T tokens, D channels at a boundary, K those of them that travel.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import replace
+
+import torch
+from torch import Tensor
+
+from sharding.codecs.base import Array, Arrays, Codec
+from sharding.engine.common_state import CommonState
+from sharding.engine.named_state import NamedState
+from sharding.engine.passes import StagePasses
+from sharding.engine.received_measures import UsualDirection, root_mean_square
+from sharding.engine.step_work import StepWork
+from sharding.plan.codec_steps import CodecSteps
+
+
+class StageChecks:
+    """The checks of one engine.
+
+    Args:
+        passes: the engine's passes, which this object watches from now on.
+        steps: says how each step is encoded.
+        work: what the engine has computed since the last commit.
+        trained: the names of the trained parameters.
+        named: the weights that this replica computes with.
+        common: with local steps, the weights of the last commit.
+    """
+
+    def __init__(
+        self,
+        passes: StagePasses,
+        steps: CodecSteps,
+        work: StepWork,
+        trained: Collection[str],
+        named: NamedState,
+        common: CommonState | None,
+    ) -> None:
+        self._passes, self._codecs, self._steps, self._work = passes, passes.codecs, steps, work
+        self._trained, self._named, self._common = trained, named, common
+        self.measures, self.received_size = False, -1.0
+        """Whether passes measure the root mean square of the activation or gradient that they get, and the last one."""
+        self.received_turn = -1.0
+        """1 less the cosine between the last activation's mean over its tokens and those before it."""
+        self._direction = UsualDirection()
+        self.distort: Callable[[Array, bool], Array] | None = None
+        """Fault injection: changes what leaves the stage. Its second argument says whether that is a gradient."""
+        passes.arriving, passes.leaving = self._measure, self._leaving
+
+    def _measure(self, x_BTD: Tensor, codec: Codec | None, is_gradient: bool) -> None:
+        if codec is None or not self.measures:
+            self.received_size = self.received_turn = -1.0
+            return
+        x_BTK = self._codecs.sent_channels(codec, x_BTD.detach())
+        self.received_size = root_mean_square(x_BTK)
+        if not is_gradient:
+            self.received_turn = self._direction.add(x_BTK)
+
+    def _leaving(self, x_BTD: Tensor, is_gradient: bool) -> Tensor:
+        distort = self.distort
+        return x_BTD if distort is None else _changed(x_BTD, lambda values: distort(values, is_gradient))
+
+    def recompute(
+        self,
+        step: int,
+        x: Arrays,
+        labels_BT: Array,
+        backward: tuple[Arrays, Arrays] | float | None,
+        perturb: Callable[[Array], Array] | None = None,
+    ) -> tuple[Arrays, Arrays]:
+        """Return the messages with the stage's output and with its input's gradient, or (). Nothing is counted or kept.
+
+        Args:
+            backward: the message with the other replica's output, and that with its gradient; on the last stage the
+                `weight` of the loss; None for the forward pass alone.
+            perturb: changes the input, and both results before they are encoded.
+        """
+        coding = self._steps.coding(step)
+        before, after = self._codecs.before.using(coding), self._codecs.after.using(coding)
+        given = self._passes.receive(x, labels_BT, coding)
+        if perturb is not None and given.x.requires_grad:
+            given = replace(given, x=_changed(given.x, perturb).requires_grad_(True))
+        sent: Arrays = ()
+        if isinstance(backward, float):
+            product = self._passes.loss(given, labels_BT) * backward
+        else:
+            y_BTD = self._passes.output(given, keep=backward is not None)
+            sent = after.forward.encode(self._leaving(_changed(y_BTD, perturb), False), given.known)
+            if backward is None:
+                return sent, ()
+            product = y_BTD * after.decode_gradient(backward[1], y_BTD, backward[0], given.known)
+        if not given.x.requires_grad:
+            return sent, ()
+        g_BTD = _changed(self._passes.input_gradient(product, given.x), perturb)
+        return sent, before.encode_gradient(self._leaving(g_BTD, True), given.message, given.known)
+
+    def values_of(self, step: int, message: Arrays, labels_BT: Array, *, is_gradient: bool) -> Array:
+        """Return what the receiver decodes of such a message, fp32 [B, T, K]."""
+        coding = self._steps.coding(step)
+        codec = self._codecs.before.using(coding).backward if is_gradient else self._codecs.after.using(coding).forward
+        decoded_BTD = codec.decode(message, self._passes.device, self._codecs.known(labels_BT))
+        values: Array = self._codecs.sent_channels(codec, decoded_BTD).float().cpu().numpy()
+        return values
+
+    def copy_weights(self) -> dict[str, Tensor]:
+        """Return a copy of the trained weights that this replica computes with, on the CPU. A collective call."""
+        return {name: self._named.full_tensor(name).clone() for name in self._trained}
+
+    @contextmanager
+    def using_weights(self, weights: Mapping[str, Tensor] | None = None) -> Iterator[None]:
+        """Compute with such a copy meanwhile; by default with the weights of the last commit. A collective call."""
+        if weights is None and not self._work.stepped:
+            yield
+            return
+        own = self.copy_weights()
+        if weights is not None:
+            self._named.load_parameters(lambda name, _: weights[name])
+        elif self._common is not None:
+            self._common.restore()
+        try:
+            yield
+        finally:
+            self._named.load_parameters(lambda name, _: own[name])
+            self._work.drop_graphs()
+
+
+def _changed(tensor: Tensor, change: Callable[[Array], Array] | None) -> Tensor:
+    return tensor if change is None else torch.from_numpy(change(tensor.detach().float().cpu().numpy())).to(tensor)

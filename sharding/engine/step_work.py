@@ -1,0 +1,26 @@
+"""The microbatches that a shard has worked on since the last commit."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+
+from sharding.engine.passes import Microbatch
+from sharding.parallel.weight_gradients import Key
+
+
+@dataclass
+class StepWork:
+    """Which microbatches wait for their backward pass, and which are in the accumulated gradient."""
+
+    in_flight: dict[Key, Microbatch] = field(default_factory=dict)
+    counted: set[Key] = field(default_factory=set)
+    stepped: int = 0
+    """So many of the counted ones have gone into inner steps."""
+
+    def drop_graphs(self) -> None:
+        """Call this when the weights are written to: the forward passes in flight then have to be repeated."""
+        self.in_flight = {key: replace(one, y=one.y.detach()) for key, one in self.in_flight.items()}
+
+    def clear(self) -> None:
+        """Forget all microbatches."""
+        self.in_flight, self.counted, self.stepped = {}, set(), 0

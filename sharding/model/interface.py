@@ -1,0 +1,71 @@
+"""What every kind of pipeline stage offers, so that the engine, serving and export need not ask which kind it is.
+
+Legend: B batch, T tokens, W channels at a boundary, D hidden size, V vocabulary.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from dataclasses import dataclass
+
+from torch import Tensor, nn
+
+from sharding.model.head import Head
+from sharding.model.kv_cache import KVCache
+
+
+@dataclass(frozen=True)
+class PassContext:
+    """What the layers may need to know about the tokens of a pass, besides their activations."""
+
+    ids: Tensor | None = None
+    """The token ids [B, T]. A few architectures read them in their layers."""
+    positions: Tensor | None = None
+    """The position of each token in its own text, [B, T]. None means that each row is a single text."""
+
+
+NO_CONTEXT = PassContext()
+
+
+class StageModule(nn.Module, ABC):
+    """A contiguous range of a model's layers, with the embedding on the first stage and the head on the last.
+
+    A parameter has the same name in every partition, so checkpoints and hashes do not depend on the layout. The name
+    begins with `embedding.`, `layers.N.`, `norm.` or `head.`, which tells the stage that holds it. Only the parameters
+    that are trained require gradients.
+    """
+
+    layers: nn.ModuleDict
+    """The blocks, by the number that each has in the whole model."""
+    head: Head | None
+    activation_checkpointing = False
+    """Whether blocks keep only their input, and run again in the backward pass."""
+
+    @abstractmethod
+    def hidden(self, x: Tensor, cache: KVCache | None = None, context: PassContext = NO_CONTEXT) -> Tensor:
+        """Compute all but the head: return x_BTW for the next stage, or the head's input x_BTD on the last stage."""
+
+    def forward(
+        self,
+        x: Tensor,
+        cache: KVCache | None = None,
+        labels_BT: Tensor | None = None,
+        context: PassContext = NO_CONTEXT,
+    ) -> Tensor:
+        """Map token ids [B, T] (integers, first stage) or x_BTW to x_BTW, or to logits_BTV on the last stage.
+
+        With tensor parallelism, the logits are those of this rank's token ids, and other outputs the same on all ranks.
+        With a `cache`, the tokens follow those of the earlier calls; that is for generation, without gradients.
+        With labels, the last stage returns the `mean_loss` of its logits, which it never has all at once.
+        """
+        y = self.hidden(x, cache, context)
+        return y if self.head is None else self.head(y, labels_BT)
+
+    @abstractmethod
+    def mean_loss(self, logits_BTV: Tensor, labels_BT: Tensor) -> Tensor:
+        """Return the mean cross-entropy of the last stage's output in nats; with tensor parallelism, of all ranks."""
+
+    def compile_blocks(self) -> None:
+        """Let torch compile each block when it first computes."""
+        for block in self.layers.values():
+            block.compile()
