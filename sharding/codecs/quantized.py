@@ -43,6 +43,10 @@ class QuantizedCodec:
 
     def encode(self, tensor: Tensor, known: Known = NOTHING) -> Arrays:
         """Return codes, ranges and offsets. They are computed on the tensor's device."""
+        return tuple(map(_array, self.quantize(tensor)))
+
+    def quantize(self, tensor: Tensor) -> tuple[Tensor, ...]:
+        """Return the same as tensors that stay on the device."""
         *rows, width = tensor.shape
         x_RNS = tensor.detach().float().reshape(-1, self.format.blocks(width), width // self.format.blocks(width))
         low_RN1 = x_RNS.amin(-1, keepdim=True).clamp_(max=0)
@@ -60,7 +64,7 @@ class QuantizedCodec:
             codes = first | (second << 4)
         blocks = (*rows, -1)
         ranges = range_RN1.reshape(blocks).view(torch.uint16)
-        return _array(codes), _array(ranges), _array(offset_RN1.to(torch.uint8).reshape(blocks))
+        return codes, ranges, offset_RN1.to(torch.uint8).reshape(blocks)
 
     def decode(self, arrays: Arrays, device: str = "cpu", known: Known = NOTHING) -> Tensor:
         """Return the tensor, computed on `device`. Raises ValueError when this codec cannot have made the arrays."""

@@ -6,9 +6,10 @@ Legend: R rows (the tokens of all pieces, one piece after the other), W channels
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
+import numpy as np
 import numpy.typing as npt
 
 from sharding.config import ModelConfig
@@ -18,6 +19,14 @@ from sharding.plan.partition import StageSpec
 Array = npt.NDArray[Any]
 NO_TOKEN, NOT_FINITE = -1, -2
 """In the place of a token: after a piece that does not end its prompt, and if the logits are not finite."""
+NO_MATCH = -3
+"""In the place of a token, if the answer's grammar cannot be followed."""
+BLOCK = 32
+"""A cache grows by so many tokens at a time."""
+CODEC_BLOCK = 64
+"""So many neighbouring values of a quantised row share a range and an offset."""
+_ADDED = {"omit_default": True}
+"""Such a field stays out of messages while it has its default, because the previous level does not know it."""
 
 
 @dataclass(frozen=True)
@@ -28,6 +37,33 @@ class SamplingRule:
     top_p: float = 1.0
     top_k: int = 0
     seed: int = 0
+    min_p: float = field(default=0.0, metadata=_ADDED)
+    """A token needs this share of the likeliest one's probability (Nguyen et al., arXiv 2407.01082)."""
+    frequency_penalty: float = field(default=0.0, metadata=_ADDED)
+    """It is subtracted from a token's logit for each time that the answer has the token."""
+    presence_penalty: float = field(default=0.0, metadata=_ADDED)
+    """It is subtracted once if the answer has the token."""
+    repetition_penalty: float = field(default=1.0, metadata=_ADDED)
+    """It divides the positive logits of the tokens in prompt and answer, and multiplies the negative ones."""
+    repetition_window: int = field(default=0, metadata=_ADDED)
+    """`repetition_penalty` looks at so many of the last tokens, and with 0 at all."""
+    bias: tuple[tuple[int, float], ...] = field(default=(), metadata=_ADDED)
+    """Token ids, each with what is added to its logit."""
+
+    @property
+    def changes_logits(self) -> bool:
+        """Whether it has a penalty or a bias."""
+        return bool(self.frequency_penalty or self.presence_penalty or self.repetition_penalty != 1 or self.bias)
+
+
+@dataclass(frozen=True)
+class Score:
+    """How likely the model finds one token after those before it."""
+
+    logprob: float
+    is_likeliest: bool
+    alternatives: tuple[tuple[int, float], ...] = ()
+    """The likeliest ids at its position, each with its log-probability."""
 
 
 @dataclass(frozen=True)
@@ -41,6 +77,21 @@ class NewSequence:
     capacity: int
     """Tokens that it will have at most."""
     rule: SamplingRule = SamplingRule()
+    source: int | None = None
+    """The slot whose cache has the tokens before its first piece. It is copied, unless it is this slot itself."""
+    answered: int = 0
+    """So many of the prompt's last tokens are the beginning of the answer, which an earlier route has written."""
+    grammar: bytes = b""
+    """The answer must match it. It is in one of llguidance's formats."""
+    score_from: int = 0
+    """The tokens from this position on get a `Score`. With 0, none does."""
+    alternatives: int = 0
+    """The number of them in each score."""
+
+    @property
+    def answer_from(self) -> int:
+        """The position at which the answer begins."""
+        return self.prompt_tokens - self.answered
 
 
 @dataclass(frozen=True)
@@ -53,11 +104,66 @@ class Batch:
     """Slots whose caches are dropped first."""
     opened: tuple[NewSequence, ...] = ()
     pieces: tuple[tuple[int, int], ...] = ()
-    """(Slot, number of tokens). They follow those that the slot's cache has."""
+    """(Slot, number of tokens). In a piece after the prompt, all tokens but the first are drafts."""
     ids: Array | None = None
     """[R], int32; None without pieces."""
     inputs: Array | None = None
-    """x_RW from the stage before, in the model's type; None on stage 0."""
+    """x_RW from the stage before, as `row_codec` has encoded it; None on stage 0."""
+    starts: tuple[int, ...] = ()
+    """The position of each piece. If it is empty, the pieces follow what their caches have."""
+    drafts: tuple[int, ...] = ()
+    """On stage 0, how many tokens the draft model may add to each piece."""
+    bits: int = 0
+    """Rows travel as integers of so many bits, or with 0 as they are."""
+    may_narrow: bool = False
+    """Whether a shard that computes an fp32 model in bf16 may send bf16."""
+    is_base: bool = False
+    """Whether it is computed without what LoRA has trained."""
+    cache_tokens: int = 0
+    """All caches together never have more tokens, in whole blocks. It is 0 if that is not known."""
+    tokenizer: bytes = b""
+    """The last stage gets the packed tokenizer once, before its first grammar."""
+
+
+@dataclass(frozen=True)
+class BatchResult:
+    """What a shard returns if that is more than an array. Each tuple is empty, or has an entry for each piece."""
+
+    values: Array
+    drafts: tuple[tuple[int, ...], ...] = ()
+    """The tokens that the draft model has added."""
+    drafting_s: float = 0.0
+    """The time for all of them, including any prompt that the draft model had to read."""
+    draft_s: float = 0.0
+    """The time for one of them, or 0 if it was not measured."""
+    agreed: tuple[tuple[int, ...], ...] = ()
+    """The drafts that were right. The piece's token follows them."""
+    scores: tuple[tuple[Score, ...], ...] = ()
+
+    @staticmethod
+    def of(computed: Computed) -> BatchResult:
+        """Return either kind of result in this form."""
+        return computed if isinstance(computed, BatchResult) else BatchResult(computed)
+
+
+Computed = Array | BatchResult
+
+
+def blocks_for(tokens: int) -> int:
+    """Return how many blocks a cache needs for so many tokens."""
+    return -(-tokens // BLOCK)
+
+
+def common_prefix(one: Array, other: Array) -> int:
+    """Return with how many equal ids two sequences begin."""
+    length = min(len(one), len(other))
+    unequal = np.flatnonzero(one[:length] != other[:length])
+    return int(unequal[0]) if len(unequal) else length
+
+
+def can_roll_back(model: ModelConfig) -> bool:
+    """Whether the model's caches can forget their last tokens. Drafts need that, and so does reusing part of one."""
+    return True
 
 
 def cache_bytes_per_token(model: ModelConfig, stage: StageSpec, local: LocalConfig) -> int:

@@ -8,7 +8,7 @@ from dataclasses import replace
 import numpy as np
 
 from sharding.engine.engine import StageEngine
-from sharding.generation.batch import Array, Batch
+from sharding.generation.batch import Batch, Computed
 from sharding.generation.decoder import StageDecoder
 from sharding.generation.weights import DecoderWeights
 from sharding.model.initial_values import InitialValues
@@ -53,6 +53,6 @@ class CommitCopies:
             self._frozen = weights
         return weights
 
-    def generate(self, batch: Batch) -> Array:
+    def generate(self, batch: Batch) -> Computed:
         """See `StageDecoder.run`."""
         return self._decoder.run(batch, self._copies.get(batch.version)) if self._computes else np.empty(0, np.int32)

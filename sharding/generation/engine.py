@@ -17,7 +17,7 @@ from sharding.engine.host_copies import moved
 from sharding.engine.named_state import MODEL, SliceAddress, StateSlice, tensor_name
 from sharding.engine.parameter_hash import ParameterHash
 from sharding.engine.process_group import join_group
-from sharding.generation.batch import Array, Batch
+from sharding.generation.batch import Batch, Computed
 from sharding.generation.decoder import StageDecoder
 from sharding.generation.weights import DecoderWeights
 from sharding.measurement.device import peak_memory
@@ -66,7 +66,7 @@ class ServingEngine:
             calm_gloo_threads()
         trim_heap(self.parameters_count)
 
-    def generate(self, batch: Batch) -> Array:
+    def generate(self, batch: Batch) -> Computed:
         """See `StageDecoder.run`."""
         if torch.get_num_threads() != self.spec.local.threads:  # each thread that calls has its own number
             torch.set_num_threads(self.spec.local.threads)

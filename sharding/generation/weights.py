@@ -15,6 +15,7 @@ from torch.nn import functional
 from sharding.config import ModelConfig
 from sharding.dtypes import DTYPES
 from sharding.engine.host_copies import copy_values
+from sharding.generation.products import product
 from sharding.model.stage import build_stage
 from sharding.parallel.group import TensorParallelGroup
 from sharding.parallel.slices import parameter_slices
@@ -22,18 +23,7 @@ from sharding.plan.partition import StageSpec
 from sharding.pretrained.names import is_adapter
 
 FEW_ROWS = 48
-"""Up to these, a CPU uses `_product_by_blocks`."""
-
-
-def _product_by_blocks(weight_OI: Tensor, x_RI: Tensor) -> Tensor:
-    """Return x W' as (W x')', with a block of W for each thread.
-
-    For x W', MKL first copies all of W into another order, and for a single row it uses only one thread.
-    """
-    outputs, inputs = weight_OI.shape
-    blocks = next(count for count in range(torch.get_num_threads(), 0, -1) if outputs % count == 0)
-    y_OR = torch.bmm(weight_OI.view(blocks, -1, inputs), x_RI.T.expand(blocks, -1, -1)).view(outputs, -1)
-    return y_OR.T.contiguous()
+"""Deprecated, and not used."""
 
 
 @dataclass(frozen=True)
@@ -48,13 +38,10 @@ class Projection:
 
     def __call__(self, x_RI: Tensor) -> Tensor:
         """Return y_RO."""
-        if len(x_RI) <= FEW_ROWS and x_RI.is_cpu and x_RI.dtype is torch.float32:
-            y_RO = _product_by_blocks(self.weight, x_RI)
-            y_RO = y_RO if self.bias is None else y_RO.add_(self.bias)
-        else:
-            y_RO = functional.linear(x_RI, self.weight, self.bias)
+        y_RO = product(x_RI, self.weight)
+        y_RO = y_RO if self.bias is None else y_RO.add_(self.bias)
         for outputs, a, b in self.adapters:
-            y_RO[:, outputs].add_(functional.linear(functional.linear(x_RI, a) * self.scale, b))
+            y_RO[:, outputs].addmm_(functional.linear(x_RI, a), b.T, alpha=self.scale)
         return y_RO
 
 
