@@ -15,6 +15,7 @@ scripts/bench codecs [--short | --search] [--codec NAME] [--json PATH]
 scripts/bench averaging [--only scratch|finetuning|loopback] [--set averaging.key=value ...] [--json PATH]
 scripts/bench drift [--codec NAME] [--json PATH]
 scripts/bench finetune [--only FIGURE ...] [--repeats N] [--json PATH]
+scripts/bench large [--only FIGURE ...] [--repeats N] [--json PATH]
 scripts/bench serve [--only FIGURE ...] [--repeats N] [--json PATH]
 scripts/bench tickets [--json PATH] [section.key=value ...]
 scripts/bench club [--output FOLDER] [--json PATH]
@@ -45,6 +46,7 @@ from benchmarks.drift import command as drift
 from benchmarks.finetune import command as finetune
 from benchmarks.homes import links as homes
 from benchmarks.hostile import measure as hostile
+from benchmarks.large import command as large
 from benchmarks.membership import processes
 from benchmarks.pipeline import command as pipeline
 from benchmarks.plan import command as plan
@@ -69,6 +71,7 @@ BENCHMARKS = {
     "averaging": averaging,
     "drift": drift,
     "finetune": finetune,
+    "large": large,
     "serve": serve,
     "hostile": hostile,
     "homes": homes,

@@ -53,6 +53,11 @@ class ModelConfig:
     lora_targets: list[str] = field(default_factory=lambda: ["q_proj", "v_proj"], hash=False)
     """The matrices of each block that get an adapter, as in peft: of q_proj, k_proj, v_proj, o_proj, gate_proj, up_proj
     and down_proj, or `all-linear` for all of them."""
+    frozen: Literal["model", "bf16", "int8", "nf4"] = "model"
+    """How LoRA's frozen weights are held. `model`: in the type that a shard computes with. `bf16` takes 2 bytes a
+    parameter, `int8` 1.06, and `nf4` 0.56 (QLoRA; it needs the extra `nf4`). Embedding and head are not quantised."""
+    published_4bit: Literal["", "nf4", "fp4"] = ""
+    """From `pretrained`: its matrices are published in this format of bitsandbytes, and are used as they are."""
     family: Literal["llama", "mistral", "qwen2", "qwen3"] = "llama"
     """`qwen2` has biases of queries, keys and values. `qwen3` has norms of each head's queries and keys."""
     head_dim: Annotated[int, Interval(ge=0, le=100_000)] = 0

@@ -71,6 +71,7 @@ def check_pretrained(config: RunConfig) -> None:
     for name in ("lora_rank", "revision", "tie_embeddings"):
         if getattr(model, name) and not model.is_pretrained:
             raise ConfigError(f"model.{name} needs model.pretrained: a name on the Hub, or a model's folder.")
+    _check_frozen(model)
     if 0 < model.sliding_window < length:
         raise ConfigError(
             f"The model attends only to the last {model.sliding_window} tokens, and Tessera has no sliding window: set "
@@ -81,6 +82,18 @@ def check_pretrained(config: RunConfig) -> None:
     steps = config.codec.calibration_steps
     if steps and (steps != sorted(set(steps)) or not model.is_pretrained):
         raise ConfigError("codec.calibration_steps is set by the launcher. Leave it out.")
+
+
+def _check_frozen(model: ModelConfig) -> None:
+    if model.published_4bit and (model.frozen != "nf4" or not model.lora_rank):
+        raise ConfigError(
+            f"The model {model.pretrained} is published in 4 bits, so only adapters can be trained: set "
+            "model.lora_rank=16 and model.frozen=nf4, or use the model that it was made from."
+        )
+    if model.frozen != "model" and not model.lora_rank:
+        raise ConfigError(
+            f"model.frozen={model.frozen} needs model.pretrained and model.lora_rank: without LoRA, nothing is frozen."
+        )
 
 
 def _check_ratios(config: RunConfig) -> None:

@@ -22,7 +22,7 @@ _RESULTS = {
     "data": "fingerprint tokenizer_hash num_ids",
     "checkpoint": "first_sample first_timeline held_out owner training resume_manifest keepers",
     "codec": "calibration_steps",
-    "model": "pretrained_hash block_hash block_sizes block_flops block_activations",
+    "model": "pretrained_hash published_4bit block_hash block_sizes block_flops block_activations",
     "serve": "kept_channels",
     "mesh": "joins trusted_decision hosted has_ticket contacts",
 }

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from sharding.plan.frozen_sizes import tile_bytes, weight_bytes
 from sharding.plan.memory import (
     CONTROL_PROCESS,
     CPU_KERNELS,
@@ -14,11 +15,11 @@ from sharding.plan.memory import (
     MemoryEstimate,
     MemoryParts,
 )
-from sharding.plan.partition import StageSpec, stage_parameters, trained_parameters
+from sharding.plan.partition import StageSpec, trained_parameters
 from sharding.sections import Sections
 
 LOADING_COPIES = 2
-"""Of the largest parameter, while it is read and converted."""
+"""So many copies of the largest trained parameter exist while a state is loaded."""
 
 
 def serving_memory(
@@ -40,14 +41,18 @@ def serving_memory(
         max(local.tensor_weights) / sum(local.tensor_weights),
     )
     trained = trained_parameters(model, stage)
-    values = stage_parameters(model, stage) + (0 if training is None else (copies - 1) * trained)
-    weights, caches = round((2 if is_bf16 else FP32) * values * share), round(cache_bytes * share)
+    size, caches = 2 if is_bf16 else FP32, round(cache_bytes * share)
+    held = weight_bytes(model, stage, size, on_gpu=on_gpu)
+    # A shard that trains lends its frozen matrices and its embedding to the copies.
+    more = held.frozen + tile_bytes(model, size, on_gpu=on_gpu) if training is None else size * (copies - 1) * trained
+    weights = round((held.parameters + more) * share)
     if training is None:
         largest = model.hidden_size * max(model.intermediate_size, model.vocab_size * (stage.embedding or stage.head))
         machine = MemoryParts(
             imports=IMPORTS + CONTROL_PROCESS // local.world_size,
+            parameters=round(held.embedding * share),
             master_weights=round(FP32 * trained * share) if is_bf16 and model.dtype == "fp32" else 0,
-            working=LOADING_COPIES * FP32 * largest + (STAGING if on_gpu else CPU_KERNELS),
+            working=LOADING_COPIES * FP32 * min(largest, trained) + (STAGING if on_gpu else CPU_KERNELS),
         )
         training = MemoryEstimate(
             machine, MemoryParts(imports=GPU_CONTEXT, working=STAGING) if on_gpu else MemoryParts()

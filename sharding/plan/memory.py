@@ -13,8 +13,10 @@ from dataclasses import dataclass
 
 from sharding.config import AveragingConfig, ModelConfig, OptimizerConfig
 from sharding.local_config import LocalConfig
+from sharding.plan.frozen_sizes import tile_bytes, weight_bytes
 from sharding.plan.loss_chunks import chunk_tokens
-from sharding.plan.partition import StageSpec, stage_parameters, trained_parameters
+from sharding.plan.partition import StageSpec, trained_parameters
+from sharding.plan.presets import adapted_matrices
 
 FP32 = 4
 """Bytes of a value."""
@@ -132,7 +134,9 @@ def estimate_memory(
     size, zero = (2, max(2, local.zero_stage)) if is_bf16 else (FP32, local.zero_stage)
     share, offloads = max(local.tensor_weights) / sum(local.tensor_weights), local.offload != "none"
     trained = trained_parameters(model, stage)
-    values, held = round(trained * share), round(stage_parameters(model, stage) * share)
+    weights = weight_bytes(model, stage, size, on_gpu=on_gpu)
+    values, held = round(trained * share), round(weights.parameters / size * share)
+    frozen = round(weights.frozen * share)
     part = FP32 * values // ranks
     # Muon's matrices have one momentum, which stays on the device.
     ends = (stage.embedding + stage.head) * model.vocab_size * model.hidden_size * (not model.lora_rank)
@@ -142,7 +146,7 @@ def estimate_memory(
         master_weights=part if is_bf16 or offloads else 0,  # else the parameters are their own
         optimizer_state=kinds * FP32 * round((trained - matrices) * share) // (ranks if zero else 1),
     )
-    partitions = MemoryParts(parameters=size * held // ranks if zero == 3 else 0)
+    partitions = MemoryParts(parameters=size * held // ranks + frozen if zero == 3 else 0)
     activations = _activations(model, stage, local, work, share, is_bf16=is_bf16, on_gpu=on_gpu)
     largest = min(trained, model.hidden_size * max(model.intermediate_size, model.vocab_size if ends else 0))
     update = FP32 * (
@@ -155,14 +159,17 @@ def estimate_memory(
     )
     backward = BACKWARD_SHARE + RECORDED_SHARE * work.weights_apart
     passes = PASS_OVERHEAD * activations + backward * one + size * largest * share  # and a parameter's gradient
+    passes += tile_bytes(model, size, on_gpu=on_gpu)
     computing = MemoryParts(
-        parameters=size * (min(held, MAX_GATHERED) if zero == 3 else held),
+        parameters=size * min(held, MAX_GATHERED) if zero == 3 else size * held + frozen,
         optimizer_state=FP32 * matrices // local.world_size,
         gradients=part,
         activations=activations,
         working=round(max(passes, update - activations)),  # the update comes after the passes
     )
     machine = _outside_the_engine(FP32 * trained, FP32 * (kinds * (trained - matrices) + matrices), local, duties)
+    waiting = _waiting_on_host(model, stage, local, work, size) if on_gpu else 0
+    machine = _sum(machine, MemoryParts(parameters=round(weights.embedding * share), activations=waiting))
     if offloads:
         machine = _sum(machine, partitions, state if local.offload == "cpu" else MemoryParts())
     else:
@@ -198,6 +205,14 @@ def _outside_the_engine(weights: int, moments: int, local: LocalConfig, duties: 
     )
 
 
+def _waiting_on_host(model: ModelConfig, stage: StageSpec, local: LocalConfig, work: Microbatches, size: int) -> int:
+    """Return the bytes that `HostStash` keeps off a GPU: the input of each block, and the stage's input and output."""
+    if stage.head or not local.activation_checkpointing:
+        return 0
+    tokens = -(-work.sequences // local.data_parallel) * work.tokens
+    return work.in_flight * tokens * (len(stage.layers) + 2) * size * model.hidden_size
+
+
 def _activations(
     model: ModelConfig,
     stage: StageSpec,
@@ -218,10 +233,17 @@ def _activations(
     kv_heads = model.num_heads if on_gpu and not is_bf16 else model.num_kv_heads
     heads = (3 if model.family == "qwen3" else 2) * (model.num_heads + kv_heads)
     columns = round(model.intermediate_size * share)
-    block = round((2 if is_bf16 else FP32) * (norms + heads * model.head_size * share + 4 * columns))
+    size, values = 2 if is_bf16 else FP32, norms + heads * model.head_size * share + 4 * columns
+    if model.lora_rank:  # a frozen matrix keeps its input only for an adapter
+        adapted = set(adapted_matrices(model))
+        unused = sum(adapted.isdisjoint(one) for one in (("q_proj", "k_proj", "v_proj"), ("gate_proj", "up_proj")))
+        values += len(adapted) * model.lora_rank - unused * model.hidden_size - ("down_proj" not in adapted) * columns
+    block = round(size * values)
     block, layers = model.block_activations or block, len(stage.layers)
-    if local.activation_checkpointing:  # inputs of the blocks; one block is computed again, and has gradients
-        kept = flying * layers * (FP32 * model.hidden_size if on_gpu else round(CHECKPOINT_SHARE * block)) + 2 * block
+    if local.activation_checkpointing and on_gpu:  # the inputs of the blocks wait on the host, except on the last stage
+        kept = (3 + stage.head * layers) * size * model.hidden_size + block
+    elif local.activation_checkpointing:  # inputs of the blocks; one block is computed again, and has gradients
+        kept = flying * layers * round(CHECKPOINT_SHARE * block) + 2 * block
     else:
         # Inputs and output gradients of the linear layers keep 8 values of D for a token, and 5 of F.
         recorded = FP32 * (8 * model.hidden_size + 5 * columns) if work.weights_apart and not model.lora_rank else 0

@@ -1,0 +1,26 @@
+"""scripts/bench large [--only FIGURE ...]"""
+
+from __future__ import annotations
+
+import argparse
+import importlib
+import tempfile
+from pathlib import Path
+
+PARTS: dict[str, tuple[str, ...]] = {}
+"""The figures of each module of this folder. It has `measure(folder, options)`, and is imported only if it is run."""
+
+
+def options(command: argparse.ArgumentParser) -> None:
+    """Add the options of `bench large`."""
+    names = [name for part, figures in PARTS.items() for name in (part, *figures)]
+    command.add_argument("--only", nargs="+", choices=names, default=names, metavar="FIGURE", help=", ".join(names))
+
+
+def run(given: argparse.Namespace) -> dict[str, float]:
+    """Return the figures of the parts that were asked for, by their own name or by that of a figure."""
+    figures: dict[str, float] = {}
+    for part in (part for part, names in PARTS.items() if {part, *names} & set(given.only)):
+        with tempfile.TemporaryDirectory(prefix="tessera-bench-") as folder:
+            figures |= importlib.import_module(f"benchmarks.large.{part}").measure(Path(folder), given)
+    return figures

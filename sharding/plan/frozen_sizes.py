@@ -1,0 +1,50 @@
+"""How much memory the weights of a stage take, with the choices of `model.frozen`. Does not import torch."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from sharding.config import ModelConfig
+from sharding.plan.partition import StageSpec, stage_parameters, trained_parameters
+from sharding.plan.presets import embedding_parameters
+
+BYTES_PER_PARAMETER = {"bf16": 2.0, "int8": 1 + 4 / 64, "nf4": 0.5 + 4 / 64}
+"""A quantised matrix has one fp32 scale for each 64 values."""
+CPU_TILE, GPU_TILE = 1 << 21, 1 << 25
+"""So many values of a frozen matrix are widened at a time. A CPU keeps them in its cache, and a GPU needs few calls."""
+
+
+@dataclass(frozen=True)
+class WeightBytes:
+    """The bytes of a whole stage's weights, by the way in which they are held."""
+
+    parameters: int
+    """These are torch's parameters, which ZeRO 3 can split."""
+    frozen: int = 0
+    """These are the matrices and the head in the type of `model.frozen`."""
+    embedding: int = 0
+    """This is a frozen embedding, which stays in the machine's memory."""
+
+    @property
+    def total(self) -> int:
+        """The bytes of all weights."""
+        return self.parameters + self.frozen + self.embedding
+
+
+def weight_bytes(model: ModelConfig, stage: StageSpec, size: int, *, on_gpu: bool) -> WeightBytes:
+    """Return what the weights of a stage take if it computes with values of `size` bytes."""
+    count, table = stage_parameters(model, stage), embedding_parameters(model)
+    if model.frozen == "model":
+        on_host = table if model.lora_rank and stage.embedding and on_gpu else 0
+        return WeightBytes(size * (count - on_host), embedding=size * on_host)
+    trained = trained_parameters(model, stage) if model.lora_rank else 0
+    blocks = count - trained - (stage.embedding + stage.head) * table  # norms and biases are too few to matter
+    frozen = round(BYTES_PER_PARAMETER[model.frozen] * blocks) + 2 * table * stage.head
+    return WeightBytes(size * trained, frozen, 2 * table * stage.embedding)
+
+
+def tile_bytes(model: ModelConfig, size: int, *, on_gpu: bool) -> int:
+    """Return the memory of the part of a frozen matrix that is widened for a product."""
+    if model.frozen == "model" or BYTES_PER_PARAMETER[model.frozen] == size:
+        return 0
+    return size * min(GPU_TILE if on_gpu else CPU_TILE, model.hidden_size * model.intermediate_size)
