@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+from collections.abc import Iterator
 
 import pytest
 from hypothesis import settings
@@ -36,3 +37,13 @@ def _old_objects_are_not_searched() -> None:
     """DeepSpeed collects garbage for each engine of ZeRO 3, which takes a second with all tests in memory."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _own_quantized_weights(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Keep the quantised weights of tests out of the user's cache."""
+    folder = str(tmp_path_factory.mktemp("assets"))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("HF_ASSETS_CACHE", folder)
+        patch.setattr("huggingface_hub.constants.HF_ASSETS_CACHE", folder)
+        yield

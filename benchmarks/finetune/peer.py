@@ -24,6 +24,7 @@ from orchestrator.run.resolve import resolve_config
 from sharding.config import ModelConfig, OptimizerConfig
 from sharding.model.initial_values import initial_value
 from sharding.model.stage import whole_model
+from sharding.parallel.frozen import bitsandbytes_operators
 from sharding.plan.lr_schedule import learning_rate
 from sharding.plan.presets import ALL_LINEAR
 from sharding.pretrained.names import hub_name, is_adapter
@@ -35,15 +36,23 @@ Batch = tuple[Tensor, Tensor]
 """Token ids [B, T], and the label that follows each."""
 
 
-def their_model(source: str) -> Any:
-    """Return a model as transformers loads it, in fp32."""
+def their_model(source: str, four_bits: dict[str, Any] | None = None) -> Any:
+    """Return a model as transformers loads it, in fp32, or quantised with these settings of bitsandbytes."""
     transformers.logging.disable_progress_bar()
-    return transformers.AutoModelForCausalLM.from_pretrained(source, dtype=torch.float32)
+    if four_bits is None:
+        return transformers.AutoModelForCausalLM.from_pretrained(source, dtype=torch.float32)
+    bitsandbytes_operators()  # so that its import fetches nothing
+    given = {
+        "quantization_config": transformers.BitsAndBytesConfig(load_in_4bit=True, **four_bits),
+        "device_map": "cpu",
+    }
+    # On some processors, a pass in evaluation mode repacks the weights, and they have no input gradient afterwards.
+    return transformers.AutoModelForCausalLM.from_pretrained(source, dtype=torch.float32, **given).train()
 
 
 def trainable(model: ModelConfig, seed: int) -> Any:
     """Return transformers' model as Tessera trains it: untied, or with peft's adapters, which begin as ours."""
-    theirs = their_model(model.pretrained)
+    theirs = their_model(model.pretrained, {"bnb_4bit_quant_type": "nf4"} if model.frozen == "nf4" else None)
     if not model.lora_rank:
         theirs.lm_head.weight = torch.nn.Parameter(theirs.lm_head.weight.detach().clone())
         return theirs

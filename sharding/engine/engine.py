@@ -51,6 +51,7 @@ from sharding.engine.weight_update import WeightUpdate, groups_by_name
 from sharding.measurement.device import peak_flops, peak_memory, synchronize
 from sharding.measurement.stopwatch import Activity, Stopwatch
 from sharding.model.initial_values import InitialValues
+from sharding.model.loading import frozen_layers
 from sharding.model.stage import build_stage
 from sharding.optimizers.builder import build_matrix_updates, build_optimizer, set_learning_rate
 from sharding.parallel.local_ranks import (
@@ -71,6 +72,7 @@ from sharding.train_config import ScheduleName, TrainConfig
 from sharding.zero.deepspeed_config import deepspeed_config
 from sharding.zero.disk_memory import keep_on_disk
 from sharding.zero.heap import trim_heap
+from sharding.zero.offloaded_start import partition_on_host
 from sharding.zero.spare_buffers import free_spare_buffers
 
 Key = tuple[int, int]
@@ -132,13 +134,17 @@ class StageEngine(FormerMembers):
         compute_type = self.computes_on.compute_type
         computed = replace(spec.model, dtype=compute_type)
         values = InitialValues(spec.model, spec.seed)
-        stage = build_stage(computed, spec.stage, spec.seed, self.device, ranks.tensor, values)
+        offloaded = local.zero_stage == 3 and local.offload != "none" and self.device != "cpu"
+        stage = build_stage(computed, spec.stage, spec.seed, self.device, ranks.tensor, values, offloaded=offloaded)
+        self.frozen_layers = frozen_layers(stage)
+        """The layers whose weights are no parameters. Generation shares these weights."""
         frozen_hash = values.frozen_hash()
         stage.activation_checkpointing = local.activation_checkpointing
         if local.compile:
             stage.compile_blocks()
         slices = parameter_slices(stage, splits_tokens=ranks.tensor.splits_tokens)
         self._shapes = {name: one.shape for name, one in slices.items()}
+        self._shapes |= {name: one.weight_slice.shape for name, one in self.frozen_layers.items()}
         self._parameters: dict[str, Any] = {name: one for name, one in stage.named_parameters() if one.requires_grad}
         """Those that are trained. Frozen ones have no gradient, no optimizer state and no place in the state."""
         self._slices = {name: slices[name] for name in self._parameters}
@@ -147,12 +153,12 @@ class StageEngine(FormerMembers):
         groups = groups_by_name(self._parameters, optimizer)
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
+            config = deepspeed_config(local, compute_type)
+            mpu = ModelParallelUnit(ranks) if ranks.tensor.size > 1 else None
+            if offloaded:
+                partition_on_host(deepspeed, stage, config, mpu, self.device)
             self._engine, self._optimizer, _, _ = deepspeed.initialize(
-                model=stage,
-                optimizer=optimizer,
-                config=deepspeed_config(local, compute_type),
-                dist_init_required=False,
-                mpu=ModelParallelUnit(ranks) if ranks.tensor.size > 1 else None,
+                model=stage, optimizer=optimizer, config=config, dist_init_required=False, mpu=mpu
             )
         disk = keep_on_disk(self._optimizer, Path(local.offload_dir)) if local.offload == "disk" else None
         free_spare_buffers(self._optimizer, ranks.data_rank, offloads=local.offload != "none")

@@ -18,6 +18,7 @@ class CommitCopies:
     """All local ranks must make the same calls, in their turn among those of the engine.
 
     Only the first data parallel rank has copies and computes. With LoRA, the copies share one of the frozen weights.
+    With `model.frozen`, they use the engine's own matrices.
 
     Args:
         engine: that trains.
@@ -46,10 +47,10 @@ class CommitCopies:
 
     def _new_weights(self) -> DecoderWeights:
         spec = self._engine.spec
-        weights = DecoderWeights(self._computed, spec.stage, self._group, self._engine.device, self._frozen)
+        lent = {name: one.frozen for name, one in self._engine.frozen_layers.items() if one.frozen is not None}
+        weights = DecoderWeights(self._computed, spec.stage, self._group, self._engine.device, self._frozen, lent)
         if spec.model.lora_rank and self._frozen is None:  # from their files, as ZeRO 3 has them in pieces
-            frozen = [name for name in weights.slices if name not in weights.trained]
-            weights.load_all(frozen, InitialValues(spec.model, spec.seed))
+            weights.load_frozen(InitialValues(spec.model, spec.seed))
             self._frozen = weights
         return weights
 

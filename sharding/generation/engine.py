@@ -23,6 +23,8 @@ from sharding.generation.weights import DecoderWeights
 from sharding.measurement.device import peak_memory
 from sharding.measurement.stopwatch import Stopwatch
 from sharding.model.initial_values import InitialValues
+from sharding.model.loading import layers_to_freeze, load_frozen
+from sharding.model.stage import build_stage
 from sharding.parallel.local_ranks import calm_gloo_threads, form_groups
 from sharding.plan.partition import stage_parameters, trained_parameters
 from sharding.zero.heap import trim_heap
@@ -51,14 +53,17 @@ class ServingEngine:
             join_group(spec.rank, local.world_size, spec.rendezvous, self.device)
         self.computes_on = prepare_device(self.device, local, model.dtype)
         compute_type, group = self.computes_on.compute_type, form_groups(spec.rank, 1, local.tensor_weights).tensor
-        self._weights = DecoderWeights(replace(model, dtype=compute_type), spec.stage, group, self.device)
+        computed, values = replace(model, dtype=compute_type), InitialValues(model, spec.seed)
+        layers = layers_to_freeze(build_stage(computed, spec.stage, 0, "meta", group), model, self.device)
+        matrices = {name: load_frozen(name, one, computed, self.device, values) for name, one in layers.items()}
+        self._weights = DecoderWeights(computed, spec.stage, group, self.device, matrices=matrices)
         self._decoder = StageDecoder(model, spec.stage, compute_type, group, self.device, kept)
         self._exact: dict[str, Tensor] | None = {} if (model.dtype, compute_type) == ("fp32", "bf16") else None
         """The slices in the machine's memory, if those that compute are rounded more than the state."""
         self._state = {tensor_name(MODEL, name): name for name in self._weights.trained}
-        values = InitialValues(model, spec.seed)
-        for name, held in self._weights.slices.items():
-            self._put(name, values(name, held.shape))
+        self._weights.load_frozen(values)
+        for name in self._weights.trained:
+            self._put(name, values(name, self._weights.slices[name].shape))
         count = trained_parameters(model, spec.stage)
         self._hash = ParameterHash(self, self._weights.trained, values.frozen_hash(), count, self.device)
         self.parameters_count = stage_parameters(model, spec.stage)

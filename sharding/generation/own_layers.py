@@ -89,12 +89,11 @@ class OwnLayers:
         return cos.index_select(0, positions_R)[:, None], (sin.index_select(0, positions_R) * self._signs_H)[:, None]
 
     def _embed(self, weights: DecoderWeights, ids_R: Tensor) -> Tensor:
-        assert weights.embedding is not None
         if self._group.size == 1:
-            return weights.embedding.index_select(0, ids_R)
+            return weights.lookup(ids_R)
         held = self._group.share(self._model.vocab_size)
         is_held_R = (ids_R >= held.start) & (ids_R < held.stop)
-        x_RD = weights.embedding.index_select(0, (ids_R - held.start).where(is_held_R, 0))
+        x_RD = weights.lookup((ids_R - held.start).where(is_held_R, 0))
         return self._summed(x_RD.where(is_held_R[:, None], 0.0))
 
     def _filled(self, x_RW: Tensor, spans: Sequence[Span]) -> Tensor:

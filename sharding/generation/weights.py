@@ -5,7 +5,7 @@ Legend: R rows, I inputs, O outputs.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 import torch
@@ -16,7 +16,9 @@ from sharding.config import ModelConfig
 from sharding.dtypes import DTYPES
 from sharding.engine.host_copies import copy_values
 from sharding.generation.products import product
+from sharding.model.loading import load_slice
 from sharding.model.stage import build_stage
+from sharding.parallel.frozen import DenseMatrix, FrozenMatrix
 from sharding.parallel.group import TensorParallelGroup
 from sharding.parallel.slices import parameter_slices
 from sharding.plan.partition import StageSpec
@@ -30,7 +32,7 @@ FEW_ROWS = 48
 class Projection:
     """Linear layers with the same input, whose outputs are side by side."""
 
-    weight: Tensor
+    weight: Tensor | tuple[FrozenMatrix, ...]
     bias: Tensor | None = None
     adapters: tuple[tuple[slice, Tensor, Tensor], ...] = ()
     """Outputs, A and B of each layer that LoRA adapts."""
@@ -38,7 +40,10 @@ class Projection:
 
     def __call__(self, x_RI: Tensor) -> Tensor:
         """Return y_RO."""
-        y_RO = product(x_RI, self.weight)
+        if isinstance(self.weight, Tensor):
+            y_RO = product(x_RI, self.weight)
+        else:
+            y_RO = torch.cat([one.product(x_RI) for one in self.weight], 1)
         y_RO = y_RO if self.bias is None else y_RO.add_(self.bias)
         for outputs, a, b in self.adapters:
             y_RO[:, outputs].addmm_(functional.linear(x_RI, a), b.T, alpha=self.scale)
@@ -68,6 +73,7 @@ class DecoderWeights:
         group: the ranks of tensor parallelism.
         device: where they are.
         frozen: with LoRA, weights with which these share all but the adapters.
+        matrices: frozen weights that are loaded already, by name. They get no place in `tensors`.
     """
 
     def __init__(
@@ -77,7 +83,9 @@ class DecoderWeights:
         group: TensorParallelGroup,
         device: str,
         frozen: DecoderWeights | None = None,
+        matrices: Mapping[str, FrozenMatrix] | None = None,
     ) -> None:
+        self._matrices, self._dtype = matrices or {}, getattr(torch, DTYPES[model.dtype].torch_name)
         self.slices = parameter_slices(build_stage(model, stage, 0, "meta", group))
         self.trained = [name for name in self.slices if is_adapter(name) or not model.lora_rank]
         """Names of the parameters that training changes, in the model's order."""
@@ -100,17 +108,28 @@ class DecoderWeights:
     def load_all(self, names: Sequence[str], value: Callable[[str, Sequence[int]], Tensor]) -> None:
         """The same for several, one at a time. `value` returns a parameter from its name and shape."""
         for name in names:
-            self.load(name, value(name, self.slices[name].shape))
+            load_slice(self.tensors[name], name, self.slices[name], value)
+
+    def load_frozen(self, value: Callable[[str, Sequence[int]], Tensor]) -> None:
+        """Load the parameters that training does not change."""
+        self.load_all(sorted(self.tensors.keys() - set(self.trained)), value)
+
+    def lookup(self, rows_R: Tensor) -> Tensor:
+        """Return rows of this rank's slice of the embedding."""
+        if isinstance(table := self._matrices.get("embedding.weight"), DenseMatrix):
+            return table.lookup(rows_R, self._dtype)
+        assert self.embedding is not None
+        return self.embedding.index_select(0, rows_R)
 
     def _place(self, *names: str) -> Tensor | None:
         """Return memory for parameters, one after the other along their first dimension; None if the model has none."""
-        if names[0] not in self.slices:
+        if names[0] not in self.slices or names[0] in self._matrices:
             return None
         sizes = [self.slices[name].sizes for name in names]
-        rows, dtype = [size[0] for size in sizes], getattr(torch, DTYPES[self._model.dtype].torch_name)
+        rows = [size[0] for size in sizes]
         block = None if is_adapter(names[0]) else self._frozen.get(names[0])
         if block is None:
-            block = torch.empty((sum(rows), *sizes[0][1:]), dtype=dtype, device=self._device)
+            block = torch.empty((sum(rows), *sizes[0][1:]), dtype=self._dtype, device=self._device)
         self._blocks[names[0]] = block
         self.tensors.update(zip(names, torch.split(block, rows), strict=True))
         return block
@@ -121,10 +140,9 @@ class DecoderWeights:
         return block
 
     def _projection(self, *modules: str) -> Projection:
-        weight, bias = (
-            self._required(*(f"{one}.weight" for one in modules)),
-            self._place(*(f"{one}.bias" for one in modules)),
-        )
+        names = [f"{one}.weight" for one in modules]
+        weight = tuple(self._matrices[name] for name in names if name in self._matrices) or self._required(*names)
+        bias = self._place(*(f"{one}.bias" for one in modules))
         adapters, first = [], 0
         for module in modules:
             outputs = slice(first, first + self.slices[f"{module}.weight"].sizes[0])

@@ -25,6 +25,8 @@ from sharding.plan import loss_chunks
 class Head(ColumnParallelLinear):
     """Computes the logits of this rank's token ids, or the loss of all ranks."""
 
+    may_quantize = False
+
     def __init__(self, model: ModelConfig, group: TensorParallelGroup) -> None:
         self._ids, self._vocab_size, self._group = group.share(model.vocab_size), model.vocab_size, group
         super().__init__(model.hidden_size, model.vocab_size, self._ids)
@@ -56,7 +58,7 @@ class Head(ColumnParallelLinear):
             if needs_gradient:
                 p_nV = p_nV.scatter_add_(1, index_N1[chunk], -ones_N1[chunk]).to(x_ND.dtype)  # the logits' gradient
             if g_ND is not None:
-                torch.mm(p_nV, self.weight, out=g_ND[chunk])
+                g_ND[chunk] = self.input_gradient(p_nV)
             if g_VD is not None:
                 g_VD.addmm_(p_nV.T, x_ND[chunk], beta=int(begin > 0))
             del p_nV  # before the next logits exist
@@ -67,8 +69,8 @@ class Head(ColumnParallelLinear):
     def _softmax(self, x_nD: Tensor, index_n1: Tensor, is_held_n1: Tensor, needs_all: bool) -> tuple[Tensor, Tensor]:
         """Return the logarithm of each label's probability, and all probabilities if they are needed; fp32."""
         if self._group.size > 1:
-            return parallel_softmax((x_nD @ self.weight.T).float(), index_n1, is_held_n1, self._group)
-        log_nV = (x_nD @ self.weight.T).log_softmax(1, dtype=torch.float32)
+            return parallel_softmax(self.product(x_nD).float(), index_n1, is_held_n1, self._group)
+        log_nV = self.product(x_nD).log_softmax(1, dtype=torch.float32)
         return log_nV.gather(1, index_n1), log_nV.exp_() if needs_all else log_nV
 
 

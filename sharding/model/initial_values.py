@@ -15,7 +15,10 @@ from sharding.dtypes import DTYPES
 from sharding.model.own_block import seeded_block
 from sharding.pretrained.hub import PretrainedError
 from sharding.pretrained.names import is_adapter
-from sharding.pretrained.weights import PretrainedWeights
+from sharding.pretrained.quantized_cache import content_hash
+from sharding.pretrained.stage_tensors import held_form
+from sharding.pretrained.stored import TensorSource
+from sharding.pretrained.weights import PretrainedWeights, read_whole
 
 
 class InitialValues:
@@ -37,12 +40,26 @@ class InitialValues:
         """Return a whole parameter. It is fp32, but rounded to the model's type."""
         if self._model.block and name.startswith("layers."):
             return self._of_own_block(name, shape)
-        if self._pretrained is None or is_adapter(name):
+        if (source := self.source(name, shape)) is None:
             return initial_value(self._model, self._seed, name, shape)
-        value = self._pretrained.read(name, shape)
+        return _rounded(read_whole(source), self._model)
+
+    @property
+    def rounds_to_bf16(self) -> bool:
+        """Whether the values of a `source` have to be rounded to bf16, the model's type."""
+        return self._model.dtype == "bf16"
+
+    def source(self, name: str, shape: Sequence[int], *, quantizes: bool = False) -> TensorSource | None:
+        """Return a pretrained parameter that can be read by rows; None for any other.
+
+        With `quantizes`, it has the type of `model.frozen`, and those are the bytes that `frozen_hash` attests.
+        """
+        if self._pretrained is None or is_adapter(name):
+            return None
+        source = held_form(self._pretrained.stored(name, shape), self._model, quantizes=quantizes)
         if self._model.lora_rank:
-            self._frozen[name] = blake3(value.reshape(-1).view(torch.uint8).numpy().data).digest()
-        return _rounded(value, self._model)
+            self._frozen[name] = content_hash(source)
+        return source
 
     def _of_own_block(self, name: str, shape: Sequence[int]) -> Tensor:
         """Return what the block's constructor gives a parameter with its layer's seed, or else the usual value."""

@@ -20,13 +20,13 @@ from sharding.model.initial_values import InitialValues
 from sharding.model.initial_values import initial_value as initial_value
 from sharding.model.interface import NO_CONTEXT, PassContext, StageModule
 from sharding.model.kv_cache import KVCache
+from sharding.model.loading import fill_stage
 from sharding.model.loss import mean_cross_entropy
 from sharding.model.own_block import new_block, own_forward, seeded_block
 from sharding.parallel.cross_entropy import parallel_cross_entropy
 from sharding.parallel.group import ALONE, TensorParallelGroup
 from sharding.parallel.layers import VocabParallelEmbedding
 from sharding.parallel.sequence import all_tokens, enter_layer, own_tokens
-from sharding.parallel.slices import parameter_slices
 from sharding.plan.partition import StageSpec, whole_stage
 from sharding.plan.presets import check_model
 from sharding.plan.tensor_split import check_tensor_parallel
@@ -82,12 +82,15 @@ def build_stage(
     device: str = "cpu",
     group: TensorParallelGroup = ALONE,
     values: Callable[[str, Sequence[int]], Tensor] | None = None,
+    *,
+    offloaded: bool = False,
 ) -> Stage:
     """Build one stage, without allocating any other, with the initial values of the whole model.
 
     `values` returns a whole parameter from its name and shape; by default `InitialValues`. So a stage is bit for bit
     identical to the same layers of the whole model, and so are the slices of tensor parallel ranks. Device "meta" gives
     shapes without memory. Raises ValueError like `check_model`, `check_tensor_parallel` and `InitialValues`.
+    With `offloaded`, the weights stay in the machine's memory.
     """
     check_model(model)
     check_tensor_parallel(model, group.size)
@@ -96,14 +99,9 @@ def build_stage(
         stage = Stage(model, spec, group).to(dtype)
     if device == "meta":
         return stage
-    # As `to_empty`, which imports torch's symbolic shapes: a quarter of the time in which a process starts.
-    stage._apply(lambda tensor: torch.empty(tensor.shape, dtype=tensor.dtype, device=device))  # type: ignore[no-untyped-call]
     for layer in spec.layers if model.block else ():  # for their buffers, which no checkpoint has, and tied weights
-        stage.layers[str(layer)] = seeded_block(model, layer).to(device, dtype)
-    slices, values = parameter_slices(stage), values or InitialValues(model, seed)
-    with torch.no_grad():
-        for name, parameter in stage.named_parameters():
-            parameter.copy_(slices[name].of(values(name, slices[name].shape)))
+        stage.layers[str(layer)] = seeded_block(model, layer).to("cpu" if offloaded else device, dtype)
+    fill_stage(stage, model, device, values or InitialValues(model, seed), offloaded=offloaded)
     return stage
 
 

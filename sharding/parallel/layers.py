@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from torch import Tensor, nn
 
+from sharding.parallel.frozen import DenseMatrix, FrozenMatrix
 from sharding.parallel.group import TensorParallelGroup, sum_over_ranks
 from sharding.parallel.sequence import leave_layer
 from sharding.parallel.slices import ParameterSlice, SlicedWeight
@@ -93,16 +94,25 @@ class VocabParallelEmbedding(SlicedWeight, nn.Embedding):
         pad_token_id: the id whose vector gets no gradient; -1 for none.
     """
 
+    frozen: FrozenMatrix | None = None
+    """A frozen table in the machine's memory may take the place of the weight, which is empty then."""
+
     def __init__(self, vocab_size: int, hidden_size: int, group: TensorParallelGroup, pad_token_id: int = -1) -> None:
         tokens = group.share(vocab_size)
         super().__init__(len(tokens), hidden_size, pad_token_id - tokens.start if pad_token_id in tokens else None)
         self.weight_slice = ParameterSlice((vocab_size, hidden_size), (tokens.start, 0), (len(tokens), hidden_size))
         self._tokens, self._group = tokens, group
 
+    def lookup(self, rows: Tensor) -> Tensor:
+        """Return rows of this rank's slice."""
+        if isinstance(self.frozen, DenseMatrix):
+            return self.frozen.lookup(rows, self.weight.dtype)
+        return super().forward(rows)
+
     def forward(self, tokens_BT: Tensor) -> Tensor:
         """Return the vectors [B, T, D] of int64 token ids, the same on all ranks."""
         if self._group.size == 1:
-            return super().forward(tokens_BT)
+            return self.lookup(tokens_BT)
         is_held = (tokens_BT >= self._tokens.start) & (tokens_BT < self._tokens.stop)
-        x_BTD = super().forward((tokens_BT - self._tokens.start).where(is_held, 0))
+        x_BTD = self.lookup((tokens_BT - self._tokens.start).where(is_held, 0))
         return sum_over_ranks(x_BTD.where(is_held.unsqueeze(-1), 0.0), self._group)

@@ -17,6 +17,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from sharding.parallel.frozen import FrozenMatrix
+
 Key = tuple[int, int]
 """(step, index) of a microbatch."""
 HEAD = "head.weight"
@@ -52,9 +54,23 @@ class RecordingLinear(nn.Linear):
     """Is set with `record`, for a layer that has computed its weight's gradient by itself."""
     may_record = True
     """False in an own block, which may use the weight in other ways, or not at all."""
+    frozen: FrozenMatrix | None = None
+    """With `model.frozen`, this takes the place of the weight, which is empty then."""
+    may_quantize = True
+    """Whether `model.frozen` may round the weight to fewer than 16 bits."""
+
+    def product(self, x: Tensor) -> Tensor:
+        """Return x times the transposed weight, without bias and adapter."""
+        return x @ self.weight.T if self.frozen is None else self.frozen(x)
+
+    def input_gradient(self, gradient: Tensor) -> Tensor:
+        """Return the gradient of the input of `product` from that of its output."""
+        return gradient @ self.weight if self.frozen is None else self.frozen.input_gradient(gradient)
 
     def forward(self, x: Tensor) -> Tensor:
         """Return x times the transposed weight, plus the bias, whose gradient torch computes."""
+        if self.frozen is not None:
+            return self.frozen(x) if self.bias is None else self.frozen(x) + self.bias
         if self.record is None or not torch.is_grad_enabled():
             return super().forward(x)
         y: Tensor = _InputGradient.apply(x, self.weight, self.record)  # type: ignore[no-untyped-call]

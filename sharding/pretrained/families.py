@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from sharding.pretrained.hub import CONFIG, PretrainedError, model_file, read_json
+from sharding.pretrained.published import quantization_settings
 
 KNOWN = "Llama 2 and 3, SmolLM2, Mistral, Qwen2.5 and Qwen3"
 CLASSES = {
@@ -73,6 +74,7 @@ def settings_of(config: Mapping[str, Any]) -> dict[str, Any]:
     return (
         found
         | _rotary_settings(config)
+        | quantization_settings(config)
         | {
             "family": family,
             "num_kv_heads": _whole(config, "num_key_value_heads", found["num_heads"]),
@@ -88,8 +90,6 @@ def settings_of(config: Mapping[str, Any]) -> dict[str, Any]:
 def _check_is_plain(config: Mapping[str, Any], family: str) -> None:
     if (classes := config.get("architectures") or [CLASSES[family]]) != [CLASSES[family]]:
         raise ValueError(f"it is a {classes!s:.80}, and no {CLASSES[family]}")
-    if config.get("quantization_config"):
-        raise ValueError("its weights are quantised; use the model that it was made from")
     for name, value in {**config, **_rotary(config)}.items():
         if name in FIXED and value is not None and value not in FIXED[name]:
             raise ValueError(f"its {name} is {value!r:.60}, which Tessera does not compute")

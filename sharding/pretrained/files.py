@@ -3,26 +3,27 @@
 from __future__ import annotations
 
 import hashlib
-import re
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 
 from sharding.pretrained.hub import (
+    COMMIT,
     CONFIG,
     PretrainedError,
     cached_file,
     explained,
     is_folder,
     model_file,
+    needs_download,
     read_json,
 )
+from sharding.pretrained.ranges import SHA256, HubFile
 
 SINGLE = "model.safetensors"
 INDEX = "model.safetensors.index.json"
 DIGITS = 32
 """Of a file's SHA-256 that a run keeps: 128 bits, since a ticket carries those of all files."""
 SEPARATOR = "-"
-_SHA256 = re.compile(r"[0-9a-f]{64}")
 
 
 @dataclass(frozen=True)
@@ -37,7 +38,7 @@ class WeightFiles:
     @classmethod
     def of(cls, source: str, revision: str) -> WeightFiles:
         """Find the files without downloading any weights. Raises PretrainedError."""
-        has_single = is_folder(source) and model_file(source, revision, SINGLE)
+        has_single = not needs_download(source, revision, SINGLE) and model_file(source, revision, SINGLE)
         if has_single or (path := model_file(source, revision, INDEX)) is None:
             return cls(source, revision, {})
         index = read_json(path, source).get("weight_map")
@@ -59,6 +60,10 @@ class WeightFiles:
 
     def path(self, name: str) -> Path:
         """Return a file, after downloading it if necessary. Raises PretrainedError."""
+        if needs_download(self.source, self.revision, name) and self._stated_hash(name):
+            with explained(self.source, self.revision):
+                (remote := self.hub_file(name)).fetch_all()
+            return remote.path
         if (path := model_file(self.source, self.revision, name, required=True)) is None:
             advice = " Only safetensors are read: save it again with transformers." if name == SINGLE else ""
             raise PretrainedError(f"The model {self.source} has no file {name}.{advice}")
@@ -66,29 +71,45 @@ class WeightFiles:
 
     def verified(self, name: str, pin: str) -> Path:
         """Return a file after comparing it with the result of `pin`, unless that is empty. Raises PretrainedError."""
-        path, hashes = self.path(name), pin.split(SEPARATOR)
-        if pin and (len(hashes) != len(self.names) or hashes[self.names.index(name)] != file_hash(path)):
+        path = self.path(name)
+        if pin:
+            self._compare(name, file_hash(path), pin)
+        return path
+
+    def states_hash(self, name: str, pin: str) -> bool:
+        """Whether the Hub states a hash for a file. Raises PretrainedError if it is not that of `pin`."""
+        if (stated := self._stated_hash(name)) and pin:
+            self._compare(name, stated, pin)
+        return bool(stated)
+
+    def hub_file(self, name: str) -> HubFile:
+        """Return a file of a model on the Hub, to download ranges of it. Raises PretrainedError."""
+        commit = self.revision if COMMIT.fullmatch(self.revision) else commit_of(self.source, self.revision)
+        return HubFile(self.source, commit, name)
+
+    def _compare(self, name: str, found: str, pin: str) -> None:
+        hashes = pin.split(SEPARATOR)
+        if len(hashes) != len(self.names) or hashes[self.names.index(name)] != found:
             raise PretrainedError(
                 f"{name} of the model {self.source} is not the file that the run has started from: its hash differs "
                 "from model.pretrained_hash. Use the same model on every machine, or fetch the file again."
             )
-        return path
 
     def _stated_hash(self, name: str) -> str:
         """Return the hash that the Hub has for a file; empty if it has none."""
         if is_folder(self.source):
             return ""
-        from huggingface_hub import errors, get_hf_file_metadata, hf_hub_url
+        from huggingface_hub import errors
 
         if (cached := cached_file(self.source, self.revision, name)) is not None:
             tag = cached.readlink().name if cached.is_symlink() else ""
         else:
             with explained(self.source, self.revision):
                 try:
-                    tag = get_hf_file_metadata(hf_hub_url(self.source, name, revision=self.revision or None)).etag or ""
+                    tag = self.hub_file(name).stated.etag
                 except errors.EntryNotFoundError:
                     return ""
-        return tag[:DIGITS] if _SHA256.fullmatch(tag) else ""
+        return tag[:DIGITS] if SHA256.fullmatch(tag) else ""
 
 
 def commit_of(source: str, revision: str) -> str:

@@ -8,11 +8,15 @@ import os
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+from sharding.pretrained.retries import RATE_LIMITED, retried
+
 CONFIG = "config.json"
 HUB_NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?", re.ASCII)
+COMMIT = re.compile(r"[0-9a-f]{40}")
 MAX_JSON_BYTES = 32 << 20
 """Of a config or an index of tensors. Those of real models have less than a tenth of it."""
 
@@ -40,8 +44,8 @@ def model_file(source: str, revision: str, name: str, *, required: bool = False)
         source: a folder, or a name on the Hub.
         revision: branch, tag or commit on the Hub; empty for `main`. A folder has none.
         name: of the file.
-        required: without a network, whether the file exists is unknown. One that is not required then counts as
-            missing if other files of the model are in the cache.
+        required: if False, a file that is not in the cache counts as missing under HF_HUB_OFFLINE. Otherwise a file is
+            missing only if the Hub has said so, now or earlier.
 
     Raises PretrainedError.
     """
@@ -50,13 +54,17 @@ def model_file(source: str, revision: str, name: str, *, required: bool = False)
         return path if path.is_file() else None
     if not HUB_NAME.fullmatch(source):
         raise PretrainedError(f"{source} is neither a folder of this machine nor a name such as owner/model.")
-    from huggingface_hub import errors, hf_hub_download
+    from huggingface_hub import _CACHED_NO_EXIST, constants, errors, hf_hub_download, try_to_load_from_cache
 
     with explained(source, revision):
+        known_missing = try_to_load_from_cache(source, name, revision=revision or None) is _CACHED_NO_EXIST
+        if known_missing and COMMIT.fullmatch(revision):
+            return None
         try:
-            return Path(hf_hub_download(source, name, revision=revision or None))
+            return Path(retried(partial(hf_hub_download, source, name, revision=revision or None)))
         except errors.LocalEntryNotFoundError:
-            if required or not any(cached_file(source, revision, one) for one in (CONFIG, "tokenizer.json")):
+            is_cached = any(cached_file(source, revision, one) for one in (CONFIG, "tokenizer.json"))
+            if required or not (known_missing or (constants.HF_HUB_OFFLINE and is_cached)):
                 raise
         except errors.EntryNotFoundError:
             pass
@@ -79,14 +87,18 @@ def needs_download(source: str, revision: str, name: str) -> bool:
         return cached_file(source, revision, name) is None
 
 
-def downloaded_bytes(source: str) -> int:
-    """Return how much this machine has of the files of a model that it is downloading from the Hub."""
+def repository_folder(source: str) -> Path:
+    """Return the folder of a model in the cache of the Hub's client."""
     from huggingface_hub import constants, file_download
 
-    folder = Path(constants.HF_HUB_CACHE) / file_download.repo_folder_name(repo_id=source, repo_type="model")
+    return Path(constants.HF_HUB_CACHE, file_download.repo_folder_name(repo_id=source, repo_type="model"))
+
+
+def downloaded_bytes(source: str) -> int:
+    """Return how much of a model's weights Tessera has downloaded to this machine."""
     try:
-        return sum(path.stat().st_size for path in folder.glob("blobs/*.incomplete"))
-    except OSError:  # it is complete by now
+        return sum(512 * path.stat().st_blocks for path in repository_folder(source).glob("ranges/**/*.safetensors"))
+    except OSError:  # the cache is being deleted
         return 0
 
 
@@ -121,6 +133,10 @@ def _sentence(error: Exception, source: str, revision: str) -> str:
     if isinstance(error, errors.LocalEntryNotFoundError) and isinstance(error.__cause__, errors.HfHubHTTPError):
         error = error.__cause__  # the Hub has answered
     status = error.response.status_code if isinstance(error, errors.HfHubHTTPError) else 0
+    if status == RATE_LIMITED:
+        return (
+            f"The Hub limits this machine's requests for the model {source}: try later, or {login} for a higher limit."
+        )
     if isinstance(error, errors.GatedRepoError):
         return f"The model {source} is gated: accept its terms on its page on the Hub, then {login} on this machine."
     if isinstance(error, errors.RevisionNotFoundError):
@@ -139,4 +155,6 @@ def _sentence(error: Exception, source: str, revision: str) -> str:
     if constants.HF_HUB_OFFLINE:
         return f"The model {source} is not in this machine's cache, and HF_HUB_OFFLINE forbids downloading it."
     cause = " ".join(str(error.__cause__ or error).split("\n")[0].split()).rstrip(".")[:200]
-    return f"The model {source} cannot be downloaded ({cause}): check the network, or name a folder that has it."
+    is_cached = cached_file(source, revision, CONFIG) is not None
+    remedy = "set HF_HUB_OFFLINE=1 if this machine has all of it" if is_cached else "name a folder that has it"
+    return f"The model {source} cannot be downloaded ({cause}): check the network, or {remedy}."

@@ -6,15 +6,19 @@ import bisect
 import itertools
 import json
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from sharding.config import ModelConfig
 from sharding.plan.partition import StageSpec
 from sharding.plan.presets import adapted_matrices, block_matrices
 from sharding.pretrained.files import SINGLE, WeightFiles
-from sharding.pretrained.hub import MAX_JSON_BYTES
+from sharding.pretrained.hub import PretrainedError
 from sharding.pretrained.names import EMBEDDING, HEAD, IN_BLOCK, hub_name, is_adapter
+from sharding.pretrained.published import Find, published_tensor
+from sharding.pretrained.quantized_cache import quantized
+from sharding.pretrained.stored import TensorSource, stored_tensors
+from sharding.pretrained.value_types import ITEM_TYPES, PLAIN, QUANTIZED, stored_bytes
 
 Shapes = Mapping[str, tuple[int, ...]]
 TYPE_BYTES = {"F32": 4, "BF16": 2, "F16": 2}
@@ -68,61 +72,80 @@ def stage_files(model: ModelConfig, stage: StageSpec, files: WeightFiles) -> lis
 
 
 def file_header(shapes: Shapes, types: Sequence[str]) -> bytes:
-    """Return what comes before the bytes of these tensors in a safetensors file."""
+    """Return what comes before the bytes of these tensors in a safetensors file.
+
+    With quantised types, only Tessera reads that file.
+    """
     header, end = {}, 0
     for (name, shape), dtype in zip(shapes.items(), types, strict=True):
-        start, end = end, end + math.prod(shape) * TYPE_BYTES[dtype]
+        start, end = end, end + stored_bytes(dtype, math.prod(shape))
         header[name] = {"dtype": dtype, "shape": shape, "data_offsets": (start, end)}
     text = json.dumps(header, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)
     return len(text).to_bytes(8, "little") + text
 
 
-class StageBytes:
-    """The tensors of a stage one after the other, as they are in safetensors files, however those divide the model.
+def required_tensor(model: ModelConfig, find: Find, name: str, shape: Sequence[int]) -> TensorSource:
+    """Return the tensor that has a name in a model's files. Raises PretrainedError if it is not as the settings say."""
+    candidates = (
+        published_tensor(find, one) if model.published_4bit else find(one) for one in stored_names(model, name)
+    )
+    where = f"The model {model.pretrained}"
+    if (tensor := next(filter(None, candidates), None)) is None:
+        raise PretrainedError(f"{where} has no tensor {name}, which its config.json calls for.")
+    if tensor.dtype not in held_types(model):
+        raise PretrainedError(f"{where} has {name} as {tensor.dtype!r:.20}: only fp32, bf16 and fp16 are read.")
+    if tensor.shape != tuple(shape):
+        raise PretrainedError(f"{where} has {name} of shape {tensor.shape}, but its config.json says {tuple(shape)}.")
+    return tensor
 
-    Raises OSError, and ValueError if the files do not have them.
+
+def quantized_type(model: ModelConfig) -> str:
+    """Return the type of a run's quantised matrices; empty if it has none."""
+    dtype = (model.published_4bit or model.frozen).upper()
+    return dtype if dtype in QUANTIZED else ""
+
+
+def held_types(model: ModelConfig) -> set[str]:
+    """Return the types that the pretrained tensors of a run may have."""
+    return {*PLAIN, quantized_type(model)} - {""}
+
+
+def held_form(tensor: TensorSource, model: ModelConfig, *, quantizes: bool) -> TensorSource:
+    """Return a tensor as the run holds it. What the publisher of a model in 4 bits has left wide, stays so."""
+    dtype = quantized_type(model)
+    return quantized(tensor, dtype) if dtype and quantizes and not model.published_4bit else tensor
+
+
+def held_tensors(model: ModelConfig, stage: StageSpec, paths: Sequence[Path]) -> Iterator[TensorSource]:
+    """Yield the tensors of `stage_shapes` from these files, quantised as the run says. Raises PretrainedError."""
+    stored = {name: found for path in paths for name, found in stored_tensors(path).items()}
+    for name, shape in stage_shapes(model, stage).items():
+        is_matrix = len(shape) == 2 and name not in (EMBEDDING, HEAD)
+        yield held_form(required_tensor(model, stored.get, name, shape), model, quantizes=is_matrix)
+
+
+class StageBytes:
+    """The bytes of `held_tensors`, one tensor after the other, however the files divide the model.
+
+    Raises PretrainedError if the files do not have them.
     """
 
     def __init__(self, model: ModelConfig, stage: StageSpec, paths: Sequence[Path]) -> None:
-        stored = {name: found for path in paths for name, found in _tensors(path).items()}
-        self._places: list[tuple[Path, int]] = []
-        types, sizes = [], []
-        for name, shape in stage_shapes(model, stage).items():
-            found = next((stored[one] for one in stored_names(model, name) if one in stored), None)
-            if found is None or found[2] not in TYPE_BYTES or found[3] != shape:
-                raise ValueError(f"its files have no tensor {name} of shape {shape}")
-            self._places.append(found[:2])
-            types.append(found[2])
-            sizes.append(math.prod(shape) * TYPE_BYTES[found[2]])
-        self.types = tuple(types)
-        """Of each tensor, a key of TYPE_BYTES."""
-        self._starts = [0, *itertools.accumulate(sizes)]
+        self._tensors = list(held_tensors(model, stage, paths))
+        self.types = tuple(one.dtype for one in self._tensors)
+        self._starts = [0, *itertools.accumulate(one.nbytes for one in self._tensors)]
         self.nbytes = self._starts[-1]
 
     def read_into(self, start: int, buffer: memoryview) -> None:
         """Fill a buffer with the bytes from `start` on, as far as there are any. Raises OSError."""
         while buffer and start < self.nbytes:
             number = bisect.bisect_right(self._starts, start) - 1
-            path, offset = self._places[number]
-            count = min(len(buffer), self._starts[number + 1] - start)
-            with path.open("rb") as file:
-                file.seek(offset + start - self._starts[number])
-                if file.readinto(buffer[:count]) != count:
-                    raise OSError(f"{path.name} is cut short")
+            tensor, count = self._tensors[number], min(len(buffer), self._starts[number + 1] - start)
+            offset, size = start - self._starts[number], ITEM_TYPES[tensor.dtype].itemsize
+            try:
+                items = tensor.items(offset // size, -(-(offset + count) // size))
+            except PretrainedError as error:
+                raise OSError(str(error)) from None
+            buffer[:count] = items.view("u1")[offset % size :][:count].data
             start, buffer = start + count, buffer[count:]
-
-
-def _tensors(path: Path) -> dict[str, tuple[Path, int, str, tuple[int, ...]]]:
-    """Return file, offset, type and shape of each tensor in a file. The library tells no offsets."""
-    with path.open("rb") as file:
-        size = int.from_bytes(file.read(8), "little")
-        text = file.read(min(size, MAX_JSON_BYTES))
-    try:
-        return {
-            name: (path, 8 + size + one["data_offsets"][0], one["dtype"], tuple(one["shape"]))
-            for name, one in json.loads(text).items()
-            if name != "__metadata__"
-        }
-    except (ValueError, LookupError, TypeError, AttributeError):
-        raise ValueError(f"{path.name} is no whole safetensors file") from None

@@ -1,62 +1,54 @@
-"""Reads the tensors of a pretrained model one at a time. A file is downloaded when one of its tensors is needed."""
+"""The weights of a pretrained model as torch's tensors. Each is downloaded when it is needed."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from pathlib import Path
+from collections.abc import Iterator, Sequence
 
 import torch
-from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
-from sharding.config import ModelConfig
-from sharding.pretrained.files import SINGLE, WeightFiles
-from sharding.pretrained.hub import PretrainedError
+from sharding.pretrained.model_tensors import ModelTensors
 from sharding.pretrained.names import hub_name
-from sharding.pretrained.stage_tensors import stored_names
+from sharding.pretrained.stage_tensors import required_tensor
+from sharding.pretrained.stored import MemoryTensor, TensorSource
+from sharding.pretrained.value_types import PLAIN, to_floats
 
-TYPES = (torch.float32, torch.bfloat16, torch.float16)
+TORCH_TYPES = {"F32": torch.float32, "BF16": torch.bfloat16, "F16": torch.float16}
+TYPES = tuple(TORCH_TYPES.values())
 
 
-class PretrainedWeights:
-    """The weights of `model.pretrained`. Each file is compared with `model.pretrained_hash` before it is used.
+class PretrainedWeights(ModelTensors):
+    """The weights of `model.pretrained`, by our names for them. All methods raise PretrainedError."""
 
-    All methods raise PretrainedError.
-    """
-
-    def __init__(self, model: ModelConfig) -> None:
-        self._model = model
-        self._files = WeightFiles.of(model.pretrained, model.revision)
-        self._verified: dict[str, Path] = {}
+    def stored(self, name: str, shape: Sequence[int]) -> TensorSource:
+        """Return a parameter without reading its values."""
+        return required_tensor(self._model, self.find, hub_name(name), shape)
 
     def read(self, name: str, shape: Sequence[int]) -> Tensor:
-        """Return a parameter, by our name for it, in the type that its file has."""
-        wanted = stored_names(self._model, hub_name(name))
-        value = next((found for one in wanted if (found := self._tensor(one)) is not None), None)
-        where = f"The model {self._model.pretrained}"
-        if value is None:
-            raise PretrainedError(f"{where} has no tensor {wanted[0]}, which its config.json calls for.")
-        if tuple(value.shape) != tuple(shape):
-            raise PretrainedError(
-                f"{where} has {wanted[0]} of shape {tuple(value.shape)}, but its config.json says {tuple(shape)}."
-            )
-        if value.dtype not in TYPES:
-            raise PretrainedError(f"{where} has {wanted[0]} as {value.dtype}: only fp32, bf16 and fp16 are read.")
-        return value
+        """Return a whole parameter in the type that its file has."""
+        return read_whole(self.stored(name, shape))
 
-    def _tensor(self, name: str) -> Tensor | None:
-        if (file := self._files.index.get(name) if self._files.index else SINGLE) is None:
-            return None
-        if file not in self._verified:
-            self._verified[file] = self._files.verified(file, self._model.pretrained_hash)
-        try:
-            # Opened for each tensor, so that its pages leave this process's memory with it.
-            with safe_open(self._verified[file], framework="pt") as tensors:
-                found: Tensor | None = tensors.get_tensor(name) if name in set(tensors.keys()) else None
-                return found
-        except (SafetensorError, OSError) as error:
-            is_pointer = self._verified[file].stat().st_size < 1024
-            advice = "run `git lfs pull` if it is from a clone" if is_pointer else "fetch it again"
-            raise PretrainedError(
-                f"{file} of the model {self._model.pretrained} is no whole safetensors file ({error}): {advice}."
-            ) from None
+
+def tensor_rows(source: TensorSource) -> Iterator[tuple[range, Tensor]]:
+    """Yield all rows of a tensor, some at a time. They have its own type, or fp32 if it is quantised."""
+    for rows, items in source.pieces():
+        shape = torch.Size((len(rows), *source.shape[1:]))
+        if source.dtype in TORCH_TYPES:
+            yield rows, torch.from_numpy(items.view("u1")).view(TORCH_TYPES[source.dtype]).view(shape)
+        else:
+            yield rows, torch.from_numpy(to_floats(items, source.dtype))[: shape.numel()].view(shape)
+
+
+def read_whole(source: TensorSource) -> Tensor:
+    """Return all values of a tensor, in the type that `tensor_rows` gives them."""
+    whole = torch.empty(source.shape or (1,), dtype=TORCH_TYPES.get(source.dtype, torch.float32), device="cpu")
+    for rows, values in tensor_rows(source):
+        whole[rows.start : rows.stop] = values
+    return whole.view(source.shape)
+
+
+def in_memory(values: Tensor) -> MemoryTensor:
+    """Return a tensor of one of TYPES in the form that the tensors of files have."""
+    dtype = next(name for name, one in TORCH_TYPES.items() if one is values.dtype)
+    items = values.detach().cpu().contiguous().view(-1).view(torch.uint8).numpy().view(PLAIN[dtype])
+    return MemoryTensor(dtype, tuple(values.shape), items)

@@ -17,7 +17,7 @@ from actors.steps.state_transfer.chunks import weights_chunking
 from actors.steps.state_transfer.messages import WeightsOffer
 from checkpoint.states.large_files import delete_large_file
 from sharding.pretrained.files import SINGLE
-from sharding.pretrained.stage_tensors import StageBytes, file_header, stage_shapes
+from sharding.pretrained.stage_tensors import StageBytes, file_header, quantized_type, stage_shapes
 
 ARRIVING = "arriving"
 
@@ -48,7 +48,8 @@ class KeptWeights:
     def __init__(self, spec: ParticipantSpec) -> None:
         self._spec, self._shapes = spec, stage_shapes(spec.model, spec.stage)
         self._folder = states_folder(spec) / "frozen"
-        self._wanted = average_digest((spec.model.pretrained_hash.encode(), repr(self._shapes).encode()))[:16]
+        model = spec.model.pretrained_hash + quantized_type(spec.model)
+        self._wanted = average_digest((model.encode(), repr(self._shapes).encode()))[:16]
         self._header: tuple[str, bytes] = ("", b"")
         """Digest and header of the file that arrives."""
 

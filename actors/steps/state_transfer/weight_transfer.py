@@ -29,7 +29,8 @@ from actors.steps.state_transfer.messages import (
     WeightsUnavailable,
 )
 from actors.steps.state_transfer.provider import may_receive
-from sharding.pretrained.stage_tensors import TYPE_BYTES
+from sharding.pretrained.stage_tensors import held_types
+from sharding.pretrained.value_types import stored_bytes
 
 REQUEST_HEARTBEATS = 5
 """Heartbeats after which replicas that have offered nothing are asked again."""
@@ -143,9 +144,9 @@ class WeightFetcher(Part):
     def _chunking(self, offer: WeightsOffer) -> Chunking | None:
         """Return how an offer is cut; None if it cannot be that of the missing tensors."""
         elements = self._missing.elements if self._missing is not None else ()
-        if len(offer.types) != len(elements) or not set(offer.types) <= TYPE_BYTES.keys():
+        if len(offer.types) != len(elements) or not set(offer.types) <= held_types(self._context.setup.model):
             return None
-        chunking = weights_chunking(sum(n * TYPE_BYTES[one] for n, one in zip(elements, offer.types, strict=True)))
+        chunking = weights_chunking(sum(map(stored_bytes, offer.types, elements)))
         return chunking if chunking.fits(offer.chunks) else None
 
     def _offers(self) -> dict[WeightsOffer, list[str]]:

@@ -23,6 +23,7 @@ from orchestrator.simulation.runtime.numpy_model import base_spec
 from sharding.model.stage import build_stage, whole_model
 from sharding.plan.partition import partition
 from sharding.pretrained.hub import PretrainedError
+from sharding.pretrained.ranges import HubFile
 from tests.sharding.pretrained.models import model_config, save_model
 
 pytestmark = pytest.mark.slow
@@ -140,7 +141,7 @@ def test_a_missing_network_and_a_full_disk_are_named(hub, monkeypatch):
     def full(*_, **__):
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(file_download, "http_get", full)
+    monkeypatch.setattr(HubFile, "_receive", full)
     with pytest.raises(ConfigError, match="is too full for the model owner/tiny: make room, or set HF_HOME"):
         fetch_weights(config)
 

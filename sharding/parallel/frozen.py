@@ -1,0 +1,184 @@
+"""Frozen matrices in 16, 8 or 4 bits, which are widened a few rows at a time for each product.
+
+They are no parameters of torch, so DeepSpeed neither moves, converts nor splits them, and a backward pass keeps nothing
+for them.
+
+Legend: R rows of an input, I inputs, O outputs, o the outputs of one tile.
+"""
+
+from __future__ import annotations
+
+import importlib
+import math
+import sys
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Iterator
+from functools import cache
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from sharding.parallel.slices import ParameterSlice
+from sharding.plan import frozen_sizes
+from sharding.pretrained.hub import PretrainedError
+from sharding.pretrained.published import NO_BITSANDBYTES, has_bitsandbytes
+from sharding.pretrained.value_types import BLOCK, Items
+
+DECODED_ROWS = 16
+
+
+@cache
+def bitsandbytes_operators() -> Any:
+    """Import bitsandbytes, and return its operators. Raises PretrainedError if it is not installed.
+
+    On some processors its import downloads a kernel through the package `kernels`, so that is hidden meanwhile.
+    """
+    if not has_bitsandbytes():
+        raise PretrainedError(NO_BITSANDBYTES)
+    modules: dict[str, Any] = sys.modules
+    hidden, modules["kernels"] = modules.get("kernels"), None
+    try:
+        importlib.import_module("bitsandbytes")
+    finally:
+        del modules["kernels"]
+        if hidden is not None:
+            modules["kernels"] = hidden
+    return torch.ops.bitsandbytes
+
+
+class FrozenMatrix(ABC):
+    """This rank's slice of a weight [O, I]. It may be on the host while its inputs are on a GPU."""
+
+    shape: tuple[int, ...]
+    nbytes: int
+
+    @abstractmethod
+    def rows(self, rows: slice, like: Tensor) -> Tensor:
+        """Return some rows, with the type and device of another tensor."""
+
+    def __call__(self, x: Tensor) -> Tensor:
+        """Return x W', with a backward pass for x."""
+        y: Tensor = _Product.apply(x, self)  # type: ignore[no-untyped-call]
+        return y
+
+    def product(self, x: Tensor) -> Tensor:
+        """Return x W', without a backward pass."""
+        y = x.new_empty(*x.shape[:-1], self.shape[0])
+        x_RI, y_RO = x.reshape(-1, self.shape[1]), y.view(-1, self.shape[0])
+        for tile in self._tiles(x):
+            y_RO[:, tile].addmm_(x_RI, self.rows(tile, x).T, beta=0)
+        return y
+
+    def input_gradient(self, g: Tensor) -> Tensor:
+        """Return g W. The tiles are added in fp32, so that their number does not matter for the rounding."""
+        g_RO = g.reshape(-1, self.shape[0])
+        first, *others = self._tiles(g)
+        g_RI = g_RO[:, first] @ self.rows(first, g)
+        for tile in others:
+            if g.dtype is torch.float32:
+                g_RI.addmm_(g_RO[:, tile], self.rows(tile, g))
+            else:
+                g_RI = g_RI.float().add_(g_RO[:, tile] @ self.rows(tile, g))
+        return g_RI.to(g.dtype).view(*g.shape[:-1], self.shape[1])
+
+    def _tiles(self, like: Tensor) -> list[slice]:
+        (outputs, inputs), values = self.shape, frozen_sizes.CPU_TILE if like.is_cpu else frozen_sizes.GPU_TILE
+        step = BLOCK * max(1, values // inputs // BLOCK)
+        return [slice(first, min(first + step, outputs)) for first in range(0, outputs, step)]
+
+
+class _Product(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, x: Tensor, matrix: FrozenMatrix) -> Tensor:
+        ctx.matrix = matrix
+        return matrix.product(x)
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None]:
+        return ctx.matrix.input_gradient(gradients[0]), None
+
+
+class DenseMatrix(FrozenMatrix):
+    """A frozen matrix that is not quantised."""
+
+    def __init__(self, values_OI: Tensor) -> None:
+        self._values, self.shape, self.nbytes = values_OI, tuple(values_OI.shape), values_OI.nbytes
+
+    def rows(self, rows: slice, like: Tensor) -> Tensor:
+        """Return some rows, with the type and device of another tensor."""
+        return self._values[rows].to(like.device).to(like.dtype)
+
+    def lookup(self, ids: Tensor, dtype: torch.dtype) -> Tensor:
+        """Return the row of each id, on the device of the ids."""
+        return torch.embedding(self._values, ids.to(self._values.device)).to(ids.device).to(dtype)
+
+    def _tiles(self, like: Tensor) -> list[slice]:
+        is_ready = (self._values.dtype, self._values.is_cpu) == (like.dtype, like.is_cpu)
+        return [slice(0, self.shape[0])] if is_ready else super()._tiles(like)
+
+
+class QuantizedMatrix(FrozenMatrix):
+    """Holds the blocks of the whole matrix that touch its slice, so all layouts compute with the same values.
+
+    Args:
+        dtype: NF4, FP4 or INT8.
+        pieces: of the whole matrix, as `TensorSource.pieces` yields them.
+        held: this rank's slice.
+        device: that holds the blocks.
+    """
+
+    def __init__(self, dtype: str, pieces: Iterable[tuple[range, Items]], held: ParameterSlice, device: str) -> None:
+        self.shape, self._kind = held.sizes, dtype.lower()
+        self._operators = None if dtype == "INT8" else bitsandbytes_operators()
+        width, (row, column), (rows, columns) = held.shape[1], held.offsets, held.sizes
+        # Where blocks run on from one row into the next, whole rows are kept.
+        kept = None if width % BLOCK else slice(column // BLOCK, math.ceil((column + columns) / BLOCK))
+        self._width = width if kept is None else BLOCK * (kept.stop - kept.start)
+        self._skipped_columns = column if kept is None else column % BLOCK
+        first, self._skipped_values = divmod(row * self._width, BLOCK)
+        count = math.ceil((self._skipped_values + rows * self._width) / BLOCK)
+        size, code_type = (BLOCK, torch.int8) if dtype == "INT8" else (BLOCK // 2, torch.uint8)
+        self._codes = torch.empty(count, size, dtype=code_type, device=device)
+        self._scales = torch.empty(count, dtype=torch.float32, device=device)
+        self.nbytes = self._codes.nbytes + self._scales.nbytes
+        for place, blocks in _kept_blocks(pieces, kept, range(first, first + count)):
+            self._codes[place].copy_(torch.from_numpy(blocks["codes"].copy()))
+            self._scales[place].copy_(torch.from_numpy(blocks["scale"].copy()))
+
+    def rows(self, rows: slice, like: Tensor) -> Tensor:
+        """Return some rows, with the type and device of another tensor."""
+        start, stop = (self._skipped_values + row * self._width for row in (rows.start, rows.stop))
+        blocks = slice(start // BLOCK, -(-stop // BLOCK))
+        codes, scales = self._codes[blocks].to(like.device), self._scales[blocks].to(like.device)
+        if self._operators is None:
+            values = codes.to(like.dtype).mul_(scales[:, None])
+        else:
+            shape = (len(scales), BLOCK)
+            values = self._operators.dequantize_4bit.default(codes, scales, BLOCK, self._kind, shape, like.dtype)
+        whole_rows = values.view(-1).narrow(0, start % BLOCK, stop - start).view(-1, self._width)
+        return whole_rows.narrow(1, self._skipped_columns, self.shape[1])
+
+    def product(self, x: Tensor) -> Tensor:
+        """Return x W'. For the few rows of a decoding step, a GPU has a kernel that widens nothing in its memory."""
+        is_whole_blocks = self._width == self.shape[1] and not self._width % BLOCK
+        is_decoding = 0 < x.numel() <= DECODED_ROWS * self.shape[1]
+        if self._operators is None or not (self._codes.is_cuda and is_whole_blocks and is_decoding):
+            return super().product(x)
+        y: Tensor = self._operators.gemm_4bit.default(
+            x.contiguous(), self._codes.view(-1, 1), self.shape, self._scales, BLOCK, self._kind
+        )
+        return y
+
+
+def _kept_blocks(
+    pieces: Iterable[tuple[range, Items]], columns: slice | None, wanted: range
+) -> Iterator[tuple[slice, Items]]:
+    """Of the blocks in these columns, yield those with the wanted numbers, and their places among them."""
+    first = 0
+    for rows, items in pieces:
+        blocks = items if columns is None else items.reshape(len(rows), -1)[:, columns].ravel()
+        start, stop = max(first, wanted.start), min(first + len(blocks), wanted.stop)
+        if start < stop:
+            yield slice(start - wanted.start, stop - wanted.start), blocks[start - first : stop - first]
+        first += len(blocks)

@@ -1,0 +1,126 @@
+"""Tensors that are read a few rows at a time, and their places in safetensors files. Does not import torch."""
+
+from __future__ import annotations
+
+import json
+import math
+from abc import ABC, abstractmethod
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import numpy as np
+
+from sharding.pretrained.hub import MAX_JSON_BYTES, PretrainedError
+from sharding.pretrained.value_types import (
+    BLOCK,
+    ITEM_TYPES,
+    QUANTIZED,
+    Floats,
+    Items,
+    item_count,
+    stored_bytes,
+    to_floats,
+)
+
+PIECE_VALUES = 1 << 20
+"""About so many values of a tensor are in memory together."""
+
+
+@dataclass(frozen=True)
+class TensorSource(ABC):
+    """A tensor whose values are read when they are needed. Reading raises PretrainedError."""
+
+    dtype: str
+    """Only the keys of ITEM_TYPES can be read."""
+    shape: tuple[int, ...]
+
+    @abstractmethod
+    def items(self, first: int, stop: int) -> Items:
+        """Return a range of its values, or of its blocks if it is quantised."""
+
+    @property
+    def nbytes(self) -> int:
+        """The size of all its items."""
+        return stored_bytes(self.dtype, math.prod(self.shape))
+
+    def pieces(self) -> Iterator[tuple[range, Items]]:
+        """Yield all rows in order, some at a time, with their items. Each piece begins where a block would begin."""
+        rows, width = (self.shape or (1,))[0], math.prod(self.shape[1:])
+        unit = BLOCK // math.gcd(BLOCK, width)
+        step = unit * max(1, PIECE_VALUES // max(1, unit * width))
+        for first in range(0, rows, step):
+            stop = min(first + step, rows)
+            yield range(first, stop), self.items(*(item_count(self.dtype, row * width) for row in (first, stop)))
+
+    def floats(self, rows: range) -> Floats:
+        """Return some rows in fp32."""
+        width = math.prod(self.shape[1:])
+        first, skipped = divmod(rows.start * width, BLOCK if self.dtype in QUANTIZED else 1)
+        values = to_floats(self.items(first, item_count(self.dtype, rows.stop * width)), self.dtype)
+        return values[skipped:][: len(rows) * width].reshape(len(rows), *self.shape[1:])
+
+
+@dataclass(frozen=True, eq=False)
+class MemoryTensor(TensorSource):
+    """A tensor that is in memory already."""
+
+    values: Items
+
+    def items(self, first: int, stop: int) -> Items:
+        """Return a range of its items."""
+        return self.values[first:stop]
+
+
+@dataclass(frozen=True)
+class StoredTensor(TensorSource):
+    """A tensor whose items are one after the other in a file."""
+
+    path: Path
+    offset: int
+
+    def items(self, first: int, stop: int) -> Items:
+        """Read a range of its items."""
+        found = np.empty(stop - first, ITEM_TYPES[self.dtype])
+        try:
+            with self.path.open("rb") as file:
+                file.seek(self.offset + first * found.itemsize)
+                if file.readinto(found.view(np.uint8).data) != found.nbytes:
+                    raise PretrainedError(f"{self.path} is cut short: fetch it again.")
+        except OSError as error:
+            raise PretrainedError(f"{self.path} cannot be read: {error.strerror}.") from None
+        return found
+
+    def rows(self, first: int, stop: int) -> StoredTensor:
+        """Return a range of the rows of a tensor that is not quantised."""
+        assert self.dtype not in QUANTIZED
+        skipped = stored_bytes(self.dtype, first * math.prod(self.shape[1:]))
+        return replace(self, shape=(stop - first, *self.shape[1:]), offset=self.offset + skipped)
+
+    def at(self, index: int) -> StoredTensor:
+        """Return one entry of the first dimension, such as the matrix of one expert."""
+        return replace(self.rows(index, index + 1), shape=self.shape[1:])
+
+
+def stored_tensors(path: Path) -> dict[str, StoredTensor]:
+    """Return the tensors of a safetensors file; the library does not tell their places. Raises PretrainedError."""
+    try:
+        with path.open("rb") as file:
+            start, size = 8 + int.from_bytes(file.read(8), "little"), path.stat().st_size
+            text = file.read(start - 8) if start <= min(size, MAX_JSON_BYTES) else b""
+    except OSError as error:
+        raise PretrainedError(f"{path} cannot be read: {error.strerror}.") from None
+    found = {}
+    try:
+        for name, entry in json.loads(text).items():
+            if name != "__metadata__":
+                first, stop = entry["data_offsets"]
+                one = found[name] = StoredTensor(entry["dtype"], tuple(entry["shape"]), path, start + first)
+                if not all(type(number) is int and number >= 0 for number in (first, stop, *one.shape)):
+                    raise ValueError(name)
+                if start + stop > size or (one.dtype in ITEM_TYPES and one.nbytes != stop - first):
+                    raise ValueError(name)
+    except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+        advice = "run `git lfs pull` if it is from a clone" if size < 1024 else "fetch it again"
+        raise PretrainedError(f"{path} is no whole safetensors file: {advice}.") from None
+    return found
