@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 from dataclasses import dataclass, field
 from typing import Annotated
 
 from annotated_types import Interval, Unit
 
+from checkpoint.format.best_step import BestStep
 from checkpoint.format.names import MAX_TIMELINE, CheckpointId
 from checkpoint.format.seal import MAX_TRUSTEES
 
@@ -60,6 +62,16 @@ class CheckpointConfig:
     keepers: Annotated[int, Interval(ge=0, le=64)] = 0
     """Number of people who keep each stage of a checkpoint on their own disks. `url` and `resume` then name a folder of
     each machine. 0: all participants share one store. `tessera host` sets it."""
+    resumed_best: str = ""
+    """The best step of the training before the resumed checkpoint, as JSON. The launcher sets it."""
+
+    @property
+    def best_before(self) -> BestStep | None:
+        """The content of `resumed_best`, or None if it names no step."""
+        try:
+            return BestStep.from_json(json.loads(self.resumed_best)) if self.resumed_best else None
+        except (ValueError, RecursionError):
+            return None
 
     @property
     def is_sealed(self) -> bool:

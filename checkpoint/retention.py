@@ -20,7 +20,7 @@ MAX_COMPARED = 16
 
 @dataclass(frozen=True)
 class RetentionPolicy:
-    """A good checkpoint stays when one of these rules keeps it. The newest good one always stays."""
+    """A good checkpoint stays when one of these rules keeps it. So do the newest good one and the best one."""
 
     keep_last: int = 3
     """Number of newest good checkpoints to keep, at least 1."""
@@ -71,6 +71,8 @@ def outdated(found: Sequence[CatalogEntry], policy: RetentionPolicy, now: float)
     if not good:
         return []
     keep = {one.id for one in good[: max(1, policy.keep_last)]}
+    named = [one.manifest.best for one in good if one.id in keep and one.manifest is not None]
+    keep |= {best.checkpoint for best in named if best is not None and best.checkpoint is not None}
     for one in good:
         age = now - (one.manifest.created if one.manifest is not None else now)
         if policy.keep_every_n and one.id.commit % policy.keep_every_n == 0 and not 0 < policy.max_age_s < age:

@@ -62,6 +62,16 @@ class TrainConfig:
     """When all replicas of a stage are lost: `wait` until the run can return to a commit of which every stage has a
     snapshot; `spare` for the same, with layout.spares spare replicas a stage; `rollback` to the newest checkpoint;
     `stop` to end the run."""
+    keep_best: bool = False
+    """Write a checkpoint at each validation, and keep the one with the lowest validation loss. `export`, `serve` and
+    `generate` then take it instead of the newest one."""
+    patience: Annotated[int, Interval(ge=0, le=1_000_000), Unit("validations")] = 0
+    """Stop early after this many validations in a row without a new lowest loss. It implies `keep_best`. 0: never."""
+
+    @property
+    def tracks_best(self) -> bool:
+        """Whether the run records its step with the lowest validation loss."""
+        return self.keep_best or self.patience > 0
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "on_stage_lost", LostStagePolicy(self.on_stage_lost))  # a program may pass its text

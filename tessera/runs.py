@@ -19,7 +19,7 @@ from checkpoint.catalog import CheckpointState, catalog
 from checkpoint.storage.store import Store
 from orchestrator.config.checks import check_not_emulated
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.run.checkpoints.final_checkpoint import has_store, why_not_saved
+from orchestrator.run.checkpoints.final_checkpoint import final_commit, has_store, why_not_saved
 from orchestrator.run.local.local_cluster import use_token
 from tessera.callbacks import CallbackList, Event, Result, Step
 from tessera.registry import named_callback
@@ -173,7 +173,7 @@ class Watcher:
             return
         config, folder, telemetry = self._run
         if code and self._outcome == "finished":
-            why = why_not_saved(telemetry.events(), config.total_steps) or "it was not completed"
+            why = why_not_saved(telemetry.events(), final_commit(config, telemetry.events())) or "it was not completed"
             self.failure = f"The final checkpoint is missing from {config.checkpoint.url}: {why}"
             if telemetry.report_problem:
                 self.failure = f"The report in {folder} is not complete: {telemetry.report_problem}"

@@ -39,6 +39,8 @@ class RunState:
     """False for a commit that the run has not reached, or has given up."""
     needed: Collection[tuple[CheckpointId, int]] = ()
     """The checkpoints and stages that this member is to load."""
+    best: CheckpointId | None = None
+    """The checkpoint with the lowest validation loss. It is kept and repaired like the newest one."""
 
 
 def checkpoints_with(kind: Kind, disks: Collection[Disk]) -> set[CheckpointId]:
@@ -60,6 +62,7 @@ def live_checkpoints(disks: Collection[Disk], run: RunState, rules: CheckpointCo
         *later[-MAX_UNFINISHED:],
         *checkpoints_with(Kind.WISH, disks),
         *(id for id, _ in run.needed),
+        *([run.best] if run.best else []),
     }
 
 
@@ -101,7 +104,9 @@ def wanted_files(
             yield path, place
     wished, complete = checkpoints_with(Kind.WISH, [own]), checkpoints_with(Kind.MANIFEST, disks.values())
     needed = [one for one in parts if one.checkpoint in wished or (one.checkpoint, one.stage) in run.needed]
-    open_ = [one for one in parts if one.checkpoint not in complete or (repairs and one.checkpoint == run.newest)]
+    open_ = [
+        one for one in parts if one.checkpoint not in complete or (repairs and one.checkpoint in (run.newest, run.best))
+    ]
     kept = [one for one in reversed(open_) if me in keepers_of(parts[one], disks, rules.keepers)]
     for place in dict.fromkeys([*needed, *kept]):
         if f"{place.part}.index.json" in own.files:  # its hashes verify the data

@@ -24,10 +24,12 @@ from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.decision import NO_CHECKPOINT
 from actors.steps.consensus.holdings import holdings_of
 from actors.steps.core import effects, events
+from actors.steps.core.best_rules import best_in_manifest
 from actors.steps.core.named_manifests import known_manifests
 from actors.steps.protocol import StepProtocol
 from checkpoint.catalog import CheckpointState, inspect
 from checkpoint.commit import commit
+from checkpoint.format.best_step import BEST, BestStep
 from checkpoint.format.errors import CheckpointError, StoreError
 from checkpoint.format.holdings import Holding
 from checkpoint.format.manifest import VERSION, Manifest
@@ -124,6 +126,8 @@ class RunCheckpoints:
         failed = CheckpointId(*before) if context.saved.failed_checkpoint == before else None
         named = sorted(CheckpointId(*one) for one in known_manifests(context))[-rules.keep_last :]
 
+        named += _best_checkpoints(context.best)
+
         def clean() -> None:
             store = Store.open(rules.url)
             _check_owner(self.spec, store)
@@ -143,6 +147,8 @@ class RunCheckpoints:
         state[HOLDINGS] = marks_of(holdings_of(context.decision, context.setup.layers).entries)
         if (loss := loss_at(self.records, effect.commit)) is not None:
             state["loss"] = loss
+        if (best := best_in_manifest(context, effect.commit)) is not None:
+            state[BEST] = best.to_json()
         sign = self.sealed.manifest_signer() if self.sealed is not None else None
         named = [CheckpointId(*one) for one in known_manifests(context)] if sign else []
         try:
@@ -150,7 +156,14 @@ class RunCheckpoints:
                 parts = _files_by_part(CheckpointId(*place), effect.receipts)
                 await self.keeping.until_kept(parts, [index for index, *_ in parts])
             completed = await asyncio.to_thread(
-                commit_checkpoint, self.spec, *place, effect.receipts, state, sign=sign, named=named
+                commit_checkpoint,
+                self.spec,
+                *place,
+                effect.receipts,
+                state,
+                sign=sign,
+                named=named,
+                decided=context.best,
             )
             if self.keeping is not None:
                 await self.keeping.until_spread(CheckpointId(*place).manifest)
@@ -201,6 +214,7 @@ def commit_checkpoint(
     *,
     sign: Callable[[Store, Manifest], None] | None = None,
     named: Sequence[CheckpointId] = (),
+    decided: BestStep | None = None,
 ) -> CheckpointCompleted:
     """Write the manifest of a checkpoint whose stages are complete, and delete the checkpoints that are not kept.
 
@@ -212,6 +226,7 @@ def commit_checkpoint(
         protocol: state of the step protocol, saved with the checkpoint.
         sign: stores the writer's signature of a sealed manifest.
         named: earlier sealed checkpoints that are known to be the run's, the newest last.
+        decided: the best step of the newest decision, whose checkpoint stays.
 
     Raises CheckpointError (a ValueError), or ValueError for a malformed receipt.
     """
@@ -249,9 +264,14 @@ def commit_checkpoint(
     if rules.keepers:  # each member deletes its own files, once the run has named this checkpoint
         return done
     try:  # forged checkpoints must not displace the run's own
-        return replace(done, deleted=_clean_up(spec, store, id, sorted({*named, id})[-rules.keep_last :]))
+        kept = sorted({*named, id})[-rules.keep_last :] + _best_checkpoints(manifest.best)
+        return replace(done, deleted=_clean_up(spec, store, id, kept + _best_checkpoints(decided)))
     except Exception as error:  # the checkpoint is complete nevertheless
         return replace(done, clean_up_error=str(error))
+
+
+def _best_checkpoints(best: BestStep | None) -> list[CheckpointId]:
+    return [best.checkpoint] if best is not None and best.checkpoint is not None else []
 
 
 def _commit_signed(store: Store, manifest: Manifest, sign: Callable[[Store, Manifest], None]) -> Manifest:

@@ -124,7 +124,8 @@ class KeepingDriver:
         context, rules, folder = self._context, self._rules, self._folder
         named = {CheckpointId(*place): one.hex() for place, one in known_manifests(context).items()}
         named |= {rules.resumed: rules.resume_manifest} if rules.resumed else {}
-        run = RunState(max(named, default=None), self._may_exist, tuple(self._needed))
+        best = context.best.checkpoint if context.best else None
+        run = RunState(max(named, default=None), self._may_exist, tuple(self._needed), best)
         arrived, self._arrived = self._arrived, []
         problem = await asyncio.to_thread(self._work, arrived, named, run)
         if problem:

@@ -180,8 +180,8 @@ class ValidationRising(RunEvent):
     loss: float
     template = (
         "the validation loss keeps rising, from {lowest:.4f} at commit {lowest_commit} to {loss:.4f} at commit "
-        "{commit}: if the training loss falls, the model is overfitting and needs more data or fewer steps; if that "
-        "rises too, lower optimizer.lr"
+        "{commit}: if the training loss falls, the model is overfitting and needs more data or fewer steps "
+        "(train.patience stops early); if that rises too, lower optimizer.lr"
     )
 
 

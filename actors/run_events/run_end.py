@@ -45,3 +45,16 @@ class ParticipantLeft(RunEvent):
 
     reason: str
     template = "{reason}"
+
+
+@event("best", Severity.INFO)
+class StoppedEarly(RunEvent):
+    """`train.patience` is used up."""
+
+    commit: int
+    """The run's last commit."""
+    best_commit: int
+    loss: float
+    template = (
+        "the run stops early after step {commit}: the validation loss was lowest at step {best_commit}, {loss:.4f}"
+    )

@@ -18,7 +18,6 @@ from actors.steps.consensus import messages as voting
 from actors.steps.consensus import transfer_messages as parts
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.planned_route import PlannedRoute
-from actors.steps.core.round_bounds import has_local_steps
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.durability import messages as durability
@@ -74,7 +73,7 @@ def _averages(context: StepContext, sender: str, message: leading.StartAveraging
 def _is_round(context: StepContext, order: leading.StartAveraging) -> bool:
     """Replicas weight their part by the round's length, so it must be that of the microbatches, which they sign."""
     setup = context.setup
-    if order.step < 0 or not has_local_steps(setup, order.step):
+    if order.step < 0 or not context.is_local(order.step):
         return order.length == 1 and order.bitmaps is None
     count = order.length * setup.num_microbatches
     if order.bitmaps is None or not 0 < order.length <= setup.rounds.length(order.step):
@@ -214,6 +213,7 @@ RULES: dict[type[Message], Rule | None] = {
     durability.Stopping: None,
     durability.Halted: None,
     durability.SaveOrdered: None,
+    durability.Validated: None,
     durability.StoreAccess: None,
 }
 """Message class -> its rule; None if it asks for something, or if what it says is checked elsewhere."""

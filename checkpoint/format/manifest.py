@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from checkpoint.format.best_step import BEST, BestStep
 from checkpoint.format.hashing import DIGEST_BYTES, digest
 from checkpoint.format.names import MAX_COMMIT, MAX_STAGES, MAX_TIMELINE, CheckpointId
 from checkpoint.format.receipts import StageReceipt
@@ -63,6 +64,16 @@ class Manifest:
         """Mean training loss at this commit, in nats; None if it is not known."""
         loss = self.protocol.get("loss")
         return float(loss) if isinstance(loss, int | float) else None
+
+    @property
+    def best(self) -> BestStep | None:
+        """The best step that was known when this checkpoint was written, if its run records that."""
+        return BestStep.from_json(self.protocol.get(BEST))
+
+    @property
+    def ends_early(self) -> bool:
+        """Whether this is the last checkpoint of a training that has stopped early."""
+        return self.best is not None and self.best.last_commit == self.id.commit
 
     def to_bytes(self) -> bytes:
         """Return the file's content. Raises MalformedError (a ValueError) when `parse_manifest` would refuse it."""

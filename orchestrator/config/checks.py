@@ -68,6 +68,8 @@ def check(config: RunConfig) -> None:
     may_roll_back = has_store or config.checkpoint.resume or not config.site.chooses_start
     if train.on_stage_lost == LostStagePolicy.ROLLBACK and not may_roll_back:
         raise ConfigError("train.on_stage_lost=rollback needs checkpoints. Set checkpoint.url.")
+    if train.tracks_best and not train.validate_every and config.site.trains:
+        raise ConfigError("train.keep_best and train.patience compare validations. Set train.validate_every above 0.")
     if not REFERENCE.fullmatch(config.mesh.trusted_decision):
         raise ConfigError("mesh.trusted_decision is not `slot:digest`. Leave it out: `tessera join` sets it.")
     if config.averaging.bits not in AVERAGING_BITS:

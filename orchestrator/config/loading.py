@@ -141,6 +141,7 @@ SHARED_CHECKPOINT_SETTINGS = (
     "owner",
     "training",
     "resume_manifest",
+    "resumed_best",
     "keepers",
 )
 

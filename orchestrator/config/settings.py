@@ -20,7 +20,7 @@ from orchestrator.config.run_config import RunConfig
 
 _RESULTS = {
     "data": "fingerprint tokenizer_hash num_ids",
-    "checkpoint": "first_sample first_timeline held_out owner training resume_manifest keepers",
+    "checkpoint": "first_sample first_timeline held_out owner training resume_manifest resumed_best keepers",
     "codec": "calibration_steps",
     "model": "pretrained_hash published_4bit block_hash block_sizes block_flops block_activations",
     "serve": "kept_channels",

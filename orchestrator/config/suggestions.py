@@ -41,6 +41,8 @@ _NAMES = {
     "train.seq_len": "block_size max_length max_seq_len max_seq_length seq_length sequence_len sequence_length "
     "context_length context_size cutoff_len n_ctx",
     "train.validate_every": "eval_steps eval_interval eval_every val_check_interval",
+    "train.keep_best": "load_best_model_at_end",
+    "train.patience": "early_stopping_patience",
     "train.validation_microbatches": "eval_iters",
     "data.source": "dataset datasets dataset_name dataset_path data_path data_dir data_files train_file path",
     "data.field": "dataset_text_field text_field text_column text_key column",

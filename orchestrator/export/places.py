@@ -6,6 +6,7 @@ import json
 import os
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from checkpoint.catalog import CatalogEntry, checkpoint_ids, inspect
@@ -15,6 +16,7 @@ from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import MANIFEST, CheckpointId
 from checkpoint.storage.store import Store
 from checkpoint.storage.urls import local_path
+from orchestrator.saved.best import best_checkpoint
 from orchestrator.saved.choice import MODELS, choose_checkpoint
 from orchestrator.trustee.key_folder import own_public_key
 from orchestrator.trustee.members import store_named
@@ -36,10 +38,17 @@ class Found:
     manifest: Manifest
     passed_over: list[CatalogEntry]
     """Newer ones that cannot be used."""
+    newest: CheckpointId | None = None
+    """The newest checkpoint, if this one was taken instead because it is the best."""
 
 
-def find_checkpoint(place: str, commit: int | None = None, skip: Collection[CheckpointId] = ()) -> Found:
-    """Return the checkpoint of a commit, or else the newest good one that is not in `skip`. Raises CheckpointError."""
+def find_checkpoint(
+    place: str, commit: int | None = None, skip: Collection[CheckpointId] = (), *, best: bool = True
+) -> Found:
+    """Return the checkpoint of a commit, or else the newest good one that is not in `skip`. Raises CheckpointError.
+
+    With `best`, the best checkpoint takes the place of the newest one, if the training has kept it.
+    """
     place = store_named(place)
     folder = local_path(place)
     parent, slash, name = (place if folder is None else os.path.abspath(folder)).rstrip("/").rpartition("/")
@@ -53,7 +62,11 @@ def find_checkpoint(place: str, commit: int | None = None, skip: Collection[Chec
             return _chosen(url, commit, None)
         store = Store.open(url)
         others = {id for id in checkpoint_ids(store) if run and _run_of(store, id) not in (run, None)}
-        return Found(store, url, *StoredRuns(store).newest(own_public_key, {*skip, *others}, "--commit "))
+        runs = StoredRuns(store)
+        newest, unusable = runs.newest(own_public_key, {*skip, *others}, "--commit ")
+        doubt = partial(runs.doubt, user=own_public_key)
+        chosen, lacking = best_checkpoint(store, newest, doubt, skip) if best else (newest, [])
+        return Found(store, url, chosen, unusable + lacking, newest.id if chosen is not newest else None)
     except NoCheckpointError as error:
         raise NoCheckpointError(f"{place}: {error}") from None
 

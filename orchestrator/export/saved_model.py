@@ -95,6 +95,11 @@ def with_saved_model(
     while True:
         for newer in found.passed_over:
             say(f"Passing over {newer.id.folder}: {newer.problems[0]}")
+        if found.newest is not None:
+            say(
+                f"Taking step {found.manifest.id.commit:,}, the checkpoint with the lowest validation loss. "
+                f"--commit {found.newest.commit} takes the newest one."
+            )
         try:
             return use(_saved_model(found, base, keys))
         except (DamagedError, DivergedError) as error:

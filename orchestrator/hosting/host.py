@@ -129,7 +129,8 @@ def _progress(config: RunConfig, training: Training, notice: Notice | None) -> t
     if notice.serves:
         return has_voted, True
     found = catalog(Store.open(config.checkpoint.url))
-    is_trained = any(one.state is CheckpointState.GOOD and one.id.commit == started.total_steps for one in found)
+    good = [one.manifest for one in found if one.state is CheckpointState.GOOD and one.manifest is not None]
+    is_trained = any(one.id.commit == started.total_steps or one.ends_early for one in good)
     return (has_voted or bool(found)) and not is_trained, is_trained
 
 

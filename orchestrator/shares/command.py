@@ -110,7 +110,7 @@ def _find(runs: StoredRuns, places: Sequence[str]) -> tuple[StoredRun, Checkpoin
         runs.search([first.resolve().parent])
         return run, None
     try:
-        found = find_checkpoint(places[0])
+        found = find_checkpoint(places[0], best=False)  # the later steps were needed to know the best one
     except ValueError:
         raise LedgerError(
             f"{places[0]} is neither a run nor its checkpoints. Name the folder of a report, such as outputs/RUN."

@@ -15,7 +15,6 @@ from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
 from actors.steps.core.effects import ReadTokens
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_message
-from actors.steps.core.round_bounds import has_local_steps
 from actors.steps.core.shard_jobs import Payload, Purpose, Tensors, TokensOf
 from actors.steps.core.step_state import StepContext
 from actors.steps.pipeline.messages import Backward, Forward
@@ -146,7 +145,7 @@ class Records(Part):
         The plan does not tell: after a restart, the leader may begin a round again of which a neighbour has done most.
         """
         context = self._context
-        return context.setup.rounds.length(context.step) if has_local_steps(context.setup, context.step) else 0
+        return context.setup.rounds.length(context.step) if context.is_local(context.step) else 0
 
     def sign(self, index: int, tensors: Tensors, inner_steps: int, *, backward: bool) -> tuple[SignedAnswer, ...]:
         """Keep what leaves for a neighbour; return what travels with it."""

@@ -26,7 +26,6 @@ from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber
 from actors.steps.core.events import Computed
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_message, on_timer
-from actors.steps.core.round_bounds import has_local_steps
 from actors.steps.core.shard_jobs import JobKind, Payload, Purpose
 from actors.steps.core.step_state import StepContext
 from actors.steps.pipeline.messages import Backward, Forward
@@ -202,7 +201,7 @@ class Witness(Part, PassWatch):
         """Return the probability with which a pass is checked."""
         context, setup = self._context, self._context.setup
         share = setup.consensus.check_share
-        if has_local_steps(setup, context.step) and share < MAX_FIRST_SHARE:
+        if context.is_local(context.step) and share < MAX_FIRST_SHARE:
             length = setup.rounds.length(context.step)
             first = min(MAX_FIRST_SHARE, share * (length + 1) / 2)
             share = first if index < setup.num_microbatches else (share * length - first) / max(1, length - 1)

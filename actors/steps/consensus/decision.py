@@ -23,6 +23,7 @@ from actors.steps.schema.digest import digest
 from actors.steps.schema.message import ADDED
 from actors.steps.schema.size import size_of
 from actors.transport.wire.levels import FIRST_LEVEL
+from checkpoint.format.best_step import BestStep
 from checkpoint.format.holdings import Holding, Holdings
 
 NO_CHECKPOINT = (-1, -1)
@@ -158,6 +159,8 @@ class Decision:
     """The level of the protocol from the next slot on. It fixes what members send, sign, store and compute."""
     level_order: LevelOrder | None = field(default=None, metadata=ADDED)
     """Only the decision that raises the level has it."""
+    best: BestStep | None = field(default=None, metadata=ADDED)
+    """The step with the lowest validation loss, with `train.keep_best` or `train.patience`; see `best_rules.py`."""
 
     def is_barred(self, peer: str) -> bool:
         """Whether a participant is removed for good."""

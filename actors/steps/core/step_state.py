@@ -27,9 +27,11 @@ from actors.steps.core.arrays import Chunk, Float32, KeptGradient
 from actors.steps.core.effects import EVERYONE, Effect, Failed, Notify, Send
 from actors.steps.core.hooks import Hooks
 from actors.steps.core.measured_speeds import MeasuredSpeeds
+from actors.steps.core.round_bounds import has_local_steps
 from actors.steps.core.setup import StepSetup
 from actors.steps.core.shard_jobs import Payload, Purpose
 from actors.steps.core.timers import AdaptiveTimeouts
+from checkpoint.format.best_step import BestStep
 
 LARGE_ANSWER_BYTES = 16 << 10
 """An answer of this size is not repeated at once. A newcomer asks everybody again whenever one of its links forms."""
@@ -183,6 +185,10 @@ class SavedStates:
     """When that was."""
     manifests: dict[tuple[int, int], bytes] = field(default_factory=dict)
     """The newest sealed checkpoints that members have announced -> hash of the manifest."""
+    validated: tuple[int, float] = field(default=(-1, math.inf), kw_only=True)
+    """The `step_id` and the loss of the newest validation that the leader has told of."""
+    announced: tuple[int, int] = field(default=NO_CHECKPOINT, kw_only=True)
+    """The newest checkpoint that was announced to a member which has no store to look for it."""
 
 
 @dataclass
@@ -286,6 +292,21 @@ class StepContext:
     def step(self) -> int:
         """The step under way; with local steps, the first of the round."""
         return self.paxos.decision.step
+
+    @property
+    def best(self) -> BestStep | None:
+        """The step with the lowest validation loss, in this run and in those that it resumes."""
+        return self.decision.best or self.setup.checkpoint.best_before
+
+    @property
+    def last_step(self) -> int:
+        """The number of the closing step, which is also the run's last commit. Stopping early lowers it."""
+        best = self.decision.best
+        return best.last_commit if best is not None and best.last_commit else self.setup.steps
+
+    def is_local(self, step: int) -> bool:
+        """Whether a round of local steps begins at a step."""
+        return has_local_steps(self.setup, step) and step < self.last_step
 
     def place(self, index: int, purpose: Purpose = Purpose.TRAIN) -> tuple[int, int]:
         """Return the single step of a microbatch that is numbered through the round, and its index in that step."""

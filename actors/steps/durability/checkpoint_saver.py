@@ -30,13 +30,14 @@ from actors.run_events.checkpoints import (
 )
 from actors.steps.consensus.decision import NO_CHECKPOINT, Decision
 from actors.steps.core import effects, events
+from actors.steps.core.best_rules import may_become_best
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.named_manifests import HASH_BYTES, known_manifests, note_manifest
 from actors.steps.core.part import Part, on_event, on_message, on_timer
 from actors.steps.core.round_bounds import is_due
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import has_store, without_store, writers
-from actors.steps.durability.messages import CheckpointAnnounced, PartWritten, SaveOrdered, StageComplete
+from actors.steps.durability.messages import CheckpointAnnounced, PartWritten, SaveOrdered, StageComplete, Validated
 
 LAST_SAVE_TIMEOUTS = 30.0
 """The run waits for its last checkpoint for at least this many minimum timeouts."""
@@ -196,9 +197,10 @@ class CheckpointSaver(Part):
         length = len(record.local_steps.losses) if record is not None and record.local_steps is not None else 1
         due = setup.checkpoint_interval > 0 and record is not None and commit > setup.first_commit
         # A leader that knew of no store has let its round pass the commit that was due.
-        due = due and (is_due(setup.checkpoint_interval, commit - length + 1, length) or commit == setup.steps)
+        is_needed = commit == context.last_step or may_become_best(context)
+        due = due and (is_due(setup.checkpoint_interval, commit - length + 1, length) or is_needed)
         self._due = None
-        if due and (commit == setup.steps or not self._is_being_copied):
+        if due and (is_needed or not self._is_being_copied):
             self._assign(writers(context, decision.holders))
 
     @property
@@ -227,6 +229,7 @@ class CheckpointSaver(Part):
         """Write a checkpoint of the newest commit, unless one was due anyway. All members must know the same view."""
         context, place = self._context, self._place(self._context.step)
         if not context.setup.checkpoint_interval or place == self._assigned or place <= context.saved.newest_checkpoint:
+            self._advance()  # a stop does not wait for the last validation
             return
         self._assign(writers(context, (member.peer_id for member in context.view.members)), for_stop=True)
         self._begin()
@@ -308,7 +311,7 @@ class CheckpointSaver(Part):
         now = self._now
         if now is None:
             return
-        if self._is_being_copied:
+        if self._is_being_copied or (now.written and self._awaits_validation(now)):
             self._await("stages")
             return
         if self._context.is_large and self._context.me.peer_id not in self._collectors(now.writers):
@@ -422,9 +425,27 @@ class CheckpointSaver(Part):
             if not now.sealing and self._is_our_turn(now.writers):
                 now.sealing = True
                 context.out.append(effects.FinalizeStage(*now.place, _in_order(now.parts)))
+        elif self._awaits_validation(now):
+            return
         elif len(now.stages) == context.setup.stages and not now.committing and self._is_our_turn(now.holders):
             now.committing = True
             context.out.append(effects.CommitCheckpoint(*now.place, _in_order(now.stages)))
+
+    def _awaits_validation(self, now: CheckpointProgress) -> bool:
+        """Whether a manifest waits for the leader. The last one must say itself whether its checkpoint is the best."""
+        context = self._context
+        is_last = context.setup.train.tracks_best and now.place[1] == context.last_step
+        return is_last and context.saved.validated[0] != context.step_id and not context.peers.stopping
+
+    @on_message(Validated)
+    def validated(self, peer: str, message: Validated) -> None:
+        """Remember the loss for the manifest."""
+        context = self._context
+        if (peer, message.step_id) != (context.leader.peer_id, context.step_id):
+            context.ignore("a validation loss that is not the leader's, or of another step")
+            return
+        context.saved.validated = message.step_id, message.loss
+        self._advance()
 
     # What is done here
 
@@ -532,6 +553,8 @@ class CheckpointSaver(Part):
             return
         if not message.failure and not context.setup.checkpoint_interval:
             context.notify(CheckpointElsewhere(message.commit))
+            if has_store(context, peer):
+                context.saved.announced = max(context.saved.announced, place)
         if message.failure:
             context.saved.failed_checkpoint = max(context.saved.failed_checkpoint, place)
         elif context.view.tolerated and peer != context.me.peer_id:

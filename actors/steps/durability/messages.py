@@ -90,3 +90,13 @@ class StoreAccess(Message):
     """In a large mesh, where few links form: whether the sender can use the store, if others would guess wrong."""
 
     has_store: bool
+
+
+@dataclass(frozen=True)
+class Validated(Message):
+    """From the leader to all, repeatedly: the validation loss of the newest commit, for the manifest that it awaits."""
+
+    members_only = True
+
+    step_id: int
+    loss: float

@@ -36,7 +36,7 @@ class PauseSnapshots(Part):
         context = self._context
         served = {one.stage for one in context.view.members if one.peer_id in context.peers.reachable}
         is_paused = context.peers.stopping or not context.has_quorum or len(served) < context.setup.stages
-        is_last = context.step == context.setup.steps and not context.finished  # it waits for its checkpoint's keepers
+        is_last = context.step == context.last_step and not context.finished  # it waits for its checkpoint's keepers
         if (is_paused or is_last) and context.step > context.setup.first_commit and not self.save_now():
             context.timeouts.after(context.now, ("resave",), RETRY_S, "")
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 from actors.run_events.planning import MembersReadmitted, NoMicrobatchDone
 from actors.steps.consensus.decision import Decision, MemberReport
 from actors.steps.consensus.messages import Promise
+from actors.steps.core.best_rules import beats_kept
 from actors.steps.durability.checkpoint_saver import LAST_SAVE_TIMEOUTS as LAST_SAVE_TIMEOUTS  # its released place
 from actors.steps.durability.checkpoint_saver import CheckpointSaver, last_save_s
-from actors.steps.durability.messages import Halted
+from actors.steps.durability.messages import Halted, Validated
 from actors.steps.leadership.leader_phase import LeaderPhase, Phase
 from actors.steps.leadership.led_slot import LedSlot, PauseReason
 from actors.steps.leadership.switch_offs import SwitchOffs
@@ -29,6 +30,8 @@ class WorkPhase(Phase):
     def __init__(self, slot: LedSlot, saver: CheckpointSaver) -> None:
         super().__init__(slot)
         self._checkpoint_saver = saver
+        self._validated_at: float | None = None
+        """When this leader began to wait for the checkpoint of the commit that it has validated."""
         self._switch_offs = SwitchOffs(slot, saver)
 
     def enter(self) -> LeaderPhase:
@@ -132,7 +135,8 @@ class WorkPhase(Phase):
             slot.disruptions.begin_step()
             left = planner.begin_step()
         if not left and not slot.member_reports.resetting:
-            return LeaderPhase.AVERAGE if not planner.closing or self._last_is_saved() else self.name
+            is_saved = self._best_is_saved() and (not planner.closing or self._last_is_saved())
+            return LeaderPhase.AVERAGE if is_saved else self.name
         if not planner.planned:
             broadcast.send_order(planner.plan(broadcast.next(), left))
             text = f"step {planner.step}: no microbatch came through"
@@ -145,6 +149,31 @@ class WorkPhase(Phase):
         if slot.planner.round.begun >= slot.planner.round.length or context.peers.stopping:
             return False
         return not (self._switch_offs.going or lets_leave(context, slot.admission_queue, slot.member_reports))
+
+    def _best_is_saved(self) -> bool:
+        """Whether the step need not wait any longer for a checkpoint that is the best so far, or that says which is.
+
+        Without the wait, a later checkpoint could take the place of the best one before that is complete.
+        """
+        context, setup, planner = self._context, self._context.setup, self._slot.planner
+        if not (setup.train.tracks_best and planner.validated) or context.step <= setup.first_commit:
+            return True
+        loss = sum(planner.validated) / len(planner.validated)
+        if not (planner.closing or beats_kept(context, loss)):
+            return True
+        if self._validated_at is None or not context.timeouts.is_running(("saving",)):
+            context.send_members(Validated(context.step_id, loss))
+        if self._validated_at is None:
+            self._validated_at = context.now
+        saver = self._checkpoint_saver
+        can_order = setup.hosted and setup.checkpoint_interval > 0
+        is_over = saver.order(self._slot.member_reports.workers()) if can_order else saver.settled
+        if is_over or context.now >= self._validated_at + last_save_s(setup.min_timeout_s, setup.stage_bytes):
+            return True
+        context.timeouts.done(context.now, ("done",), 4)
+        if not context.timeouts.is_running(("saving",)):
+            context.timeouts.after(context.now, ("saving",), setup.heartbeat_s, "")
+        return False
 
     def _last_is_saved(self) -> bool:
         """Whether the run's last checkpoint is complete, or was awaited for long enough.

@@ -6,6 +6,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from actors.run_events.planning import RolledBack, ViewChanged
+from actors.run_events.run_end import StoppedEarly
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
@@ -138,6 +139,8 @@ class DecisionLog(Part):
     def _finish(self) -> None:
         """The closing decision is known: nothing is left to decide."""
         context = self._context
+        if (best := context.decision.best) is not None and best.last_commit:
+            context.notify(StoppedEarly(best.last_commit, best.commit, best.loss))
         context.finished = True
         self._leader.stop()
         context.timeouts.clear()

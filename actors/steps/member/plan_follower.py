@@ -158,7 +158,7 @@ class PlanFollower(Part):
 
     def _average(self, order: StartAveraging) -> None:
         context = self._context
-        if context.step >= context.setup.steps:
+        if context.step >= context.last_step:
             self.send_prepared(order, "", 0.0)
         elif set(order.work.get(context.me.peer_id, ())) != set(self._worker.counted):
             self._self_report.send()

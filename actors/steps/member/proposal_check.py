@@ -9,6 +9,7 @@ from dataclasses import replace
 from actors.steps.consensus.commit_record import CommitRecord
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
+from actors.steps.core.best_rules import best_error
 from actors.steps.core.named_manifests import manifests_error
 from actors.steps.core.stage_assignment import certificates_error, certified_ticket, may_hold
 from actors.steps.core.step_state import StepContext
@@ -44,6 +45,7 @@ class ProposalCheck:
         """Return what is wrong with a proposal; empty if nothing is. `averages`: as in `Accept`."""
         wrong = self._form_error(decision) or manifests_error(self._context.decision, decision)
         wrong = wrong or certificates_error(self._context, decision) or self._forgets(decision)
+        wrong = wrong or best_error(self._context, decision)
         if wrong or not self._context.view.tolerated:
             return wrong
         if decision.rollbacks != self._context.decision.rollbacks:
@@ -66,7 +68,7 @@ class ProposalCheck:
             return wrong
         if any(decision.assignments.get(one.peer_id, ())[-1:] != (one.stage,) for one in decision.members):
             return "a member would serve a stage that it is not assigned to"  # and get all its averages
-        if decision.finished and min(known.step, decision.step) < context.setup.steps:
+        if decision.finished and min(known.step, decision.step) < context.last_step:
             return "it ends the run before its last step"
         if decision.rollbacks != known.rollbacks:
             return ""

@@ -27,7 +27,6 @@ from actors.steps.core.effects import Discard
 from actors.steps.core.events import Computed
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event, on_message, on_timer
-from actors.steps.core.round_bounds import has_local_steps
 from actors.steps.core.shard_jobs import COUNTED, JobKind, Payload, Purpose, Tensors
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.timers import Backoff
@@ -265,7 +264,7 @@ class StageWorker(Part):
 
     @property
     def _is_local(self) -> bool:
-        return has_local_steps(self._context.setup, self._context.step)
+        return self._context.is_local(self._context.step)
 
     @property
     def inner_steps(self) -> int:

@@ -12,7 +12,6 @@ from actors.steps.averaging.grid import grid_of
 from actors.steps.averaging.ownership import weights_for
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.leader_messages import AveragingStalled, ReadyToCommit, StartAveraging
-from actors.steps.core.round_bounds import has_local_steps
 from actors.steps.core.step_state import StepContext
 from actors.steps.planning.commit_proposal import (
     commit_record,
@@ -92,7 +91,7 @@ class AveragingRounds:
         weights = {stage: weights_for(context.speeds.uplinks(group)) for stage, group in single_level.items()}
         if unequal := {stage: found for stage, found in weights.items() if found}:
             self._order = replace(self._order, weights=unequal)
-        if has_local_steps(context.setup, context.step):
+        if context.is_local(context.step):
             bitmaps = {peer: to_bitmap(indices) for peer, indices in counted.items()}
             self._order = replace(self._order, counted={}, length=length, bitmaps=bitmaps)
         return self._order

@@ -14,8 +14,8 @@ from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.leader_messages import ReadyToCommit, StartAveraging
 from actors.steps.consensus.room import MAX_PROFILES as MAX_PROFILES
 from actors.steps.core.arrays import same_squares
+from actors.steps.core.best_rules import best_after
 from actors.steps.core.named_manifests import manifests_to_name
-from actors.steps.core.round_bounds import has_local_steps
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.voter_choice import with_voters
 from actors.steps.planning.record_bounds import MAX_TEXT
@@ -29,7 +29,7 @@ def clip_factor(norm: float, clip: float) -> float:
 
 def step_clip_factor(context: StepContext, norm: float) -> float:
     """Return that of the step under way. Local steps are clipped one by one, and their average is not."""
-    return 1.0 if has_local_steps(context.setup, context.step) else clip_factor(norm, context.setup.max_grad_norm)
+    return 1.0 if context.is_local(context.step) else clip_factor(norm, context.setup.max_grad_norm)
 
 
 def step_decision(
@@ -43,11 +43,13 @@ def step_decision(
     """Return the decision that commits the current step or, if `closing`, ends the run."""
     decision = context.decision
     passes = {sum(prepared[peer].passes for peer in group) for group in order.groups.values()}
+    next_commit, saved = context.step if closing else context.step + order.length, context.saved
+    is_saved = (context.timeline_of(context.step), context.step) in (saved.newest_checkpoint, saved.announced)
     commit = Decision(
         decision.slot + 1,
         context.view.number,
         context.view.members,
-        context.step if closing else context.step + order.length,
+        next_commit,
         record,
         {} if closing else {stage: prepared[group[0]].average_hash for stage, group in order.groups.items()},
         tuple(sorted(peer for group in order.groups.values() for peer in group)),
@@ -69,6 +71,7 @@ def step_decision(
         held_before=decision.held_before,
         above_share=decision.above_share,
         level=decision.level,
+        best=best_after(context, record.validation_loss, next_commit, is_saved=is_saved),
     )
     return with_voters(context, commit)
 

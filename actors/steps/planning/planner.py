@@ -81,7 +81,7 @@ class Planner:
     @property
     def closing(self) -> bool:
         """Whether only the last validation is left."""
-        return self._context.step >= self._context.setup.steps
+        return self._context.step >= self._context.last_step
 
     @property
     def validated(self) -> list[float]:

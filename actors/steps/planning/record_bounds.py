@@ -6,7 +6,6 @@ from collections.abc import Iterable
 
 from actors.steps.consensus.commit_record import MAX_SLICES, SUMMED, CommitRecord, StepProfile, StepTimeline
 from actors.steps.consensus.decision import Decision
-from actors.steps.core.round_bounds import has_local_steps
 from actors.steps.core.step_state import StepContext
 from actors.steps.schema.bitmap import is_below
 
@@ -46,8 +45,8 @@ def _is_timeline(timeline: StepTimeline | None) -> bool:
 def is_round(context: StepContext, record: CommitRecord) -> bool:
     """Whether a record has local steps just if the step under way begins a round of them, and can be split."""
     setup, local = context.setup, record.local_steps
-    if local is None or not has_local_steps(setup, context.step):
-        return local is None and record.round is None and not has_local_steps(setup, context.step)
+    if local is None or not context.is_local(context.step):
+        return local is None and record.round is None and not context.is_local(context.step)
     return (
         0 < len(local.losses) == len(local.rates) <= setup.rounds.length(context.step)
         and (local.microbatches, record.counted, record.round) == (setup.num_microbatches, {}, None)

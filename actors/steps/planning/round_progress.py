@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 
-from actors.steps.core.round_bounds import has_local_steps, planned_length
+from actors.steps.core.round_bounds import planned_length
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import has_store, others_have_store
 from actors.steps.planning.member_reports import MemberReports
@@ -42,7 +42,7 @@ class RoundProgress:
     @property
     def is_local(self) -> bool:
         """Whether replicas take local steps."""
-        return has_local_steps(self._context.setup, self._context.step)
+        return self._context.is_local(self._context.step)
 
     @property
     def length(self) -> int:

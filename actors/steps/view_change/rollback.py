@@ -16,6 +16,7 @@ from actors.steps.consensus.decision import NO_CHECKPOINT, Decision
 from actors.steps.consensus.leader_messages import ReadyToCommit
 from actors.steps.consensus.membership_messages import AdmissionRequest
 from actors.steps.consensus.timeline import MAX_ROLLBACKS
+from actors.steps.core.best_rules import best_after_rollback
 from actors.steps.core.named_manifests import known_manifests, manifests_to_name
 from actors.steps.core.setup import LostStagePolicy
 from actors.steps.core.stage_assignment import may_hold
@@ -242,6 +243,7 @@ def rollback_to(
         evidence=(),
         level_order=None,
         codec_learns=True,
+        best=best_after_rollback(decision.best, commit),
         manifests=manifests_to_name(context, commit),
     )
     return with_voters(context, rollback)

@@ -294,6 +294,7 @@ def next_view(
         manifests=manifests_to_name(context),
         level=level,
         level_order=order,
+        best=decision.best,
     )
     proposal = with_voters(context, proposal)
     if proposal.committee != view.committee and not has_reachable_quorum(context, proposal):

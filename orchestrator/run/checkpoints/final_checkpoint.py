@@ -11,8 +11,10 @@ from rich.markup import escape
 
 from actors.interface.status import Event
 from actors.run_events.checkpoints import CheckpointElsewhere, CheckpointNotWritten, StoreNotShared
+from actors.run_events.run_end import StoppedEarly
 from checkpoint.catalog import CatalogEntry, CheckpointState, catalog, inspect
 from checkpoint.format.errors import StoreError
+from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.storage.store import Store
 from checkpoint.storage.urls import local_path
@@ -47,7 +49,7 @@ def show_checkpoint(
         is_remote: this may be another machine than those of the run, and lack its folders.
     """
     events, url = list(events), config.checkpoint.url
-    commit = config.total_steps if finished else last_commit
+    commit = final_commit(config, events) if finished else last_commit
     problem = why_not_saved(events, commit)
     if config.mesh.hosted and not finished:  # snapshots have the steps after its last checkpoint
         say_model(console, "The same command continues the training.")
@@ -67,22 +69,50 @@ def show_checkpoint(
         return False
     if last is None and (resumed := _resumed(config)) is not None:
         url, last = config.checkpoint.resume, resumed
-    if last is not None and config.checkpoint.keepers:
+    if last is not None and last.manifest is not None and (line := _best_line(last.manifest)):
+        say_model(console, line)
+    model = _best_of(url, last) if last is not None else None
+    if model is not None and config.checkpoint.keepers:
         export = f"`tessera export {config.run_id} FOLDER` asks its trustees for it"
-        say_model(console, f"The model of step {last.id.commit} is sealed on the members' disks. {export}.")
-    elif last is not None:
-        say_model(console, f"Model{' so far' if continues else ''}: {_described(url, last)}")
+        say_model(console, f"The model of step {model.id.commit} is sealed on the members' disks. {export}.")
+    elif model is not None:
+        say_model(console, f"Model{' so far' if continues else ''}: {_described(url, model)}")
     elif continues:
         say_model(console, f"The model will be in {url}. It has no checkpoint yet.")
     elif is_remote and (path := local_path(url)) is not None and not Path(path).exists():
         say_model(console, f"The model is in {url} on the run's machines. `tessera checkpoints` lists it there.")
     else:
         say_model(console, f"The model was not kept: {url} has no checkpoint of this run{_because(problem)}.")
-    if last is not None and not continues and config.site.manages and last.id.commit < config.total_steps:
+    if last is not None and not (continues or finished) and config.site.manages and last.id.commit < config.total_steps:
         if last.id.commit < commit:
             say_model(console, f"Steps {last.id.commit + 1} to {commit} are lost{_because(problem)}.")
         say_model(console, _how_to_continue(config, url))
     return True
+
+
+def final_commit(config: RunConfig, events: Iterable[Event]) -> int:
+    """Return the last commit of a run that has finished."""
+    return next((int(one.data["commit"]) for one in events if one.name == StoppedEarly.__name__), config.total_steps)
+
+
+def _best_of(url: str, last: CatalogEntry) -> CatalogEntry:
+    """Return the best checkpoint, if the last one names it and it is whole, and else the last one."""
+    best = last.manifest.best if last.manifest is not None else None
+    if best is not None and best.checkpoint is not None and best.checkpoint != last.id:
+        with contextlib.suppress(StoreError):
+            found = inspect(store := Store.open(url), best.checkpoint)
+            return found if found.state is CheckpointState.GOOD and _is_whole(store, found) else last
+    return last
+
+
+def _best_line(last: Manifest) -> str:
+    if (best := last.best) is None or best.checkpoint is None:
+        return ""
+    line = f"The best checkpoint is that of step {best.kept_commit}, with a validation loss of {best.kept_loss:.4f}."
+    if best.loss < best.kept_loss:
+        when = f"at step {best.commit}, which has no checkpoint" if best.commit else "before the training"
+        line += f" The loss was lower {when}: {best.loss:.4f}."
+    return line
 
 
 def has_store(config: RunConfig, events: Iterable[Event]) -> bool:
@@ -95,11 +125,11 @@ def has_store(config: RunConfig, events: Iterable[Event]) -> bool:
 def is_saved(config: RunConfig, events: Sequence[Event]) -> bool:
     """Whether a finished run for which `show_checkpoint` has returned True has a last checkpoint, here or elsewhere."""
     elsewhere = [event.data["commit"] for event in events if event.name == CheckpointElsewhere.__name__]
-    if has_store(config, events) or config.total_steps in elsewhere:
+    if has_store(config, events) or final_commit(config, events) in elsewhere:
         return True
     with contextlib.suppress(StoreError):  # a guest's sealed store
         found = catalog(Store.open(config.checkpoint.url)) if config.checkpoint.url else []
-        return any(one.state is CheckpointState.GOOD and one.id.commit == config.total_steps for one in found)
+        return any(one.state is CheckpointState.GOOD and one.id.commit == final_commit(config, events) for one in found)
     return False
 
 

@@ -19,6 +19,7 @@ from checkpoint.storage.store import Store
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.checkpoints.calibration import with_calibration
 from orchestrator.run.checkpoints.held_out import KEPT, NOT_CLEAN, held_out_after
+from orchestrator.saved.best import best_checkpoint, resumed_best
 from orchestrator.saved.changed_settings import (
     changed_settings,
     is_same_corpus,
@@ -128,7 +129,11 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
     try:
         store = Store.open(settings.resume)
         if settings.resume_commit is None:
-            manifest, unusable = StoredRuns(store).newest(partial(owner_of, config), skip, "checkpoint.resume_commit=")
+            runs, user = StoredRuns(store), partial(owner_of, config)
+            manifest, unusable = runs.newest(user, skip, "checkpoint.resume_commit=")
+            if not config.site.trains:
+                manifest, lacking = best_checkpoint(store, manifest, partial(runs.doubt, user=user), skip)
+                unusable += lacking
         else:
             manifest, unusable = choose_checkpoint(store, settings, skip)
     except ValueError as error:
@@ -160,6 +165,7 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
         resume_commit=manifest.id.commit,
         first_sample=first + left_out,
         held_out=held_out,
+        resumed_best=resumed_best(manifest, config),
     )
     return with_trustees(dataclasses.replace(config, checkpoint=settings), manifest)
 

@@ -90,7 +90,9 @@ def _is_unfinished(url: str, config: RunConfig) -> bool:
     try:
         good = (one.manifest for one in catalog(Store.open(url)) if one.state is CheckpointState.GOOD)
         newest = next(good, None)
-        if newest is None or saved_run(newest).codec_steps.updates_before(newest.id.commit) >= config.train.steps:
+        if newest is None or newest.ends_early:
+            return False
+        if saved_run(newest).codec_steps.updates_before(newest.id.commit) >= config.train.steps:
             return False
         return bool(shareable(_training(from_yaml(newest.config))) == shareable(_training(config)))
     except ValueError:  # claiming the store says what is wrong with it
