@@ -1,6 +1,6 @@
 """Days of a hosted training in which each home is off for 8 to 14 hours, by a shutdown, a power cut or sleep.
 
-python -m orchestrator.simulation.nights.seeds --seeds 3               # a week each of 2, 4 and 8 homes
+python -m orchestrator.simulation.nights.seeds --seeds 3 --compute 5   # a week each of 2, 4 and 8 homes
 python -m orchestrator.simulation.nights.seeds --seeds 30 --hour 60    # the same weeks, with hours of a minute
 """
 
@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import sys
 from collections import Counter
+from collections.abc import Callable
 from functools import partial
 
+from actors.steps.core import effects
 from orchestrator.simulation.runtime.club import ClubWorld, club_spec
 from orchestrator.simulation.runtime.home import Home
 from orchestrator.simulation.seeds import TOTAL, parser, run_seeds
@@ -25,11 +27,16 @@ COMPUTE_S, LOOK_S = 2.0, 5.0
 class Nights:
     """Switches the homes of a world off and on, and checks what is promised. Its methods raise Violation."""
 
-    def __init__(self, world: ClubWorld) -> None:
-        self._world = world
+    def __init__(self, world: ClubWorld, say: Callable[[str], object] = lambda line: None) -> None:
+        self._world, self._say = world, say
         self._step = 0
         self._stalled_since = 0.0
         self.longest_stall_s = 0.0
+        world.watch = self._trace
+
+    def _trace(self, home: Home, effect: effects.Effect) -> None:
+        if isinstance(effect, effects.Notify):
+            self._world.say(home, effect.event.sentence)
 
     def live(self, days: int, hour_s: float, ways: tuple[str, ...] = WAYS) -> None:
         """Let the days pass. People go to bed within four hours of each other."""
@@ -51,6 +58,12 @@ class Nights:
         world.reached[f"{TOTAL}{what}"] += 1
         if what == "morning":
             world.switch_on(home)
+            day, others = divmod(world.reached[f"{TOTAL}{what}"], len(world.homes))
+            if not others:
+                self._say(
+                    f"{len(world.homes)} homes after night {day}: step {world.step}, "
+                    f"longest wait {self.longest_stall_s:.0f} s\n"
+                )
             return
         if what == "shutdown":
             had_quorum = self._has_quorum() and all(
@@ -112,13 +125,18 @@ class Nights:
 
 
 def one_seed(
-    seed: int, days: int = 7, hour_s: float = 3600.0, file: str = "club.yaml", ways: tuple[str, ...] = WAYS
+    seed: int,
+    days: int = 7,
+    hour_s: float = 3600.0,
+    file: str = "club.yaml",
+    ways: tuple[str, ...] = WAYS,
+    compute_s: float = COMPUTE_S,
 ) -> Counter[str]:
     """Run one world, and return what it has reached. Raises Violation."""
     layout = LAYOUTS[seed % len(LAYOUTS)]
-    spec = club_spec(len(layout), round((24 * days * hour_s + 1000) / (2 * COMPUTE_S)), file)
-    with ClubWorld(seed, layout, spec, compute_s=COMPUTE_S, trace=Trace()) as world:
-        nights = Nights(world)
+    spec = club_spec(len(layout), round((24 * days * hour_s + 1000) / (2 * compute_s)), file)
+    with ClubWorld(seed, layout, spec, compute_s=compute_s, trace=Trace()) as world:
+        nights = Nights(world, sys.stderr.write)
         nights.live(days, hour_s, ways)
         world.reached[f"{sum(layout)} homes, whose longest wait for a step was {nights.longest_stall_s:.0f} s"] = 1
         return world.reached + Counter({f"{TOTAL}steps": world.step, f"{TOTAL}steps lost": world.steps_lost})
@@ -130,8 +148,10 @@ def main() -> int:
     options.add_argument("--days", type=int, default=7)
     options.add_argument("--hour", type=float, default=3600.0, help="the virtual seconds that an hour of the story has")
     options.add_argument("--config", default="club.yaml", help="the shipped config whose settings are used")
+    options.add_argument("--compute", type=float, default=COMPUTE_S, help="the seconds of a microbatch at one stage")
     given = options.parse_args()
-    return run_seeds(partial(one_seed, days=given.days, hour_s=given.hour, file=given.config), given)
+    week = partial(one_seed, days=given.days, hour_s=given.hour, file=given.config, compute_s=given.compute)
+    return run_seeds(week, given)
 
 
 if __name__ == "__main__":
