@@ -60,7 +60,9 @@ def stop_run(run_id: str, address: str, console: Console) -> int:
         if accepted and not any(accepted):
             leave = f"tessera leave {run_id} {' '.join(actors)}"
             raise ConfigError(f"A participant with a ticket cannot stop the run for all. Use `{leave}`.")
-        console.print(f"Stopping run {run_id} ({len(actors)} participants here)", highlight=False)
+        console.print(
+            f"Stopping run {run_id} ({len(actors)} participant{'s' * (len(actors) > 1)} here)", highlight=False
+        )
         config = next((one for one in map(from_yaml, texts) if one.site.manages), None)
         if config and not wait_for_stop(config, watch.has_ended, last_checkpoint_limit_s(config), console):
             answers_in_time([actor.stop.remote(REASON, save=False) for actor in actors.values()], ANSWER_S)

@@ -50,9 +50,8 @@ def parser(description: str | None, seeds: int) -> argparse.ArgumentParser:
 
 def run_seeds(one: Callable[[int], Counter[str]], given: argparse.Namespace) -> int:
     """Run worlds and print how many seeds reached what; returns the exit code."""
-    if given.seeds == 1:
-        one(given.first)
-    reached, broken = many(one, range(given.first, given.first + given.seeds), given.jobs)
+    seeds = range(given.first, given.first + given.seeds)
+    reached, broken = (one(given.first), []) if given.seeds == 1 else many(one, seeds, given.jobs)
     for kind, count in sorted(reached.items()):
         if kind.startswith(TOTAL):
             sys.stdout.write(f"{count / given.seeds:9.3f} times a seed: {kind.removeprefix(TOTAL)}\n")

@@ -89,7 +89,7 @@ class Trustee:
             if request.is_export:
                 if not self._is_open(request):
                     self._early[path] = request.checkpoint.folder
-                elif request.asker != str(key.public):
+                elif request.asker != str(key.public) and not self._has_consent(request):
                     self._ask_person(
                         f"Request {request.code} asks for the whole model. `tessera trustee approve` shows it."
                     )
@@ -114,6 +114,16 @@ class Trustee:
     def _is_open(self, request: KeyRequest) -> bool:
         """Whether the checkpoint of a request still exists. Requests stay in the store."""
         return self.store.exists(request.checkpoint.manifest)
+
+    def _has_consent(self, request: KeyRequest) -> bool:
+        """Whether enough other trustees have approved an export, so that this one's person need not be asked."""
+        seal = load_named_manifest(self.store, request.checkpoint, request.manifest).seal
+        if seal is None:
+            return False
+        agreed = (
+            one == request.asker or has_granted(self.store, request, PublicKey.parse(one)) for one in seal.trustees
+        )
+        return sum(agreed) >= seal.threshold
 
     def _decided(self, request: KeyRequest, manifest: Manifest) -> KeyAnswer | None:
         try:

@@ -45,6 +45,8 @@ class StageState(Part):
         """Number of the last request for a hash."""
         self._self_report = self_report
         self._worker, self._averaging, self._provider, self._fetcher = worker, averaging, provider, fetcher
+        self._rollback_reason: str | None = None
+        """Why a rollback has last replaced the shards. Their loss for this reason is no failure."""
 
     # Shards
 
@@ -77,7 +79,7 @@ class StageState(Part):
     @on_event(events.ShardsLost)
     def lost(self, event: events.ShardsLost) -> None:
         """The shards are gone, which the leader has to know. Votes are not affected."""
-        self._lose(event.reason, planned=False)
+        self._lose(event.reason, planned=event.reason == self._rollback_reason)
         self._self_report.send()
 
     def _lose(self, reason: str, *, planned: bool = True) -> None:
@@ -136,6 +138,7 @@ class StageState(Part):
             return
         held_before = f"commit {newest}" if newest >= 0 else "a state that is not whole"
         reason = f"{context.me.name} gives up {held_before}: the run returned to commit {rollbacks[-1][1]}"
+        self._rollback_reason = reason
         context.out.append(effects.RestartShards(reason))
         self._lose(reason)
 

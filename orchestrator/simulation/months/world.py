@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import random
 import tempfile
 from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from typing import Any
-from unittest.mock import Mock, patch
+from unittest.mock import patch
 
 from actors.interface.spec import step_setup
 from actors.interface.status import RunPhase
@@ -23,7 +22,7 @@ from orchestrator.simulation.months.disks import failing_disks
 from orchestrator.simulation.months.story import LAST_STEP, Feature, Incident, Story, Trouble
 from orchestrator.simulation.runtime.club import ClubWorld
 from orchestrator.simulation.runtime.faults import begin
-from orchestrator.simulation.runtime.home import EPOCH, Home
+from orchestrator.simulation.runtime.home import Home
 from orchestrator.simulation.runtime.world import SHM
 from orchestrator.simulation.trace import Trace, Violation
 
@@ -58,9 +57,6 @@ class MonthsWorld(ClubWorld):
         with ExitStack() as stack:
             bucket = stack.enter_context(tempfile.TemporaryDirectory(".checkpoints", dir=SHM if SHM.is_dir() else None))
             stack.enter_context(failing_disks(self._full, self._cut_off))
-            # Keys and dates are part of the names of files, which decide from whom a file is fetched.
-            stack.enter_context(patch("secrets.token_bytes", random.Random(f"keys {story.seed}").randbytes))
-            stack.enter_context(patch("actors.participant.checkpoints.time", Mock(time=lambda: EPOCH + self.now)))
             stack.enter_context(patch("actors.shards.supervisor.log.error", self._shards_failed))
             if Feature.COMMITTEE in story.features:  # otherwise it would take ten homes
                 setup = "actors.participant.runtime.step_setup"

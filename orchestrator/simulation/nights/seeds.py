@@ -134,7 +134,8 @@ def one_seed(
 ) -> Counter[str]:
     """Run one world, and return what it has reached. Raises Violation."""
     layout = LAYOUTS[seed % len(LAYOUTS)]
-    spec = club_spec(len(layout), round((24 * days * hour_s + 1000) / (2 * compute_s)), file)
+    fastest_step_s = (len(layout) + 1) * compute_s
+    spec = club_spec(len(layout), round((18 * days * hour_s + 1000) / fastest_step_s), file)
     with ClubWorld(seed, layout, spec, compute_s=compute_s, trace=Trace()) as world:
         nights = Nights(world, sys.stderr.write)
         nights.live(days, hour_s, ways)

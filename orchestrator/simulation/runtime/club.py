@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import random
 import shutil
 from collections.abc import Sequence
+from contextlib import ExitStack
 from dataclasses import asdict, dataclass, replace
 from typing import Any
+from unittest.mock import Mock, patch
 
 from actors.interface.config import MeshConfig
 from actors.interface.spec import ParticipantSpec
@@ -24,7 +27,7 @@ from orchestrator.hosting.settings import DEFAULTS, KEEPERS, kept_url
 from orchestrator.installation.run_configs import RUN_CONFIGS
 from orchestrator.ledger.genesis import Genesis, founding_text, settings_hash
 from orchestrator.simulation.membership.stub_crypto import StubCrypto
-from orchestrator.simulation.runtime.home import Home
+from orchestrator.simulation.runtime.home import EPOCH, Home
 from orchestrator.simulation.runtime.numpy_model import base_spec
 from orchestrator.simulation.runtime.world import RuntimeWorld
 from orchestrator.trustee.key_folder import KeyFolder
@@ -77,8 +80,18 @@ class ClubWorld(RuntimeWorld):
         self._people: dict[str, _Person] = {}
         self.absent_trustees: set[str] = set()
         """The homes whose trustees do not answer, although their participants may run."""
-        super().__init__(seed, layout, spec, **options)
+        with ExitStack() as stack:
+            # Keys and dates are part of the names of files, which decide from whom a file is fetched.
+            stack.enter_context(patch("secrets.token_bytes", random.Random(f"keys {seed}").randbytes))
+            stack.enter_context(patch("actors.participant.checkpoints.time", Mock(time=lambda: EPOCH + self.now)))
+            super().__init__(seed, layout, spec, **options)
+            self._seeded = stack.pop_all()
         self._answer()
+
+    def close(self) -> None:
+        """Also make keys random again."""
+        super().close()
+        self._seeded.close()
 
     def _start(self, home: Home, first: tuple[str, ...]) -> None:
         if not self._people:
