@@ -5,11 +5,15 @@ trick: logits that differ by rounding change a choice only if two candidates are
 twice, to choose a group of ids and then an id within it. That gives the same distribution with about a thousand random
 numbers instead of one for each id, so the host can make them, and a seed means the same on all devices.
 
+The first draw is from all tokens, and stands if top-p and min-p allow its token. Otherwise, and always with top-k, a
+second draw is from the allowed tokens only. This is exact, too, and a CPU seldom has to sort.
+
 Legend: R rows, V vocabulary, C candidates, G groups, S ids of a group.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 import numpy as np
@@ -23,6 +27,7 @@ from sharding.generation.batch import NOT_FINITE, Array, SamplingRule
 GROUP = 128
 LIKELY = 256
 """Deprecated, and not used."""
+LOWEST_TEMPERATURE = 1e-20
 LOWEST_SCORE = -80.0
 """The exponential of a lower score is slow on a CPU. No noise is large enough to let a token with this score win."""
 
@@ -35,69 +40,97 @@ def choose_tokens(logits_RV: Tensor, rules: Sequence[SamplingRule], positions: S
 
 def chosen_on_device(logits_RV: Tensor, rules: Sequence[SamplingRule], positions: Sequence[int]) -> Tensor:
     """Do the same without waiting for the device. Penalties must have been applied by `penalize`."""
-    logits_RV, device = logits_RV.detach().float(), str(logits_RV.device)
-    # On a CPU, numpy finds the largest value ten times faster than torch.
-    tokens_R = torch.from_numpy(logits_RV.numpy().argmax(1)) if logits_RV.is_cpu else logits_RV.argmax(1)
-    highest_R1 = logits_RV.gather(1, tokens_R[:, None])
-    drawn = [row for row, rule in enumerate(rules) if rule.temperature and rule.top_k != 1]
-    if logits_RV.is_cpu:  # a single row stays in the processor's cache
-        for one in (slice(row, row + 1) for row in drawn):
-            tokens_R[one] = _drawn(logits_RV[one] - highest_R1[one], rules[one], positions[one])
-    elif drawn:
-        rows = on_device(np.array(drawn), device)
-        scores_RV = logits_RV[rows].sub_(highest_R1[rows])
-        tokens_R[rows] = _drawn(scores_RV, [rules[row] for row in drawn], [positions[row] for row in drawn])
-    return tokens_R.masked_fill_(~highest_R1[:, 0].isfinite(), NOT_FINITE)
+    if not logits_RV.is_cpu:
+        return chosen_together(logits_RV.float(), rules, positions)
+    rows = zip(logits_RV.detach().float().numpy(), rules, positions, strict=True)
+    odds = torch.zeros(logits_RV.shape[1] + -logits_RV.shape[1] % GROUP)
+    return torch.tensor([_chosen_alone(*row, odds) for row in rows], dtype=torch.int64)
 
 
-def _drawn(scores_RV: Tensor, rules: Sequence[SamplingRule], positions: Sequence[int]) -> Tensor:
-    """Draw from logits whose largest is 0 in each row. They are overwritten."""
-    (rows, size), device = scores_RV.shape, str(scores_RV.device)
-    figures = [(1 / min(max(rule.temperature, 1e-30), 1e30), rule.min_p) for rule in rules]
-    factor_R1, least_R1 = on_device(np.array(figures, np.float32), device).chunk(2, 1)
-    odds_RV = scores_RV.mul_(factor_R1).clamp_(min=LOWEST_SCORE).exp_()
-    if has_top := any(rule.top_k or rule.top_p < 1 for rule in rules):
-        least_R1 = least_R1.maximum(_least_odds(odds_RV, rules))
-    if has_top or any(rule.min_p for rule in rules):
-        odds_RV.mul_(odds_RV.clone().ge_(least_R1))
-    odds_RGS = (functional.pad(odds_RV, (0, -size % GROUP)) if size % GROUP else odds_RV).reshape(rows, -1, GROUP)
-    noises = [_noise(rule.seed, at, GROUP + odds_RGS.shape[1]) for rule, at in zip(rules, positions, strict=True)]
-    noise = on_device(np.stack(noises), device)
-    group_R = odds_RGS.sum(2).div_(noise[:, GROUP:]).argmax(1)
-    odds_RS = odds_RGS[torch.arange(rows, device=device), group_R]
-    return odds_RS.div_(noise[:, :GROUP]).argmax(1).add_(group_R, alpha=GROUP)
+def _is_greedy(rule: SamplingRule) -> bool:
+    return rule.temperature < LOWEST_TEMPERATURE or rule.top_k == 1
 
 
-def _noise(seed: int, position: int, count: int) -> Array:
-    """Return exponential noise. numpy keeps the raw stream of a bit generator the same in all its versions."""
-    bits = np.random.PCG64([position, seed % 2**64]).random_raw(count) >> np.uint64(12)
-    noise: Array = -np.log((bits + 0.5) * 2.0**-52).astype(np.float32)
-    return noise
+def _noise(seed: int, position: int, size: int) -> Array:
+    """Return exponential noise for two draws, [2, S + G]. The raw stream is the same in all versions of numpy."""
+    bits = np.random.PCG64([position, seed % 2**64]).random_raw(GROUP - size // -GROUP).view(np.uint32)
+    noise: Array = -np.log((bits + 0.5) * 2.0**-32).astype(np.float32)
+    return noise.reshape(-1, 2).T
 
 
-def _least_odds(odds_RV: Tensor, rules: Sequence[SamplingRule]) -> Tensor:
-    """Return [R, 1]: the odds of the last token that top-k leaves, and of those the fewest that have top-p together."""
-    if odds_RV.is_cpu:
-        return torch.tensor([[_least_of_row(odds_RV[0].numpy(), rules[0])]])
-    size, device = odds_RV.shape[1], str(odds_RV.device)
-    counts = np.array([[min(rule.top_k or size, size)] for rule in rules])
-    top_p_R1 = on_device(np.array([[rule.top_p] for rule in rules], np.float64), device)
-    sorted_RC = odds_RV.topk(int(counts.max())).values
-    sums_RC = sorted_RC.cumsum(1, dtype=torch.float64)
-    last_R1 = torch.searchsorted(sums_RC, sums_RC.gather(1, on_device(counts - 1, device)) * top_p_R1)
-    return sorted_RC.gather(1, last_R1.clamp_(max=sorted_RC.shape[1] - 1))
+def chosen_together(logits_RV: Tensor, rules: Sequence[SamplingRule], positions: Sequence[int]) -> Tensor:
+    """Choose for all rows at once, and never branch on a value. This is the form for a GPU."""
+    (highest_R, tokens_R), size, device = logits_RV.max(1), logits_RV.shape[1], str(logits_RV.device)
+    if drawn := [row for row, rule in enumerate(rules) if not _is_greedy(rule)]:
+        noise = on_device(np.stack([_noise(rules[row].seed, positions[row], size) for row in drawn], 1), device)
+        rows, rules = on_device(np.array(drawn), device), [rules[row] for row in drawn]
+        figures = [(1 / min(one.temperature, 1e30), one.min_p, one.top_p, 0 < one.top_k < size) for one in rules]
+        factor_R1, least_R1, top_p_R1, has_top_k_R1 = on_device(np.array(figures, np.float32), device).chunk(4, 1)
+        odds_RV = logits_RV[rows].sub_(highest_R[rows, None]).mul_(factor_R1).exp_()
+        odds_RV = functional.pad(odds_RV, (0, -size % GROUP))
+        if any(rule.top_k or rule.top_p < 1 for rule in rules):
+            counts = np.array([[min(rule.top_k or size, size)] for rule in rules])
+            sorted_RC = odds_RV.topk(int(counts.max())).values
+            sums_RC = sorted_RC.cumsum(1, dtype=torch.float64)
+            last_R1 = torch.searchsorted(sums_RC, sums_RC.gather(1, on_device(counts - 1, device)) * top_p_R1)
+            least_R1 = least_R1.maximum(sorted_RC.gather(1, last_R1.clamp_(max=sorted_RC.shape[1] - 1)))
+        first_R1, second_R1 = _draw_rows(odds_RV, noise[0]), _draw_rows(odds_RV * (odds_RV >= least_R1), noise[1])
+        stands_R1 = (odds_RV.gather(1, first_R1) >= least_R1) & (has_top_k_R1 == 0)
+        tokens_R[rows] = first_R1.where(stands_R1, second_R1)[:, 0]
+    return tokens_R.masked_fill_(~highest_R.isfinite(), NOT_FINITE)
 
 
-def _least_of_row(odds_V: Array, rule: SamplingRule) -> float:
-    """Do the same on a CPU, where sorting takes too long: halve the candidates until few are left."""
-    odds_C = np.partition(odds_V, -rule.top_k)[-rule.top_k :] if 0 < rule.top_k < len(odds_V) else odds_V.copy()
-    spare = (1 - rule.top_p) * float(torch.from_numpy(odds_C).sum())
-    while (half := len(odds_C) // 2) > 32 * GROUP:
-        odds_C.partition(half)
-        lower = float(torch.from_numpy(odds_C[:half]).sum())
-        odds_C, spare = (odds_C[half:], spare - lower) if lower <= spare else (odds_C[:half], spare)
-    odds_C.sort()
-    return float(odds_C[min(int(odds_C.cumsum(dtype=np.float64).searchsorted(spare, "right")), len(odds_C) - 1)])
+def _draw_rows(odds_RV: Tensor, noise: Tensor) -> Tensor:
+    group_R1 = odds_RV.view(len(noise), -1, GROUP).sum(2).div_(noise[:, GROUP:]).argmax(1, keepdim=True)
+    ids_RS = group_R1 * GROUP + torch.arange(GROUP, device=odds_RV.device)
+    return ids_RS.gather(1, odds_RV.gather(1, ids_RS).div_(noise[:, :GROUP]).argmax(1, keepdim=True))
+
+
+def _chosen_alone(logits_V: Array, rule: SamplingRule, position: int, odds: Tensor) -> int:
+    """Choose the same on a CPU, with as few passes over the row as its values allow. `odds` is memory to work in."""
+    token, size = int(logits_V.argmax()), len(logits_V)
+    if not math.isfinite(highest := float(logits_V[token])):
+        return NOT_FINITE
+    if _is_greedy(rule):
+        return token
+
+    def odds_of(logits: Array, out: Tensor | None = None) -> Tensor:
+        scores = torch.sub(torch.from_numpy(logits), highest, out=out).mul_(1 / min(rule.temperature, 1e30))
+        return scores.clamp_(min=LOWEST_SCORE).exp_()
+
+    noise = _noise(rule.seed, position, size)
+    if 0 < rule.top_k < size:
+        bound = np.partition(logits_V[: GROUP * rule.top_k], -rule.top_k)[-rule.top_k]
+        ids_C = np.flatnonzero(logits_V >= bound)
+        odds_C = odds_of(logits_V[ids_C]).numpy()
+        least = _least_odds(np.partition(odds_C, -rule.top_k)[-rule.top_k :], rule)
+        odds.zero_().numpy()[ids_C] = odds_C * (odds_C >= least)
+        return _draw_row(odds, noise[1])[0]
+    odds_V = odds_of(logits_V, odds[:size])
+    token, total = _draw_row(odds, noise[0])
+    own = float(odds.numpy()[token])
+    # If this token is refused, so are all that are not likelier. They can be erased.
+    likelier = float(torch.threshold_(odds_V, own, 0).sum()) if rule.top_p < 1 else 0.0
+    if own >= rule.min_p and likelier < rule.top_p * total:
+        return token
+    left_V = odds_V.numpy()
+    left_V *= left_V >= _least_odds(left_V.compress(left_V > own), rule, total)
+    return _draw_row(odds, noise[1])[0]
+
+
+def _draw_row(odds: Tensor, noise: Array) -> tuple[int, float]:
+    """Return a token, and the sum of all odds."""
+    sums_G = odds.view(-1, GROUP).sum(1).numpy()
+    first = int((sums_G / noise[GROUP:]).argmax()) * GROUP
+    return first + int((odds.numpy()[first : first + GROUP] / noise[:GROUP]).argmax()), float(sums_G.sum())
+
+
+def _least_odds(odds_C: Array, rule: SamplingRule, total: float = 0.0) -> float:
+    """Return the lowest odds that min-p and top-p allow. `total` is the sum that top-p is a share of, if not theirs."""
+    sorted_C = np.sort(odds_C)[::-1]
+    sums_C = sorted_C.cumsum(dtype=np.float64)
+    last = min(int(sums_C.searchsorted(rule.top_p * (total or sums_C[-1]))), len(sums_C) - 1)
+    return max(rule.min_p, float(sorted_C[last]))
 
 
 def penalize(logits_RV: Tensor, rows: Sequence[tuple[int, SamplingRule, Sequence[int], int]]) -> None:
