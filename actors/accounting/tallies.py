@@ -8,11 +8,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from actors.serving.requests import MAX_ACCOUNT, RouteEnded
 from actors.steps.schema.digest import digest
+from actors.steps.schema.message import ADDED
 
 PAGE_ROWS = 256
 """Rows that are signed and sent together."""
@@ -49,6 +50,8 @@ class Row:
     new_tokens: int = 0
     repeated_tokens: int = 0
     """Computed again, to rebuild a cache that was lost."""
+    cached_tokens: int = field(default=0, metadata=ADDED)
+    """Further tokens of prompts, which came from a prefix cache."""
 
     @property
     def tokens(self) -> int:
@@ -78,7 +81,7 @@ class Tally:
         return len(self.page) <= MAX_TEXT and 0 < len(self.rows) <= PAGE_ROWS and all(map(self._may_have, self.rows))
 
     def _may_have(self, row: Row) -> bool:
-        numbers = (row.stage, row.requests, row.prompt_tokens, row.new_tokens, row.repeated_tokens)
+        numbers = (row.stage, row.requests, row.prompt_tokens, row.new_tokens, row.repeated_tokens, row.cached_tokens)
         is_witness = row.gateway == self.signer if row.witness is Witness.GATEWAY else row.peer_id != self.signer
         is_short = len(row.key) <= MAX_ACCOUNT and max(len(row.gateway), len(row.peer_id)) <= MAX_TEXT
         return is_witness and is_short and min(numbers) >= 0
@@ -133,6 +136,7 @@ class OwnTallies:
             prompt_tokens=row.prompt_tokens + ended.prompt_tokens,
             new_tokens=row.new_tokens + ended.new_tokens,
             repeated_tokens=row.repeated_tokens + ended.repeated_tokens,
+            cached_tokens=row.cached_tokens + ended.cached_tokens,
         )
         self._changed.add(place // PAGE_ROWS)
         return True

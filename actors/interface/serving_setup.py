@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from actors.interface.spec import MIN_TIMEOUT_S, ParticipantSections
+from actors.serving.config import ServeConfig
 from actors.serving.context import TIMEOUT_TICKS, ServingSetup
+from actors.serving.grants import ScoreRules
 from sharding.codecs.narrow_boundaries import model_boundaries
-from sharding.generation.batch import cache_bytes_per_token
+from sharding.config import CodecConfig
+from sharding.generation.batch import cache_bytes_per_token, can_roll_back
 from sharding.plan.partition import partition
 
 
@@ -24,9 +29,37 @@ def kept_channels(run: ParticipantSections) -> dict[int, int]:
     return {layer: channels for layer, channels in kept.items() if 0 < channels < run.model.hidden_size}
 
 
+def with_codec(serve: ServeConfig, trained_with: CodecConfig) -> ServeConfig:
+    """Return the settings with what `serve.codec=run` stands for. `transform` itself needs whole sequences."""
+    if serve.codec != "run":
+        return serve
+    if trained_with.name == "quantized":
+        return replace(serve, codec=trained_with.forward)
+    return replace(serve, codec="dense" if trained_with.name == "dense" else "int8")
+
+
+def row_bits(run: ParticipantSections) -> int:
+    """Return the bits of a quantised value between two stages, or 0 if values travel as they are."""
+    return {"int8": 8, "int4": 4}.get(with_codec(run.serve, run.codec).codec, 0)
+
+
+def has_base(run: ParticipantSections) -> bool:
+    """Whether the stages still hold the pretrained model, because training changes only adapters."""
+    return run.model.is_pretrained and run.model.lora_rank > 0
+
+
+def score_rules(run: ParticipantSections) -> ScoreRules:
+    """Return who may have scores. It follows from settings that all participants share."""
+    store = run.checkpoint
+    is_published = run.model.is_pretrained and run.serve.only and store.resume_commit is None
+    trustees = tuple(store.trustees), store.trustees_needed
+    return ScoreRules(is_published or has_base(run), store.owner, store.training, *trustees)
+
+
 def serving_setup(run: ParticipantSections) -> ServingSetup:
     """Return the settings of the serving protocol."""
     stages = partition(run.model, run.layout.stages, run.layout.layers_per_stage)
+    tick_s = MIN_TIMEOUT_S[run.mesh.profile] / TIMEOUT_TICKS
     return ServingSetup(
         len(stages),
         run.model.vocab_size,
@@ -35,5 +68,12 @@ def serving_setup(run: ParticipantSections) -> ServingSetup:
         tuple(cache_bytes_per_token(run.model, stage, run.local) for stage in stages),
         run.serve.max_requests,
         trains=not run.serve.only,
-        tick_s=MIN_TIMEOUT_S[run.mesh.profile] / TIMEOUT_TICKS,
+        tick_s=tick_s,
+        park_ticks=round(run.serve.prefix_cache_s / tick_s),
+        max_drafts=run.serve.max_drafts,
+        has_draft_model=bool(run.serve.draft_model),
+        rolls_back=can_roll_back(run.model),
+        has_base=has_base(run),
+        bits=row_bits(run),
+        scores=score_rules(run),
     )

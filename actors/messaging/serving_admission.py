@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from actors.interface.serving_setup import kept_channels, max_context
+from actors.interface.serving_setup import kept_channels, max_context, row_bits
 from actors.interface.spec import ParticipantSpec
 from actors.serving.messages import MAX_PIECES, MAX_ROWS, PIECE, Activations, ServingMessage
 from actors.transport.wire.values import Array, TensorSpec
+from sharding.codecs.formats import QuantizedFormat
 from sharding.dtypes import DTYPES
-from sharding.generation.batch import input_width
+from sharding.generation.batch import CODEC_BLOCK, input_width
 
 
 class ServingAdmission:
@@ -16,6 +17,11 @@ class ServingAdmission:
     def __init__(self, spec: ParticipantSpec) -> None:
         self._spec = spec
         self._width = input_width(spec.model, spec.stage, kept_channels(spec) if spec.serve.answers else {})
+        self._types = [DTYPES[name].wire_name for name in (spec.model.dtype, "bf16")]
+        """A replica that computes in bf16 sends that."""
+        if bits := row_bits(spec):
+            arrays = QuantizedFormat(bits, CODEC_BLOCK).arrays((self._width,))
+            self._types, self._width = ["uint8"], sum(array.nbytes for array in arrays)
 
     def check(self, stage: int, message: ServingMessage, specs: tuple[TensorSpec, ...]) -> str | None:
         """Return why these tensors from a replica of `stage` are not expected, None if they are."""
@@ -31,7 +37,7 @@ class ServingAdmission:
         sizes = [piece.tokens for piece in message.pieces]
         if not (0 < len(sizes) <= MAX_PIECES and 0 < min(sizes) <= max(sizes) <= PIECE and sum(sizes) <= MAX_ROWS):
             return "its pieces are no batch"
-        rows, dtype = sum(sizes), DTYPES[spec.model.dtype].wire_name
+        rows, dtype = sum(sizes), specs[-1].dtype if specs[-1].dtype in self._types else self._types[0]
         fits = specs == (TensorSpec("int32", (rows,)), TensorSpec(dtype, (rows, self._width)))
         return None if fits else f"expected int32[{rows}], {dtype}[{rows}, {self._width}]"
 

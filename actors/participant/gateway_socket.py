@@ -27,7 +27,7 @@ log = logging.getLogger("tessera.participant")
 SECRET_BYTES = 32
 GREETING_S = 10.0
 """A connection that has not shown the secret by then is closed."""
-MAX_MESSAGE = 16 << 20
+MAX_MESSAGE = 64 << 20
 
 
 class Word(IntEnum):
@@ -39,7 +39,7 @@ class Word(IntEnum):
     STATE = 2
     """Nothing in the question; the fields of a `ServingState` in the answer."""
     UPDATE = 3
-    """Ids; the finish; if they are new, the version and (peer id, name) of each hop."""
+    """Ids; the finish; if they are new, the version and (peer id, name) of each hop; scores; cached tokens."""
     REFUSED = 4
     """Reason; text."""
     PING = 5
@@ -151,7 +151,8 @@ class GatewayConnection(asyncio.Protocol):
             if self._routes.get(key) is not update.route:
                 self._routes[key] = update.route
                 news = reply.version, [(hop.peer_id, hop.name) for hop in update.route]
-            self._send(Word.UPDATE, key, update.ids, update.finish, news)
+            scores = [(one.logprob, one.is_likeliest, one.alternatives) for one in update.scores]
+            self._send(Word.UPDATE, key, update.ids, update.finish, news, scores, update.cached_tokens)
             if update.finish is not None:
                 self._forget(key)
         elif isinstance(reply, Refused):

@@ -184,7 +184,9 @@ class ParticipantRuntime:
         )
         self._admission = TensorAdmission(spec, self._peers.stage_of)
         self.accounts = AccountsDriver(spec, self.transport.peer_id, crypto, self._peers, clock, self._is_member)
-        parts = ServingParts(self.transport, self._peers, self.shards, event_log, self.accounts.handle)
+        parts = ServingParts(
+            self.transport, self._peers, self.shards, event_log, self.accounts.handle, self.accounts.vocabulary
+        )
         self.serving = ServingDriver(spec, parts, clock, self._broken, device) if spec.serve.answers else None
         self._faults = make_faults(spec, self)
         endpoint.receiver.connect(

@@ -15,6 +15,7 @@ from actors.interface.serving_setup import serving_setup
 from actors.interface.spec import ParticipantSpec
 from actors.messaging.peer_links import MeshTransport, PeerLinks
 from actors.participant.event_log import EventLog
+from actors.participant.storage.spent_scores import StoredSpentScores
 from actors.serving import events as serving
 from actors.serving.protocol import ServingProtocol
 from actors.serving.requests import RouteEnded
@@ -22,7 +23,7 @@ from actors.shards.supervisor import ShardSupervisor
 from actors.steps.consensus.timeline import step_id
 from actors.steps.core import effects, events
 from actors.steps.core.step_state import StepContext
-from sharding.generation.batch import Array
+from sharding.generation.batch import Computed
 
 LINKS_READ_S = 1.0
 """Round trips are read from the links at most this often."""
@@ -42,6 +43,8 @@ class ServingParts:
     log: EventLog
     count: Callable[[RouteEnded], None]
     """Takes what this participant has done for a route."""
+    tokenizer: Callable[[], bytes] = bytes
+    """See `ServingContext`."""
 
 
 class ServingDriver:
@@ -68,6 +71,7 @@ class ServingDriver:
         self.protocol = ServingProtocol(
             serving_setup(spec), parts.transport.peer_id, self._round_trip, first_number, device
         )
+        self.protocol.context.tokenizer, self.protocol.context.spent = parts.tokenizer, StoredSpentScores()
         self._events: deque[serving.Event] = deque()
         self._busy = False
         self._keys = count(1)
@@ -114,6 +118,7 @@ class ServingDriver:
             version(held.commit),
             held.applying is not None or held.loading or held.restoring,
             context.finished or self._parts.log.ended_at is not None,
+            context.decision.level,
         )
         if situation != self.protocol.context.situation:
             self.handle(situation)
@@ -165,5 +170,5 @@ class ServingDriver:
             case effects.RestartShards(reason):
                 parts.shards.restart(reason)
 
-    def _computed(self, number: int, result: Array) -> None:
+    def _computed(self, number: int, result: Computed) -> None:
         self.handle(serving.BatchComputed(number, result))

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Annotated
+from typing import Annotated, Literal
 
 from annotated_types import Interval, Unit
 
 AUTO, NO_API = "auto", "none"
-SHARED_SERVE_SETTINGS = ("only", "while_training", "max_context", "kept_channels")
+SHARED_SERVE_SETTINGS = ("only", "while_training", "max_context", "kept_channels", "draft_model", "codec")
 """Those that the run decides. Each machine chooses the others."""
 
 
@@ -24,10 +24,10 @@ class ServeConfig:
     max_context: Annotated[int, Interval(ge=0, le=1 << 20), Unit("tokens")] = 0
     """Longest prompt and answer together. 0: what the model was made for."""
     cache_mb: Annotated[int, Interval(ge=1, le=10_000_000), Unit("MiB")] = 1024
-    """Memory that a participant here has for keys and values. A request reserves room for its prompt and its
-    `max_tokens`; one that finds no room is refused."""
+    """Memory that a participant here has for keys and values. Caches grow as answers do, and a request that
+    finds no room waits for it."""
     max_requests: Annotated[int, Interval(ge=1, le=1024)] = 64
-    """Answers that a participant here works on at the same time. Further requests are refused."""
+    """Answers that a participant here works on or lets wait. Further requests are refused."""
     threads: Annotated[int, Interval(ge=0, le=1_000)] = 0
     """torch threads of a shard that only answers requests, on the CPU. 0: `local.threads` if that is above 1; else as
     many as the machine has cores, and its stages take turns."""
@@ -43,6 +43,20 @@ class ServeConfig:
     """The owner's API keys, as in `tessera keys --file`. Empty: one file for all runs of this user."""
     model_name: str = ""
     """What clients ask for. Empty: the run id, or the name of a pretrained model that is served as it is."""
+    chat_tokens: Annotated[int, Interval(ge=1, le=1 << 20), Unit("tokens")] = 1024
+    """Longest answer in a chat whose client sets no `max_tokens`. Guests take the value of the founders."""
+    prefix_cache_s: Annotated[int, Interval(ge=0, le=604_800), Unit("s")] = 3600
+    """How long a participant here keeps the cache of an answer for the next turn of its chat, unless another request
+    needs the room. 0: it keeps none."""
+    max_drafts: Annotated[int, Interval(ge=0, le=16), Unit("tokens")] = 8
+    """Guesses of the next tokens that one trip through the stages verifies at most. They never change an answer, and
+    are made only while they save time. 0: none are made."""
+    draft_model: str = ""
+    """A small public model with the same tokenizer, as a name on the Hub or a folder. Stage 0 holds all of it, and lets
+    it guess. Empty: guesses only repeat earlier parts of the text."""
+    codec: Literal["dense", "run", "int8", "int4"] = "dense"
+    """How activations travel. `dense`: exactly. `int8` and `int4` let a prompt cross a slow link in about a half or a
+    quarter of the time of bf16, and change answers slightly. `run`: as in the training, with int8 for `transform`."""
 
     @property
     def answers(self) -> bool:

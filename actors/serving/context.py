@@ -7,7 +7,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from actors.serving.events import Effect, Situation
-from actors.serving.messages import ServingMessage
+from actors.serving.grants import ScoreRules, SpentScores
+from actors.serving.messages import EXTENDED_LEVEL, ServingMessage
 from actors.steps.consensus.committed_view import CommittedView
 from actors.steps.core.effects import Send
 from actors.steps.core.shard_jobs import Tensors
@@ -33,6 +34,17 @@ class ServingSetup:
     trains: bool = False
     """Whether the weights change, so that answers need copies of them."""
     tick_s: float = 0.5
+    park_ticks: int = 0
+    """How long the cache of an answer is kept for a later one."""
+    max_drafts: int = 0
+    has_draft_model: bool = False
+    rolls_back: bool = True
+    """Whether the model's caches can forget their last tokens."""
+    has_base: bool = False
+    """Whether the stages can also answer as the pretrained model."""
+    bits: int = 0
+    """See `Batch`."""
+    scores: ScoreRules = field(default_factory=ScoreRules)
 
 
 @dataclass
@@ -54,6 +66,14 @@ class ServingContext:
     """Messages to this participant itself, handled within the same event."""
     ignored: Counter[str] = field(default_factory=Counter)
     """Messages that changed nothing, by reason."""
+    tokenizer: Callable[[], bytes] = bytes
+    """Returns the packed tokenizer, or nothing while it is still being fetched."""
+    spent: SpentScores = field(default_factory=SpentScores)
+
+    @property
+    def is_extended(self) -> bool:
+        """Whether all members know prefix caches, drafts, penalties, grammars and scores."""
+        return self.situation.level >= EXTENDED_LEVEL
 
     def send(self, to: str, message: ServingMessage, tensors: Tensors = ()) -> None:
         """Send a message, also to this participant itself."""

@@ -4,19 +4,23 @@
           ^                                   │                                  │
           └────────────── a hop refuses, is lost or is silent ───────────────────┘
 
-It stands beside the route: tokens go from the last hop straight to the first.
+An answer for which a stage has no room waits in a queue. Only the oldest one there tries again.
+
+The entry stands beside the route: tokens go from the last hop straight to the first.
 """
 
 from __future__ import annotations
 
+import math
 from collections import Counter
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from actors.serving.context import STALLED_TICKS, TIMEOUT_TICKS, ServingContext
 from actors.serving.events import Answered, Refused, Requested, StateKnown
 from actors.serving.known_replicas import KnownReplicas
 from actors.serving.messages import Chosen, CloseRoute, Obstacle, OpenRoute, Prompt, ReplicaStatus, RouteRefused
-from actors.serving.request_check import check_request, rule_of, token_array
+from actors.serving.prefixes import Prefix, Prefixes
+from actors.serving.request_check import check_request, needs_extensions, rule_of, token_array
 from actors.serving.requests import (
     Ending,
     Finish,
@@ -27,9 +31,9 @@ from actors.serving.requests import (
     ServingState,
     Update,
 )
-from actors.serving.route_choice import fastest_route
+from actors.serving.route_choice import DOUBLING_ROUTES, fastest_route
 from actors.steps.consensus.timeline import step_of
-from sharding.generation.batch import NO_TOKEN, NOT_FINITE
+from sharding.generation.batch import BLOCK, NO_MATCH, NO_TOKEN, NOT_FINITE, Score
 
 GRACE_TICKS = 2
 """For which a request that has a route waits for replicas that may offer a better one."""
@@ -39,6 +43,10 @@ LINGER_TICKS = 60
 """After the last request, for which replicas are still asked. A later request waits for one more round trip."""
 MAX_ROUTES = 32
 """That are opened for an answer without a token coming."""
+QUEUE_S = 300.0
+"""An answer waits for room for at most this long."""
+OLD_LEVEL = "Penalties, min_p, schemas and scores need a newer level than this run has: see `tessera upgrade`."
+NO_TOKENIZER = "The last stage needs the tokenizer for a schema, and has not got it from a founder yet. Try again soon."
 
 
 @dataclass
@@ -50,6 +58,12 @@ class Attempt:
     unconfirmed: set[str]
     progress_at: int
     new_tokens: int = 0
+    cached: int = 0
+    """The tokens of the prompt that all hops have, as far as they have answered."""
+    passed: int = 0
+    """The tokens that have passed all stages, or did not have to."""
+    scores: list[Score] = field(default_factory=list)
+    """They go to the gateway with the next token."""
 
 
 @dataclass
@@ -71,6 +85,11 @@ class Answer:
     """Replicas without room for it."""
     suspects: set[str] = field(default_factory=set)
     """Replicas that may have broken a route of it."""
+    queued_at: int | None = None
+    """The tick since which it has been in the queue."""
+    is_waiting: bool = False
+    """Whether it is in the queue, and not trying again just now."""
+    lacks_tokenizer: bool = False
 
 
 class Entry:
@@ -83,7 +102,7 @@ class Entry:
 
     def __init__(self, context: ServingContext, first_number: int) -> None:
         self._context, self._number = context, first_number
-        self._replicas = KnownReplicas(context)
+        self._replicas, self._prefixes = KnownReplicas(context), Prefixes(context)
         self.answers: dict[int, Answer] = {}
         self._by_number: dict[int, Answer] = {}
         self._questions: dict[int, int] = {}
@@ -100,6 +119,8 @@ class Entry:
             check_request(event.request, event.answered, context.setup)
             if problem := self._own_problem():
                 raise RefusedError(Reason.UNAVAILABLE, problem)
+            if not context.is_extended and needs_extensions(event.request):
+                raise RefusedError(Reason.NOT_ALLOWED, OLD_LEVEL)
             if len(self.answers) >= most:
                 raise RefusedError(Reason.TOO_MANY, f"{most} answers are under way already. Try again soon.")
         except RefusedError as error:
@@ -108,12 +129,16 @@ class Entry:
         version = event.version if event.answered else context.situation.newest
         answer = self.answers[event.key] = Answer(event.key, event.request, [*event.answered], version, context.ticks)
         self._used_at = context.ticks
-        self._place(answer)
+        if self._first_in_queue() is None:
+            self._place(answer)
+        else:
+            self._enqueue(answer)
 
     def cancelled(self, key: int) -> None:
         """Free the caches of an answer."""
         if (answer := self.answers.pop(key, None)) is not None:
             self._close(answer, Ending.CANCELLED)
+            self._try_queue()
 
     def state_requested(self, key: int) -> None:
         """Say whether a request would find a route, once the replicas have answered."""
@@ -132,9 +157,9 @@ class Entry:
             problem = known or replicas.missing_stage()
             if known or not problem or all(self._has_status()) or context.ticks - since > PATIENCE_TICKS:
                 commit = -1 if problem else step_of(context.situation.newest)
-                context.out.append(
-                    StateKnown(key, ServingState(problem, commit, context.setup.max_context, len(self.answers)))
-                )
+                offers = context.setup.scores.is_head_public, context.setup.has_base, context.is_extended
+                state = ServingState(problem, commit, replicas.max_context(), len(self.answers), *offers)
+                context.out.append(StateKnown(key, state))
                 del self._questions[key]
 
     def _own_problem(self) -> str:
@@ -142,6 +167,25 @@ class Entry:
         if situation.has_ended:
             return "The run has ended on this machine."
         return "" if situation.stage >= 0 else "This machine is still joining the run."
+
+    # The queue
+
+    def _enqueue(self, answer: Answer) -> None:
+        answer.is_waiting = True
+        if answer.queued_at is None:
+            answer.queued_at = self._context.ticks
+
+    def _first_in_queue(self) -> Answer | None:
+        return next((answer for answer in self.answers.values() if answer.queued_at is not None), None)
+
+    def _try_queue(self) -> None:
+        """There may be room now. If the oldest answer is refused for good, the next one tries."""
+        while (answer := self._first_in_queue()) is not None and answer.is_waiting:
+            answer.is_waiting, answer.since, answer.attempts, answer.round = False, self._context.ticks, 0, 0
+            answer.refusals.clear()
+            self._place(answer)
+            if answer.key in self.answers:
+                return
 
     # Choosing a route
 
@@ -155,13 +199,16 @@ class Entry:
         """Open a route for an answer that has none, or let it wait, or refuse it."""
         context, replicas = self._context, self._replicas
         waited = context.ticks - answer.since
-        is_late = waited > (TIMEOUT_TICKS if answer.ids else PATIENCE_TICKS) or answer.attempts >= MAX_ROUTES
+        patience = TIMEOUT_TICKS if answer.ids or answer.lacks_tokenizer else PATIENCE_TICKS
+        is_late = waited > patience or answer.attempts >= MAX_ROUTES
         is_unkept = context.setup.trains and answer.version not in self._asked_versions
         if not answer.round and (is_unkept or replicas.awaited(answer.version, replicas.round + 1)):
             self._ask()
             answer.round = replicas.round
         awaited, route = replicas.awaited(answer.version, answer.round), self._route(answer, answer.version)
-        if is_late:
+        if not route and Obstacle.NO_ROOM in answer.refusals.values():
+            self._enqueue(answer)
+        elif is_late:
             self._refuse(answer, self._obstacle(answer) or self._no_route(answer))
         elif route:
             if answer.ids or not awaited - replicas.unresponsive or waited >= GRACE_TICKS:
@@ -176,7 +223,20 @@ class Entry:
     def _route(self, answer: Answer, version: int) -> tuple[str, ...]:
         load = Counter(peer for one in self._by_number.values() if one.attempt for peer in one.attempt.opened.route)
         stages = self._replicas.with_version(version, answer.refusals)
-        return fastest_route(stages, load, answer.suspects | self._replicas.unresponsive)
+        avoided = answer.suspects | self._replicas.unresponsive
+        fastest = fastest_route(stages, load, avoided)
+        for prefix in self._cached(answer, version) if fastest else ():
+            hops = [{one: stage[one]} if one in stage else {} for one, stage in zip(prefix.route, stages, strict=True)]
+            more_load = max(load[peer] for peer in prefix.route) - max(load[peer] for peer in fastest)
+            is_worth_it = more_load < (DOUBLING_ROUTES if prefix.tokens >= 2 * BLOCK else 1)
+            if is_worth_it and avoided.isdisjoint(prefix.route) and fastest_route(hops, load):
+                return prefix.route
+        return fastest
+
+    def _cached(self, answer: Answer, version: int) -> list[Prefix]:
+        """The token before the first one that is chosen or scored is always computed, for its logits."""
+        ids = (*answer.request.prompt, *answer.ids)
+        return self._prefixes.find(answer.request, version, ids[: (_score_from(answer) or len(ids)) - 1])
 
     def _try_other_version(self, answer: Answer) -> None:
         """In a run that trains, replicas may be past the commit, or have no room for another copy."""
@@ -204,11 +264,11 @@ class Entry:
                 tokens = len(answer.request.prompt) + answer.request.max_tokens
                 text = f"Prompt and answer may have {tokens:,} tokens, more than serve.cache_mb holds in stage {stage}."
                 return RefusedError(Reason.TOO_LONG, text)
-            if None not in obstacles:
-                return RefusedError(Reason.TOO_MANY, f"Stage {stage} has no room for another answer. Try again soon.")
         return None
 
     def _no_route(self, answer: Answer) -> RefusedError:
+        if answer.lacks_tokenizer:
+            return RefusedError(Reason.STAGE_MISSING, NO_TOKENIZER)
         stages = self._replicas.with_version(answer.version)
         if lacking := [stage for stage, replicas in enumerate(stages) if not replicas]:
             commit = step_of(answer.version)
@@ -232,15 +292,34 @@ class Entry:
             rule_of(request),
             len(devices),
         )
+        opened = self._extended(opened, answer) if context.is_extended else opened
         hops = tuple(Hop(peer, context.name(peer)) for peer in route)
-        answer.attempt, self._by_number[self._number] = Attempt(opened, hops, set(route), context.ticks), answer
+        answer.attempt = Attempt(opened, hops, set(route), context.ticks, cached=opened.reuse)
+        self._by_number[self._number] = answer
         self._number += 1
         answer.attempts += 1
-        for peer in route:
+        for peer in route[:-1]:
             context.send(peer, opened)
+        context.send(route[-1], replace(opened, grammar=request.grammar, grant=request.grant * bool(opened.score_from)))
+
+    def _extended(self, opened: OpenRoute, answer: Answer) -> OpenRoute:
+        setup, request = self._context.setup, answer.request
+        prefix = next((one for one in self._cached(answer, opened.version) if one.route == opened.route), Prefix())
+        drafts = setup.max_drafts if setup.rolls_back and not request.score_from else 0
+        return replace(
+            opened,
+            answered=len(answer.ids),
+            source=prefix.number,
+            reuse=prefix.tokens,
+            replaces=prefix.is_nearly_all,
+            max_drafts=drafts if request.max_drafts is None else max(0, min(drafts, request.max_drafts)),
+            score_from=_score_from(answer),
+            alternatives=request.alternatives,
+            is_base=request.is_base,
+        )
 
     def _place_all(self) -> None:
-        for answer in [answer for answer in self.answers.values() if answer.attempt is None]:
+        for answer in [answer for answer in self.answers.values() if answer.attempt is None and not answer.is_waiting]:
             self._place(answer)
         self._tell_state()
 
@@ -261,18 +340,31 @@ class Entry:
         self._replicas.take(peer, status)
         self._place_all()
 
-    def opened(self, peer: str, number: int) -> None:
+    def opened(self, peer: str, number: int, cached: int = 0) -> None:
         """The prompt follows when all hops have a cache, so that no activation comes before its route."""
         answer, attempt = self._attempt(number)
-        if attempt.unconfirmed == {peer}:
+        if peer not in attempt.unconfirmed:
+            return
+        attempt.unconfirmed.remove(peer)
+        if cached < attempt.cached:
+            attempt.cached = 0
+            self._prefixes.forget(attempt.opened.source)
+        if not attempt.unconfirmed:
             ids = token_array((*answer.request.prompt, *answer.ids))
-            self._context.send(attempt.opened.route[0], Prompt(number), (ids,))
-        attempt.unconfirmed.discard(peer)
+            self._context.send(attempt.opened.route[0], Prompt(number, attempt.cached), (ids,))
+            answer.refusals.clear()
+            was_queued, answer.queued_at, answer.lacks_tokenizer = answer.queued_at is not None, None, False
+            if was_queued:
+                self._try_queue()
 
     def refused(self, peer: str, message: RouteRefused) -> None:
         """Look for another route."""
         answer, _ = self._attempt(message.number)
-        if message.obstacle in (Obstacle.NO_ROOM, Obstacle.TOO_LONG):
+        if message.obstacle is Obstacle.NOT_ALLOWED:
+            self._refuse(answer, RefusedError(Reason.NOT_ALLOWED, "".join(filter(str.isprintable, message.why))))
+            return
+        answer.lacks_tokenizer = message.obstacle is Obstacle.NO_TOKENIZER
+        if message.obstacle in (Obstacle.NO_ROOM, Obstacle.TOO_LONG, Obstacle.NO_TOKENIZER):
             answer.refusals[peer] = message.obstacle
         else:
             self._replicas.forget(peer)
@@ -280,26 +372,37 @@ class Entry:
         self._reroute(answer)
 
     def chosen(self, chosen: Chosen) -> None:
-        """Pass a token on to the gateway."""
+        """Pass the tokens of a trip on to the gateway."""
         answer, attempt = self._attempt(chosen.number)
-        context, opened = self._context, attempt.opened
-        if chosen.token == NO_TOKEN:
-            attempt.progress_at = context.ticks
-        elif chosen.token == NOT_FINITE:
+        opened, position = attempt.opened, attempt.opened.prompt_tokens + attempt.new_tokens
+        attempt.scores += chosen.scores
+        scores = (1 if attempt.new_tokens else position + 1 - opened.score_from) if opened.score_from else 0
+        if chosen.token == NOT_FINITE or not all(math.isfinite(score.logprob) for score in chosen.scores):
             text = "The model computes values that are not finite: its training had diverged."
             self._refuse(answer, RefusedError(Reason.FAILED, text))
-        elif chosen.position != opened.prompt_tokens + attempt.new_tokens:  # one was lost with a link
-            self._reroute(answer)
+        elif chosen.token == NO_MATCH:
+            text = "The answer cannot follow this schema: it is too complex, or does not suit the model's tokenizer."
+            self._refuse(answer, RefusedError(Reason.INVALID, text))
+        elif chosen.token == NO_TOKEN and len(attempt.scores) <= scores:
+            attempt.progress_at, attempt.passed = self._context.ticks, max(attempt.passed, chosen.position)
+        elif chosen.position - len(chosen.agreed) != position or len(attempt.scores) != scores:
+            self._reroute(answer)  # a message was lost with a link
         else:
-            finish = opened.finish(chosen.position, chosen.token)
-            ids = () if finish is Finish.STOP else (chosen.token,)
-            answer.ids += ids
-            answer.attempts, attempt.progress_at = 0, context.ticks
-            attempt.new_tokens += 1
-            update = Update(ids, attempt.hops, step_of(opened.version), finish)
-            context.out.append(Answered(answer.key, update, opened.version))
-            if finish is not None:
-                self._close(self.answers.pop(answer.key), Ending.FINISHED)
+            self._pass_on(answer, attempt, chosen)
+
+    def _pass_on(self, answer: Answer, attempt: Attempt, chosen: Chosen) -> None:
+        context, opened, tokens = self._context, attempt.opened, (*chosen.agreed, chosen.token)
+        finish = opened.finish(chosen.position, chosen.token)
+        shown, cached = slice(-1 if finish is Finish.STOP else None), 0 if answer.ids else attempt.cached
+        scores, attempt.scores = tuple(attempt.scores[shown]), []
+        answer.ids += tokens[shown]
+        answer.attempts, attempt.progress_at, attempt.passed = 0, context.ticks, chosen.position
+        attempt.new_tokens += len(tokens)
+        update = Update(tokens[shown], attempt.hops, step_of(opened.version), finish, scores, cached)
+        context.out.append(Answered(answer.key, update, opened.version))
+        if finish is not None:
+            self._close(self.answers.pop(answer.key), Ending.FINISHED)
+            self._try_queue()
 
     # Losses and time
 
@@ -319,6 +422,7 @@ class Entry:
     def tick(self) -> None:
         """Ask the replicas again, and replace routes that stand still."""
         context, replicas = self._context, self._replicas
+        self._prefixes.tick()
         if self.answers:
             self._used_at = context.ticks
         if context.ticks - self._used_at >= LINGER_TICKS or self._own_problem():
@@ -327,12 +431,16 @@ class Entry:
         replicas.tick()
         self._ask()
         for answer in list(self.answers.values()):
-            if answer.attempt is None:
+            if answer.queued_at is not None and (context.ticks - answer.queued_at) * context.setup.tick_s > QUEUE_S:
+                text = f"The stages have had no room for this answer for {QUEUE_S:g} s. Try again later."
+                self._refuse(answer, RefusedError(Reason.TOO_MANY, text))
+            elif answer.attempt is None:
                 answer.refusals.clear()
             elif blamed := self._standing_still(answer, answer.attempt):
                 answer.suspects |= blamed
                 self._reroute(answer)
         self._place_all()
+        self._try_queue()
 
     def _standing_still(self, answer: Answer, attempt: Attempt) -> set[str]:
         """Return the hops because of which a route should be replaced."""
@@ -363,7 +471,17 @@ class Entry:
             return
         opened, answer.attempt = attempt.opened, None
         del self._by_number[opened.number]
+        computed, done = (
+            (*answer.request.prompt, *answer.ids)[: attempt.passed],
+            attempt.passed * bool(attempt.new_tokens),
+        )
+        parks = ending is not Ending.REROUTED and self._prefixes.add(opened, answer.request, computed)
         for peer in opened.route:
-            context.send(peer, CloseRoute(opened.number, ending))
-        done = opened.prompt_tokens + attempt.new_tokens - 1 if attempt.new_tokens else 0
-        context.out.append(opened.ended(context.me, -1, done, ending))
+            context.send(peer, CloseRoute(opened.number, ending, parks, done if opened.max_drafts else 0))
+        context.out.append(opened.ended(context.me, -1, done, ending, attempt.cached))
+
+
+def _score_from(answer: Answer) -> int:
+    """Return where the scores of the answer's next route begin. The gateway has those of all tokens that it has got."""
+    request = answer.request
+    return len(request.prompt) + len(answer.ids) if request.score_from and answer.ids else request.score_from

@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from actors.serving.requests import Reason, Request, RouteEnded, ServingState, Update
 from actors.steps.consensus.committed_view import CommittedView
 from actors.steps.core import effects, events
-from sharding.generation.batch import Array, Batch
+from actors.transport.wire.levels import FIRST_LEVEL
+from sharding.generation.batch import Batch, Computed
 
 
 @dataclass(frozen=True)
@@ -27,6 +28,7 @@ class Situation:
     """Whether an update is on its way into them."""
     has_ended: bool = False
     """Whether the run has ended here."""
+    level: int = FIRST_LEVEL
 
 
 @dataclass(frozen=True)
@@ -60,7 +62,7 @@ class BatchComputed:
     """Answers `ComputeBatch`."""
 
     number: int
-    result: Array
+    result: Computed
 
 
 Event = (

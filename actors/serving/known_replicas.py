@@ -111,6 +111,12 @@ class KnownReplicas:
         able = {peer: one for peer, one in self.statuses.items() if version in one.versions and peer not in without}
         return [{peer: able[peer] for peer in peers if peer in able} for peers in self.candidates]
 
+    def max_context(self) -> int:
+        """Return the tokens of the longest text for which the model is made and some replica of each stage has room."""
+        most = self._context.setup.max_context
+        stages = ([self.statuses[peer] for peer in peers if peer in self.statuses] for peers in self.candidates)
+        return min(most, *(max((one.cache_tokens or most for one in stage), default=most) for stage in stages))
+
     def missing_stage(self) -> str:
         """Return a sentence about the first stage that nobody can serve; empty if there is none."""
         for stage, peers in enumerate(self.candidates):

@@ -11,14 +11,14 @@ A *version* names the weights of one commit on one timeline, as `actors.steps.co
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import ClassVar
 
 from actors.serving.requests import Ending, Finish, RouteEnded
 from actors.steps.consensus.timeline import step_of
-from actors.steps.schema.message import Channel
-from sharding.generation.batch import SamplingRule
+from actors.steps.schema.message import ADDED, Channel
+from sharding.generation.batch import SamplingRule, Score
 
 PIECE = 256
 """Tokens of a prompt that are computed together. With more, other answers wait for longer; with fewer, a prompt needs
@@ -30,6 +30,11 @@ MAX_VERSIONS = 2
 """Copies of its weights that a replica of a run that trains keeps for answers."""
 MAX_LISTED = 64
 """Versions or peers in a `StatusRequest`."""
+MAX_DRAFTS = 16
+MAX_PARKED = 64
+"""Caches that a replica keeps for later turns, and that an entry remembers."""
+EXTENDED_LEVEL = 11
+"""The level from which the `ADDED` fields of these messages are used."""
 
 
 class ServingMessage:
@@ -71,11 +76,13 @@ class ReplicaStatus(ServingMessage):
     """The same for participants that share their processors."""
     is_stuck: bool = False
     """Whether its batch takes far longer than all before."""
+    cache_tokens: int = field(default=0, metadata=ADDED)
+    """The tokens that its caches can hold together."""
 
 
 @dataclass(frozen=True)
 class OpenRoute(ServingMessage):
-    """Reserves a cache."""
+    """Asks for a cache. `Request` explains the fields that it has, too."""
 
     number: int
     route: tuple[str, ...]
@@ -90,6 +97,25 @@ class OpenRoute(ServingMessage):
     rule: SamplingRule
     window: int
     """Batches that the first hop keeps under way on this route: as many as it has devices."""
+    answered: int = field(default=0, metadata=ADDED)
+    """How many tokens earlier routes have answered."""
+    source: int = field(default=-1, metadata=ADDED)
+    """The number of an earlier route of this entry, whose parked cache has the first `reuse` tokens of the prompt."""
+    reuse: int = field(default=0, metadata=ADDED)
+    replaces: bool = field(default=False, metadata=ADDED)
+    """Whether that cache is not needed any more once this one is parked."""
+    max_drafts: int = field(default=0, metadata=ADDED)
+    score_from: int = field(default=0, metadata=ADDED)
+    alternatives: int = field(default=0, metadata=ADDED)
+    is_base: bool = field(default=False, metadata=ADDED)
+    grammar: bytes = field(default=b"", metadata=ADDED)
+    """Only the last hop gets this field and the next."""
+    grant: str = field(default="", metadata=ADDED)
+
+    @property
+    def weights(self) -> tuple[int, bool]:
+        """Routes can share a batch or a cache only if this is equal."""
+        return self.version, self.is_base
 
     @property
     def capacity(self) -> int:
@@ -102,11 +128,12 @@ class OpenRoute(ServingMessage):
             return Finish.STOP
         return Finish.LENGTH if position >= self.capacity else None
 
-    def ended(self, entry: str, stage: int, done: int, ending: Ending) -> RouteEnded:
-        """Return the record of this route at a participant at which `done` of its tokens are computed."""
-        given, new = min(done, self.prompt_tokens), max(0, done - self.prompt_tokens + 1)
+    def ended(self, entry: str, stage: int, done: int, ending: Ending, cached: int = 0) -> RouteEnded:
+        """Return the record of this route at a participant at which `done` of its tokens are in the cache."""
+        given, new = max(0, min(done, self.prompt_tokens) - cached), max(0, done - self.prompt_tokens + 1)
         counts = (0, given, new) if self.repeats else (given, 0, new)
-        return RouteEnded(entry, self.number, self.account, step_of(self.version), self.route, stage, *counts, ending)
+        commit, cached = step_of(self.version), cached if counts[0] else 0
+        return RouteEnded(entry, self.number, self.account, commit, self.route, stage, *counts, ending, cached)
 
 
 @dataclass(frozen=True)
@@ -114,6 +141,8 @@ class RouteOpened(ServingMessage):
     """The hop waits for tokens."""
 
     number: int
+    cached: int = field(default=0, metadata=ADDED)
+    """It has so many of the prompt's tokens already."""
 
 
 class Obstacle(StrEnum):
@@ -125,6 +154,9 @@ class Obstacle(StrEnum):
     NO_WEIGHTS = "no weights"
     NO_NEIGHBOUR = "no neighbour"
     """It cannot reach the hop before or after it, or does not know that one as a replica."""
+    NO_TOKENIZER = "no tokenizer"
+    """The last hop needs the tokenizer for a grammar, and is still fetching it."""
+    NOT_ALLOWED = "not allowed"
 
 
 @dataclass(frozen=True)
@@ -134,14 +166,19 @@ class RouteRefused(ServingMessage):
     number: int
     obstacle: Obstacle
     neighbour: str = ""
+    why: str = field(default="", metadata=ADDED)
+    """A sentence for the user, with `NOT_ALLOWED`."""
 
 
 @dataclass(frozen=True)
 class CloseRoute(ServingMessage):
-    """Frees the cache."""
+    """Frees the cache, or parks it for a later route."""
 
     number: int
     ending: Ending
+    parks: bool = field(default=False, metadata=ADDED)
+    tokens: int = field(default=0, metadata=ADDED)
+    """So many tokens were right. Only this tells a hop how many of the last drafts have earned something."""
 
 
 @dataclass(frozen=True)
@@ -150,6 +187,8 @@ class Prompt(ServingMessage):
 
     channel: ClassVar[Channel] = Channel.BOUNDARY
     number: int
+    first: int = field(default=0, metadata=ADDED)
+    """All hops have the tokens before this position."""
 
 
 @dataclass(frozen=True)
@@ -159,7 +198,7 @@ class Piece:
     entry: str
     number: int
     first: int
-    """Position of the first one."""
+    """Position of the first one. After wrong drafts, it lies within the piece before."""
     tokens: int
 
 
@@ -178,9 +217,13 @@ class Chosen:
     entry: str
     number: int
     position: int
-    """The one after the piece."""
+    """That of the token: the one after the piece, unless a draft was wrong."""
     token: int
-    """Or `NO_TOKEN`, or `NOT_FINITE`."""
+    """Or `NO_TOKEN`, `NOT_FINITE` or `NO_MATCH`."""
+    agreed: tuple[int, ...] = field(default=(), metadata=ADDED)
+    """The drafts that were right. They come before the token."""
+    scores: tuple[Score, ...] = field(default=(), metadata=ADDED)
+    """Only the entry gets them."""
 
 
 @dataclass(frozen=True)

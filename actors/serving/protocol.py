@@ -55,9 +55,12 @@ class ServingProtocol:
         context = self.context
         context.now = now
         self._dispatch(event)
-        while context.inbox:
-            self._receive(context.me, *context.inbox.popleft())
-        self.replica.work()
+        while True:
+            while context.inbox:
+                self._receive(context.me, *context.inbox.popleft())
+            self.replica.work()
+            if not context.inbox:
+                break
         effects, context.out = context.out, []
         return effects
 
@@ -136,7 +139,7 @@ class ServingProtocol:
         elif peer not in opened.route:
             return "the route does not pass there"
         elif isinstance(message, RouteOpened):
-            self.entry.opened(peer, message.number)
+            self.entry.opened(peer, message.number, message.cached)
         else:
             self.entry.refused(peer, message)
         return ""
@@ -145,11 +148,11 @@ class ServingProtocol:
         if (route := self.replica.routes.get((peer, message.number))) is None:
             self.context.ignored[CLOSED] += 1
         elif isinstance(message, CloseRoute):
-            self.replica.close(route, message.ending)
-        elif wrong := rules.wrong_prompt(route, len(tensors[0])):
+            self.replica.close(route, message.ending, parks=message.parks, tokens=message.tokens)
+        elif wrong := rules.wrong_prompt(route, len(tensors[0]), message.first):
             return wrong
         else:
-            self.replica.prompt(route, tensors[0])
+            self.replica.prompt(route, tensors[0], message.first)
         return ""
 
     def _activations(self, peer: str, message: Activations, tensors: Tensors) -> str:

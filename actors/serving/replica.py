@@ -1,15 +1,17 @@
-"""A replica on the routes of answers: reserves their caches, computes their pieces in batches, and passes them on."""
+"""A replica on the routes of answers: keeps their caches, computes their pieces in batches, and passes them on."""
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 
-from actors.serving.batching import HostedRoute, next_batch
+from actors.serving.batching import HostedRoute, PromptPace, next_batch
+from actors.serving.cache_room import CacheRoom
 from actors.serving.context import STALLED_TICKS, TIMEOUT_TICKS, ServingContext
+from actors.serving.drafts import DraftPolicy
 from actors.serving.events import BatchComputed, ComputeBatch
 from actors.serving.kept_versions import KeptVersions
 from actors.serving.messages import (
@@ -28,7 +30,7 @@ from actors.serving.messages import (
 from actors.serving.request_check import token_array
 from actors.serving.requests import Ending
 from actors.steps.core.effects import RestartShards
-from sharding.generation.batch import Array, Batch, NewSequence
+from sharding.generation.batch import Array, Batch, BatchResult, NewSequence
 
 LEASE_TICKS = TIMEOUT_TICKS // 2
 """Without a word from an entry, after which its caches and the copies that it wanted are freed."""
@@ -36,6 +38,8 @@ STUCK_TICKS, STUCK_FACTOR = 8, 10
 """A batch is stuck after so many ticks, if it also has taken so many times as long as any before."""
 SMOOTHING = 0.2
 """Weight of the newest batch in the measured time."""
+DRAFTING_ROUTES = 3
+"""With more answers under way, the stages are busy, and the rows of wrong drafts would take time from the others."""
 
 
 @dataclass
@@ -69,8 +73,10 @@ class Replica:
         """By entry and number."""
         self._kept = KeptVersions(context)
         self._leases: dict[str, Lease] = {}
-        self._freed: list[int] = []
-        """Slots whose caches go with the next batch, before it makes any."""
+        self.room = CacheRoom(context, self.routes)
+        self._drafts, self._pace = DraftPolicy(has_model=context.setup.has_draft_model), PromptPace()
+        self._has_tokenizer = False
+        """Whether the shards have got it."""
         self._running: RunningBatch | None = None
         self._slots = self._batches = 0
         self._batch_s = self._longest_s = 0.0
@@ -101,6 +107,7 @@ class Replica:
             {peer: context.round_trip(peer) for peer in lease.request.following if peer in context.reachable},
             context.device,
             is_stuck,
+            self.room.tokens(context.situation.stage) if context.is_extended else 0,
         )
         context.send(entry, status)
 
@@ -113,51 +120,75 @@ class Replica:
         in_use = {route.opened.version for route in self.routes.values()}
         in_use |= {self._running.version} if self._running is not None else set()
         self._kept.update({version for lease in self._leases.values() for version in lease.request.versions}, in_use)
+        self.room.expire(self._kept.versions)
 
     def open(self, entry: str, opened: OpenRoute) -> None:
-        """Reserve a cache, or refuse."""
+        """Make room for the prompt of a route, or refuse it."""
         context, setup, stage = self._context, self._context.setup, self._context.situation.stage
         if stage < 0 or opened.route[stage] != context.me or opened.version not in self._kept.versions:
             context.send(entry, RouteRefused(opened.number, Obstacle.NO_WEIGHTS))
             return
-        nbytes, used = opened.capacity * setup.bytes_per_token[stage], sum(one.nbytes for one in self.routes.values())
+        self._slots += 1
+        route, is_last = HostedRoute(entry, opened, stage, self._slots, 0), stage == setup.stages - 1
         if neighbour := self._lost_neighbour(opened, stage):
             context.send(entry, RouteRefused(opened.number, Obstacle.NO_NEIGHBOUR, neighbour))
-        elif nbytes > setup.cache_bytes:
+        elif is_last and (why := setup.scores.refusal(opened, context.spent, charges=False)):
+            context.send(entry, RouteRefused(opened.number, Obstacle.NOT_ALLOWED, why=why))
+        elif is_last and opened.grammar and not context.tokenizer():
+            context.send(entry, RouteRefused(opened.number, Obstacle.NO_TOKENIZER))
+        elif opened.capacity > self.room.tokens(stage):
             context.send(entry, RouteRefused(opened.number, Obstacle.TOO_LONG))
-        elif used + nbytes > setup.cache_bytes or len(self.routes) >= setup.max_requests:
+        elif len(self.routes) >= setup.max_requests or not self.room.admit(route):
             context.send(entry, RouteRefused(opened.number, Obstacle.NO_ROOM))
         else:
-            self._slots += 1
-            self.routes[entry, opened.number] = HostedRoute(entry, opened, stage, self._slots, nbytes)
-            context.send(entry, RouteOpened(opened.number))
+            self.routes[entry, opened.number] = route
+            context.send(entry, RouteOpened(opened.number, route.cached))
 
     def _lost_neighbour(self, opened: OpenRoute, stage: int) -> str:
         """Only the replicas that the committed view has for the stages beside this one may send or get activations."""
         places = [(stage + step) % len(opened.route) for step in (-1, 1)]
         return next((opened.route[one] for one in places if not self._context.serves(opened.route[one], one)), "")
 
-    def close(self, route: HostedRoute, ending: Ending) -> None:
-        """Free a cache."""
+    def close(self, route: HostedRoute, ending: Ending, *, parks: bool = False, tokens: int = 0) -> None:
+        """Free or park a cache; see `CloseRoute`."""
         del self.routes[route.entry, route.opened.number]
         route.waiting.clear()
-        if route.given:
-            self._freed.append(route.slot)
-        self._context.out.append(route.opened.ended(route.entry, route.stage, route.done, ending))
+        self.room.release(route, parks=parks)
+        done = min(route.done, max(route.confirmed, tokens))
+        self._context.out.append(route.opened.ended(route.entry, route.stage, done, ending, route.cached))
 
-    def _give_up(self, route: HostedRoute, obstacle: Obstacle, neighbour: str = "") -> None:
+    def _give_up(self, route: HostedRoute, obstacle: Obstacle, neighbour: str = "", why: str = "") -> None:
         self.close(route, Ending.REROUTED)
-        self._context.send(route.entry, RouteRefused(route.opened.number, obstacle, neighbour))
+        self._context.send(route.entry, RouteRefused(route.opened.number, obstacle, neighbour, why))
 
     # Tokens and activations
 
-    def prompt(self, route: HostedRoute, ids: Array) -> None:
-        """Stage 0: cut a prompt into pieces."""
-        route.received = len(ids)
-        route.waiting.extend((ids[first : first + PIECE],) for first in range(0, len(ids), PIECE))
+    def prompt(self, route: HostedRoute, ids: Array, first: int = 0) -> None:
+        """Stage 0: cut a prompt into pieces, from the first token that not all hops have."""
+        if self._begin(route, first):
+            route.received = len(ids)
+            route.ids.extend(ids.tolist())
+            route.waiting.extend((ids[at : at + PIECE],) for at in range(first, len(ids), PIECE))
+
+    def _begin(self, route: HostedRoute, first: int) -> bool:
+        """Return whether a route can begin. Its grant pays only now, as a request that waits opens many routes."""
+        context, setup = self._context, self._context.setup
+        if not setup.rolls_back and first not in (0, route.cached):
+            self._give_up(route, Obstacle.NO_WEIGHTS)
+        elif route.stage == setup.stages - 1 and (
+            why := setup.scores.refusal(route.opened, context.spent, charges=True)
+        ):
+            self._give_up(route, Obstacle.NOT_ALLOWED, why=why)
+        route.cached = first
+        route.go_on_at(first)
+        return self._is_open(route)
 
     def piece(self, route: HostedRoute, piece: Piece, ids: Array, x: Array) -> None:
         """Later stages: take the activations of a piece."""
+        if not route.received and piece.first <= route.cached and not self._begin(route, piece.first):
+            return
+        if route.confirmed <= piece.first <= route.done == route.received:
+            route.go_on_at(piece.first)
         if piece.first != route.received:  # one was lost with a link
             self._give_up(route, Obstacle.NO_NEIGHBOUR, route.opened.route[route.stage - 1])
             return
@@ -168,35 +199,79 @@ class Replica:
         """Stage 0: a piece has passed all stages. If it has given a token, that is the next piece."""
         while route.under_way and route.under_way[0][0] <= chosen.position:
             route.under_way.popleft()
-        is_next = chosen.token >= 0 and chosen.position == route.received == route.done > 0
-        if is_next and route.opened.finish(chosen.position, chosen.token) is None:
+        is_next = route.confirmed + len(chosen.agreed) == chosen.position <= route.done == route.received
+        if chosen.token < 0 or not is_next:
+            return
+        route.ids.extend(tokens := (*chosen.agreed, chosen.token))
+        if route.trip is not None:
+            self._drafts.learn(self._context.now, route.trip, tokens)
+            route.trip = None
+        if route.opened.finish(chosen.position, chosen.token) is None:
+            route.go_on_at(chosen.position)
             route.received += 1
             route.waiting.append((token_array((chosen.token,)),))
+
+    # Batches
 
     def work(self) -> None:
         """Give the shards the next batch, if they have none."""
         if self._running is not None:
             return
-        context, routes = self._context, next_batch(self.routes.values())
-        if not (routes or self._freed):
+        context, hosted = self._context, self.routes.values()
+        routes = next_batch(hosted, self._pace.rows(hosted, context.now, self._drafts.plain_s))
+        for route in routes:
+            # Without room, the youngest answer goes back to its entry's queue. All hops agree on which one that is.
+            while self._is_open(route) and not self.room.grow(route, route.given + len(route.waiting[0][0])):
+                self._give_up(max(hosted, key=lambda one: (one.opened.number, one.entry)), Obstacle.NO_ROOM)
+        routes = list(filter(self._is_open, routes))
+        if not (routes or self.room.freed):
             return
         self._batches += 1
-        new = [route for route in routes if not route.given]
-        pieces = [route.waiting.popleft() for route in routes]
-        for route, piece in zip(routes, pieces, strict=True):
-            route.given, route.turn = route.given + len(piece[0]), self._batches
-            if route.stage == 0:
-                route.under_way.append((route.given, self._batches))
-        batch = Batch(
-            routes[0].opened.version if routes else -1,
-            tuple(self._freed),
-            tuple(NewSequence(one.slot, one.opened.prompt_tokens, one.opened.capacity, one.opened.rule) for one in new),
-            tuple((route.slot, len(piece[0])) for route, piece in zip(routes, pieces, strict=True)),
-            *(_joined(arrays) for arrays in zip(*pieces, strict=True)),
-        )
-        given = tuple((route, piece[0]) for route, piece in zip(routes, pieces, strict=True))
-        self._freed, self._running = [], RunningBatch(self._batches, batch.version, given, context.now, context.ticks)
+        if routes and routes[0].stage == 0:
+            self._begin_trips(routes)
+        batch, given = self._batch_of(routes), tuple((route, route.waiting.popleft()[0]) for route in routes)
+        for route, ids in given:
+            route.given, route.turn = route.given + len(ids), self._batches
+        self.room.freed = []
+        self._running = RunningBatch(self._batches, batch.version, given, context.now, context.ticks)
         context.out.append(ComputeBatch(self._batches, batch))
+
+    def _begin_trips(self, routes: Sequence[HostedRoute]) -> None:
+        """Stage 0: note what is under way, and add drafts."""
+        now, setup = self._context.now, self._context.setup
+        self._pace.sent(self._batches, sum(len(one.waiting[0][0]) for one in routes if not one.is_decoding), now)
+        is_calm = len(self.routes) <= DRAFTING_ROUTES and all(one.is_decoding for one in self.routes.values())
+        for route in routes:
+            route.under_way.append((route.given + len(route.waiting[0][0]), self._batches))
+            if is_calm:
+                most = min(setup.max_drafts, route.opened.max_drafts, route.opened.capacity - route.received)
+                route.trip = self._drafts.plan(now, route.ids, most * self.room.grow(route, route.received + most))
+                route.waiting[0] = (token_array((route.ids[-1], *route.trip.drafts)),)
+                route.received += len(route.trip.drafts)
+
+    def _batch_of(self, routes: Sequence[HostedRoute]) -> Batch:
+        context, freed = self._context, tuple(self.room.freed)
+        if not routes:
+            return Batch(-1, freed)
+        opened = tuple(_new_sequence(route) for route in routes if not route.turn)
+        needs_tokenizer = not self._has_tokenizer and any(new.grammar for new in opened)
+        self._has_tokenizer |= needs_tokenizer
+        ids, *inputs = map(_joined, zip(*(route.waiting[0] for route in routes), strict=True))
+        return Batch(
+            routes[0].opened.version,
+            freed,
+            opened,
+            tuple((route.slot, len(route.waiting[0][0])) for route in routes),
+            ids,
+            inputs[0] if inputs else None,
+            starts=tuple(route.given for route in routes),
+            drafts=tuple(route.trip.wanted if route.trip else 0 for route in routes),
+            bits=context.setup.bits,
+            may_narrow=context.is_extended,
+            is_base=routes[0].opened.is_base,
+            cache_tokens=self.room.tokens(routes[0].stage),
+            tokenizer=context.tokenizer() if needs_tokenizer else b"",
+        )
 
     def computed(self, event: BatchComputed) -> None:
         """Pass the results on, in one message for each receiver."""
@@ -205,14 +280,23 @@ class Replica:
             return
         self._running, seconds = None, context.now - running.began
         self._longest_s = max(self._longest_s, seconds)
-        if running.pieces and all(len(ids) == 1 for _, ids in running.pieces):
+        result, pieces = BatchResult.of(event.result), []
+        if running.pieces and all(len(ids) == 1 for _, ids in running.pieces) and not result.drafts:
             self._batch_s += (SMOOTHING if self._batch_s else 1.0) * (seconds - self._batch_s)
-        for route, ids in running.pieces:
+        for number, (route, given) in enumerate(running.pieces):
+            ids = given
+            if result.drafts and (trip := route.trip) is not None:
+                trip.drafts += (drafts := result.drafts[number])
+                trip.drafting_s, trip.draft_s = result.drafting_s, result.draft_s
+                ids = token_array((*given, *drafts))
+                route.received = route.given = route.given + len(drafts)
+            route.confirmed = route.done + (1 if route.done >= route.opened.prompt_tokens else len(ids))
             route.done += len(ids)
-        if running.pieces and running.pieces[0][0].stage == context.setup.stages - 1:
-            self._send_tokens([route for route, _ in running.pieces], event.result.tolist())
+            pieces.append((route, ids))
+        if pieces and pieces[0][0].stage == context.setup.stages - 1:
+            self._send_tokens([route for route, _ in pieces], result)
         else:
-            self._send_activations(running.pieces, event.result)
+            self._send_activations(pieces, result.values)
 
     def _is_open(self, route: HostedRoute) -> bool:
         return self.routes.get((route.entry, route.opened.number)) is route
@@ -229,13 +313,19 @@ class Replica:
             described, *arrays = zip(*found, strict=True)
             self._context.send(peer, Activations(described), tuple(map(_joined, arrays)))
 
-    def _send_tokens(self, routes: Sequence[HostedRoute], tokens: Sequence[int]) -> None:
+    def _send_tokens(self, routes: Sequence[HostedRoute], result: BatchResult) -> None:
         parts: defaultdict[str, list[Chosen]] = defaultdict(list)
-        for route, token in zip(routes, tokens, strict=True):
-            for peer in dict.fromkeys((route.opened.route[0], route.entry)) if self._is_open(route) else ():
-                parts[peer].append(Chosen(route.entry, route.opened.number, route.done, token))
-        for peer, chosen in parts.items():
-            self._context.send(peer, Tokens(tuple(chosen)))
+        for number, (route, last) in enumerate(zip(routes, result.values.tolist(), strict=True)):
+            tokens, opened = (*(result.agreed[number] if result.agreed else ()), last), route.opened
+            end = next((at for at, token in enumerate(tokens) if token in opened.end_ids), len(tokens) - 1)
+            chosen = Chosen(route.entry, opened.number, route.confirmed + end, tokens[end], tokens[:end])
+            for peer in dict.fromkeys((opened.route[0], route.entry)) if self._is_open(route) else ():
+                if peer == route.entry and result.scores and result.scores[number]:  # a whole batch would be too large
+                    self._context.send(peer, Tokens((replace(chosen, scores=result.scores[number]),)))
+                else:
+                    parts[peer].append(chosen)
+        for peer, found in parts.items():
+            self._context.send(peer, Tokens(tuple(found)))
 
     # Losses and time
 
@@ -250,7 +340,7 @@ class Replica:
             elif neighbour := self._lost_neighbour(route.opened, route.stage):
                 self._give_up(route, Obstacle.NO_NEIGHBOUR, neighbour)
         if not context.situation.is_built:
-            self._freed, self._running = [], None
+            self.room.freed, self.room.parked, self._running, self._has_tokenizer = [], {}, None, False
         self._update_versions()
         for entry, lease in self._leases.items():
             is_awaited = lease.request.versions or min(lease.told[0], self._weights[0]) < 0
@@ -268,6 +358,12 @@ class Replica:
         is_overdue = running is not None and context.ticks - running.began_tick == STALLED_TICKS
         if is_overdue and not context.setup.trains:  # the step protocol watches those that train
             context.out.append(RestartShards(f"the shards of {context.name(context.me)} did not finish a batch"))
+
+
+def _new_sequence(route: HostedRoute) -> NewSequence:
+    opened = route.opened
+    answer = (opened.answered, opened.grammar, opened.score_from, opened.alternatives)
+    return NewSequence(route.slot, opened.prompt_tokens, opened.capacity, opened.rule, route.source, *answer)
 
 
 def _joined(arrays: Sequence[Array]) -> Array:

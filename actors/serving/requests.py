@@ -7,9 +7,14 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Protocol
 
+from sharding.generation.batch import Score
+
 MAX_END_IDS = 64
 MAX_ACCOUNT = 64
 """Characters of an account id."""
+MAX_GRAMMAR = 128 << 10
+"""Bytes."""
+MAX_ALTERNATIVES, MAX_BIASES = 20, 300
 
 
 @dataclass(frozen=True)
@@ -29,6 +34,29 @@ class Request:
     """From 0 to 2^63 - 1. A token depends on the seed and its position, and not on the route."""
     account: str = ""
     """Opaque id of the API key, for the records of served tokens. Participants on the route see it."""
+    min_p: float = 0.0
+    """`SamplingRule` explains this field and the next five."""
+    frequency_penalty: float = 0.0
+    presence_penalty: float = 0.0
+    repetition_penalty: float = 1.0
+    repetition_window: int = 0
+    bias: tuple[tuple[int, float], ...] = ()
+    grammar: bytes = b""
+    """The answer must match it. It is in one of llguidance's formats."""
+    score_from: int = 0
+    """The tokens of prompt and answer from this position on get a `Score`. With 0, none does."""
+    alternatives: int = 0
+    """The number of them in each score."""
+    grant: str = ""
+    """The trustees' permission for scores of a sealed head."""
+    is_base: bool = False
+    """Whether the pretrained model answers, without what LoRA has trained."""
+    uses_cache: bool = True
+    """Whether it may reuse the cache of an earlier request, and leaves its own for later ones."""
+    cache_key: str = ""
+    """Only requests with the same account and the same key share caches."""
+    max_drafts: int | None = None
+    """It can lower `serve.max_drafts`."""
 
 
 @dataclass(frozen=True)
@@ -58,6 +86,10 @@ class Update:
     """Whose weights answer. It is the same in all updates of an answer."""
     finish: Finish | None = None
     """Set in the last update."""
+    scores: tuple[Score, ...] = ()
+    """Those of `ids`, if they were asked for. In the first update, those of the prompt come before them."""
+    cached_tokens: int = 0
+    """In the first update, how many tokens of the prompt did not have to be computed."""
 
 
 class Reason(StrEnum):
@@ -75,6 +107,8 @@ class Reason(StrEnum):
     """The run does not answer requests, has ended, or cannot be reached."""
     FAILED = "failed"
     """The model cannot compute it, for example because its training had diverged."""
+    NOT_ALLOWED = "not-allowed"
+    """It asks for scores of a head that is not public without a valid grant, or the run's level is too old for it."""
 
 
 class RefusedError(Exception):
@@ -100,6 +134,12 @@ class ServingState:
     """Tokens of prompt and answer together at most."""
     requests: int
     """Answers under way at the participant that was asked."""
+    is_head_public: bool = False
+    """Whether everybody may have scores with alternatives."""
+    has_base: bool = False
+    """Whether a request may ask for the pretrained model."""
+    is_extended: bool = True
+    """Whether the run's level has penalties, grammars and scores."""
 
 
 class ServedModel(Protocol):
@@ -152,3 +192,5 @@ class RouteEnded:
     """Tokens of the answer that it has helped to choose, an end token included. After a hang-up or a loss, neighbours
     may differ by the token, or the pieces of the prompt, that were under way."""
     ending: Ending
+    cached_tokens: int = 0
+    """Tokens of the prompt that came from the cache of an earlier route. They earn nothing."""

@@ -10,6 +10,7 @@ import math
 from actors.serving.batching import HostedRoute
 from actors.serving.context import ServingSetup
 from actors.serving.messages import (
+    MAX_DRAFTS,
     MAX_LISTED,
     MAX_VERSIONS,
     PIECE,
@@ -19,8 +20,8 @@ from actors.serving.messages import (
     ReplicaStatus,
     StatusRequest,
 )
-from actors.serving.request_check import wrong_options
-from sharding.generation.batch import NO_TOKEN, NOT_FINITE
+from actors.serving.request_check import wrong_extensions, wrong_options
+from sharding.generation.batch import NO_MATCH, NO_TOKEN, NOT_FINITE
 
 
 def wrong_request(request: StatusRequest) -> str:
@@ -33,7 +34,11 @@ def wrong_status(status: ReplicaStatus) -> str:
     times = (status.batch_s, *status.round_trips.values())
     are_times = len(times) <= MAX_LISTED + 1 and all(math.isfinite(one) and one >= 0 for one in times)
     are_versions = len(status.versions) <= MAX_VERSIONS and min(status.versions, default=0) >= 0
-    return "" if are_times and are_versions and status.routes >= 0 else "its figures are impossible"
+    return (
+        ""
+        if are_times and are_versions and min(status.routes, status.cache_tokens) >= 0
+        else "its figures are impossible"
+    )
 
 
 def wrong_route(opened: OpenRoute, setup: ServingSetup) -> str:
@@ -42,13 +47,19 @@ def wrong_route(opened: OpenRoute, setup: ServingSetup) -> str:
         return "its route does not fit the stages"
     if min(opened.prompt_tokens, opened.max_tokens) < 1 or opened.capacity >= setup.max_context:
         return "its lengths do not fit the model's context"
-    return "its options are out of range" if wrong_options(opened.rule, opened.end_ids, opened.account) else ""
+    prompt = opened.prompt_tokens
+    if not (0 <= opened.reuse < (opened.score_from or prompt) and 0 <= opened.answered < prompt):
+        return "its positions lie outside its prompt"
+    if not 0 <= opened.max_drafts <= (MAX_DRAFTS if setup.rolls_back and not opened.score_from else 0):
+        return "it cannot have so many drafts"
+    wrong = wrong_options(opened.rule, opened.end_ids, opened.account)
+    return "its options are out of range" if wrong or wrong_extensions(opened, opened.rule, prompt, setup) else ""
 
 
-def wrong_prompt(route: HostedRoute, tokens: int) -> str:
+def wrong_prompt(route: HostedRoute, tokens: int, first: int = 0) -> str:
     """A route is found by its entry, so nobody else can send its prompt."""
     is_awaited = route.stage == 0 and not route.received and tokens == route.opened.prompt_tokens
-    return "" if is_awaited else "it is not the prompt that its route has announced"
+    return "" if is_awaited and 0 <= first <= route.cached else "it is not the prompt that its route has announced"
 
 
 def wrong_piece(route: HostedRoute, sender: str, piece: Piece) -> str:
@@ -56,7 +67,8 @@ def wrong_piece(route: HostedRoute, sender: str, piece: Piece) -> str:
     if route.stage == 0 or sender != route.opened.route[route.stage - 1]:
         return "the activations do not come from the participant before on their route"
     fits = 0 < piece.tokens <= PIECE and 0 <= piece.first <= route.opened.capacity - piece.tokens
-    is_one_pass = piece.tokens == 1 or piece.first + piece.tokens <= route.opened.prompt_tokens
+    rest_of_prompt = route.opened.prompt_tokens - piece.first
+    is_one_pass = piece.tokens <= (rest_of_prompt if rest_of_prompt > 0 else 1 + route.opened.max_drafts)
     return "" if fits and is_one_pass else "a piece does not fit its route"
 
 
@@ -64,7 +76,10 @@ def wrong_token(opened: OpenRoute, sender: str, chosen: Chosen, setup: ServingSe
     """Only the last hop chooses."""
     if sender != opened.route[-1]:
         return "the token does not come from the last participant of its route"
-    if chosen.position < opened.prompt_tokens:
+    named = (*chosen.agreed, *(token for score in chosen.scores for token, _ in score.alternatives))
+    if len(chosen.agreed) > opened.max_drafts or not all(0 <= token < setup.vocab_size for token in named):
+        return "it names tokens that its route cannot have"
+    if chosen.position - len(chosen.agreed) < opened.prompt_tokens:
         return "" if chosen.token == NO_TOKEN else "it chooses a token within the prompt"
-    is_token = 0 <= chosen.token < setup.vocab_size or chosen.token == NOT_FINITE
+    is_token = 0 <= chosen.token < setup.vocab_size or chosen.token in (NOT_FINITE, NO_MATCH)
     return "" if is_token and chosen.position <= opened.capacity else "it is no token of its route"

@@ -12,7 +12,7 @@ from actors.shards.operations import Answer, Operation
 from actors.steps.core.shard_jobs import Job
 from checkpoint.format.slices import TensorSlice
 from sharding.devices import Device
-from sharding.generation.batch import Batch
+from sharding.generation.batch import Batch, Computed
 
 Array = npt.NDArray[Any]
 
@@ -84,7 +84,7 @@ class BuiltStage:
 class GeneratingGroup(Protocol):
     """What a `ShardGroup` also does in a run that answers requests. It raises the same errors."""
 
-    def generate(self, batch: Batch) -> Awaitable[Array]:
+    def generate(self, batch: Batch) -> Awaitable[Computed]:
         """Start a batch; there is one at a time."""
 
     def keep_versions(self, versions: tuple[int, ...]) -> Awaitable[None]:

@@ -32,7 +32,7 @@ from actors.steps.core.events import GradientExported
 from actors.steps.core.shard_jobs import Job
 from checkpoint.compat.moved import deprecated
 from sharding.codecs.preparation import calibration_values
-from sharding.generation.batch import Batch
+from sharding.generation.batch import Batch, Computed
 from sharding.plan.tensor_split import proportional_ranges
 
 DEATH_NOTICE_S = 2.0
@@ -161,11 +161,11 @@ class RayShardGroup:
             return combine(await self._answers([actor.finish.remote(operation) for actor in self._actors]))
         return answer
 
-    async def generate(self, batch: Batch) -> Array:
+    async def generate(self, batch: Batch) -> Computed:
         """Compute a batch of generation."""
         async with self._order:
             calls = [self._call(rank, "generate", batch) for rank in range(self._tensor_parallel)]
-        result: Array = (await self._answers(calls))[0]
+        result: Computed = (await self._answers(calls))[0]
         return result
 
     async def keep_versions(self, versions: tuple[int, ...]) -> None:

@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from actors.interface.spec import ParticipantSpec
     from actors.shards.operations import Answer, Operation
     from actors.steps.core.shard_jobs import Job
-    from sharding.generation.batch import Batch
+    from sharding.generation.batch import Batch, Computed
 
 ACTIVITIES = {
     JobKind.FORWARD: Activity.FORWARD,
@@ -75,6 +75,8 @@ class ShardActor:
         self._engine: Any = None
         self._generator: Any = None
         """Computes batches of generation, in a run that answers requests."""
+        self._drafting: Any = None
+        """Does the same with a draft model, on stage 0."""
         self._shard: Any = None
         self._stopwatch = Stopwatch()
         """That of the engine, once there is one."""
@@ -95,6 +97,7 @@ class ShardActor:
     def _build(self) -> BuiltStage:
         from sharding.engine.engine import EngineSpec, StageEngine
         from sharding.generation.copies import CommitCopies
+        from sharding.generation.drafting import Drafting, load_draft_model
         from sharding.generation.engine import ServingEngine
 
         spec = self._spec
@@ -109,6 +112,9 @@ class ShardActor:
         else:
             self._engine = StageEngine(settings)
             self._generator = CommitCopies(self._engine, kept_channels(spec)) if spec.serve.while_training else None
+        drafts = spec.serve.answers and spec.serve.draft_model and spec.serve.max_drafts and spec.stage.embedding
+        if drafts and (small := load_draft_model(spec.serve.draft_model, self._local)) is not None:
+            self._drafting = Drafting(self._generator, small, spec.model.vocab_size)
         engine = self._engine
         self._shard, self._stopwatch = Shard(spec, self._rank, engine), engine.stopwatch
         state = tuple(TensorSlice.of(one) for one in engine.state_inventory())
@@ -129,11 +135,11 @@ class ShardActor:
             self._pace(job, began + self._stopwatch.seconds[Activity.CODEC] - codec_s)
         return JobResult(out, loss, time.perf_counter() - began, self._times(), *self._shard.received)
 
-    def generate(self, batch: Batch) -> np.ndarray:
+    def generate(self, batch: Batch) -> Computed:
         """Compute a batch of generation."""
         began = time.perf_counter()
         with self._explaining_memory(), self._stopwatch.during(Activity.OTHER):
-            result: np.ndarray = self._generator.generate(batch)
+            result: Computed = (self._drafting or self._generator).generate(batch)
             tokens = sum(tokens for _, tokens in batch.pieces)
             self._wait(tokens * schedule_of(self._spec.train).cost(JobKind.FORWARD), began)
         return result

@@ -36,7 +36,7 @@ from checkpoint.states.shared_state import ProvidedState
 from checkpoint.states.snapshot_folder import SnapshotFolder
 from sharding.codecs.formats import token_dtype
 from sharding.devices import Device, PassMemoryError, describe_devices
-from sharding.generation.batch import Batch
+from sharding.generation.batch import Batch, Computed
 
 log = logging.getLogger("tessera.shards")
 BUILD_DELAYS_S = (0.0, 0.0, 1.0, 5.0, 30.0)
@@ -283,7 +283,7 @@ class ShardSupervisor:
         if not self._jobs:
             self._idle.set()
 
-    def generate(self, batch: Batch, done: Callable[[Array], None]) -> None:
+    def generate(self, batch: Batch, done: Callable[[Computed], None]) -> None:
         """Compute a batch of generation at the lowest priority; `done` gets its result, unless the shards are lost."""
         group = self._group
 

@@ -14,6 +14,7 @@ _REASONS = {
     Reason.STAGE_MISSING: (HTTPStatus.SERVICE_UNAVAILABLE, "stage_missing"),
     Reason.UNAVAILABLE: (HTTPStatus.SERVICE_UNAVAILABLE, "model_unavailable"),
     Reason.FAILED: (HTTPStatus.INTERNAL_SERVER_ERROR, "model_failed"),
+    Reason.NOT_ALLOWED: (HTTPStatus.BAD_REQUEST, "unsupported_parameter"),
 }
 
 

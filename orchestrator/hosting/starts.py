@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
+from actors.interface.serving_setup import with_codec
 from actors.membership.view import Member
 from checkpoint.catalog import next_timeline
 from checkpoint.format.holdings import Holdings
@@ -114,7 +115,9 @@ def serving_config(trained: RunConfig, number: int) -> RunConfig:
     url = trained.checkpoint.url
     served = served_config(url, base=trained.model.pretrained if trained.model.lora_rank else "")
     serve = replace(trained.serve, only=True, while_training=False, kept_channels=served.serve.kept_channels)
-    served = replace(served, run_id=trained.run_id, mesh=trained.mesh, serve=serve, shares=trained.shares)
+    served = replace(
+        served, run_id=trained.run_id, mesh=trained.mesh, serve=with_codec(serve, trained.codec), shares=trained.shares
+    )
     chosen = resolve_checkpoint(resolve_data(replace(served, mesh=replace(served.mesh, hosted=False)))).checkpoint
     timeline = next_timeline(Store.open(url)) + number
     return resolve_data(

@@ -78,7 +78,8 @@ def parse_serving(data: bytes, path: Path) -> ServingRecords:
 
 
 def _tally(line: Any) -> Tally:
-    rows = [{name: _typed(row[name], kind) for name, kind in _ROW.items()} for row in _typed(line["rows"], list)]
+    stored = [{"cached_tokens": 0} | row for row in _typed(line["rows"], list)]  # earlier releases had no prefix cache
+    rows = [{name: _typed(row[name], kind) for name, kind in _ROW.items()} for row in stored]
     return Tally(
         _typed(line["signer"], str),
         _typed(line["page"], str),

@@ -14,6 +14,7 @@ import msgpack
 from actors.participant.gateway_socket import MAX_MESSAGE, GatewayAccess, Word, unpacker
 from actors.serving.requests import Finish, Hop, Reason, RefusedError, Request, ServingState, Update
 from actors.steps.consensus.timeline import step_of
+from sharding.generation.batch import Score
 
 ANSWER_S, OTHERS_S = 10.0, 0.5
 """Time for the first participant to say where it listens, and then for the others."""
@@ -141,12 +142,13 @@ class MeshModel:
                     async for word, *values in replies:
                         if word == Word.REFUSED:
                             raise RefusedError(Reason(values[0]), values[1])
-                        ids, finish, news = values
+                        ids, finish, news, rows, cached = values
                         if news is not None:
                             version, route = news[0], tuple(Hop(*hop) for hop in news[1])
                         answered += ids
                         failures = 0
-                        yield Update(ids, route, step_of(version), Finish(finish) if finish else None)
+                        scores = tuple(Score(*row) for row in rows)
+                        yield Update(ids, route, step_of(version), Finish(finish) if finish else None, scores, cached)
                         if finish:
                             return
             except EntryLostError:

@@ -9,6 +9,7 @@ from typing import Any
 
 from pydantic import TypeAdapter, ValidationError
 
+from actors.interface.serving_setup import with_codec
 from checkpoint.format.errors import IncompatibleError
 from orchestrator.config.given import Given, config_files, from_argument, from_file, verbatim
 from orchestrator.config.loading import load
@@ -63,10 +64,11 @@ def served_config(
         chosen := (given if is_resumed else arguments).get("checkpoint.resume_commit"), int
     ):
         commit = chosen
-    run = ""
+    run, trained_with = "", CodecConfig()
     if not is_model(source):
         found = find_checkpoint(source, commit)
         layer, run = _of_checkpoint(found, base, given.keys()), found.manifest.run
+        trained_with = TypeAdapter(CodecConfig).validate_python(saved_settings(found.manifest)["codec"])
     elif commit is not None or base:
         raise ConfigError(f"{source} is a model, and no folder of checkpoints. Leave --commit and --base out.")
     else:
@@ -75,6 +77,7 @@ def served_config(
     if "layout.replicas" not in given and not given.get("mesh.invitation_dir"):  # `invite` has the usual default
         layer.setdefault("layout", {})["replicas"] = 1
     config = load(path, [*overrides, *NO_TRAINING, *NO_DATA], layers=[verbatim(layer)])
+    config = dataclasses.replace(config, serve=with_codec(config.serve, trained_with))
     if run and config.run_id == run and not config.site.starts_all:  # its votes and its report would be used
         raise ConfigError(
             f"This invitation is that of the training. Make another with `tessera invite ... run_id={run}-serve --out "

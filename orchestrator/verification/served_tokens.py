@@ -162,7 +162,7 @@ def _credited(rows: Iterable[tuple[str, Row]], stages: int) -> tuple[dict[tuple[
 
 def _by_key(rows: Iterable[Row], stages: int) -> list[KeyUsage]:
     return merged_usage(
-        KeyUsage(row.key, row.requests, row.prompt_tokens, row.new_tokens)
+        KeyUsage(row.key, row.requests, row.prompt_tokens + row.cached_tokens, row.new_tokens)
         for row in rows
         if row.witness is Witness.GATEWAY and row.stage == stages - 1
     )

@@ -18,7 +18,7 @@ from tests.sharding.support.engines import one_rank as one_rank
 
 pytestmark = pytest.mark.slow
 MODEL = ModelConfig(vocab_size=11, hidden_size=16, num_layers=3, num_heads=2, num_kv_heads=1, intermediate_size=16)
-SERVING = replace(base_spec(3, 2), model=MODEL, serve=ServeConfig(only=True, max_context=400))
+SERVING = replace(base_spec(3, 2), model=MODEL, serve=ServeConfig(only=True, max_context=400, prefix_cache_s=5))
 
 
 def caches(world):
@@ -39,7 +39,7 @@ def test_answers_equal_the_plain_models_among_others_and_when_a_replica_dies():
         world.until_answered(*streams)
         assert [stream.ids for stream in streams] == [alone.ids, *plain_answers(MODEL, prompts, 24)]
         assert streams[0].updates[0].route != streams[0].updates[-1].route
-        world.run(1)
+        world.run(7)
         assert caches(world) == [0] * 5
         assert not any(home.runtime.log.records for home in world.up())
 

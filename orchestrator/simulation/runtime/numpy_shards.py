@@ -28,7 +28,7 @@ from checkpoint.storage.store import Store
 from checkpoint.write_part import write_in_steps
 from orchestrator.simulation.runtime.numpy_engine import NumpyEngine
 from orchestrator.simulation.runtime.numpy_model import Values, forward
-from sharding.generation.batch import NO_TOKEN, Batch
+from sharding.generation.batch import NO_TOKEN, Batch, BatchResult, Computed, common_prefix
 
 T = TypeVar("T")
 Array = npt.NDArray[Any]
@@ -203,24 +203,25 @@ class NumpyShardGroup:
 
         return self._do(EXPORT_S, keep)
 
-    def generate(self, batch: Batch) -> Awaitable[Array]:
+    def generate(self, batch: Batch) -> Awaitable[Computed]:
         """Start a batch. The model has no attention, so it needs no cache, and it chooses the likeliest token."""
         return self._do(EXPORT_S, lambda: self._generate(batch))
 
-    def _generate(self, batch: Batch) -> Array:
+    def _generate(self, batch: Batch) -> Computed:
         self._prompts |= {one.slot: one.prompt_tokens for one in batch.opened}
         stage, inputs = self._spec.stage, batch.ids if batch.inputs is None else batch.inputs
-        if inputs is None:
+        if inputs is None or batch.ids is None:
             return np.empty(0, np.int32)
         values = self._versions[batch.version]
         x_RD = forward(values, stage, inputs).hidden[-1]
         if not stage.head:
             return x_RD
-        tokens, row = [], -1
-        for slot, length in batch.pieces:
-            row, self._prompts[slot] = row + length, self._prompts[slot] - length
-            tokens.append(NO_TOKEN if self._prompts[slot] > 0 else int(np.argmax(x_RD[row] @ values["head"])))
-        return np.array(tokens, np.int32)
+        chosen, row = [], 0
+        for (slot, length), first in zip(batch.pieces, batch.starts, strict=True):
+            rows, row = slice(row + max(0, self._prompts[slot] - 1 - first), row + length), row + length
+            tokens = np.argmax(x_RD[rows] @ values["head"], 1)
+            chosen.append(tokens[: common_prefix(tokens, batch.ids[rows][1:]) + 1].tolist() or [NO_TOKEN])
+        return BatchResult(np.array([one[-1] for one in chosen]), agreed=tuple(tuple(one[:-1]) for one in chosen))
 
     # --- parts of checkpoints: the product writes them in a thread, and a world has none -----------------------------
 

@@ -69,7 +69,8 @@ def test_answers_are_divided_into_a_batch_for_each_device(device, size):
     [
         (Request((1,) * 1990, 11), Reason.TOO_LONG),
         (Request((1,), 1500), Reason.TOO_LONG),
-        (Request((1,), 700), Reason.TOO_MANY),
+        (replace(SHORT, bias=((VOCAB, 1.0),)), Reason.INVALID),
+        (replace(SHORT, score_from=1), Reason.NOT_ALLOWED),
         (Request((), 5), Reason.INVALID),
         (Request((VOCAB,), 5), Reason.INVALID),
         (Request((1,), 0), Reason.INVALID),
@@ -177,11 +178,16 @@ def test_under_random_faults_each_answer_is_right_or_refused_and_nothing_is_left
     rng = random.Random(seed)
     layout, trains = [rng.randint(1, 3) for _ in range(rng.randint(1, 4))], bool(seed % 2)
     names = [f"s{stage}r{one}" for stage, replicas in enumerate(layout) for one in range(replicas)]
-    world = World(layout, delays={name: rng.random() * 0.03 for name in names}, trains=trains, cache_bytes=900)
+    features = {"park_ticks": 20, "max_drafts": 4, "has_draft_model": True, "rolls_back": seed % 5 != 4}
+    delays = {name: rng.random() * 0.03 for name in names}
+    world = World(layout, delays=delays, trains=trains, cache_bytes=rng.choice([448, 900]), **features)
     asked, version = [], 0
     for key in range(30):
         name, other, dice = rng.choice(names), rng.choice(names), rng.random()
         request = Request(tuple(rng.choices(range(VOCAB), k=rng.choice([1, 5, 300]))), rng.randint(1, 12))
+        if asked and rng.random() < 0.5:  # the next turn of a chat, or an edited one
+            name, before, stream = rng.choice(asked)
+            request = Request((*before.prompt, *stream.ids, 7)[: rng.choice([100, 380])], rng.randint(1, 40))
         asked.append((name, request, world.ask(name, request, key)))
         if dice < 0.15:
             world.after(rng.random(), world.handle, name, Cancelled(key))
@@ -195,7 +201,7 @@ def test_under_random_faults_each_answer_is_right_or_refused_and_nothing_is_left
             for one in names:
                 world.after(rng.random() * 0.05, lambda one=one, now=version: world.change(one, newest=now, held=now))
         world.run(0.1 + rng.random() * 0.5)
-    world.run(40)
+    world.run(100)
     asked = [(request, stream) for name, request, stream in asked if world.nodes[name].is_running]
     for request, stream in asked:
         assert stream.has_ended

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+import random
 import zlib
 from collections import defaultdict
 from dataclasses import dataclass, field, replace
@@ -17,7 +18,7 @@ from actors.serving.protocol import ServingProtocol
 from actors.serving.requests import RouteEnded
 from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.core import effects, events
-from sharding.generation.batch import NO_TOKEN
+from sharding.generation.batch import BLOCK, NO_TOKEN, BatchResult, Score, blocks_for
 
 REGISTRY, VOCAB, BATCH_S, NOTICE_S = build_registry(), 1000, 0.02, 0.2
 
@@ -77,7 +78,8 @@ class Node:
 class World:
     """Participants are named `s1r0`. `delays`: of all that a participant sends or gets."""
 
-    def __init__(self, layout, *, delays=None, device="", **settings):
+    def __init__(self, layout, *, delays=None, device="", level=11, row_s=0.0, draft_s=0.002, **settings):
+        self.row_s, self.draft_s, self.acceptance, self._rng = row_s, draft_s, 0.8, random.Random(0)
         values = {"max_context": 2000, "cache_bytes": 10_000, "max_requests": 16} | settings
         self.setup = ServingSetup(len(layout), VOCAB, bytes_per_token=(1,) * len(layout), **values)
         self.now, self._due, self._numbers, self._delays = 0.0, [], count(), delays or {}
@@ -88,7 +90,7 @@ class World:
         for name, stage in places.items():
             protocol = ServingProtocol(self.setup, name, lambda peer, name=name: 2 * self._delay(name, peer), 0, device)
             self.nodes[name] = Node(protocol, stage)
-            self.handle(name, serving.Situation(view, stage, 0, is_built=True, held=0))
+            self.handle(name, serving.Situation(view, stage, 0, is_built=True, held=0, level=level))
             for peer in places:
                 self.handle(name, events.PeerUp(peer))
             self.after(self.setup.tick_s, self._tick, name)
@@ -113,6 +115,10 @@ class World:
         key = len(self.streams) if key is None else key
         stream = self.streams[key]
         self.handle(name, serving.Requested(key, request))
+        return stream
+
+    def answer(self, request, name="s0r0"):
+        self.finish(stream := self.ask(name, request))
         return stream
 
     def change(self, name, **values):
@@ -143,7 +149,9 @@ class World:
                     received = events.Received(name, REGISTRY.decode(REGISTRY.encode(message)), tensors)
                     self.after(self._delay(name, to), self.handle, to, received)
                 case serving.ComputeBatch(number, batch) if node.computes:
-                    self.after(BATCH_S, self.handle, name, serving.BatchComputed(number, self._compute(node, batch)))
+                    result, rows = self._compute(node, batch)
+                    seconds = BATCH_S + rows * self.row_s + result.drafting_s
+                    self.after(seconds, self.handle, name, serving.BatchComputed(number, result))
                 case serving.KeepVersions(versions):
                     assert set(versions) - set(node.copies) <= {node.protocol.context.situation.held}
                     assert len(versions) <= 2
@@ -159,19 +167,37 @@ class World:
     def _compute(self, node, batch):
         for slot in batch.freed:
             del node.caches[slot]
-        node.caches |= {new.slot: (new, []) for new in batch.opened}
-        assert sum(new.capacity for new, _ in node.caches.values()) <= self.setup.cache_bytes
+        for new in batch.opened:
+            node.caches[new.slot] = (new, [] if new.source is None else [*node.caches[new.source][1]])
         assert not batch.pieces or not self.setup.trains or batch.version in node.copies
         node.batches += [(self.now, batch.pieces)] if batch.pieces else []
-        rows, tokens = [], []
-        for slot, size in batch.pieces:
+        rows, chosen, drafts, scores, given = [], [], [], [], 0
+        for (slot, size), first, wanted in zip(batch.pieces, batch.starts, batch.drafts, strict=True):
             new, ids = node.caches[slot]
-            for row in range(len(rows), len(rows) + size):
-                ids.append(int(batch.ids[row]))
-                rows.append(mixed(ids, 0 if batch.inputs is None else int(batch.inputs[row]), batch.version))
+            assert first <= len(ids) and (self.setup.rolls_back or first in (0, len(ids)))
+            ids[first:], given = batch.ids[given : given + size].tolist(), given + size
+            right = expected(ids, wanted, self.setup.stages, batch.version)
+            drafts.append(tuple(one if self._rng.random() < self.acceptance else 0 for one in right))
+            ids += drafts[-1]
             assert len(ids) <= new.capacity
-            tokens.append(rows[-1] if len(ids) >= new.prompt_tokens else NO_TOKEN)
-        return np.array(tokens if node.stage == self.setup.stages - 1 else rows)
+            tokens = []
+            for end in range(first + 1, len(ids) + 1):
+                rows.append(
+                    mixed(ids[:end], 0 if batch.inputs is None else int(batch.inputs[len(rows)]), batch.version)
+                )
+                if end >= new.prompt_tokens and tokens == ids[max(first + 1, new.prompt_tokens) : end]:
+                    tokens.append(rows[-1])
+            chosen.append(tokens or [NO_TOKEN])
+            scored = ids[max(first, new.score_from) : new.prompt_tokens] + tokens if new.score_from else ()
+            scores.append(tuple(Score(-float(token), False) for token in scored))
+        assert sum(BLOCK * blocks_for(len(ids)) for _, ids in node.caches.values()) <= self.setup.cache_bytes
+        result = BatchResult(np.array(rows))
+        if node.stage == self.setup.stages - 1:
+            agreed = tuple(tuple(one[:-1]) for one in chosen)
+            result = BatchResult(np.array([one[-1] for one in chosen]), agreed=agreed, scores=tuple(scores))
+        if count := sum(batch.drafts):
+            result = replace(result, drafts=tuple(drafts), drafting_s=count * self.draft_s, draft_s=self.draft_s)
+        return result, len(rows)
 
     @property
     def cached(self):

@@ -1,0 +1,26 @@
+"""Keeps what each grant of scores has spent on this machine's disk, so that a restart does not renew its budget."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+
+from actors.participant.storage.state_dir import state_folder
+from actors.serving.grants import SpentScores
+
+
+class StoredSpentScores(SpentScores):
+    """Each grant has a file with one number. All participants of this user on this machine share it."""
+
+    def spend(self, grant: str, tokens: int, budget: int) -> int:
+        """See `SpentScores`."""
+        try:
+            (folder := state_folder() / "grants").mkdir(mode=0o700, parents=True, exist_ok=True)
+            with open(os.open(folder / grant, os.O_RDWR | os.O_CREAT, 0o600), "r+b", buffering=0) as file:
+                fcntl.flock(file, fcntl.LOCK_EX)
+                spent = int(file.read(32) or 0)
+                if 0 < tokens <= budget - spent:
+                    os.pwrite(file.fileno(), b"%d\n" % (spent + tokens), 0)  # it only grows, so nothing old remains
+        except ValueError:
+            raise OSError("its file is damaged, or its user has no folder for state") from None
+        return budget - spent
