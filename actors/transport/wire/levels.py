@@ -4,7 +4,7 @@ from __future__ import annotations
 
 FIRST_LEVEL = 10
 """The level of every decision and file that names none. It never changes."""
-NEWEST_LEVEL = 10
+NEWEST_LEVEL = 11
 
 
 def speaks(newest: int, level: int) -> bool:
