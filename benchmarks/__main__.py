@@ -16,6 +16,7 @@ scripts/bench averaging [--only scratch|finetuning|loopback] [--set averaging.ke
 scripts/bench drift [--codec NAME] [--json PATH]
 scripts/bench finetune [--only FIGURE ...] [--repeats N] [--json PATH]
 scripts/bench large [--only FIGURE ...] [--repeats N] [--json PATH]
+scripts/bench preference [--only FIGURE ...] [--set section.key=value ...] [--json PATH]
 scripts/bench serve [--only FIGURE ...] [--repeats N] [--json PATH]
 scripts/bench tickets [--json PATH] [section.key=value ...]
 scripts/bench club [--output FOLDER] [--json PATH]
@@ -50,6 +51,7 @@ from benchmarks.large import command as large
 from benchmarks.membership import processes
 from benchmarks.pipeline import command as pipeline
 from benchmarks.plan import command as plan
+from benchmarks.preference import command as preference
 from benchmarks.scale import command as scale
 from benchmarks.serve import command as serve
 from benchmarks.soak import command as soak
@@ -72,6 +74,7 @@ BENCHMARKS = {
     "drift": drift,
     "finetune": finetune,
     "large": large,
+    "preference": preference,
     "serve": serve,
     "hostile": hostile,
     "homes": homes,

@@ -92,6 +92,14 @@ class ModelConfig:
     """Of its forward pass, for a token."""
     block_activations: Annotated[int, Interval(ge=0, le=10**12)] = 0
     """Bytes that it keeps of a token for the backward pass, in fp32."""
+    lora_dropout: Annotated[float, Interval(ge=0, le=0.9)] = 0.0
+    """The probability with which each input of an adapter is dropped in training, as in peft."""
+    trained_tokens: list[Annotated[int, Interval(ge=0, le=10_000_000)]] = field(default_factory=list, hash=False)
+    """With LoRA: the ids of tokens whose rows of the embedding and the head are trained, too. The start adds the
+    special tokens that the data teach and the model has never learned."""
+    added_tokens: Annotated[int, Interval(ge=0, le=10_000_000)] = 0
+    """The last ids of `vocab_size`, which the tokenizer has and the model's files have no rows for. The launcher sets
+    it."""
 
     @property
     def is_pretrained(self) -> bool:
@@ -116,7 +124,7 @@ class OptimizerConfig:
     """Optimizer. `muon`: Muon for the matrices of the decoder blocks, and AdamW for embedding, head and norms."""
     lr: Annotated[float, Interval(ge=0, le=100)] = 3e-3
     """Peak learning rate. Muon's updates are as large as AdamW's, so both have the same rate. With model.pretrained,
-    the default is 2e-5, and 2e-4 with LoRA."""
+    the default is 2e-5, and 2e-4 with LoRA; with train.objective=dpo it is a tenth of that."""
     beta1: Annotated[float, Interval(ge=0, lt=1)] = 0.9
     """Decay rate of AdamW's first moment."""
     beta2: Annotated[float, Interval(ge=0, lt=1)] = 0.95

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Annotated
+from typing import Annotated, Literal
 
 from annotated_types import Interval, Unit
 
@@ -67,6 +67,34 @@ class TrainConfig:
     `generate` then take it instead of the newest one."""
     patience: Annotated[int, Interval(ge=0, le=1_000_000), Unit("validations")] = 0
     """Stop early after this many validations in a row without a new lowest loss. It implies `keep_best`. 0: never."""
+    objective: Literal["next-token", "dpo"] = "next-token"
+    """`dpo` is preference tuning on rows with a `chosen` and a `rejected` answer. A pair takes two sequences of a
+    microbatch. The model with which the tuning begins is the reference; further steps at the start compute its
+    scores."""
+    dpo_beta: Annotated[float, Interval(gt=0, le=1000)] = 0.1
+    """`dpo`: the higher it is, the closer the model stays to the reference."""
+    pairs: Annotated[int, Interval(ge=0, le=100_000_000)] = 0
+    """`dpo`: the pairs that are scored and trained on, at most. 0: as many as the steps take. A run that resumes can
+    only use those that were scored."""
+    held_out_pairs: Annotated[int, Interval(ge=0, le=100_000_000)] = 0
+    """`dpo`: the pairs that are scored for validations. The launcher sets it."""
+    scoring_steps: list[Annotated[int, Interval(ge=0, le=2_000_000_000)]] = field(default_factory=list, hash=False)
+    """The start and the end of each range of steps that compute scores. The launcher sets it when a run resumes."""
+
+    @property
+    def has_pairs(self) -> bool:
+        """Whether the sequences are pairs of a chosen and a rejected answer."""
+        return self.objective == "dpo"
+
+    @property
+    def pairs_per_step(self) -> int:
+        """The number of such pairs in a step."""
+        return self.num_microbatches * self.microbatch_size // 2
+
+    @property
+    def scoring_length(self) -> int:
+        """The number of steps that it takes to score all pairs."""
+        return -(-(self.pairs + self.held_out_pairs) // max(1, self.pairs_per_step)) if self.has_pairs else 0
 
     @property
     def tracks_best(self) -> bool:

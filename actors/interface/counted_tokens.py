@@ -8,15 +8,16 @@ however they are spread over microbatches and ranks. Samples are a pure function
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import numpy.typing as npt
 
-from actors.interface.token_source import Int32, TokenSource
+from actors.interface.token_source import Int32, PairSource, TokenSource
 from actors.steps.core.setup import TrainConfig
 from actors.steps.core.shard_jobs import Purpose
 from sharding.plan.codec_steps import CodecSteps
+from sharding.plan.pairs import PairPlan, PassId
 
 Array = npt.NDArray[Any]
 
@@ -68,6 +69,10 @@ class StepSamples:
 
     def sample(self, step: int, index: int, purpose: Purpose) -> Int32:
         """Return a microbatch, shape [B, T + 1]."""
+        if purpose is Purpose.TRAIN and self._steps.scores(step):
+            return cast("PairSource", self._source).pairs(
+                PairPlan(self._train, self._steps).pairs_of(PassId(step, index))
+            )
         if purpose is Purpose.TRAIN:
             return self._source.microbatch(self._steps.batch_of(step) + self._skipped, index)
         return self._source.validation(index % self._train.validation_microbatches)  # a check has each one twice

@@ -125,6 +125,12 @@ class ParticipantSpec(ParticipantSections):
         """The steps that calibrate and check the codec."""
         return codec_steps(self.codec, self.model, self.train, self.layout.stages)
 
+    def prepared_values(self, step: int) -> int:
+        """Return how many values the replicas of this stage add up in a step that calibrates or scores."""
+        if self.codec_steps.scores(step):
+            return self.train.pairs_per_step
+        return calibration_values(self.codec, self.model, self.stage)
+
     def serving(self, stage: int) -> ParticipantSpec:
         """The same participant with another stage."""
         return replace(self, stage=partition(self.model, self.layout.stages, self.layout.layers_per_stage)[stage])
@@ -149,7 +155,7 @@ def step_setup(spec: ParticipantSpec) -> StepSetup:
         tokens_per_microbatch=train.microbatch_size * train.seq_len,
         max_in_flight=schedule_of(train).in_flight(spec.layout.stages),
         learning_rate=lambda step: (
-            0.0 if steps.calibrates(step) else learning_rate(optimizer, steps.updates_before(step), train.steps)
+            0.0 if steps.prepares(step) else learning_rate(optimizer, steps.updates_before(step), train.steps)
         ),
         trains=spec.site.trains,
         hosted=spec.mesh.hosted,

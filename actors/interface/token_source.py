@@ -6,6 +6,7 @@ participant's process, with a cache that all share.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Protocol
 
 import numpy as np
@@ -30,6 +31,13 @@ class TokenSource(Protocol):
 
     def validation(self, index: int) -> Int32:
         """Return token ids of shape [B, T + 1] for held-out microbatch `index`."""
+
+
+class PairSource(TokenSource, Protocol):
+    """The source of a preference tuning; see `sharding.plan.pairs`."""
+
+    def pairs(self, numbers: Sequence[int]) -> Int32:
+        """Return the chosen and the rejected sequence of each of these pairs, shape [B, T + 1]."""
 
 
 class TokenSourceOpener(Protocol):

@@ -22,7 +22,7 @@ from actors.steps.state_transfer.messages import StateChunk, TransferKind, trans
 from actors.transport.wire.values import Array, TensorSpec
 from sharding.codecs.formats import Direction, message_format, token_dtype
 from sharding.codecs.gradient_layout import gradient_layout
-from sharding.codecs.preparation import calibration_values, codec_for
+from sharding.codecs.preparation import codec_for
 from sharding.plan.partition import stage_parameters
 
 MIN_KEPT, MAX_KEPT_BYTES = 8 << 20, 256 << 20
@@ -117,6 +117,9 @@ class TensorAdmission:
 
     def _passed(self, message: Forward | Backward, specs: tuple[TensorSpec, ...]) -> str | None:
         """Return how tensors differ from those that cross the message's boundary."""
+        if isinstance(message, Backward) and self._spec.codec_steps.scores(step_of(message.step_id)):
+            scores = TensorSpec("float32", (self._spec.train.microbatch_size,))
+            return self._index(message.index, Purpose.TRAIN) or _difference(specs, (scores,))
         if isinstance(message, Backward):
             expected = self._boundary(message.boundary, message)
             return self._index(message.index, Purpose.TRAIN) or _difference(specs, expected)
@@ -161,8 +164,8 @@ class TensorAdmission:
     def _part(self, message: GradientSlice | StateChunk, specs: tuple[TensorSpec, ...]) -> str | None:
         state = isinstance(message, StateChunk) and message.part is TransferKind.STATE
         length = self.state_length if state else self.gradient_length
-        if length and not state and self._spec.codec_steps.calibrates(_averaged_step(message)):
-            length = calibration_values(self._spec.codec, self._spec.model, self._spec.stage)
+        if length and not state and self._spec.codec_steps.prepares(_averaged_step(message)):
+            length = self._spec.prepared_values(_averaged_step(message))
         elif length and not state and self._spec.averaging.bits < 32:
             is_exact = isinstance(message, StateChunk) and [spec.dtype for spec in specs] == ["float32"]
             if not is_exact:  # as the average of a single replica is

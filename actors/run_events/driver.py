@@ -206,3 +206,35 @@ class SlowAveraging(RunEvent):
             f"Set averaging.interval={self.interval} averaging.bits={self.bits}; `tessera plan` says what that costs "
             "in loss"
         )
+
+
+@event("checkpoint", Severity.INFO)
+class ReferenceChosen(RunEvent):
+    """A preference tuning resumes from a checkpoint that has no scores of its pairs."""
+
+    commit: int
+    template = "the model of commit {commit} is the reference of this preference tuning; its scores are computed first"
+
+
+@event("checkpoint", Severity.WARNING)
+class ScoredPairsKept(RunEvent):
+    """A preference tuning resumes, and would take other numbers of pairs if it began now."""
+
+    pairs: int
+    held_out: int
+    template = (
+        "the run goes on with the {pairs} pairs and the {held_out} held-out ones that the reference has scored; "
+        "train.pairs at the first start decides how many those are"
+    )
+
+
+@event("checkpoint", Severity.WARNING)
+class RowsStayFrozen(RunEvent):
+    """A fine-tuning resumes from a checkpoint that has not trained the rows of tokens which it should."""
+
+    tokens: str
+    """The first few ids."""
+    template = (
+        "the rows of the tokens {tokens} stay frozen, as in the checkpoint, so the model may never write them; a new "
+        "run without checkpoint.resume trains them"
+    )

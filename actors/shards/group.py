@@ -13,6 +13,7 @@ from actors.steps.core.shard_jobs import Job
 from checkpoint.format.slices import TensorSlice
 from sharding.devices import Device
 from sharding.generation.batch import Batch, Computed
+from sharding.plan.pairs import NO_TALLY, PairTally
 
 Array = npt.NDArray[Any]
 
@@ -54,8 +55,9 @@ class JobResult:
     times: ShardTimes = ShardTimes()
     """Of the shard that has worked the longest since the start."""
     size: float = -1.0
-    """See `Computed`, also for the next field."""
+    """See `Computed`, also for the next fields."""
     turn: float = -1.0
+    tally: PairTally = NO_TALLY
 
 
 @dataclass(frozen=True)

@@ -31,8 +31,8 @@ from actors.steps.core.effects import ApplyUpdate, ExportGradient, HashParameter
 from actors.steps.core.events import GradientExported
 from actors.steps.core.shard_jobs import Job
 from checkpoint.compat.moved import deprecated
-from sharding.codecs.preparation import calibration_values
 from sharding.generation.batch import Batch, Computed
+from sharding.plan.pairs import NO_TALLY
 from sharding.plan.tensor_split import proportional_ranges
 
 DEATH_NOTICE_S = 2.0
@@ -144,7 +144,8 @@ class RayShardGroup:
         tensors = tuple(np.concatenate(parts) for parts in zip(*(result.tensors for result in results), strict=True))
         loss = sum(result.loss * len(mine) for result, mine in zip(results, sequences, strict=True))
         seconds, size = max(result.seconds for result in results), max(result.size for result in results)
-        return JobResult(tensors, loss / sequences[-1].stop, seconds, times, size, results[0].turn)
+        tally = sum((result.tally for result in results), NO_TALLY)
+        return JobResult(tensors, loss / sequences[-1].stop, seconds, times, size, results[0].turn, tally)
 
     async def submit(self, operation: Operation) -> Answer:
         """Carry out an operation on all devices; return their common answer."""
@@ -180,8 +181,8 @@ class RayShardGroup:
         match operation:
             case ExportGradient(alone=True) | ApplyUpdate(average=KeptGradient()):
                 self._vectors.shrink()
-            case ExportGradient(step) if spec.codec_steps.calibrates(step):
-                return self._vectors.new(calibration_values(spec.codec, spec.model, spec.stage))
+            case ExportGradient(step) if spec.codec_steps.prepares(step):
+                return self._vectors.new(spec.prepared_values(step))
             case ExportGradient():
                 return self._vectors.new(self._gradient_length)
             case ApplyUpdate(average=np.ndarray() as average):

@@ -47,6 +47,7 @@ class TwinEngine(Protocol):
         labels_BT: Array,
         backward: tuple[Arrays, Arrays] | float | None,
         perturb: Callable[[Array], Array] | None = None,
+        index: int = 0,
     ) -> tuple[Arrays, Arrays]:
         """Return the messages with the stage's output and with its input's gradient; count nothing."""
 
@@ -86,13 +87,13 @@ def recompute(engine: TwinEngine, spec: ParticipantSpec, rank: int, request: Rec
     backward: tuple[Arrays, Arrays] | float | None = (y, gradient) if returned and keeps_labels else None
     if spec.stage.head:
         train = spec.train
-        scale = 1.0 if counted is None else positions(train, Purpose.TRAIN) / counted
+        scale = 1.0 if counted is None or train.has_pairs else positions(train, Purpose.TRAIN) / counted
         backward = len(labels_BT) / train.microbatch_size / train.num_microbatches * scale
     seed = int.from_bytes(request.seed)
     noise = np.random.default_rng([seed, data_rank, *spec.name.encode()])  # or two twins would be unlucky together
     perturb = partial(_perturbed, noise) if request.perturbed else None
     with engine.using_weights() if request.common else nullcontext():
-        results = engine.recompute(request.step, x, labels_BT, backward, perturb)
+        results = engine.recompute(request.step, x, labels_BT, backward, perturb, request.index)
     if tensor_rank:
         return None
     claimed_2P, own_2P = np.zeros((2, 2, PROJECTIONS))

@@ -29,6 +29,7 @@ from actors.steps.core.effects import ExportGradient
 from actors.steps.core.shard_jobs import COUNTED, Job, JobKind, Purpose
 from actors.steps.pipeline.schedules import schedule_of
 from checkpoint.format.errors import CheckpointError, DivergedError, StoreError
+from sharding.plan.pairs import NO_TALLY, REFERENCE_LOSS, PairTally
 from sharding.plan.partition import trained_parameters
 
 Array = npt.NDArray[Any]
@@ -176,6 +177,26 @@ class CalibratingEngine(Protocol):
         """Return this rank's part of the sums that take the place of the flat gradient; a copy."""
 
 
+class PairEngine(Protocol):
+    """What a shard also needs of it in a preference tuning."""
+
+    @property
+    def tally(self) -> PairTally:
+        """The margins of the last loss."""
+
+    def evaluate(self, key: Key, x: Arrays, labels_BT: Array) -> float:
+        """Last stage: return the loss of a validation microbatch."""
+
+    def score(self, key: Key, x: Arrays, labels_BT: Array) -> Arrays:
+        """Last stage: count a microbatch of a step that scores, and return the scores of its sequences."""
+
+    def count(self, key: Key) -> None:
+        """Other stages: count such a microbatch."""
+
+    def export_scores(self, out: Array | None = None) -> Array:
+        """Return a copy of this rank's part of the vector that takes the place of the flat gradient."""
+
+
 class RoundEngine(Protocol):
     """What a shard also needs of it in a run with local steps."""
 
@@ -214,6 +235,9 @@ class Shard:
         # A `StageEngine` has parts for checks and calibration. The simpler engines of simulations do both themselves.
         self._twin = cast("TwinEngine", getattr(engine, "checks", engine))
         self._calibration = cast("CalibratingEngine", getattr(engine, "calibration", engine))
+        self._pairs = cast("PairEngine", getattr(engine, "pairs", engine))
+        self.tally = NO_TALLY
+        """The margins of the last job; see `Computed`."""
         self._checks = spec.consensus.check_share > 0
         if self._checks:
             self._twin.measures = True
@@ -234,10 +258,31 @@ class Shard:
             if job.kind in COUNTED:
                 self._kept.before_counting((job.step, job.index))
             with self._cheater.during_pass() if self._cheater else nullcontext():
-                found, loss = self._compute(job, tensors)
+                found, loss = (self._compute_pairs if self._spec.train.has_pairs else self._compute)(job, tensors)
             if job.kind is JobKind.WEIGHTS or (job.kind in COUNTED and not self._weights_apart):
                 self._engine.finish_weight_gradients((job.step, job.index))
         return (() if self._rank % self._spec.local.tensor_parallel else found), loss
+
+    def _compute_pairs(self, job: Job, tensors: Arrays) -> tuple[Arrays, float]:
+        """Compute a job of a preference tuning. Each pair has the same weight, however many tokens it has."""
+        key, train, scores = (job.step, job.index), self._spec.train, self._spec.codec_steps.scores(job.step)
+        self.tally = NO_TALLY
+        if scores and job.kind is JobKind.BACKWARD:
+            self._pairs.count(key)
+            return () if self._spec.stage.embedding else tensors, 0.0
+        if job.kind not in (JobKind.LOSS, JobKind.EVALUATE) or (scores and job.kind is JobKind.EVALUATE):
+            return self._compute(job, tensors)  # the latter checks the codec, by the loss of the next token
+        x, labels, _ = split_labels(tensors)
+        if scores:
+            return self._pairs.score(key, x, labels), REFERENCE_LOSS
+        gradient: Arrays = ()
+        if job.kind is JobKind.EVALUATE:
+            loss = self._pairs.evaluate(key, x, labels)
+        else:
+            result = self._engine.loss(key, x, labels, len(labels) / train.microbatch_size / train.num_microbatches)
+            gradient, loss = result.gradient or (), result.loss
+        self.tally = self._pairs.tally
+        return gradient, loss
 
     def _compute(self, job: Job, tensors: Arrays) -> tuple[Arrays, float]:
         engine, key = self._engine, (job.step, job.index)
@@ -304,6 +349,8 @@ class Shard:
         export: Callable[..., Array] | None = None
         if calibrates:
             export = self._calibration.export_calibration
+        if self._spec.codec_steps.scores(operation.step):
+            export = self._pairs.export_scores
         if self._is_local(operation.step):
             self._saver.detach()  # the last inner step may still be open
             export = partial(cast("RoundEngine", engine).export_round, operation.step, operation.length)
@@ -328,7 +375,7 @@ class Shard:
 
     def _is_local(self, step: int) -> bool:
         """Whether a round of local steps begins at a step."""
-        return self._spec.averaging.has_local_steps and not self._spec.codec_steps.calibrates(step)
+        return self._spec.averaging.has_local_steps and not self._spec.codec_steps.prepares(step)
 
     def _detach(self) -> None:
         """Finish the hash and copy what is not written yet, because the engine is about to change."""

@@ -105,7 +105,13 @@ class ShardActor:
             importlib.import_module("torch.distributed.checkpoint")
         sections = Sections.taken_from(spec, local=self._local)
         settings = EngineSpec(
-            **sections, stage=spec.stage, rank=self._rank, rendezvous=self._rendezvous, codec_steps=spec.codec_steps
+            **sections,
+            stage=spec.stage,
+            rank=self._rank,
+            rendezvous=self._rendezvous,
+            codec_steps=spec.codec_steps,
+            first_step=spec.checkpoint.first_commit,
+            first_sample=spec.checkpoint.first_sample,
         )
         if spec.serve.only:
             self._engine = self._generator = ServingEngine(settings, kept_channels(spec))
@@ -133,7 +139,9 @@ class ShardActor:
             out, loss = self._shard.compute(job, tensors)
         with self._stopwatch.during(ACTIVITIES[job.kind]):  # by now, it has waited for the GPU
             self._pace(job, began + self._stopwatch.seconds[Activity.CODEC] - codec_s)
-        return JobResult(out, loss, time.perf_counter() - began, self._times(), *self._shard.received)
+        return JobResult(
+            out, loss, time.perf_counter() - began, self._times(), *self._shard.received, self._shard.tally
+        )
 
     def generate(self, batch: Batch) -> Computed:
         """Compute a batch of generation."""

@@ -270,7 +270,14 @@ class ShardSupervisor:
                 lines = self._profiler.line_seconds()
                 self._tell(
                     events.Computed(
-                        job, result.tensors, result.loss, result.seconds, *lines, size=result.size, turn=result.turn
+                        job,
+                        result.tensors,
+                        result.loss,
+                        result.seconds,
+                        *lines,
+                        size=result.size,
+                        turn=result.turn,
+                        tally=result.tally,
                     )
                 )
 

@@ -58,6 +58,8 @@ def _ready(context: StepContext, sender: str, message: leading.ReadyToCommit) ->
     sent = (*message.traffic.boundary.values(), message.traffic.averaging, message.traffic.control)
     if not (are_counts(sent) and is_profile(message.profile) and len(message.parameter_hash) <= MAX_TEXT):
         return "its figures are impossible"
+    if not message.tally.is_plausible(len(message.counted) * context.setup.train.microbatch_size // 2):
+        return "it has margins of more pairs than it has counted"
     return _indices(context, message.counted)
 
 

@@ -52,7 +52,8 @@ def _python(*arguments: str) -> str:
     return done.stdout.strip().splitlines()[-1]
 
 
-def _mesh(settings: Sequence[str], folder: Path, name: str) -> dict[str, Any]:
+def simulated(settings: Sequence[str], folder: Path, name: str) -> dict[str, Any]:
+    """Run `tessera simulate` in a process of its own, and return its report."""
     _python("-m", "orchestrator", "simulate", *settings, f"telemetry.output={folder}", f"run_id={name}")
     report: dict[str, Any] = json.loads((folder / name / "report.json").read_text())
     return report
@@ -87,7 +88,7 @@ def losses_and_export(folder: Path) -> dict[str, float]:
     """Train all weights in 4 stages; compare the losses, and export the result."""
     settings = [*COMMON, *EXACT, f"data.source={write_prose(folder)}"]
     store = folder / "checkpoints"
-    ours, theirs = _mesh([*settings, f"checkpoint.url={store}"], folder, "exact")["steps"], _peer(settings)["steps"]
+    ours, theirs = simulated([*settings, f"checkpoint.url={store}"], folder, "exact")["steps"], _peer(settings)["steps"]
     model = load(None, settings).model
     largest = 4 * max(stage_parameters(model, stage) for stage in partition(model, 4))
     export = "import sys; from orchestrator.cli.main import main; assert not main(sys.argv[1:]); "
@@ -107,7 +108,7 @@ def speed(folder: Path, pairs: int) -> dict[str, float]:
     for pair, kind in track([(pair, kind) for pair in range(pairs) for kind in KINDS], "Pairs of runs"):
         settings = [*common, *KINDS[kind]]
         theirs = fmean(step_durations(_peer(settings), skip=0))
-        seconds[kind].append((theirs, fmean(step_durations(_mesh(settings, folder, f"{kind}{pair}"), skip=0))))
+        seconds[kind].append((theirs, fmean(step_durations(simulated(settings, folder, f"{kind}{pair}"), skip=0))))
     figures = {}
     for kind, timed in seconds.items():
         ratios = [theirs / ours for theirs, ours in timed]

@@ -55,7 +55,7 @@ class SizedEngine:
         return 1.0
 
     def recompute(
-        self, step: int, x: Arrays, labels_BT: Array, backward: Any, perturb: Any = None
+        self, step: int, x: Arrays, labels_BT: Array, backward: Any, perturb: Any = None, index: int = 0
     ) -> tuple[Arrays, Arrays]:
         """Return no messages, so that a twin finds no difference."""
         return (), ()

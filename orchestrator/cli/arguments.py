@@ -231,7 +231,9 @@ def _add_serve(commands: Subcommands) -> None:
         help="a run's output folder, its checkpoints, or a pretrained model (default: those of the config)",
     )
     _add_config_arguments(serve)
-    serve.add_argument("--commit", type=int, metavar="N", help="of the checkpoint (default: the newest good one)")
+    serve.add_argument(
+        "--commit", type=int, metavar="N", help="of the checkpoint (default: the best one, or else the newest)"
+    )
     serve.add_argument("--base", default="", metavar="MODEL", help="where a fine-tuning's pretrained model is now")
     serve.add_argument("--verbose", action="store_true", help="print every event as each participant reports it")
 
@@ -483,7 +485,11 @@ def _add_checkpoint_choice(command: argparse.ArgumentParser, more: str = "", *, 
         help=f"their folder or URL, one of them, or a run's output folder{more}",
     )
     command.add_argument(
-        "--commit", "--step", type=int, metavar="N", help="the checkpoint of this step (default: the newest good one)"
+        "--commit",
+        "--step",
+        type=int,
+        metavar="N",
+        help="the checkpoint of this step (default: the best one, or else the newest)",
     )
     command.add_argument(
         "--base", default="", metavar="MODEL", help="where model.pretrained is now: a folder, or a name on the Hub"

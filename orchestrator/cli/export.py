@@ -49,6 +49,7 @@ def export_command(options: argparse.Namespace, console: Console) -> int:
         loader = "peft.AutoPeftModelForCausalLM" if options.adapter else "transformers.AutoModelForCausalLM"
         trust = ", trust_remote_code=True" if saved.boundaries else ""
         say(f"Load it with {loader}.from_pretrained({str(folder)!r}{trust})")
+        consent.finish(("adapter" if options.adapter else "model") if saved.model.lora_rank else "")
 
     request = Path(options.request).expanduser() if options.request else None
     consent = Consent([Path(one).expanduser() for one in options.approval], request, options.wait, say)
@@ -60,5 +61,4 @@ def export_command(options: argparse.Namespace, console: Console) -> int:
         return 0
     finally:
         signal.signal(signal.SIGTERM, before)
-    consent.finish()
     return 0

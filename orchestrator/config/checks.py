@@ -76,11 +76,28 @@ def check(config: RunConfig) -> None:
         raise ConfigError(f"averaging.bits={config.averaging.bits} must be 32, 16, 8 or 4.")
     _check_trustees(config.checkpoint)
     check_local(config)
+    _check_pairs(config)
     _check_serving(config)
     _check_codec_overrides(config)
     _check_message_size(config)
     _check_run_size(config)
     check_model_share(config)
+
+
+def _check_pairs(config: RunConfig) -> None:
+    train, bounds = config.train, config.train.scoring_steps
+    if len(bounds) % 2 or bounds != sorted(bounds):
+        raise ConfigError("train.scoring_steps is set by the launcher. Leave it out.")
+    if not (train.has_pairs and config.site.trains):
+        return
+    if config.data.mix:
+        raise ConfigError("train.objective=dpo takes one data.source, and no data.mix. Put the files into one folder.")
+    for local in variants(config.local).values():
+        if train.microbatch_size % (sequences := 2 * local.data_parallel):
+            raise ConfigError(
+                f"With train.objective=dpo, both answers of a pair are computed on one device, so "
+                f"train.microbatch_size={train.microbatch_size} must be a multiple of {sequences}."
+            )
 
 
 def _check_serving(config: RunConfig) -> None:

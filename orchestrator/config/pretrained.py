@@ -14,6 +14,8 @@ from sharding.pretrained.hub import PretrainedError
 
 FULL_RATE, LORA_RATE = 2e-5, 2e-4
 """Usual peak learning rates. The default of a training from scratch would erase what the model knows."""
+DPO_DIVISOR = 10
+"""Preference tuning takes lower rates: its loss does not keep the model from unlearning both answers."""
 WARMUP_SHARE, MAX_WARMUP_STEPS = 0.05, 100
 CHANGEABLE = ("model.rope_", "model.norm_eps", "model.pad_token_id")
 """Settings of the model with which its weights still fit, such as YaRN for longer texts."""
@@ -40,7 +42,7 @@ def with_pretrained(config: RunConfig, given: Given) -> RunConfig:
                 raise ConfigError(f"{key}={found}, but the model {model.pretrained} has {value}. Leave it out.")
             given = given | {key: value}
     defaults: Given = {
-        "optimizer.lr": LORA_RATE if model.lora_rank else FULL_RATE,
+        "optimizer.lr": (LORA_RATE if model.lora_rank else FULL_RATE) / (DPO_DIVISOR if config.train.has_pairs else 1),
         "optimizer.warmup_steps": min(MAX_WARMUP_STEPS, round(WARMUP_SHARE * config.train.steps)),
         "codec.ratio": float(UNCALIBRATED_RATIO),
     }
@@ -72,6 +74,10 @@ def check_pretrained(config: RunConfig) -> None:
         if getattr(model, name) and not model.is_pretrained:
             raise ConfigError(f"model.{name} needs model.pretrained: a name on the Hub, or a model's folder.")
     _check_frozen(model)
+    if model.trained_tokens and not model.lora_rank:
+        raise ConfigError("model.trained_tokens needs model.lora_rank: without LoRA, all rows are trained anyway.")
+    if model.lora_dropout and not model.lora_rank:
+        raise ConfigError("model.lora_dropout needs model.lora_rank: only the inputs of adapters are dropped.")
     if 0 < model.sliding_window < length:
         raise ConfigError(
             f"The model attends only to the last {model.sliding_window} tokens, and Tessera has no sliding window: set "

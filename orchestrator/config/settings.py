@@ -22,7 +22,8 @@ _RESULTS = {
     "data": "fingerprint tokenizer_hash num_ids",
     "checkpoint": "first_sample first_timeline held_out owner training resume_manifest resumed_best keepers",
     "codec": "calibration_steps",
-    "model": "pretrained_hash published_4bit block_hash block_sizes block_flops block_activations",
+    "train": "held_out_pairs scoring_steps",
+    "model": "pretrained_hash added_tokens published_4bit block_hash block_sizes block_flops block_activations",
     "serve": "kept_channels",
     "mesh": "joins trusted_decision hosted has_ticket contacts",
 }

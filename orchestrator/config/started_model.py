@@ -17,7 +17,17 @@ from sharding.config import NO_OWN_BLOCK, ModelConfig
 
 ROSTER = "roster.json"
 """In the folder of an invitation."""
-CHOSEN = ("preset", "dtype", "frozen", "pretrained", "lora_rank", "lora_alpha", "lora_targets", *NO_OWN_BLOCK)
+CHOSEN = (
+    "preset",
+    "dtype",
+    "frozen",
+    "pretrained",
+    "lora_rank",
+    "lora_alpha",
+    "lora_dropout",
+    "lora_targets",
+    *NO_OWN_BLOCK,
+)
 """Settings that do not follow from the model's files."""
 
 

@@ -31,7 +31,7 @@ class RequestWritten(Exception):  # noqa: N818
 
 @dataclass
 class Consent:
-    """For one export."""
+    """The trustees' consent for one checkpoint. It covers the merged model and the adapter, which reveal the same."""
 
     approvals: Sequence[Path]
     """Files that trustees have sent."""
@@ -137,9 +137,15 @@ class Consent:
             if str(pending.answers) != said:
                 self.say(f"{(said := str(pending.answers))}.")
 
-    def finish(self) -> None:
-        """The model is exported."""
-        if self._pending is not None:
+    def finish(self, form: str = "") -> None:
+        """The model is exported. If it has an adapter, `form` says whether as `model` or as `adapter`."""
+        if self._pending is not None and form and not self._pending.completes(form):
+            other, flag = ("merged model", "without") if form == "adapter" else ("adapter", "with")
+            self.say(
+                f"The same consent covers the {other}: repeat this command {flag} --adapter, with another folder and "
+                f"--commit {self._pending.request.checkpoint.commit}."
+            )
+        elif self._pending is not None:
             self._pending.finish()
         if self._kept is not None:
             end_wishes(self._kept)

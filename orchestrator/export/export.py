@@ -23,7 +23,8 @@ from orchestrator.export.model_card import model_card
 from orchestrator.export.new_folder import ExportError, check_folder, new_folder
 from orchestrator.export.safetensors_files import write_shards, write_weights
 from orchestrator.export.saved_model import SavedModel
-from orchestrator.export.weights import adapter_weights, model_weights
+from orchestrator.export.token_rows import with_row_adapters
+from orchestrator.export.weights import adapter_weights, model_weights, modules_with_rows
 from sharding.plan.presets import adapted_matrices
 from sharding.pretrained.config_file import config_of
 from sharding.pretrained.families import settings_of
@@ -76,7 +77,8 @@ def export_model(
     _check_is_no_source(saved, folder)
     check_folder(folder, overwrite=overwrite)
     if adapter:
-        configs = {"adapter_config.json": _adapter_config(saved)}
+        rows = list(modules_with_rows(saved.model).values()), len(saved.model.trained_tokens)
+        configs = {"adapter_config.json": with_row_adapters(_adapter_config(saved), *rows)}
         weights = [dataclasses.replace(one, dtype=DTYPES[dtype] or one.dtype) for one in adapter_weights(saved)]
     else:
         weights, is_tied = model_weights(saved, DTYPES[dtype])
@@ -146,7 +148,7 @@ def _adapter_config(saved: SavedModel) -> dict[str, Any]:
         "revision": base.revision or None,
         "r": model.lora_rank,
         "lora_alpha": int(model.lora_alpha) if model.lora_alpha == int(model.lora_alpha) else model.lora_alpha,
-        "lora_dropout": 0.0,
+        "lora_dropout": model.lora_dropout,
         "target_modules": adapted_matrices(model),
         "bias": "none",
         "inference_mode": True,

@@ -11,6 +11,7 @@ from checkpoint.format.errors import DivergedError
 from checkpoint.format.slices import TensorSlice
 from orchestrator.export.safetensors_files import Floats, Weight, narrowed, read_weights, row_ranges, widened
 from orchestrator.export.saved_model import SavedModel
+from orchestrator.export.token_rows import row_adapter, with_changed_rows
 from sharding.config import ModelConfig
 from sharding.plan.partition import whole_stage
 from sharding.plan.presets import adapted_matrices
@@ -38,7 +39,23 @@ def trained_weight(saved: SavedModel, name: str, shape: tuple[int, ...]) -> Weig
 def adapter_weights(saved: SavedModel) -> list[Weight]:
     """Return LoRA's matrices."""
     shapes = parameter_shapes(saved.model, whole_stage(saved.model))
-    return [trained_weight(saved, name, one) for name, one in shapes.items() if is_adapter(name)]
+    weights = [trained_weight(saved, name, one) for name, one in shapes.items() if is_adapter(name)]
+    for end, module in modules_with_rows(saved.model).items():
+        rows = saved.model.vocab_size, saved.model.trained_tokens, _changed_rows(saved, end)
+        weights += row_adapter(module, *rows, is_embedding=end == "embedding")
+    return weights
+
+
+def modules_with_rows(model: ModelConfig) -> dict[str, str]:
+    """Return transformers' names of the embedding and the head by ours, if some of their rows are trained."""
+    return {
+        end: hub_name(f"{end}.weight").removesuffix(".weight") for end in ("embedding", "head") if model.trained_tokens
+    }
+
+
+def _changed_rows(saved: SavedModel, end: str) -> Floats:
+    width = parameter_shapes(saved.model, whole_stage(saved.model))[f"{end}.weight"][1]
+    return np.concatenate([*saved_tensor(saved, f"model.{end}.token_rows", (len(saved.model.trained_tokens), width))])
 
 
 def model_weights(saved: SavedModel, dtype: str) -> tuple[list[Weight], bool]:
@@ -106,6 +123,8 @@ def _frozen(model: ModelConfig, original: dict[str, Weight], name: str, shape: t
 def _merged(saved: SavedModel, name: str, frozen: Weight) -> Weight:
     """Return W + alpha / rank * B A if the matrix has an adapter."""
     model, layer = saved.model, name.removesuffix(".weight")
+    if layer in modules_with_rows(model):
+        return with_changed_rows(frozen, model.trained_tokens, _changed_rows(saved, layer))
     if frozen.name.split(".")[-2] not in adapted_matrices(model) or layer == name:
         return frozen
     (outputs, inputs), rank = frozen.shape, model.lora_rank

@@ -72,12 +72,26 @@ def _size_line(found: DataDescription, seq_len: int) -> str:
             return f"Training data: {amount}."
     if found.conversations is None:
         return f"Training data: {_many(found.documents, 'document')}, {amount}."
+    if found.has_pairs:
+        pairs = _pair_uses(found, found.conversations, seq_len)
+        return f"Training data: {_many(found.documents // 2, 'pair')}, {amount}: {pairs}."
     uses = [f"{found.train_windows:,} to train on", f"{found.validation_windows:,} held out"]
     return (
         f"Training data: {found.documents:,} conversations, {amount}: "
         f"{', '.join(uses + _shortened(found.conversations, seq_len))} "
         f"(the longest has {found.conversations.longest:,} tokens)."
     )
+
+
+def _pair_uses(found: DataDescription, counts: ConversationCounts, seq_len: int) -> str:
+    uses = (
+        (found.train_windows // 2, "to train on"),
+        (found.validation_windows // 2, "held out"),
+        (counts.unanswered, "left out without two answers"),
+        (counts.beyond, f"left out because the answers do not differ within train.seq_len={seq_len}"),
+        (counts.cut, f"cut at train.seq_len={seq_len} (the longest has {counts.longest:,} tokens)"),
+    )
+    return ", ".join(f"{number:,} {use}" for number, use in uses if number)
 
 
 def _shortened(counts: ConversationCounts, seq_len: int) -> list[str]:

@@ -6,6 +6,7 @@ import copy
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -22,11 +23,13 @@ from sharding.codecs.gradient_layout import gradient_layout
 from sharding.codecs.learning_steps import collects_sums
 from sharding.codecs.whole_model import Crossing
 from sharding.config import OptimizerConfig
+from sharding.model.dropout import AdapterDropout
 from sharding.model.stage import Stage, build_stage
 from sharding.optimizers.builder import build_whole_optimizer, set_learning_rate, state_kinds
 from sharding.optimizers.master_weights import MasterWeights
 from sharding.optimizers.outer import outer_step, second_moment_from
 from sharding.plan.codec_steps import Coding
+from sharding.plan.pairs import PassId
 from sharding.plan.partition import partition
 from sharding.plan.rounds import outer_rule, stage_clip_factor
 
@@ -51,6 +54,7 @@ class _Replica:
         self._config, self._masters = optimizer, MasterWeights(self.stage.named_parameters())
         self._parameters = list(self._masters.by_name.values())
         self._updates = build_whole_optimizer(self._masters.by_name, optimizer)
+        self.dropout: AdapterDropout | None = None
         self.load(weights)
 
     @torch.no_grad()
@@ -119,6 +123,7 @@ class ReplicatedModel:
         for module in modules:
             module.activation_checkpointing = config.local.activation_checkpointing
         self._stages = [_ReplicatedStage(module, config.optimizer) for module in modules]
+        self._new_dropout = partial(AdapterDropout, rate=model.lora_dropout, seed=config.train.seed)
         self._layouts = [gradient_layout(model, stage) for stage in stages]
         self._crossings = list(map(Crossing, build_boundaries(config.codec, model, len(stages), config.averaging)))
         self._round, self._step = next(self._rounds, RoundRoutes(-1, [[("",) * len(stages)]])), 0
@@ -138,7 +143,9 @@ class ReplicatedModel:
         route = self._routes[index or 0] if trains else self._round.routes[0][0]
         x, known = inputs, Known.of(labels)
         for stage, name, crossing in zip(self._stages, route, (*self._crossings, None), strict=True):
-            x = stage.replica(name).stage(x)
+            replica, id = stage.replica(name), None if index is None else PassId(self._step, index)
+            replica.dropout = replica.dropout or self._new_dropout(replica.stage)
+            x = replica.dropout.run(partial(replica.stage, x), id, range(len(x)), x.shape[1])
             if crossing is not None:
                 crossing.coding, crossing.collects = coding, collects_sums(self._averaging, self._step)
                 x = crossing(x, known)
@@ -151,7 +158,8 @@ class ReplicatedModel:
     def update(self, lr: float | None) -> float:
         """Take the inner steps, and the outer one at the end of a round. Return a norm over the stages' mean norms."""
         if lr is None:
-            self._end_calibrating_step()
+            if self._codec_steps.calibrates(self._step):
+                self._end_calibrating_step()
             return 0.0
         count, squares = self._codec_steps.updates_before(self._step), 0.0
         for number, stage in enumerate(self._stages):

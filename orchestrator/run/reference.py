@@ -6,6 +6,7 @@ norm and update from torch.
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -23,12 +24,15 @@ from sharding.codecs.learning_steps import EXACT, collects_sums
 from sharding.codecs.preparation import codec_steps
 from sharding.codecs.whole_model import Crossings
 from sharding.config import DENSE, AveragingConfig, CodecConfig, ModelConfig, OptimizerConfig
+from sharding.model.dropout import AdapterDropout
 from sharding.model.loss import mean_cross_entropy
+from sharding.model.preference import PreferenceLoss, leads
 from sharding.model.stage import Stage, whole_model
 from sharding.optimizers.builder import build_whole_optimizer, set_learning_rate
 from sharding.optimizers.master_weights import MasterWeights
 from sharding.plan.codec_steps import CodecSteps, Coding
 from sharding.plan.lr_schedule import learning_rate
+from sharding.plan.pairs import NO_TALLY, PairPlan, PairTally, PassId
 from sharding.plan.partition import partition
 
 
@@ -45,6 +49,8 @@ class ReferenceStep:
     validation_loss: float | None
     check: CodecChecked | None = None
     """What the codec has cost before this step, if that was measured."""
+    tally: PairTally = NO_TALLY
+    validation_tally: PairTally = NO_TALLY
 
 
 def run_reference(
@@ -79,7 +85,17 @@ def run_reference(
         if steps.calibrates(step - 1) and not steps.calibrates(step):
             crossings.finish_calibration()
 
-    train_whole_model(whole, optimizer, train, tokens, on_step, begin_step, steps=steps, expect=crossings.expect)
+    train_whole_model(
+        whole,
+        optimizer,
+        train,
+        tokens,
+        on_step,
+        begin_step,
+        steps=steps,
+        expect=crossings.expect,
+        dropout=model.lora_dropout,
+    )
 
 
 def train_whole_model(
@@ -92,16 +108,18 @@ def train_whole_model(
     resumed: tuple[int, torch.optim.Optimizer] | None = None,
     steps: CodecSteps | None = None,
     expect: Callable[[torch.Tensor, Coding], None] = lambda labels, coding: None,
+    dropout: float = 0.0,
 ) -> None:
     """Train a model for train.steps steps. Call `begin_step` before and `on_step` after each, and once at the end.
 
     resumed: the first step and the optimizer, if this continues an interrupted training.
     steps: those that calibrate or check the codecs in the model.
     expect: gets the labels of each microbatch before its forward pass, and how it crosses the boundaries.
+    dropout: `model.lora_dropout`.
     """
     first, updates = resumed or (0, None)
     steps = steps or CodecSteps()
-    learner = WholeModel(whole, optimizer, updates, begin_step, expect)
+    learner = WholeModel(whole, optimizer, updates, begin_step, expect, AdapterDropout(whole, dropout, train.seed))
     train_steps(learner, optimizer, train, tokens, on_step, steps, first)
 
 
@@ -128,7 +146,9 @@ class WholeModel:
         updates: torch.optim.Optimizer | None = None,
         begin_step: Callable[[int], None] = lambda step: None,
         expect: Callable[[torch.Tensor, Coding], None] = lambda labels, coding: None,
+        dropout: AdapterDropout | None = None,
     ) -> None:
+        self._dropout, self._step = dropout or AdapterDropout(whole, 0.0, 0), 0
         self._whole, self._begin_step, self._expect = whole, begin_step, expect
         self._masters = MasterWeights(whole.named_parameters())
         self._updates = updates or build_whole_optimizer(self._masters.by_name, optimizer)
@@ -136,14 +156,15 @@ class WholeModel:
 
     def begin_step(self, step: int) -> range:
         """Prepare a step."""
+        self._step = step
         self._begin_step(step)
         return range(step, step + 1)
 
     def logits(self, inputs: torch.Tensor, labels: torch.Tensor, coding: Coding, index: int | None) -> torch.Tensor:
         """Run a forward pass."""
         self._expect(labels, coding)
-        logits: torch.Tensor = self._whole(inputs)
-        return logits
+        id = None if index is None else PassId(self._step, index)
+        return self._dropout.run(lambda: self._whole(inputs), id, range(len(inputs)), inputs.shape[1])
 
     def update(self, lr: float | None) -> float:
         """End the step."""
@@ -157,6 +178,28 @@ class WholeModel:
         return norm
 
 
+class ReferencePairs:
+    """The loss of a preference tuning from whole logits."""
+
+    def __init__(self, plan: PairPlan) -> None:
+        self._plan, self._loss, self._tally = plan, PreferenceLoss(plan), NO_TALLY
+
+    def loss(self, id: PassId, logits: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
+        """Return the loss of a microbatch. In a step that scores, keep its scores as the reference's."""
+        chosen = logits.float().log_softmax(-1).gather(-1, labels.clamp(min=0)[..., None])[..., 0]
+        scores = chosen.where(labels >= 0, 0.0).sum(1)
+        if self._plan.steps.scores(id.step):
+            self._loss.remember(self._plan.first_scored(id.step) + id.index * len(scores) // 2, leads(scores))
+        loss = self._loss(id, 0, scores)
+        self._tally += self._loss.tally
+        return loss
+
+    def take_tally(self) -> PairTally:
+        """Return the margins since the last call."""
+        tally, self._tally = self._tally, NO_TALLY
+        return tally
+
+
 def train_steps(
     learner: Learner,
     optimizer: OptimizerConfig,
@@ -168,6 +211,7 @@ def train_steps(
 ) -> None:
     """Give a learner the microbatches of each step from `first` on, and call `on_step` after each and at the end."""
     samples, last = StepSamples(tokens, train, steps), steps.total(train.steps)
+    pairs, best = ReferencePairs(PairPlan(train, steps)), (math.inf, first)
 
     def losses(step: int, purpose: Purpose, count: int) -> Iterator[torch.Tensor]:
         trains = purpose is Purpose.TRAIN
@@ -175,31 +219,55 @@ def train_steps(
             sample = samples.sample(step, index, purpose)
             inputs, labels = (torch.from_numpy(ids).long() for ids in (plain_ids(sample[:, :-1]), sample[:, 1:]))
             coding = steps.coding(step, -1 if trains else index)
-            logits = learner.logits(inputs, labels, coding, index if trains else None)
-            yield mean_cross_entropy(logits, labels) * samples.scale(step, purpose)
+            logits = learner.logits(inputs, labels, coding, index if trains and not steps.scores(step) else None)
+            if train.has_pairs and (trains or not steps.scores(step)):
+                yield pairs.loss(PassId(step, index, trains), logits, labels)
+            else:
+                yield mean_cross_entropy(logits, labels) * samples.scale(step, purpose)
 
     for step in range(first, last + 1):
         began = time.perf_counter()
         closing, half = step == last, train.validation_microbatches
-        validates = any(steps.validates(one, train.validate_every, closing=closing) for one in learner.begin_step(step))
+        begun = learner.begin_step(step)
+        validates = any(steps.validates(one, train.validate_every, closing=closing) for one in begun)
         with torch.no_grad():
             count = 2 * steps.compared if steps.checks(step) else half * validates
             held_out = [one.item() for one in losses(step, Purpose.VALIDATE, count)]
         coded, dense = sum(held_out[:half]) / half, sum(held_out[half:]) / half
         check = codec_checked(step, coded, dense, steps.advice) if steps.checks(step) else None
-        loss, norm, lr = None, None, None
+        loss, norm, lr, validation_tally = None, None, None, pairs.take_tally()
         if not closing:
-            loss = _accumulate(losses(step, Purpose.TRAIN, train.num_microbatches), train.num_microbatches)
-            lr = None if steps.calibrates(step) else learning_rate(optimizer, steps.updates_before(step), train.steps)
+            with torch.set_grad_enabled(not steps.scores(step)):
+                loss = _accumulate(losses(step, Purpose.TRAIN, train.num_microbatches), train.num_microbatches)
+            lr = None if steps.prepares(step) else learning_rate(optimizer, steps.updates_before(step), train.steps)
             norm = learner.update(lr)
         count = 0 if closing else train.num_microbatches * train.microbatch_size * train.seq_len
         seconds = time.perf_counter() - began
-        on_step(ReferenceStep(step, loss, norm, lr or 0.0, count, seconds, coded if validates else None, check))
+        on_step(
+            ReferenceStep(
+                step,
+                loss,
+                norm,
+                lr or 0.0,
+                count,
+                seconds,
+                coded if validates else None,
+                check,
+                pairs.take_tally(),
+                validation_tally,
+            )
+        )
+        if closing:
+            break
+        if validates and train.patience:
+            best = min(best, (coded, step))
+            last = begun.stop if step - best[1] >= train.patience * train.validate_every else last
 
 
 def _accumulate(losses: Iterator[torch.Tensor], count: int) -> float:
     total = 0.0
     for loss in losses:
-        torch.autograd.backward(loss / count)
+        if loss.requires_grad:
+            torch.autograd.backward(loss / count)
         total += loss.item()
     return total / count

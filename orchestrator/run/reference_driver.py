@@ -116,6 +116,8 @@ def _commit_record(step: ReferenceStep) -> CommitRecord:
         boundary_bytes={},
         averaging_bytes=0,
         control_bytes=0,
+        tally=step.tally,
+        validation_tally=step.validation_tally,
     )
 
 

@@ -21,6 +21,8 @@ from orchestrator.data.tokens.model_tokenizer import read_tokenizer
 from orchestrator.data.tokens.tokenizer import ByteTokenizer
 from orchestrator.run.data_summary import beginning, data_lines
 from orchestrator.run.local.ray_job import job_run_id
+from orchestrator.run.new_tokens import with_new_tokens
+from orchestrator.run.pair_counts import pair_lines, with_pairs
 from orchestrator.run.participants.invitations import RunData, read_invitation, read_invited_data
 from orchestrator.run.participants.names import participant_names, run_name
 from orchestrator.run.participants.specs import check_overrides, churn_schedule, fault_schedule
@@ -84,7 +86,7 @@ def resolve_data(
     if config.data.source == NO_CORPUS:
         if invited is None:
             raise ConfigError("data.source=none needs mesh.invitation_dir: another site must have the corpus.")
-        return _with_data(config, invited)
+        return _with_data(with_pairs(config, None), invited)
     data = config.data
     if data.tokenizer == "bytes" and not config.model.is_pretrained:  # token ids may come without a tokenizer
         data = dataclasses.replace(data, num_ids=data.num_ids or config.model.vocab_size)
@@ -92,7 +94,8 @@ def resolve_data(
     found = describe(data, config.train, cache(lambda: say(f"Tokenising {source}, once on this machine ...")))
     if found.has_given_ids and data.num_ids != ByteTokenizer.vocab_size:
         config = dataclasses.replace(config, data=data)
-    lines = data_lines(found, config)
+    config, token_lines = with_new_tokens(with_pairs(config, found))
+    lines = [*data_lines(found, config), *pair_lines(config), *token_lines]
     say("\n".join([f"{lines[0]} {beginning(found)}", *lines[1:]]))
     report_event(DataFound(tuple(lines)))
     for expected in (config.data.fingerprint, invited.fingerprint if invited else ""):

@@ -57,9 +57,9 @@ def recorded_routes(place: str, config: RunConfig) -> list[RoundRoutes]:
     if not lines:
         raise ConfigError(f"--routes: {journal} has no round of local steps, so its routes do not matter.")
     rounds: dict[int, list[list[Route]]] = {}
-    calibrates = config.codec_steps.calibrates
+    prepares = config.codec_steps.prepares
     for step in range(config.total_steps):
-        if calibrates(step):
+        if prepares(step):
             continue
         if step not in lines:
             raise ConfigError(

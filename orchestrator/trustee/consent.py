@@ -97,6 +97,14 @@ class PendingExport:
     def finish(self) -> None:
         """Forget the request's key, so that its approvals open nothing any more."""
         self._path.unlink(missing_ok=True)
+        self._path.with_suffix(".exported").unlink(missing_ok=True)
+
+    def completes(self, form: str) -> bool:
+        """Note that one of the two forms of a LoRA checkpoint is exported. Return whether the other one was before."""
+        note = self._path.with_suffix(".exported")
+        earlier = note.read_text() if note.exists() else form
+        note.write_text(form)
+        return earlier != form
 
 
 def proof_paths(store: Store, manifest: Manifest) -> list[str]:

@@ -152,6 +152,8 @@ def _steps(report: Mapping[str, Any], run: ProvenRun, records: Iterable[CommitRe
             timed += [] if shown is None else [entry]
         if record.validation_loss is not None:
             validation = [{"step": record.step, "loss": record.validation_loss}]
+            if (held_out.shown(record.step) or {}).keys() & {"margin", "accuracy"}:
+                validation[0] |= record.validation_tally.figures()
             held_out.take(key, record.validation_loss, validation[0])
     yield from steps.differences()
     yield from held_out.differences()

@@ -43,6 +43,9 @@ def gradient_layout(model: ModelConfig, stage: StageSpec, codec: CodecConfig = D
     tensors = [(1, size) for size in _block_sizes(model)] * len(stage.layers)
     if not model.lora_rank:
         tensors = [vocabulary] * stage.embedding + tensors + [(1, model.hidden_size), vocabulary] * stage.head
+    elif model.trained_tokens:
+        rows = (len(model.trained_tokens), model.hidden_size)
+        tensors = [rows] * stage.embedding + tensors + [rows] * stage.head
     ends = [stage.index - 1] * (not stage.embedding) + [stage.index] * (not stage.head)
     formats = [message_format(codec.at(end), model, way) for end in ends for way in Direction]
     sums = sum(sum(learned_sums(model.vocab_size, one.kept)) for one in formats if isinstance(one, TransformFormat))

@@ -9,6 +9,7 @@ from sharding.codecs.formats import AllChannelsFormat, DenseFormat, Direction, m
 from sharding.config import DENSE, CodecConfig, ModelConfig
 from sharding.plan.codec_steps import CodecSteps, Coding
 from sharding.plan.partition import StageSpec
+from sharding.train_config import TrainConfig
 
 TOKENS_PER_CHANNEL = 16
 """Default of a calibration. With half as many, SmolLM2 has a seventh more error."""
@@ -44,11 +45,17 @@ def codec_steps(codec: CodecConfig, model: ModelConfig, train: StepSizes, stages
     exact = (DenseFormat("fp32"), DenseFormat(model.dtype))
     is_lossy = any(message_format(one, model, Direction.FORWARD) not in exact for one in boundaries)
     checks = is_lossy and model.is_pretrained
-    return (
-        CodecSteps(steps, train.validation_microbatches, _advice(codec, model, boundaries))
-        if checks
-        else CodecSteps(steps)
-    )
+    scoring = _scoring(train, len(steps)) if isinstance(train, TrainConfig) else ()
+    if not checks:
+        return CodecSteps(steps, scoring=scoring)
+    return CodecSteps(steps, train.validation_microbatches, _advice(codec, model, boundaries), scoring)
+
+
+def _scoring(train: TrainConfig, first: int) -> tuple[range, ...]:
+    """Scores follow the calibration, so that they have passed the same codec as those that they are compared with."""
+    if bounds := train.scoring_steps:
+        return tuple(map(range, bounds[0::2], bounds[1::2]))
+    return (range(first, first + train.scoring_length),) if train.scoring_length else ()
 
 
 def _advice(codec: CodecConfig, model: ModelConfig, boundaries: list[CodecConfig]) -> str:

@@ -21,6 +21,7 @@ from sharding.engine.passes import StagePasses
 from sharding.engine.received_measures import UsualDirection, root_mean_square
 from sharding.engine.step_work import StepWork
 from sharding.plan.codec_steps import CodecSteps
+from sharding.plan.pairs import PassId
 
 
 class StageChecks:
@@ -75,6 +76,7 @@ class StageChecks:
         labels_BT: Array,
         backward: tuple[Arrays, Arrays] | float | None,
         perturb: Callable[[Array], Array] | None = None,
+        index: int = 0,
     ) -> tuple[Arrays, Arrays]:
         """Return the messages with the stage's output and with its input's gradient, or (). Nothing is counted or kept.
 
@@ -82,19 +84,23 @@ class StageChecks:
             backward: the message with the other replica's output, and that with its gradient; on the last stage the
                 `weight` of the loss; None for the forward pass alone.
             perturb: changes the input, and both results before they are encoded.
+            index: the number of the microbatch in its step.
         """
         coding = self._steps.coding(step)
         before, after = self._codecs.before.using(coding), self._codecs.after.using(coding)
-        given = self._passes.receive(x, labels_BT, coding)
+        scores = self._steps.scores(step)
+        given = self._passes.receive(x, labels_BT, coding, PassId(step, index, trains=not scores))
         if perturb is not None and given.x.requires_grad:
             given = replace(given, x=_changed(given.x, perturb).requires_grad_(True))
         sent: Arrays = ()
         if isinstance(backward, float):
+            if scores:
+                return (), (self._passes.scores(given, labels_BT).cpu().numpy(),) * given.x.requires_grad
             product = self._passes.loss(given, labels_BT) * backward
         else:
-            y_BTD = self._passes.output(given, keep=backward is not None)
+            y_BTD = self._passes.output(given, keep=backward is not None and not scores)
             sent = after.forward.encode(self._leaving(_changed(y_BTD, perturb), False), given.known)
-            if backward is None:
+            if backward is None or scores:
                 return sent, ()
             product = y_BTD * after.decode_gradient(backward[1], y_BTD, backward[0], given.known)
         if not given.x.requires_grad:
@@ -104,6 +110,8 @@ class StageChecks:
 
     def values_of(self, step: int, message: Arrays, labels_BT: Array, *, is_gradient: bool) -> Array:
         """Return what the receiver decodes of such a message, fp32 [B, T, K]."""
+        if is_gradient and self._steps.scores(step):
+            return message[0][:, None, None]
         coding = self._steps.coding(step)
         codec = self._codecs.before.using(coding).backward if is_gradient else self._codecs.after.using(coding).forward
         decoded_BTD = codec.decode(message, self._passes.device, self._codecs.known(labels_BT))

@@ -9,6 +9,7 @@ several microbatches in flight; gradients would be wrong, in part without an err
 
 With local steps, `inner_step` does that with the replica's own gradient, and a commit is `apply_round`.
 Steps that calibrate are the work of `CalibrationStep`, and checks of other replicas that of `StageChecks`.
+`StagePairs` has what a preference tuning adds.
 
 Legend: B batch, T tokens, D hidden size.
 """
@@ -46,12 +47,15 @@ from sharding.engine.passes import Microbatch as Microbatch
 from sharding.engine.passes import StagePasses
 from sharding.engine.process_group import import_deepspeed, join_group
 from sharding.engine.stage_codecs import Messages, StageCodecs
+from sharding.engine.stage_pairs import StagePairs
 from sharding.engine.step_work import StepWork
 from sharding.engine.weight_update import WeightUpdate, groups_by_name
 from sharding.measurement.device import peak_flops, peak_memory, synchronize
 from sharding.measurement.stopwatch import Activity, Stopwatch
+from sharding.model.dropout import AdapterDropout
 from sharding.model.initial_values import InitialValues
 from sharding.model.loading import frozen_layers
+from sharding.model.preference import PreferenceLoss
 from sharding.model.stage import build_stage
 from sharding.optimizers.builder import build_matrix_updates, build_optimizer, set_learning_rate
 from sharding.parallel.local_ranks import (
@@ -65,8 +69,10 @@ from sharding.parallel.slices import parameter_slices
 from sharding.parallel.weight_gradients import WeightGradients
 from sharding.plan.codec_steps import CodecSteps
 from sharding.plan.lr_schedule import learning_rate
+from sharding.plan.pairs import PairPlan, PassId
 from sharding.plan.partition import StageSpec, trained_parameters
 from sharding.plan.rounds import outer_rule, stage_clip_factor
+from sharding.plan.tensor_split import proportional_ranges
 from sharding.sections import Alias, Sections, accepts_aliases
 from sharding.train_config import ScheduleName, TrainConfig
 from sharding.zero.deepspeed_config import deepspeed_config
@@ -98,6 +104,9 @@ class EngineSpec(Sections):
     """How tensors travel to and from other stages."""
     codec_steps: CodecSteps = field(default_factory=CodecSteps)
     """Those that calibrate come on top of `total_steps`."""
+    first_step: int = 0
+    first_sample: int = 0
+    """Where a resumed run begins. A preference tuning knows from them which pairs a microbatch has."""
 
     seed = Alias[int]("train.seed")
     total_steps = Alias[int]("train.steps")
@@ -183,13 +192,20 @@ class StageEngine(FormerMembers):
         )
         self._others = {name: one for name, one in self._parameters.items() if name not in self._weights}
         """Parameters whose gradients torch computes in the backward pass."""
-        self._passes = StagePasses(stage, spec.stage, self._codecs, self._weights, self.device, self.stopwatch)
+        plan = PairPlan(spec.train, spec.codec_steps, spec.first_step, spec.first_sample)
+        preference = PreferenceLoss(plan) if spec.train.has_pairs and spec.stage.head else None
+        dropout = AdapterDropout(stage, spec.model.lora_dropout, spec.seed, self.device)
+        rows = proportional_ranges(spec.train.microbatch_size, (1.0,) * local.data_parallel)[ranks.data_rank]
+        self._passes = StagePasses(
+            stage, spec.stage, self._codecs, self._weights, self.device, self.stopwatch, dropout, preference, rows.start
+        )
         self._work = StepWork()
         local_steps = spec.averaging.has_local_steps
         self._common = CommonState(self._named, shapes, self._accumulator.parts, self.device) if local_steps else None
         self._kept: Tensor | None = None
         """See `keep_gradient`."""
         self.calibration = CalibrationStep(self._passes, ranks)
+        self.pairs = StagePairs(self._passes, preference, plan, self._work, ranks)
         self.checks = StageChecks(
             self._passes, spec.codec_steps, self._work, self._parameters, self._named, self._common
         )
@@ -217,12 +233,15 @@ class StageEngine(FormerMembers):
         The codec `transform` needs the labels at all stages.
         """
         coding = self.spec.codec_steps.coding(key[0], -1 if keep else key[1])
-        given = self._passes.receive(x, labels_BT, coding)
+        keep = keep and not self.spec.codec_steps.scores(key[0])
+        given = self._passes.receive(x, labels_BT, coding, PassId(*key, trains=keep))
         y_BTD = self._passes.output(given, keep=keep)
         with self.stopwatch.during(Activity.CODEC):
             sent = self._codecs.after.using(coding).forward.encode(self._passes.leaving(y_BTD, False), given.known)
         if keep:
-            self._work.in_flight[key] = Microbatch(given.x, y_BTD, given.known, given.message, sent, given.context)
+            self._work.in_flight[key] = Microbatch(
+                given.x, y_BTD, given.known, given.message, sent, given.context, given.id
+            )
         return sent
 
     def backward(self, key: Key, gradient: Arrays) -> Arrays | None:
@@ -244,7 +263,7 @@ class StageEngine(FormerMembers):
 
     def loss(self, key: Key, x: Array | Arrays, labels_BT: Array, weight: float) -> LossResult:
         """Run forward and `backward` of `weight` times the mean loss over this rank's tokens, on the last stage."""
-        given = self._passes.receive(x, labels_BT, self.spec.codec_steps.coding(key[0]))
+        given = self._passes.receive(x, labels_BT, self.spec.codec_steps.coding(key[0]), PassId(*key))
         with self.stopwatch.during(Activity.FORWARD):
             loss = self._passes.loss(given, labels_BT)
         microbatch = Microbatch(given.x, loss, given.known, given.message)
@@ -328,6 +347,9 @@ class StageEngine(FormerMembers):
         assert flat is not None
         if steps.calibrates(step):
             self.calibration.apply(flat, finish=not steps.calibrates(step + 1))
+        if steps.scores(step):
+            self.pairs.apply(flat, step)
+        if steps.prepares(step):
             self.discard()
             return
         with self.stopwatch.during(Activity.OPTIMIZER):
@@ -376,6 +398,7 @@ class StageEngine(FormerMembers):
         self._weights.clear()
         self._accumulator.clear()
         self.calibration.clear()
+        self.pairs.clear()
         self._kept = None
 
     # One round of local steps
@@ -435,7 +458,7 @@ class StageEngine(FormerMembers):
     def state_inventory(self, *, moments: bool = False) -> tuple[StateSlice, ...]:
         """Return the slices that `named_state` yields, in its order, without values."""
         trained = self._named.inventory() if self._common is None else self._common.inventory(moments=moments)
-        return (*trained, *self._codecs.inventory())
+        return (*trained, *self._codecs.inventory(), *(one for one, _ in self.pairs.export()))
 
     def named_state(
         self, names: Collection[str] | None = None, *, moments: bool = False
@@ -445,7 +468,9 @@ class StageEngine(FormerMembers):
         They may share the engine's memory: do not write to them, and copy them before the next update.
         """
         yield from self._named.export(names) if self._common is None else self._common.export(names, moments=moments)
-        yield from (one for one in self._codecs.export() if names is None or one[0].name in names)
+        yield from (
+            one for one in (*self._codecs.export(), *self.pairs.export()) if names is None or one[0].name in names
+        )
 
     def load_named_state(self, tensors: Iterable[tuple[SliceAddress, Tensor]] | None, *, moments: bool = False) -> None:
         """Replace the state by one from any layout, and `discard` the current step. A collective call.
@@ -459,10 +484,11 @@ class StageEngine(FormerMembers):
         self.discard()
         if self.spec.local.world_size > 1:
             tensors = from_first_rank(self.state_inventory(moments=moments), tensors, self.device)
+        trained = self.pairs.load(self._codecs.load(tensors or ()))
         if self._common is None:
-            self._named.load(self._codecs.load(tensors or ()))
+            self._named.load(trained)
         else:
-            self._common.load(self._codecs.load(tensors or ()), moments=moments)
+            self._common.load(trained, moments=moments)
 
     @property
     def checkpoint_state(self) -> CheckpointState:

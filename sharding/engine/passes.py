@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -16,9 +17,12 @@ from sharding.codecs.shared_memory import share_memory
 from sharding.engine.host_stash import HostStash
 from sharding.engine.stage_codecs import StageCodecs
 from sharding.measurement.stopwatch import Activity, Stopwatch
+from sharding.model.dropout import AdapterDropout
 from sharding.model.interface import NO_CONTEXT, PassContext, StageModule
+from sharding.model.preference import PreferenceLoss
 from sharding.parallel.weight_gradients import WeightGradients
 from sharding.plan.codec_steps import Coding
+from sharding.plan.pairs import PassId
 from sharding.plan.partition import StageSpec
 
 
@@ -31,6 +35,7 @@ class StageInput:
     message: Arrays
     known: Known
     context: PassContext = NO_CONTEXT
+    id: PassId | None = None
 
 
 @dataclass(frozen=True)
@@ -45,6 +50,7 @@ class Microbatch:
     sent: Arrays = ()
     """The message with `y`."""
     context: PassContext = NO_CONTEXT
+    id: PassId | None = None
 
 
 class StagePasses:
@@ -58,17 +64,24 @@ class StagePasses:
         weights: WeightGradients,
         device: str,
         stopwatch: Stopwatch,
+        dropout: AdapterDropout,
+        preference: PreferenceLoss | None,
+        first_row: int,
     ) -> None:
         self._module, self._stage, self._weights = module, stage, weights
         self.codecs, self.device, self.stopwatch = codecs, device, stopwatch
+        self._dropout, self._preference, self.first_row = dropout, preference, first_row
+        """Data parallel ranks divide each microbatch; this one has the rows from `first_row` on."""
         self._stash = HostStash(module, device)
         self.arriving: Callable[[Tensor, Codec | None, bool], None] = lambda x, codec, is_gradient: None
         """Is shown each tensor that arrives, with the codec that has decoded it. Token ids have none."""
         self.leaving: Callable[[Tensor, bool], Tensor] = lambda x_BTD, is_gradient: x_BTD
         """Returns what is sent in the place of an activation or a gradient."""
 
-    def receive(self, x: Array | Arrays, labels_BT: Array | None, coding: Coding) -> StageInput:
-        """Decode the message with the stage's input."""
+    def receive(
+        self, x: Array | Arrays, labels_BT: Array | None, coding: Coding, id: PassId | None = None
+    ) -> StageInput:
+        """Decode the message with the stage's input. A pass without an `id` has neither dropout nor pairs."""
         message = x if isinstance(x, tuple) else (x,)
         known = self.codecs.known(labels_BT)
         codec = None if self._stage.embedding else self.codecs.before.using(coding).forward
@@ -78,18 +91,34 @@ class StagePasses:
             with self.stopwatch.during(Activity.CODEC):
                 x_in = codec.decode(message, self.device, known).requires_grad_(True)
         self.arriving(x_in, codec, False)
-        return StageInput(x_in, message, known)
+        return StageInput(x_in, message, known, id=id)
 
     def output(self, given: StageInput | Microbatch, *, keep: bool) -> Tensor:
         """Return the activation for the next stage. With `keep`, a backward pass can follow."""
         with self._stash.during_forward() if keep else torch.no_grad():
-            y_BTD: Tensor = self._module(given.x, None, None, given.context)
-        return y_BTD
+            return self._call(given)
 
     def loss(self, given: StageInput, labels_BT: Array) -> Tensor:
-        """Return the mean loss over this rank's tokens, on the last stage."""
-        loss: Tensor = self._module(given.x, None, self._tokens(labels_BT), given.context)
-        return loss
+        """Return the mean loss over this rank's tokens, or over its pairs, on the last stage."""
+        if self._preference is None or given.id is None:
+            return self._call(given, labels_BT)
+        return self._call(given, labels_BT, partial(self._preference, given.id, self.first_row))
+
+    def scores(self, given: StageInput, labels_BT: Array) -> Tensor:
+        """Return the sum of the log-probabilities of each sequence's counted tokens, on the last stage."""
+        with torch.no_grad():
+            return self._call(given, labels_BT, lambda scores_B: scores_B)
+
+    def _call(
+        self,
+        given: StageInput | Microbatch,
+        labels_BT: Array | None = None,
+        objective: Callable[[Tensor], Tensor] | None = None,
+    ) -> Tensor:
+        labels = None if labels_BT is None else self._tokens(labels_BT)
+        forward = partial(self._module, given.x, None, labels, given.context, objective)
+        id = given.id if given.id is not None and given.id.trains else None
+        return self._dropout.run(forward, id, range(self.first_row, self.first_row + len(given.x)), given.x.shape[1])
 
     def input_gradient(self, product: Tensor, x_BTD: Tensor) -> Tensor:
         """Return the gradient of the sum of `product` for the stage's input. No weight gets a gradient."""

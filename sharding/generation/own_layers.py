@@ -66,8 +66,7 @@ class OwnLayers:
     def logits(self, weights: DecoderWeights, x_RD: Tensor) -> Tensor:
         """See `CachedLayers`."""
         assert weights.norm is not None
-        assert weights.head is not None
-        logits_RV = weights.head(self._norm(x_RD, weights.norm)).float()
+        logits_RV = weights.logits(self._norm(x_RD, weights.norm)).float()
         if self._group.size == 1:
             return logits_RV
         held, size = self._group.share(self._model.vocab_size), self._model.vocab_size

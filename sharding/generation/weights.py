@@ -21,8 +21,9 @@ from sharding.model.stage import build_stage
 from sharding.parallel.frozen import DenseMatrix, FrozenMatrix
 from sharding.parallel.group import TensorParallelGroup
 from sharding.parallel.slices import parameter_slices
+from sharding.parallel.token_rows import TokenRows
 from sharding.plan.partition import StageSpec
-from sharding.pretrained.names import is_adapter
+from sharding.pretrained.names import TOKEN_ROWS, is_adapter
 
 FEW_ROWS = 48
 """Deprecated, and not used."""
@@ -99,6 +100,8 @@ class DecoderWeights:
         self.layers = [self._layer(f"layers.{layer}") for layer in stage.layers]
         self.norm = self._place("norm.weight")
         self.head = self._projection("head") if stage.head else None
+        self._rows = TokenRows(model.trained_tokens, group.share(model.vocab_size))
+        self._embedding_rows, self._head_rows = map(self._place, TOKEN_ROWS)
         self._frozen = {}
 
     def load(self, name: str, whole: Tensor) -> None:
@@ -117,9 +120,17 @@ class DecoderWeights:
     def lookup(self, rows_R: Tensor) -> Tensor:
         """Return rows of this rank's slice of the embedding."""
         if isinstance(table := self._matrices.get("embedding.weight"), DenseMatrix):
-            return table.lookup(rows_R, self._dtype)
-        assert self.embedding is not None
-        return self.embedding.index_select(0, rows_R)
+            x_RD = table.lookup(rows_R, self._dtype)
+        else:
+            assert self.embedding is not None
+            x_RD = self.embedding.index_select(0, rows_R)
+        return x_RD if self._embedding_rows is None else x_RD + self._rows.vectors(rows_R, self._embedding_rows)
+
+    def logits(self, x_RD: Tensor) -> Tensor:
+        """Return the logits of this rank's slice of the head."""
+        assert self.head is not None
+        logits_RV = self.head(x_RD)
+        return logits_RV if self._head_rows is None else self._rows.add_logits(logits_RV, x_RD, self._head_rows)
 
     def _place(self, *names: str) -> Tensor | None:
         """Return memory for parameters, one after the other along their first dimension; None if the model has none."""

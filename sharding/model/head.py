@@ -8,6 +8,8 @@ Legend: B batch, T tokens, N all B x T tokens, n those of a chunk, D hidden size
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextlib import nullcontext
 from typing import Any
 
 import torch
@@ -21,6 +23,8 @@ from sharding.parallel.group import TensorParallelGroup
 from sharding.parallel.layers import ColumnParallelLinear
 from sharding.plan import loss_chunks
 
+Objective = Callable[[Tensor], Tensor]
+
 
 class Head(ColumnParallelLinear):
     """Computes the logits of this rank's token ids, or the loss of all ranks."""
@@ -30,22 +34,53 @@ class Head(ColumnParallelLinear):
     def __init__(self, model: ModelConfig, group: TensorParallelGroup) -> None:
         self._ids, self._vocab_size, self._group = group.share(model.vocab_size), model.vocab_size, group
         super().__init__(model.hidden_size, model.vocab_size, self._ids)
+        self.train_rows(model.trained_tokens)
 
-    def forward(self, x: Tensor, labels_BT: Tensor | None = None) -> Tensor:
+    def forward(self, x: Tensor, labels_BT: Tensor | None = None, objective: Objective | None = None) -> Tensor:
         """Return logits [B, T, V]; with labels, what `mean_cross_entropy` would make of them.
 
         The loss is computed in this method because ZeRO 3 gathers the weight for it. It allows one backward pass.
+        With an `objective`, the result is what that makes of the sum of each sequence's log-probabilities.
         """
         if labels_BT is None:
-            return super().forward(x)
+            return self._with_rows(super().forward(x), x)
+        return self._mean_loss(x, labels_BT) if objective is None else self._of_scores(x, labels_BT, objective)
+
+    def _with_rows(self, logits: Tensor, x: Tensor) -> Tensor:
+        return logits if self.trained_rows is None else self.trained_rows.add_logits(logits, x, self.token_rows)
+
+    def _of_scores(self, x_BTD: Tensor, labels_BT: Tensor, objective: Objective) -> Tensor:
+        """A sequence's weight in the gradient is known only when all scores are.
+
+        A frozen head keeps a gradient for each sequence until then. A trained one would need as many copies of its
+        weight, so it computes the logits a second time.
+        """
+        tokens, is_twice = labels_BT.shape[1], torch.is_grad_enabled() and self.weight.requires_grad
+        with torch.no_grad() if is_twice else nullcontext():
+            rows = zip(x_BTD[:, None], labels_BT[:, None], strict=True)
+            scores_B = torch.stack([self._mean_loss(*row) for row in rows]) * -tokens
+        if not is_twice:
+            return objective(scores_B)
+        loss = objective(scores_B.requires_grad_())
+        weights_N = torch.autograd.grad(loss, scores_B)[0].repeat_interleave(tokens) * -labels_BT.numel()
+        weighted: Tensor = _MeanLoss.apply(x_BTD, self.weight, labels_BT, self, weights_N)  # type: ignore[no-untyped-call]
+        return loss.detach() + (weighted - weighted.detach())
+
+    def _mean_loss(self, x: Tensor, labels_BT: Tensor) -> Tensor:
         if self._group.size == 1 and labels_BT.numel() * self._vocab_size <= loss_chunks.FEW_LOGITS:  # fewer operations
-            return mean_cross_entropy(super().forward(x), labels_BT)
-        given = (x, self.weight) if torch.is_grad_enabled() else (x.detach(), self.weight.detach())
-        loss: Tensor = _MeanLoss.apply(*given, labels_BT, self)  # type: ignore[no-untyped-call]
+            return mean_cross_entropy(self.forward(x), labels_BT)
+        trained = self.weight if self.trained_rows is None else self.token_rows
+        given = (x, trained) if torch.is_grad_enabled() else (x.detach(), trained.detach())
+        loss: Tensor = _MeanLoss.apply(*given, labels_BT, self, None)  # type: ignore[no-untyped-call]
         return loss
 
-    def add_losses(self, x_ND: Tensor, labels_N: Tensor, g_ND: Tensor | None, g_VD: Tensor | None) -> Tensor:
-        """Return the sum of the tokens' losses, and write its gradients for input and weight where there is a place."""
+    def add_losses(
+        self, x_ND: Tensor, labels_N: Tensor, g_ND: Tensor | None, g_VD: Tensor | None, weights_N: Tensor | None = None
+    ) -> Tensor:
+        """Return the sum of the tokens' losses, and write its gradients for input and weight where there is a place.
+
+        With trained rows, `g_VD` is their gradient. `weights_N` multiply the gradients of the tokens.
+        """
         size = loss_chunks.chunk_tokens(len(x_ND), self._vocab_size, self.in_features)
         counts_N1, index_N1 = labels_N[:, None] >= 0, labels_N[:, None] - self._ids.start
         is_held_N1 = (index_N1 >= 0) & (index_N1 < len(self._ids)) if self._group.size > 1 else counts_N1
@@ -57,8 +92,13 @@ class Head(ColumnParallelLinear):
             chosen_N1[chunk], p_nV = self._softmax(x_ND[chunk], index_N1[chunk], is_held_N1[chunk], needs_gradient)
             if needs_gradient:
                 p_nV = p_nV.scatter_add_(1, index_N1[chunk], -ones_N1[chunk]).to(x_ND.dtype)  # the logits' gradient
+                p_nV = p_nV if weights_N is None else p_nV.mul_(weights_N[chunk, None])
             if g_ND is not None:
                 g_ND[chunk] = self.input_gradient(p_nV)
+            if needs_gradient and self.trained_rows is not None:
+                p_nV = self.trained_rows.of_tokens(p_nV, len(self.token_rows))
+                if g_ND is not None:
+                    g_ND[chunk] += p_nV @ self.token_rows
             if g_VD is not None:
                 g_VD.addmm_(p_nV.T, x_ND[chunk], beta=int(begin > 0))
             del p_nV  # before the next logits exist
@@ -69,23 +109,27 @@ class Head(ColumnParallelLinear):
     def _softmax(self, x_nD: Tensor, index_n1: Tensor, is_held_n1: Tensor, needs_all: bool) -> tuple[Tensor, Tensor]:
         """Return the logarithm of each label's probability, and all probabilities if they are needed; fp32."""
         if self._group.size > 1:
-            return parallel_softmax(self.product(x_nD).float(), index_n1, is_held_n1, self._group)
-        log_nV = self.product(x_nD).log_softmax(1, dtype=torch.float32)
+            return parallel_softmax(
+                self._with_rows(self.product(x_nD), x_nD).float(), index_n1, is_held_n1, self._group
+            )
+        log_nV = self._with_rows(self.product(x_nD), x_nD).log_softmax(1, dtype=torch.float32)
         return log_nV.gather(1, index_n1), log_nV.exp_() if needs_all else log_nV
 
 
 class _MeanLoss(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, x_BTD: Tensor, weight: Tensor, labels_BT: Tensor, head: Head) -> Tensor:
+    def forward(
+        ctx: Any, x_BTD: Tensor, weight: Tensor, labels_BT: Tensor, head: Head, weights_N: Tensor | None
+    ) -> Tensor:
         x_ND = x_BTD.flatten(0, -2)
         needed = zip((x_ND, weight), ctx.needs_input_grad, strict=False)
         ctx.gradients = [one.new_empty(one.shape) if is_needed else None for one, is_needed in needed]
-        ctx.shape, ctx.tokens, ctx.take = x_BTD.shape, len(x_ND), head.take
-        return head.add_losses(x_ND, labels_BT.flatten(), *ctx.gradients) / len(x_ND)
+        ctx.shape, ctx.tokens, ctx.take = x_BTD.shape, len(x_ND), head.take if head.trained_rows is None else None
+        return head.add_losses(x_ND, labels_BT.flatten(), ctx.gradients[0], ctx.gradients[1], weights_N) / len(x_ND)
 
     @staticmethod
     @once_differentiable
-    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, Tensor | None, None, None]:
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, Tensor | None, None, None, None]:
         if ctx.gradients is None:
             raise RuntimeError("the loss in chunks allows one backward pass")
         g_ND, g_VD = (None if one is None else one.mul_(gradients[0] / ctx.tokens) for one in ctx.gradients)
@@ -93,4 +137,4 @@ class _MeanLoss(torch.autograd.Function):
         if g_VD is not None and ctx.take is not None:  # so that it is freed before the layers' backward pass
             ctx.take(g_VD)
             g_VD = None
-        return None if g_ND is None else g_ND.view(ctx.shape), g_VD, None, None
+        return None if g_ND is None else g_ND.view(ctx.shape), g_VD, None, None, None

@@ -86,7 +86,7 @@ def initial_value(model: ModelConfig, seed: int, name: str, shape: Sequence[int]
     residual stream are divided by sqrt(2 L), so that its variance does not grow with depth (as in GPT-2). Adapters
     begin as in peft: A is uniform within 1/sqrt(input size), and B is zero.
     """
-    if name.endswith((".bias", ".lora_B.weight")):
+    if name.endswith((".bias", ".lora_B.weight", ".token_rows")):
         return torch.zeros(shape)
     if len(shape) <= 1:
         return torch.ones(shape)

@@ -6,6 +6,7 @@ Legend: B batch, T tokens, W channels at a boundary, D hidden size, V vocabulary
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from torch import Tensor, nn
@@ -51,15 +52,17 @@ class StageModule(nn.Module, ABC):
         cache: KVCache | None = None,
         labels_BT: Tensor | None = None,
         context: PassContext = NO_CONTEXT,
+        objective: Callable[[Tensor], Tensor] | None = None,
     ) -> Tensor:
         """Map token ids [B, T] (integers, first stage) or x_BTW to x_BTW, or to logits_BTV on the last stage.
 
         With tensor parallelism, the logits are those of this rank's token ids, and other outputs the same on all ranks.
         With a `cache`, the tokens follow those of the earlier calls; that is for generation, without gradients.
         With labels, the last stage returns the `mean_loss` of its logits, which it never has all at once.
+        An `objective` gives another loss, from the sum of each sequence's log-probabilities [B].
         """
         y = self.hidden(x, cache, context)
-        return y if self.head is None else self.head(y, labels_BT)
+        return y if self.head is None else self.head(y, labels_BT, objective)
 
     @abstractmethod
     def mean_loss(self, logits_BTV: Tensor, labels_BT: Tensor) -> Tensor:

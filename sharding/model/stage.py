@@ -44,6 +44,8 @@ class Stage(StageModule):
             if spec.embedding
             else None
         )
+        if self.embedding is not None:
+            self.embedding.train_rows(model.trained_tokens)
         self._has_own_blocks = bool(model.block)
         blocks = {str(layer): new_block(model) if model.block else Block(model, group) for layer in spec.layers}
         self.layers = nn.ModuleDict(blocks)

@@ -106,8 +106,10 @@ class VocabParallelEmbedding(SlicedWeight, nn.Embedding):
     def lookup(self, rows: Tensor) -> Tensor:
         """Return rows of this rank's slice."""
         if isinstance(self.frozen, DenseMatrix):
-            return self.frozen.lookup(rows, self.weight.dtype)
-        return super().forward(rows)
+            x = self.frozen.lookup(rows, self.weight.dtype)
+        else:
+            x = super().forward(rows)
+        return x if self.trained_rows is None else x + self.trained_rows.vectors(rows, self.token_rows)
 
     def forward(self, tokens_BT: Tensor) -> Tensor:
         """Return the vectors [B, T, D] of int64 token ids, the same on all ranks."""

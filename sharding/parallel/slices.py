@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+import torch
 from torch import Tensor, nn
+
+from sharding.parallel.token_rows import TokenRows
 
 
 @dataclass(frozen=True)
@@ -39,6 +42,15 @@ class SlicedWeight:
 
     weight_slice: ParameterSlice
     bias_slice: ParameterSlice | None = None
+    trained_rows: TokenRows | None = None
+    token_rows: nn.Parameter
+
+    def train_rows(self, tokens: Sequence[int]) -> None:
+        """Add a parameter with changes of these rows of the weight. Only the embedding and the head use it."""
+        if tokens:
+            first, (rows, width) = self.weight_slice.offsets[0], self.weight_slice.sizes
+            self.trained_rows = TokenRows(tokens, range(first, first + rows))
+            self.token_rows = nn.Parameter(torch.zeros(len(tokens), width))
 
     def reset_parameters(self) -> None:
         """Leave the weight as it is: `build_stage` gives it its values.
@@ -55,6 +67,9 @@ def parameter_slices(module: nn.Module, *, splits_tokens: bool = False) -> dict[
     parts = {name: part for name, part in module.named_modules() if isinstance(part, SlicedWeight)}
     sliced = {f"{name}.bias": part.bias_slice for name, part in parts.items()}
     sliced |= {f"{name}.weight": part.weight_slice for name, part in parts.items()}
+    for name, part in parts.items():
+        if part.trained_rows is not None:
+            sliced[f"{name}.token_rows"] = whole_tensor(part.token_rows.shape, partial_gradient=True)
     return {
         name: sliced.get(name) or whole_tensor(value.shape, partial_gradient=splits_tokens)
         for name, value in module.named_parameters()

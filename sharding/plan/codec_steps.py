@@ -1,7 +1,8 @@
-"""What a run from a pretrained model does for its codec before it trains. A pure function of the step. No torch.
+"""The steps with which a run prepares its training. A pure function of the step. No torch.
 
-Steps that calibrate come on top of `train.steps`. They change no weight, and use no sample up: the updates after them
-have the samples and the learning rates that they have without a calibration.
+A run from a pretrained model may calibrate its codec, and a preference tuning then computes the reference's scores.
+These steps come on top of `train.steps`. They change no weight, and use no sample up: the updates after them have the
+samples and the learning rates that they have without them.
 """
 
 from __future__ import annotations
@@ -32,22 +33,37 @@ class CodecSteps:
     """A check sends so many validation microbatches through the codec, and then the same ones dense. 0: no checks."""
     advice: str = ""
     """Settings of a more accurate codec, for a check that fails."""
+    scoring: tuple[range, ...] = ()
+    """The steps that compute the reference's scores, in ascending order. Only the last range's scores are in use."""
+
+    def scores(self, step: int) -> bool:
+        """Whether a step computes the reference's scores instead of training."""
+        return any(step in steps for steps in self.scoring)
+
+    def prepares(self, step: int) -> bool:
+        """Whether a step calibrates or scores. Its replicas add up other values than gradients, without rounding."""
+        return self.calibrates(step) or self.scores(step)
 
     def calibrates(self, step: int) -> bool:
         """Whether a step calibrates instead of training."""
         return step in self.calibrating
 
     def checks(self, step: int) -> bool:
-        """Whether the loss with and without the codec is compared before a step: the first one after a calibration."""
+        """Whether the loss with and without the codec is compared before a step: the first one after a calibration.
+
+        It is the loss of the next token. Once the reference's scores are known, validations have another loss.
+        """
+        if self.scoring and step >= self.scoring[-1].stop:
+            return False
         return bool(self.compared) and not self.calibrates(step) and (step == 0 or self.calibrates(step - 1))
 
     def total(self, updates: int) -> int:
         """Return the steps of a run with so many updates."""
-        return updates + len(self.calibrating)
+        return updates + len(self.calibrating) + sum(map(len, self.scoring))
 
     def updates_before(self, step: int) -> int:
         """Return how many of the earlier steps have trained."""
-        return step - bisect_left(self.calibrating, step)
+        return step - sum(bisect_left(steps, step) for steps in (self.calibrating, *self.scoring))
 
     def batch_of(self, step: int) -> int:
         """Return the update whose samples a step has. A calibration looks ahead."""
@@ -58,7 +74,7 @@ class CodecSteps:
 
     def validates(self, step: int, every: int, *, closing: bool) -> bool:
         """Whether the run validates before a step, with `train.validate_every`."""
-        return every > 0 and not self.calibrates(step) and (closing or self.updates_before(step) % every == 0)
+        return every > 0 and not self.prepares(step) and (closing or self.updates_before(step) % every == 0)
 
     def validations(self, step: int, every: int, count: int, *, closing: bool) -> int:
         """Return how many validation microbatches a step has, if a validation has `count`."""

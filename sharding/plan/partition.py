@@ -162,7 +162,10 @@ def stage_parameters(model: ModelConfig, spec: StageSpec) -> int:
 
 def trained_parameters(model: ModelConfig, spec: StageSpec) -> int:
     """Return how many of them have gradients and optimizer state, and are averaged and saved."""
-    return len(spec.layers) * adapter_parameters(model) if model.lora_rank else stage_parameters(model, spec)
+    if not model.lora_rank:
+        return stage_parameters(model, spec)
+    rows = (spec.embedding + spec.head) * len(model.trained_tokens) * model.hidden_size
+    return len(spec.layers) * adapter_parameters(model) + rows
 
 
 def is_within(held: float, limit: float) -> bool:

@@ -30,8 +30,10 @@ class Rounds:
     def length(self, step: int) -> int:
         """Return the steps of the round that begins at `step`, unless it is ended early. Any step may begin one.
 
-        A step that calibrates is a round of its own, and so is the closing step, which has the number `steps`.
+        A step that calibrates or scores is a round of its own, and so is the closing step, number `steps`.
         """
+        if self.codec_steps.scores(step):
+            return 1
         averaging, calibrating = self.averaging, self.codec_steps.calibrating
         later = calibrating[bisect_left(calibrating, step) :]
         length = min(averaging.interval, min(later[:1], default=self.steps) - step, self.steps - step)

@@ -19,11 +19,13 @@ IN_BLOCK = {
     "ffn.down": "mlp.down_proj",
 }
 ADAPTERS = ("lora_A", "lora_B")
+TOKEN_ROWS = ("embedding.token_rows", "head.token_rows")
+"""The changes of the rows of `model.trained_tokens`."""
 
 
 def is_adapter(name: str) -> bool:
-    """Whether a parameter is one of the two matrices that LoRA adds to a layer."""
-    return name.rpartition(".")[0].rpartition(".")[2] in ADAPTERS
+    """Whether a parameter is one that LoRA adds: one of the two matrices of a layer, or the rows of some tokens."""
+    return name in TOKEN_ROWS or name.rpartition(".")[0].rpartition(".")[2] in ADAPTERS
 
 
 def hub_name(name: str) -> str:

@@ -15,6 +15,7 @@ from sharding.plan.presets import adapted_matrices, block_matrices
 from sharding.pretrained.files import SINGLE, WeightFiles
 from sharding.pretrained.hub import PretrainedError
 from sharding.pretrained.names import EMBEDDING, HEAD, IN_BLOCK, hub_name, is_adapter
+from sharding.pretrained.new_tokens import with_added_rows
 from sharding.pretrained.published import Find, published_tensor
 from sharding.pretrained.quantized_cache import quantized
 from sharding.pretrained.stored import TensorSource, stored_tensors
@@ -95,6 +96,8 @@ def required_tensor(model: ModelConfig, find: Find, name: str, shape: Sequence[i
         raise PretrainedError(f"{where} has no tensor {name}, which its config.json calls for.")
     if tensor.dtype not in held_types(model):
         raise PretrainedError(f"{where} has {name} as {tensor.dtype!r:.20}: only fp32, bf16 and fp16 are read.")
+    if tuple(shape[:1]) == (model.vocab_size,):
+        tensor = with_added_rows(model, tensor)
     if tensor.shape != tuple(shape):
         raise PretrainedError(f"{where} has {name} of shape {tensor.shape}, but its config.json says {tuple(shape)}.")
     return tensor

@@ -19,16 +19,20 @@ from sharding.local_config import LocalConfig
 def engine_of(spec: ParticipantSpec, seed: int) -> StageEngine:
     local = LocalConfig(device="cpu", zero_stage=0, threads=1)
     settings = {"codec": spec.codec, "averaging": spec.averaging, "train": spec.train, "local": local}
+    start = spec.checkpoint
+    settings |= {"codec_steps": spec.codec_steps, "first_step": start.first_commit, "first_sample": start.first_sample}
     return StageEngine(EngineSpec(model=spec.model, stage=spec.stage, optimizer=spec.optimizer, **settings))
 
 
 class EngineWorld(RuntimeWorld):
     """Checks all invariants but those that need the NumPy model. Needs the fixture `one_rank`."""
 
-    def __init__(self, seed: int, layout: list[int], spec: ParticipantSpec, tokens: TokenSource) -> None:
+    def __init__(
+        self, seed: int, layout: list[int], spec: ParticipantSpec, tokens: TokenSource, compute_s: float = 0.1
+    ) -> None:
         self._tokens, self._engines = tokens, patch.object(numpy_shards, "NumpyEngine", engine_of)
         self._engines.start()
-        super().__init__(seed, layout, spec, compute_s=0.1, training=Reference([], [], [], []))
+        super().__init__(seed, layout, spec, compute_s=compute_s, training=Reference([], [], [], []))
 
     def _add(self, name: str, stage: int, replica: int, **changes: Any) -> Home:
         for unknown in ("holds", "exports", "_near", "_validation"):

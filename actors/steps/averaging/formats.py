@@ -181,7 +181,7 @@ def average_format(layout: GradientLayout, bits: int, replicas: int) -> AverageF
 
 def format_of_step(setup: StepSetup, stage: int, step: int, length: int, replicas: int) -> AverageFormat:
     """Return the format of the vector of `length` elements that a stage averages. A calibration's sums are exact."""
-    if setup.codec_steps.calibrates(step):
+    if setup.codec_steps.prepares(step):
         return ExactFormat(length, replicas)
     layout = setup.gradient_layouts[stage] if setup.gradient_layouts else GradientLayout()
     return average_format(layout.of_length(length), setup.averaging.bits, replicas)

@@ -171,7 +171,7 @@ class ReplicaRound(Part):
         group = order.groups[context.me.stage]
         format_ = format_of_step(context.setup, context.me.stage, order.step, len(values), len(group))
         self._judged, grid = None, grid_of(context, len(group))
-        if self.sizes is not None and not context.setup.codec_steps.calibrates(order.step):
+        if self.sizes is not None and not context.setup.codec_steps.prepares(order.step):
             self._judged = self.sizes, format_
             work = order.work.get(context.me.peer_id, ())
             own = PartSize(len(work), math.sqrt(squares), steps_of(work, context.setup.num_microbatches), order.length)

@@ -159,10 +159,10 @@ class Witness(Part, PassWatch):
             if stage > 0:
                 seen = [(self._activations, record.size), (self._turns, record.turn), (self._losses, loss)]
                 self._choose(message.index, record, stage - 1, seen, at_random=True)
+            is_scored = self._context.setup.codec_steps.scores(self._context.step)  # no gradient has come back
             if stage < last:
-                self._choose(
-                    message.index, record, stage + 1, [(self._gradients, event.size)], at_random=stage + 1 == last
-                )
+                seen = [] if is_scored else [(self._gradients, event.size)]
+                self._choose(message.index, record, stage + 1, seen, at_random=stage + 1 == last)
         return answers
 
     @cached_property

@@ -9,6 +9,7 @@ from typing import Any
 
 from actors.steps.schema.bitmap import from_bitmap
 from actors.steps.schema.message import ADDED
+from sharding.plan.pairs import NO_TALLY, PairTally
 
 MAX_SLICES = 512
 """Of a timeline."""
@@ -214,6 +215,10 @@ class CommitRecord:
     """Only in the record of a whole round, whose `counted` is empty."""
     round: tuple[int, int] | None = field(default=None, metadata=ADDED)
     """Only in a single step of a round: the round's first step, and the commit that ends it."""
+    tally: PairTally = field(default=NO_TALLY, metadata=ADDED)
+    """The margins of a preference tuning. Those of a whole round are in its last step."""
+    validation_tally: PairTally = field(default=NO_TALLY, metadata=ADDED)
+    """The margins that belong to `validation_loss`."""
 
     @property
     def work(self) -> dict[str, tuple[int, ...]]:
@@ -252,6 +257,8 @@ class CommitRecord:
                 seconds=self.seconds / length,
                 work_seconds=self.work_seconds / length,
                 validation_loss=self.validation_loss if place == 0 else None,
+                validation_tally=self.validation_tally if place == 0 else NO_TALLY,
+                tally=self.tally if place == length - 1 else NO_TALLY,
                 counted=counted[place],
                 boundary_bytes={boundary: part(sent, place) for boundary, sent in self.boundary_bytes.items()},
                 averaging_bytes=part(self.averaging_bytes, place),
@@ -265,4 +272,4 @@ class CommitRecord:
 
     def to_dict(self) -> dict[str, Any]:
         """Plain nested dictionaries and lists, for JSON."""
-        return asdict(self)
+        return {name: value for name, value in asdict(self).items() if getattr(self, name) != NO_TALLY}

@@ -11,6 +11,7 @@ from actors.steps.consensus.planned_route import PlanNumber, RouteTable, SlowLin
 from actors.steps.schema.bitmap import from_bitmap
 from actors.steps.schema.message import ADDED, SlotMessage
 from actors.steps.schema.signed_sum import SignedSum
+from sharding.plan.pairs import NO_TALLY, PairTally
 
 
 @dataclass(frozen=True)
@@ -142,6 +143,8 @@ class ReadyToCommit(SlotMessage):
     passes: int = field(default=0, metadata=ADDED)
     """With local steps: a sum of checksums of the counted microbatches, each with the plan that sent it. Stages have
     equal totals if all have counted the same pass of each microbatch."""
+    tally: PairTally = field(default=NO_TALLY, metadata=ADDED)
+    """The margins of the counted microbatches, on the last stage of a preference tuning."""
 
 
 @dataclass(frozen=True)

@@ -17,7 +17,7 @@ from checkpoint.format.best_step import MAX_LOSS, BestStep
 def may_become_best(context: StepContext) -> bool:
     """Whether the step under way validates the newest commit in a run that keeps its best checkpoint."""
     setup, step = context.setup, context.step
-    if not setup.train.tracks_best or setup.codec_steps.calibrates(step):
+    if not setup.train.tracks_best or setup.codec_steps.prepares(step):
         return False
     return is_due(setup.validate_every, setup.codec_steps.updates_before(step), planned_length(setup, step, saves=True))
 

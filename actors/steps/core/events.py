@@ -7,6 +7,7 @@ from typing import Any
 
 from actors.steps.core.arrays import Float32, KeptGradient
 from actors.steps.core.shard_jobs import ChunkSource, Job, Tensors, TokensOf
+from sharding.plan.pairs import NO_TALLY, PairTally
 
 
 @dataclass(frozen=True)
@@ -109,6 +110,8 @@ class Computed:
     """Root mean square of the activation or gradient that the job has got; negative if it was not measured."""
     turn: float = -1.0
     """1 less the cosine between that activation's mean over its tokens and those before it; negative likewise."""
+    tally: PairTally = NO_TALLY
+    """The margins of the microbatch, on the last stage of a preference tuning."""
 
 
 @dataclass(frozen=True)

@@ -17,7 +17,7 @@ RARE_ROUNDS = 2
 
 def has_local_steps(setup: StepSetup, step: int) -> bool:
     """Whether a round of local steps begins at a step. Steps that calibrate or close average as without them."""
-    return setup.averaging.has_local_steps and step < setup.steps and not setup.codec_steps.calibrates(step)
+    return setup.averaging.has_local_steps and step < setup.steps and not setup.codec_steps.prepares(step)
 
 
 def planned_length(setup: StepSetup, step: int, *, saves: bool) -> int:

@@ -89,7 +89,12 @@ class AveragePhase(Phase):
             return self.name
         context.timeouts.done(context.now, ("prepared",), 3)
         planner = self._slot.planner
-        outcome = averaging.outcome(planner.validated, closing=planner.closing, step_losses=planner.round.losses)
+        outcome = averaging.outcome(
+            planner.validated,
+            closing=planner.closing,
+            step_losses=planner.round.losses,
+            held_out=planner.validated_tally,
+        )
         if outcome.decision is not None:
             self._slot.proposal = outcome.decision
             self._slot.broadcast.averages = {peer: one.signed for peer, one in averaging.reports.items() if one.signed}

@@ -238,6 +238,7 @@ class PlanFollower(Part):
             signed=signed,
             sums=sums,
             passes=worker.passes,
+            tally=worker.tally,
             snapshots=context.rollback_candidates if order.signed else (),
         )
         self._ready, self._heartbeats, context.plan.reported = report, 0, report

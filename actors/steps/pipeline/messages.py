@@ -8,6 +8,7 @@ from actors.steps.consensus.evidence import SignedAnswer
 from actors.steps.consensus.planned_route import PlannedRoute
 from actors.steps.core.shard_jobs import Purpose
 from actors.steps.schema.message import ADDED, Channel, StepMessage
+from sharding.plan.pairs import NO_TALLY, PairTally
 
 
 @dataclass(frozen=True)
@@ -60,6 +61,8 @@ class PipelineDone(StepMessage):
     purpose: Purpose
     loss: float
     route: PlannedRoute
+    tally: PairTally = field(default=NO_TALLY, metadata=ADDED)
+    """The margins of a validation microbatch in a preference tuning."""
 
 
 @dataclass(frozen=True)
@@ -71,6 +74,8 @@ class MicrobatchDone(StepMessage):
     purpose: Purpose
     loss: float
     route: PlannedRoute
+    tally: PairTally = field(default=NO_TALLY, metadata=ADDED)
+    """The margins of a validation microbatch in a preference tuning."""
 
 
 @dataclass(frozen=True)

@@ -97,7 +97,9 @@ class MicrobatchOrigin(Part):
             return
         context.timeouts.done(context.now, ("origin", *key), self._depth())
         self._landed(key)
-        done = MicrobatchDone(message.step_id, message.index, message.purpose, message.loss, message.route)
+        done = MicrobatchDone(
+            message.step_id, message.index, message.purpose, message.loss, message.route, message.tally
+        )
         self._done[key] = self._untold[key] = done
         if not (context.is_large and (self._flying or self._queue)):
             self.tell_leader()

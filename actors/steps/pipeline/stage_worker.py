@@ -34,6 +34,7 @@ from actors.steps.pipeline.messages import Backward, Forward, MicrobatchDone, Mi
 from actors.steps.pipeline.pass_watch import PassWatch
 from actors.steps.pipeline.schedules import SCHEDULES
 from actors.steps.pipeline.shard_queue import ShardQueue
+from sharding.plan.pairs import NO_TALLY
 
 PROBE_GROWTH = 1.25
 """Factor by which the assumed speed of a replica without work grows each step."""
@@ -115,7 +116,7 @@ class StageWorker(Part):
         self._inner_steps = InnerSteps()
         self._plans: dict[int, PlanNumber] = {}
         """With local steps: job that may count a microbatch -> plan of the microbatch's route."""
-        self.passes = 0
+        self.passes, self.tally = 0, NO_TALLY
         """See `ReadyToCommit`."""
         self._told_speed = 0.0
         self._tokens = 0
@@ -158,7 +159,7 @@ class StageWorker(Part):
         self._losses.clear()
         self._plans.clear()
         self.counted, self._passed = {}, {}
-        self._inner_steps, self.passes = InnerSteps(), 0
+        self._inner_steps, self.passes, self.tally = InnerSteps(), 0, NO_TALLY
 
     def _forget(self, key: Key) -> None:
         """Stop work on a microbatch. What the shards have begun is counted."""
@@ -238,6 +239,8 @@ class StageWorker(Part):
         entry = self._entries.get((job.purpose, index))
         loss, plan = self._losses.pop(job.number, event.loss), self._plans.pop(job.number, None)
         new = job.kind in COUNTED and self._queue.counts(job.number) and self._count(index, loss)
+        if new and event.tally.pairs:
+            self.tally += event.tally
         if entry is not None and entry.job == job.number:
             if job.kind in (JobKind.LOSS, JobKind.BACKWARD):
                 self._passed[index] = entry.message.route.replicas
@@ -313,7 +316,7 @@ class StageWorker(Part):
                 self._await_gradient(message, following)
                 return
         elif stage == 0 or event.job.kind is JobKind.EVALUATE:
-            done = (message.step_id, message.index, message.purpose, loss, message.route)
+            done = (message.step_id, message.index, message.purpose, loss, message.route, event.tally)
             if message.route.origin in context.peers.reachable:
                 context.send(message.route.origin, PipelineDone(*done))
             else:  # the origin would report it to the leader

@@ -24,6 +24,7 @@ from actors.steps.planning.commit_proposal import (
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.planning.signed_averages import disproved, has_signed, statement_of
 from actors.steps.schema.bitmap import to_bitmap
+from sharding.plan.pairs import NO_TALLY, PairTally
 
 MAX_MISMATCHES = 2
 """A step is averaged again this often when the replicas' reports do not match. Then it continues without those that
@@ -156,7 +157,12 @@ class AveragingRounds:
         return self._stuck[peer] >= MAX_STALLS
 
     def outcome(
-        self, validated: Sequence[float], *, closing: bool, step_losses: Sequence[float] = ()
+        self,
+        validated: Sequence[float],
+        *,
+        closing: bool,
+        step_losses: Sequence[float] = (),
+        held_out: PairTally = NO_TALLY,
     ) -> AveragingOutcome:
         """Return what follows now that all are ready.
 
@@ -164,6 +170,7 @@ class AveragingRounds:
             validated: losses of the validation microbatches.
             closing: nothing was trained in this step.
             step_losses: with local steps, the loss of each.
+            held_out: the margins of the validation, in a preference tuning.
         """
         context, member_reports, order, reports = self._context, self._member_reports, self._order, self.reports
         assert order is not None
@@ -183,6 +190,9 @@ class AveragingRounds:
         losses = step_losses if is_local else [member_reports.counted.loss(index) for index in microbatches]
         sources = [context.name(peer) for peer in member_reports.workers() if member_reports.reports[peer].data_ok]
         record = commit_record(context, reports, norm, losses, validated, sources, self._counted_at)
+        if context.setup.train.has_pairs:
+            tally = sum((reports[peer].tally for peer in order.groups[context.last_stage]), NO_TALLY)
+            record = replace(record, tally=tally, validation_tally=held_out)
         record = round_record(context, record, losses) if is_local else record
         return AveragingOutcome(step_decision(context, order, reports, record, closing=closing))
 

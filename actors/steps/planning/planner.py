@@ -24,6 +24,7 @@ from actors.steps.routing.connected_workers import Unreachable, connected
 from actors.steps.routing.lanes import LaneChoice
 from actors.steps.routing.route_choice import RouteChoice
 from actors.steps.routing.stragglers import Segment, Straggler, StragglerWatch, segments
+from sharding.plan.pairs import NO_TALLY, PairTally
 
 Key = tuple[Purpose, int]
 STRAGGLER_SPEED = 0.25
@@ -59,6 +60,7 @@ class Planner:
         self._stalls = 0
         """Timeouts in this slot. Progress does not reset them: a slow link would get copies of microbatches again."""
         self._validated: dict[int, float] = {}
+        self._tallies: dict[int, PairTally] = {}
         self._overdue: set[Key] = set()
         """Microbatches that did not come back in time since the last plan."""
         self._slow_workers: dict[str, float] = {}
@@ -87,6 +89,12 @@ class Planner:
     def validated(self) -> list[float]:
         """Losses of the validation microbatches, ordered by index."""
         return self._losses()[: self._context.setup.validation_microbatches] if self._validates else []
+
+    @property
+    def validated_tally(self) -> PairTally:
+        """The margins of the validation. A leader that has taken over a round of local steps knows only its losses."""
+        tallies = [self._tallies.get(index) for index in range(len(self.validated))]
+        return sum(filter(None, tallies), NO_TALLY) if all(tallies) else NO_TALLY
 
     @cached_property
     def _validates(self) -> bool:
@@ -183,6 +191,8 @@ class Planner:
             self._open.discard((Purpose.VALIDATE, message.index))
             if message.index not in self._validated:
                 self._validated[message.index] = message.loss
+                if message.tally.is_plausible(self._context.setup.train.microbatch_size // 2):
+                    self._tallies[message.index] = message.tally
                 self._report_check()
         elif member_reports.resetting.keys().isdisjoint(route.replicas):
             member_reports.counted.completed(message.index, message.loss, route.replicas)

@@ -383,4 +383,6 @@ class StateFetcher(Part):
         setup, stage, step = self._context.setup, self._context.me.stage, offer.commit - offer.length
         calibrates = self.gradient_length and setup.codec_steps.calibrates(step)
         length = setup.calibration_lengths[stage] if calibrates else self.gradient_length
+        if length and setup.codec_steps.scores(step):
+            length = setup.train.pairs_per_step
         return format_of_step(setup, stage, step, length, offer.replicas if length else 1)

@@ -10,6 +10,7 @@ from contextlib import ExitStack
 from typing import BinaryIO
 
 from orchestrator.data.corpus.conversations import FIELDS, Document, field_name, has_conversation
+from orchestrator.data.corpus.pairs import PAIR_FIELD
 from orchestrator.data.corpus.reading import MAX_ROW_BYTES, Reading, row_too_large
 from orchestrator.data.corpus.rows import documents_in, has_document, matching_names, no_field
 from orchestrator.data.errors import DataError
@@ -35,7 +36,11 @@ def read_parquet(stream: BinaryIO, field: str, path: str, reading: Reading | Non
         if not has_document(names, field):
             raise no_field(path, field, names)
         wanted = matching_names(names, field)
-        columns = [name for name in names if name in wanted or (field_name(name) in FIELDS and has_conversation(names))]
+        columns = [
+            name
+            for name in names
+            if name in wanted or field == PAIR_FIELD or (field_name(name) in FIELDS and has_conversation(names))
+        ]
         rows = (row for batch in table.iter_batches(_ROWS_AT_ONCE, columns=columns) for row in batch.to_pylist())
         for number, row in enumerate(rows, start=1):
             if any(isinstance(cell, str) and len(cell) > MAX_ROW_BYTES for cell in row.values()):

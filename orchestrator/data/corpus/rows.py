@@ -16,6 +16,7 @@ from orchestrator.data.corpus.conversations import (
     has_conversation,
     turns_in,
 )
+from orchestrator.data.corpus.pairs import PAIR_FIELD, answer_fields, no_pair, pair_in
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes, Topic
 
@@ -40,15 +41,25 @@ def matching_names(names: Collection[Any], field: str) -> list[str]:
 
 def has_document(names: Collection[Any], field: str) -> bool:
     """Whether rows with these fields have a text or a conversation."""
+    if field == PAIR_FIELD:
+        return answer_fields(names) is not None
     return bool(matching_names(names, field)) or has_conversation(list(names))
 
 
 def documents_in(row: object, field: str, place: str, notes: Notes) -> Iterator[Document]:
     """Yield the document of a row, or count the row as one without text. Raises DataError."""
-    if document := document_in(row, field, place):
-        yield document
+    documents = _pair(row, place) if field == PAIR_FIELD else (document_in(row, field, place),)
+    if all(documents):
+        yield from documents
     else:
         notes.add(Topic.SKIPPED, "with an empty or null text", os.path.basename(place))
+
+
+def _pair(row: object, place: str) -> tuple[Document, ...]:
+    try:
+        return (b"",) if row is None or (isinstance(row, Mapping) and _is_blank(row)) else pair_in(row, place)
+    except NullTextError:
+        return (b"",)
 
 
 def document_in(row: object, field: str, place: str) -> Document:
@@ -103,6 +114,8 @@ def text_in(row: object, field: str, place: str) -> bytes:
 
 def no_field(place: str, field: str, names: Collection[Any], more: str = "") -> DataError:
     """Return the error for a row or table with these names of fields. `more` is another possible mend."""
+    if field == PAIR_FIELD:
+        return no_pair(place)
     listed = sorted(map(str, names))
     shown = [name if name.isprintable() and len(name) <= 40 else repr(name[:40]) for name in listed[:_SHOWN_NAMES]]
     known = f" (it has: {', '.join(shown)}{', ...' * (len(listed) > _SHOWN_NAMES)})" if listed else ""

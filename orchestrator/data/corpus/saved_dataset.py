@@ -14,6 +14,7 @@ from orchestrator.data.corpus.conversations import FIELDS, Document, field_name,
 from orchestrator.data.corpus.file_search import Listing
 from orchestrator.data.corpus.files import TextFiles, readable
 from orchestrator.data.corpus.formats import check_pointer
+from orchestrator.data.corpus.pairs import PAIR_FIELD
 from orchestrator.data.corpus.reading import MAX_ROW_BYTES, Reading, row_too_large
 from orchestrator.data.corpus.rows import documents_in, has_document, matching_names, no_field
 from orchestrator.data.errors import DataError
@@ -69,7 +70,9 @@ class SavedDataset(TextFiles):
         if not has_document(names, field):
             raise no_field(f"data.source '{self._source}'", field, names)
         wanted = matching_names(names, field)
-        wanted += [name for name in names if field_name(name) in FIELDS and has_conversation(names)]
+        wanted += [
+            name for name in names if field == PAIR_FIELD or (field_name(name) in FIELDS and has_conversation(names))
+        ]
         for place, row in self.rows(list(dict.fromkeys(wanted))):
             if any(isinstance(cell, str) and len(cell) > MAX_ROW_BYTES for cell in row.values()):
                 raise row_too_large(place)

@@ -14,6 +14,7 @@ from actors.interface.counted_tokens import plain_ids
 from actors.interface.token_source import TokenSourceOpener
 from actors.steps.core.setup import TrainConfig
 from orchestrator.data.config import NO_CORPUS, DataConfig
+from orchestrator.data.corpus.pairs import PAIR_FIELD, no_pair
 from orchestrator.data.errors import DataError
 from orchestrator.data.fingerprint import data_fingerprint, mixed_fingerprint
 from orchestrator.data.notes import Notes
@@ -23,11 +24,14 @@ from orchestrator.data.samples.leaks import Samples, is_enough, without_leaks
 from orchestrator.data.samples.microbatches import FirstSample as FirstSample
 from orchestrator.data.samples.microbatches import Microbatches
 from orchestrator.data.samples.mix import shares_of, turn
+from orchestrator.data.samples.pairs import PairSamples, plan_pairs
 from orchestrator.data.samples.permutation import Permutation
 from orchestrator.data.samples.windows import plan_windows
 from orchestrator.data.stored.opening import CorpusIds, checked_tokenizer, leaving_out_copies, open_ids
-from orchestrator.data.tokens.id_store import Tokens
+from orchestrator.data.tokens.id_store import Tokens, TokenSequence
+from orchestrator.data.tokens.tokenised import Tokenised
 from orchestrator.data.tokens.tokenizer import SubwordTokenizer, Tokenizer
+from sharding.plan.pairs import NO_PAIR, held_out_pair, trained_pair
 
 _BEGINNING_TOKENS = 200
 """Decoded to show a user what the run trains on."""
@@ -83,6 +87,8 @@ class DataDescription:
     """Whether a source has ids instead of text. Its documents and bytes are not known."""
     parts: tuple[tuple[str, float, DataDescription], ...] = ()
     """Of a mix: each source, with its share of the samples."""
+    has_pairs: bool = False
+    """Whether each two documents, and each two samples, are a pair of a preference tuning."""
 
 
 class CorpusTokens(Microbatches):
@@ -123,6 +129,11 @@ class CorpusTokens(Microbatches):
         """The token ids."""
         return self._corpus
 
+    @property
+    def corpora(self) -> list[TokenSequence]:
+        """The token ids of each source."""
+        return [self._corpus.ids]
+
     @cached_property
     def tokenizer(self) -> Tokenizer:
         """The tokenizer of the corpus."""
@@ -158,6 +169,7 @@ class CorpusTokens(Microbatches):
             has_separator=self.tokenizer.separator is not None,
             copies=replace(self._copies, leak=leak, unused=planned.validation - windows.validation),
             has_given_ids=record.has_given_ids,
+            has_pairs=self._train.has_pairs,
         )
 
     def held_out(self) -> list[Passage]:
@@ -190,6 +202,46 @@ class CorpusTokens(Microbatches):
         return sample if self.every_token_counts or number < held else ~plain_ids(sample)
 
 
+class PairTokens(CorpusTokens):
+    """Implements `PairSource`. `sharding.plan.pairs` numbers the pairs, and says which one each sample belongs to."""
+
+    @cached_property
+    def _clean(self) -> Samples:
+        return self._planned  # equal pairs have equal prompts, so they are on the same side
+
+    @property
+    def _can_be_searched(self) -> bool:
+        return False
+
+    def pairs(self, numbers: Sequence[int]) -> Tokens:
+        """Return the chosen and the rejected sequence of each of these pairs, shape [B, T + 1]."""
+        return np.array([self._side(pair, side) for pair in numbers for side in (0, 1)], np.int32)
+
+    def train_sample(self, number: int) -> Tokens:
+        """Return a sample of the infinite sequence of epochs, shape [T + 1]."""
+        return self._side(trained_pair(self._train, number // 2), number % 2)
+
+    def validation_sample(self, number: int) -> Tokens:
+        """Return a held-out sample, shape [T + 1]. After the last one, no token counts."""
+        return self._side(held_out_pair(self._train, number // 2), number % 2)
+
+    def row_of(self, pair: int) -> int:
+        """Return the number of a trained pair among the rows that were read."""
+        assert isinstance(self._planned, PairSamples)
+        assert self._corpus.index is not None
+        return (
+            int(np.searchsorted(np.cumsum(self._corpus.index[:, 0]), self._planned.trained[2 * pair, 0], "right")) // 2
+        )
+
+    def _side(self, pair: int, side: int) -> Tokens:
+        ids, trained = self._corpus.ids, self._train.pairs
+        if pair == NO_PAIR:
+            return ~plain_ids(self._planned.train_sample(ids, 0))
+        if pair < trained:
+            return self._planned.train_sample(ids, 2 * pair + side)
+        return self._planned.validation_sample(ids, 2 * (pair - trained) + side)
+
+
 class MixedTokens(Microbatches):
     """Implements `TokenSource` for several sources, which take turns by `mix.turn`, in training and in validation.
 
@@ -207,6 +259,11 @@ class MixedTokens(Microbatches):
         self.every_token_counts = all(tokens.every_token_counts for tokens in sources)
         self.may_wait = any(tokens.may_wait for tokens in sources)
         self.fingerprint = mixed_fingerprint([(str(share), tokens.fingerprint) for _, share, tokens in ordered])
+
+    @property
+    def corpora(self) -> list[TokenSequence]:
+        """The token ids of each source."""
+        return [tokens.corpus.ids for tokens in self._sources]
 
     @property
     def tokenizer(self) -> Tokenizer:
@@ -269,6 +326,8 @@ class OpenTokens:
                 f"data.holdout is 0, but train.validate_every is {self.train.validate_every}: set data.holdout above 0 "
                 "or train.validate_every to 0."
             )
+        if self.train.has_pairs:
+            return self._pairs(on_build)
         sources = self.data.sources()
         if len(sources) == 1:
             return self._one(sources[0][0], self.begin, on_build)
@@ -279,6 +338,16 @@ class OpenTokens:
         ]
         _check_mix([(name, tokens.corpus) for name, _, tokens in parts])
         return MixedTokens(parts, self.train, self.begin)
+
+    def _pairs(self, on_build: Callable[[], None]) -> PairTokens:
+        data, train = replace(self.data, field=PAIR_FIELD), self.train
+        corpus = open_ids(data, on_build)
+        if corpus.index is None or not isinstance(corpus, Tokenised) or corpus.record.has_given_ids:
+            raise no_pair(f"data.source '{data.source}'")
+        planned = plan_pairs(corpus.ids, corpus.index, train.seq_len, data.holdout, corpus.separator or 0, data.source)
+        if not 0 < train.pairs <= planned.train // 2:  # the launcher has not counted them yet
+            train = replace(train, pairs=planned.train // 2, held_out_pairs=planned.validation // 2)
+        return PairTokens(corpus, planned, train, self.begin, data=data)
 
     def _one(self, data: DataConfig, begin: FirstSample, on_build: Callable[[], None]) -> CorpusTokens:
         corpus = open_ids(data, on_build)

@@ -121,6 +121,7 @@ class SubwordTokenizer:
         self._definition = definition
         self.settings: Mapping[str, Any] = dict(settings or {})
         added = self._library.get_added_tokens_decoder()
+        self.added: dict[int, str] = {token: one.content for token, one in added.items()}
         self.special_ids = [token for token in sorted(added) if added[token].special]
         self.special_names = [added[token].content for token in self.special_ids]
         self.separator: int | None = self._first_known(

@@ -67,8 +67,8 @@ def mean_round_steps(config: RunConfig) -> float:
     if not config.averaging.has_local_steps:
         return 1.0
     grown = replace(config, averaging=replace(config.averaging, growth=0), train=replace(config.train, steps=ENDLESS))
-    calibrates = config.codec_steps.calibrates
-    rounds = (one for one in undisturbed_rounds(grown) if not calibrates(one.start))
+    prepares = config.codec_steps.prepares
+    rounds = (one for one in undisturbed_rounds(grown) if not prepares(one.start))
     return fmean(map(len, islice(rounds, SAMPLED)))
 
 

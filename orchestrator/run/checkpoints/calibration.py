@@ -16,7 +16,8 @@ from sharding.plan.partition import partition
 def saved_run(manifest: Manifest) -> RunConfig:
     """Return the sections of a checkpoint's run that decide its steps; the defaults for a run from scratch."""
     saved, config = saved_settings(manifest), RunConfig()
-    if not any(saved.get("model", {}).get(name) for name in ("pretrained", "pretrained_hash")):
+    has_scored = any(saved.get("train", {}).get(name) for name in ("pairs", "scoring_steps"))
+    if not (has_scored or any(saved.get("model", {}).get(name) for name in ("pretrained", "pretrained_hash"))):
         return config
     names = ("model", "train", "layout", "codec")
     return dataclasses.replace(

@@ -19,6 +19,8 @@ from checkpoint.storage.store import Store
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.checkpoints.calibration import with_calibration
 from orchestrator.run.checkpoints.held_out import KEPT, NOT_CLEAN, held_out_after
+from orchestrator.run.checkpoints.scoring import with_scoring
+from orchestrator.run.new_tokens import with_saved_tokens
 from orchestrator.saved.best import best_checkpoint, resumed_best
 from orchestrator.saved.changed_settings import (
     changed_settings,
@@ -138,7 +140,8 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
             manifest, unusable = choose_checkpoint(store, settings, skip)
     except ValueError as error:
         raise ConfigError(f"checkpoint.resume={settings.resume}: {error}") from None
-    config = with_calibration(config, manifest)
+    config = with_scoring(with_calibration(config, manifest), manifest, report_event)
+    config = with_saved_tokens(config, manifest, report_event)
     updates = config.codec_steps.updates_before(manifest.id.commit)
     if config.site.trains and updates >= config.train.steps:
         raise ConfigError(

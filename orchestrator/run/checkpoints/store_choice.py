@@ -72,6 +72,8 @@ def _with(config: RunConfig, **changes: Any) -> RunConfig:
 def _training(config: RunConfig) -> dict[str, object]:
     """Return the settings that decide what is trained."""
     codec = dataclasses.replace(config.codec, calibration_steps=[])
+    config = dataclasses.replace(config, train=dataclasses.replace(config.train, scoring_steps=[]))
+    config = dataclasses.replace(config, model=dataclasses.replace(config.model, trained_tokens=[]))
     unchecked = dataclasses.replace(config.consensus, check_share=0.0)
     config = dataclasses.replace(config, shares=SharesConfig(), serve=ServeConfig(), consensus=unchecked)
     return shared_values(dataclasses.replace(config, checkpoint=CheckpointConfig(), codec=codec))

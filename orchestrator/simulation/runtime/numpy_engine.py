@@ -125,6 +125,7 @@ class NumpyEngine:
         labels_BT: Array,
         backward: tuple[Arrays, Arrays] | float | None,
         perturb: Callable[[Array], Array] | None = None,
+        index: int = 0,
     ) -> tuple[Arrays, Arrays]:
         """The stage's output and its input's gradient; nothing is counted or kept."""
         change = perturb or (lambda values: values)

@@ -162,7 +162,9 @@ class NumpyShardGroup:
                 self._times = replace(times, forward=times.forward + busy)
             else:
                 self._times = replace(times, backward=times.backward + busy)
-            return JobResult(*self._shard.compute(job, tensors), busy, self._times, *self._shard.received)
+            return JobResult(
+                *self._shard.compute(job, tensors), busy, self._times, *self._shard.received, self._shard.tally
+            )
 
         return self._do(seconds, compute)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 import time as clock
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TypeVar
 
 T = TypeVar("T")
@@ -113,8 +113,18 @@ def split(values: Sequence[T], parts: int) -> list[Sequence[T]]:
     return [values[i * len(values) // parts : (i + 1) * len(values) // parts] for i in range(parts)]
 
 
+def margins(figures: Mapping[str, float], before: str = "") -> str:
+    """Return the margin and the accuracy of a preference tuning after `before`, or nothing without them."""
+    return f"{before}margin {figures['margin']:.3f}, accuracy {figures['accuracy']:.0%}" if figures else ""
+
+
 def loss_unit(config: dict[str, object]) -> str:
-    """`nats/byte` for the byte tokenizer, whose tokens are bytes; `nats/token` for every other."""
+    """`nats/byte` for the byte tokenizer, whose tokens are bytes; `nats/token` for every other.
+
+    The loss of a preference tuning is that of a pair.
+    """
+    if isinstance(train := config.get("train"), dict) and train.get("objective") == "dpo":
+        return "nats/pair"
     data = config.get("data")
     tokenizer = data.get("tokenizer", "") if isinstance(data, dict) else ""
     return "nats/byte" if tokenizer == "bytes" else "nats/token"

@@ -19,6 +19,11 @@ from orchestrator.telemetry.page.timeline import ACTIVITIES, GLYPHS, LEGEND, ste
 
 TONES = {"finished": "good", "failed": "bad", "stopped": "note"}
 PURPOSES = (("boundary", "boundary-bytes"), ("averaging", "averaging-bytes"), ("control", "control-bytes"))
+PREFERENCES = {
+    "margin": ("How much more the chosen answer has gained than the rejected one, times beta.", "{:.3g}"),
+    "accuracy": ("The share of pairs with a positive margin.", "{:.0%}"),
+}
+"""The explanation and the format of each figure of a preference tuning."""
 MAX_DEVICE_KINDS = 8
 MAX_INCIDENTS = 500
 MAX_RANGES = 5
@@ -51,6 +56,8 @@ def _sections(report: Mapping[str, Any], box: Markup | None) -> list[Markup]:
         parts.append(_mesh(report))
     if trains(report):
         parts.append(tag("div", _loss(report), _throughput(report), class_="pair"))
+        if report["config"].get("train", {}).get("objective") == "dpo":
+            parts.append(tag("div", *(_preference(report, name) for name in PREFERENCES), class_="pair"))
         if report["participants"] or any(report["totals"]["boundary_bytes_by_boundary"].values()):
             parts.append(tag("div", _bytes(report), _counted(report), class_="pair"))
     if any(participant["profile"] for participant in report["participants"]):
@@ -155,6 +162,19 @@ def _loss(report: Mapping[str, Any]) -> Markup:
     chart = line_chart(precise, "Loss over steps", lambda y: write(y) if y == round(y, 3) else loss(y))
     legend = _legend([("training", "loss"), ("validation, held-out text", "held")])
     return _section(f"Loss, {loss_unit(dict(report['config']))}", "", legend, tag("div", chart, class_="chart"))
+
+
+def _preference(report: Mapping[str, Any], name: str) -> Markup:
+    hint, form = PREFERENCES[name]
+    training = [(step["step"] + 1, step[name]) for step in report["steps"] if step.get(name) is not None]
+    held_out = [(point["step"], point[name]) for point in report["validation"] if point.get(name) is not None]
+    series = (
+        Series("training", "loss", training, every=_every(report)),
+        Series("validation", "held", held_out, dots=True),
+    )
+    chart = line_chart([one for one in series if one.points], f"{name.capitalize()} over steps", form.format)
+    legend = _legend([("training", "loss"), ("validation, held-out pairs", "held")])
+    return _section(name.capitalize(), hint, legend, tag("div", chart, class_="chart"))
 
 
 def _throughput(report: Mapping[str, Any]) -> Markup:

@@ -17,7 +17,7 @@ MAX_TILES = 6
 def tiles(report: Mapping[str, Any]) -> Markup:
     """Return tiles with loss, speed and size of a run."""
     usual = (_own_work, _loss, _speed, _tokens, _participants, _share, _bytes)
-    rows = ((_steps, _time_left, _model, _checkpoint, _requests), usual)
+    rows = ((_steps, _time_left, _best, _accuracy, _model, _checkpoint, _requests), usual)
     if not trains(report):
         return _row(report, (_requests, _model, _checkpoint, _participants, _share))
     return join([_row(report, row) for row in rows])
@@ -72,6 +72,24 @@ def _time_left(report: Mapping[str, Any]) -> Markup | None:
         return None
     left = progress["remaining_s"]
     return _tile("Time left", duration(left), "", "known after the first step" if left is None else "without pauses")
+
+
+def _best(report: Mapping[str, Any]) -> Markup | None:
+    train = report["config"].get("train", {})
+    points = [(point["loss"], point["step"]) for point in report["validation"] if point["loss"] is not None]
+    if not (points and (train.get("keep_best") or train.get("patience"))):
+        return None
+    lowest, step = min(points)
+    return _tile("Lowest validation loss", loss(lowest), "", f"at step {step:,}")
+
+
+def _accuracy(report: Mapping[str, Any]) -> Markup | None:
+    last = next((point for point in reversed(report["validation"]) if point.get("margin") is not None), None)
+    if last is None:
+        return None
+    return _tile(
+        "Held-out accuracy", f"{last['accuracy']:.0%}", "", f"margin {last['margin']:.3f} at step {last['step']:,}"
+    )
 
 
 def _model(report: Mapping[str, Any]) -> Markup | None:

@@ -15,6 +15,7 @@ from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.output.ranges import Ranges
 from orchestrator.telemetry.report.thinned_series import Key, Measure, ThinnedSeries
 from orchestrator.telemetry.report.totals import StepFigures, StepSums
+from sharding.plan.pairs import NO_TALLY, PairTally
 
 PAGE_STEPS = 256
 CACHED_PAGES = 5
@@ -117,6 +118,8 @@ class StepSeries:
     def __init__(self) -> None:
         self._steps = ThinnedSeries(STEP_PEAKS, extremes=(lambda one: one[1], lambda one: -one[1]))
         self._validation = ThinnedSeries(VALIDATION_PEAKS)
+        self._tallies: dict[Key, PairTally] = {}
+        """The margins of the validations that are kept."""
         self._closing = ThinnedSeries[Timed](())
         self._table = StepTable()
         self._present = Ranges()
@@ -144,6 +147,9 @@ class StepSeries:
         series.put(key, (record, at))
         if record.validation_loss is not None:
             self._validation.put(key, record.validation_loss)
+        if record.validation_tally.pairs:
+            tallies = self._tallies | {key: record.validation_tally}
+            self._tallies = {one: tallies[one] for one, _ in self._validation.items() if one in tallies}
         self._present.add(record.step)
         self.sums.add(figures)
         return True
@@ -177,6 +183,7 @@ class StepSeries:
 
     def _remove(self, key: Key, figures: StepFigures) -> None:
         self._table.delete(*key)
+        self._tallies.pop(key, None)
         for series in (self._steps, self._closing, self._validation):
             series.discard(key)
         self._present.discard(key[0])
@@ -193,7 +200,10 @@ class StepSeries:
 
     def validation(self) -> list[dict[str, Any]]:
         """Return `validation` of report.json."""
-        return [{"step": step, "loss": loss} for (step, _), loss in self._validation.items()]
+        return [
+            {"step": key[0], "loss": loss, **self._tallies.get(key, NO_TALLY).figures()}
+            for key, loss in self._validation.items()
+        ]
 
     @property
     def is_thinned(self) -> bool:
@@ -228,6 +238,7 @@ def step_entry(record: CommitRecord, at: float) -> dict[str, Any]:
         "commit": record.commit,
         "time": at,
         "loss": record.loss,
+        **record.tally.figures(),
         "grad_norm": record.grad_norm,
         "clip_factor": record.clip_factor,
         "lr": record.lr,

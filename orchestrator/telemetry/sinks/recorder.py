@@ -28,6 +28,7 @@ from orchestrator.telemetry.incidents.incident import Incident
 from orchestrator.telemetry.report.report import MAX_EVENTS, Report
 from orchestrator.telemetry.report.thinned_series import MAX_POINTS
 from orchestrator.telemetry.sinks.base import OutputDelayedError
+from sharding.plan.pairs import PairTally
 
 MIN_REPORT_INTERVAL_S = 10.0
 MAX_REPORT_SHARE = 0.05
@@ -267,6 +268,7 @@ def record_from(line: Mapping[str, Any]) -> CommitRecord:
     values["profiles"] = {name: _profile_from(profile) for name, profile in profiles.items()}
     if values.get("round") is not None:
         values["round"] = tuple(values["round"])
+    values |= {name: PairTally(**values[name]) for name in ("tally", "validation_tally") if name in values}
     return CommitRecord(**values)
 
 

@@ -152,5 +152,7 @@ def values(record: CommitRecord) -> dict[str, Any]:
         "averaging_bytes": record.averaging_bytes,
         "control_bytes": record.control_bytes,
     }
+    found |= record.tally.figures()
+    found |= {f"validation_{name}": value for name, value in record.validation_tally.figures().items()}
     found |= {f"boundary_bytes/{boundary}": sent for boundary, sent in record.boundary_bytes.items()}
     return {k: v for k, v in found.items() if v is not None and math.isfinite(v)} | {"step": record.step}

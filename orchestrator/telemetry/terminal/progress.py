@@ -15,7 +15,7 @@ from rich.text import Text
 from actors.interface.status import Event, MeshStatus, RunPhase
 from actors.run_events.base import Severity
 from actors.steps.consensus.commit_record import CommitRecord
-from orchestrator.telemetry.format.text import count, duration, loss, shorten, size, sparkline
+from orchestrator.telemetry.format.text import count, duration, loss, margins, shorten, size, sparkline
 from orchestrator.telemetry.incidents.incident import Incident
 from orchestrator.telemetry.incidents.waiting import waiting_for
 from orchestrator.telemetry.report.report import Report
@@ -88,8 +88,10 @@ class LineProgress:
                 ends = record.commit == record.round[1] and record.averaging_bytes  # single replicas average nothing
                 traffic = [f"round of {steps} averaged, {size(steps * record.averaging_bytes)}"] if ends else []
             parts += self._step(record.step, record.loss, traffic)
+            parts += [margins(record.tally.figures())] if record.tally.pairs else []
         if record.validation_loss is not None:
-            parts.append(f"validation at commit {record.step}: {loss(record.validation_loss)}")
+            pairs = margins(record.validation_tally.figures(), ", ")
+            parts.append(f"validation at commit {record.step}: {loss(record.validation_loss)}{pairs}")
         if parts or not is_printed:
             self._print(" | ".join(parts))
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from actors.interface.status import Event, ParticipantStatus
 from actors.steps.consensus.commit_record import CommitRecord
-from orchestrator.telemetry.format.text import count, duration, loss
+from orchestrator.telemetry.format.text import count, duration, loss, margins
 from orchestrator.telemetry.profile.run_profile import RunProfile
 from orchestrator.telemetry.report.pace import RECENT, Pace
 from orchestrator.telemetry.report.report import Report
@@ -36,6 +36,8 @@ class ProgressStats:
         self._profile = RunProfile(codec)
         self.last: CommitRecord | None = None
         self.validation: float | None = None
+        self.margins = ""
+        """The margin and the accuracy of the newest validation, in a preference tuning."""
         self.losses: list[float] = []
         """Of every `_stride`-th step."""
         self.uncommitted: dict[int, float] = {}
@@ -56,7 +58,7 @@ class ProgressStats:
         if self.last is not None and (record.era, record.step) < (self.last.era, self.last.step):
             return
         if record.validation_loss is not None:
-            self.validation = record.validation_loss
+            self.validation, self.margins = record.validation_loss, margins(record.validation_tally.figures(), ", ")
         if record.loss is None and record.tokens == 0:
             return
         self.last = record
@@ -148,7 +150,7 @@ class ProgressStats:
             steps = f"{self.committed_steps}/{self.steps}" if self.steps else f"{self.committed_steps}"
             took = duration(seconds) + " of training" * (not self.pauses_count)
             lines.append(f"{steps} steps, {count(self._tokens)} tokens in {took}, {speed} tokens/s")
-            lines.append(f"loss {loss(self.last.loss)}, validation {loss(self.validation)}")
+            lines.append(f"loss {loss(self.last.loss)}, validation {loss(self.validation)}{self.margins}")
         if (bottleneck := self._profile.bottleneck) is not None:
             lines.append(bottleneck.sentence)
         if outcome:

@@ -12,7 +12,7 @@ from checkpoint.format.seal import SealTerms
 from orchestrator.cli.main import main
 from orchestrator.export import asking
 from orchestrator.trustee.stored_runs import StoredRuns
-from tests.orchestrator.export.runs import SMALL, train
+from tests.orchestrator.export.runs import SMALL, base_model, train
 
 pytestmark = pytest.mark.slow
 
@@ -98,3 +98,17 @@ def test_an_owner_who_is_the_only_trustee_exports_at_once(tessera, sealed):
     assert tessera("owner", "export", "sealed", "model")[0] == 0
     assert files("model") == files("expected")
     assert "needs the trustee owner" in tessera("ada", "generate", "sealed", "--prompt", "a")[1]
+
+
+def test_one_consent_covers_the_merged_model_and_the_adapter(tessera, sealed):
+    owner, ada = (tessera(who, "trustee", "key", who)[1].split()[0] for who in ("owner", "ada"))
+    terms = SealTerms(owner, "t", "a-run", (ada,), 1, (0.25,) * 4, 0.5)
+    train(f"model.pretrained={base_model('llama 3')}", "model.lora_rank=2", url="sealed", seal=terms)
+    export = "owner", "export", "--wait", "1e-9", "sealed"
+    request = code_in(tessera(*export, "model")[1])
+    assert tessera("ada", "trustee", "approve", "ada", "sealed", "--request", request)[0] == 0
+    code, said = tessera(*export, "model")
+    assert code == 0 and "covers the adapter" in said
+    assert tessera(*export, "adapter", "--adapter")[0] == 0
+    assert "adapter_model.safetensors" in files("adapter")
+    assert tessera(*export, "again")[0] == 2, "then the approval opens nothing any more"

@@ -1,0 +1,1 @@
+"""Preference tuning beside TRL, and what the codec costs it."""

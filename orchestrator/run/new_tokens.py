@@ -1,0 +1,74 @@
+"""Finds at the start of a fine-tuning the tokens that its model has never learned, and gives them rows to train."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from actors.run_events.base import RunEvent
+from actors.run_events.driver import RowsStayFrozen
+from checkpoint.format.manifest import Manifest
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.data.samples.source import OpenTokens
+from orchestrator.data.tokens.added_tokens import added_tokens, occurring
+from orchestrator.saved.changed_settings import saved_settings
+from sharding.config import ModelConfig
+from sharding.pretrained.model_tensors import ModelTensors
+from sharding.pretrained.names import HEAD
+from sharding.pretrained.new_tokens import untrained_rows
+from sharding.pretrained.stage_tensors import required_tensor
+
+MAX_NAMED = 5
+
+
+def with_new_tokens(config: RunConfig) -> tuple[RunConfig, list[str]]:
+    """Return the config with `model.added_tokens` and `model.trained_tokens`, and lines that say so.
+
+    Only the site that begins a run decides this; tickets and invitations tell the others. Raises ValueError.
+    """
+    model = config.model
+    if not (model.pretrained and config.site.starts_all):
+        return config, []
+    source = OpenTokens(config.data, config.train)()
+    names, lines = added_tokens(source.tokenizer), []
+    stored = model.vocab_size - model.added_tokens
+    rowless = range(stored, source.tokenizer.vocab_size)
+    if rowless and all(token in names for token in rowless):  # otherwise it is the tokenizer of another model
+        model = replace(model, vocab_size=rowless.stop, added_tokens=len(rowless))
+        lines.append(
+            f"The model gets rows for the tokens that its tokenizer has added: {_named(list(rowless), names)}."
+        )
+    if max(model.trained_tokens, default=0) >= model.vocab_size:
+        raise ConfigError(
+            f"model.trained_tokens has the id {max(model.trained_tokens)}, but the last one is {model.vocab_size - 1}."
+        )
+    if model.lora_rank and source.tokenizer.vocab_size <= model.vocab_size:
+        counted, given = occurring(source.corpora, names.keys())
+        found = sorted({*_untrained(model, counted, names), *(one for one in counted | given if one >= stored)})
+        model = replace(model, trained_tokens=sorted({*model.trained_tokens, *found}))
+        if found:
+            lines.append(
+                f"The model has never learned {_named(found, names)}, which the data have. So those rows of the "
+                "embedding and the head are trained beside the adapters."
+            )
+    return replace(config, model=model), lines
+
+
+def _untrained(model: ModelConfig, counted: set[int], names: dict[int, str]) -> list[int]:
+    if not counted:
+        return []
+    shape = model.vocab_size - model.added_tokens, model.hidden_size
+    return untrained_rows(required_tensor(model, ModelTensors(model).find, HEAD, shape), counted, names)
+
+
+def _named(tokens: list[int], names: dict[int, str]) -> str:
+    more = f" and {len(tokens) - MAX_NAMED:,} more" if len(tokens) > MAX_NAMED else ""
+    return ", ".join(repr(names[token][:40]) for token in tokens[:MAX_NAMED]) + more
+
+
+def with_saved_tokens(config: RunConfig, manifest: Manifest, report_event: Callable[[RunEvent], None]) -> RunConfig:
+    """Return the config of a run that resumes, with the trained tokens of its checkpoint: no other has rows there."""
+    saved = list(saved_settings(manifest).get("model", {}).get("trained_tokens") or ())
+    if frozen := sorted(set(config.model.trained_tokens) - set(saved)):
+        report_event(RowsStayFrozen(", ".join(map(str, frozen[:MAX_NAMED]))))
+    return replace(config, model=replace(config.model, trained_tokens=saved)) if config.model.lora_rank else config
