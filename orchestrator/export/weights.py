@@ -17,8 +17,9 @@ from sharding.plan.partition import whole_stage
 from sharding.plan.presets import adapted_matrices
 from sharding.pretrained.files import WeightFiles
 from sharding.pretrained.hub import PretrainedError, cached_file, is_folder
-from sharding.pretrained.names import HEAD, hub_name, is_adapter
-from sharding.pretrained.stage_tensors import parameter_shapes, stored_names
+from sharding.pretrained.model_tensors import ModelTensors
+from sharding.pretrained.names import EMBEDDING, HEAD, hub_name, is_adapter
+from sharding.pretrained.stage_tensors import parameter_shapes, required_tensor, stored_names
 
 
 def saved_tensor(saved: SavedModel, name: str, shape: tuple[int, ...]) -> Iterator[Floats]:
@@ -68,6 +69,7 @@ def model_weights(saved: SavedModel, dtype: str) -> tuple[list[Weight], bool]:
     shapes = {name: one for name, one in parameter_shapes(model, whole_stage(model)).items() if not is_adapter(name)}
     if model.lora_rank:
         original = _base_weights(saved.required_base())
+        original |= _with_added_rows(saved.required_base(), original)
         weights = [_merged(saved, name, _frozen(model, original, name, one)) for name, one in shapes.items()]
     else:
         original = _base_weights(saved.base) if saved.base is not None and _is_here(saved.base) else {}
@@ -110,6 +112,17 @@ def _base_weights(base: ModelConfig) -> dict[str, Weight]:
     files = WeightFiles.of(base.pretrained, base.revision)
     pin = "" if is_folder(base.pretrained) else base.pretrained_hash  # `locate_base` has compared a folder
     return {name: one for file in files.names for name, one in read_weights(files.verified(file, pin)).items()}
+
+
+def _with_added_rows(base: ModelConfig, original: dict[str, Weight]) -> dict[str, Weight]:
+    """Return the stored embedding and head with the rows of `model.added_tokens`, as the stages had them."""
+
+    def extended(weight: Weight) -> Weight:
+        shape = (base.vocab_size, *weight.shape[1:])
+        table = required_tensor(base, ModelTensors(base).find, weight.name, shape)
+        return dataclasses.replace(weight, shape=shape, pieces=lambda: map(table.floats, row_ranges(shape)))
+
+    return {name: extended(original[name]) for name in (EMBEDDING, HEAD) if base.added_tokens and name in original}
 
 
 def _frozen(model: ModelConfig, original: dict[str, Weight], name: str, shape: tuple[int, ...]) -> Weight:

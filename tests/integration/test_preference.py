@@ -78,7 +78,7 @@ def test_losses_and_margins_are_those_of_trl_although_replicas_die_while_they_sc
 @pytest.mark.parametrize("commit", [2, 6], ids=["while it scores", "while it trains"])
 def test_a_resume_keeps_the_reference(commit):
     whole = trained(resolved(DPO, *LORA, "checkpoint.url=kept", "checkpoint.interval=2", "checkpoint.keep_last=9"))
-    again = resolved(DPO, *LORA, "checkpoint.resume=kept", f"checkpoint.resume_commit={commit}", "layout.stages=1")
+    again = resolved(DPO, *LORA, "checkpoint.resume=kept", f"checkpoint.resume_commit={commit}", "layout.replicas=2")
     assert losses(trained(again)) == pytest.approx(losses(whole[commit:]), abs=1e-5)
 
 
