@@ -262,7 +262,7 @@ class Entry:
             obstacles = {answer.refusals.get(peer) for peer in able}
             if obstacles == {Obstacle.TOO_LONG}:
                 tokens = len(answer.request.prompt) + answer.request.max_tokens
-                text = f"Prompt and answer may have {tokens:,} tokens, more than serve.cache_mb holds in stage {stage}."
+                text = f"The prompt is too long: serve.cache_mb of stage {stage} does not hold {tokens:,} tokens."
                 return RefusedError(Reason.TOO_LONG, text)
         return None
 

@@ -72,6 +72,8 @@ class Finish(StrEnum):
 
     STOP = "stop"
     LENGTH = "length"
+    TOOL_CALLS = "tool_calls"
+    """A gateway says this in the place of `STOP` if the answer calls a tool."""
 
 
 @dataclass(frozen=True)

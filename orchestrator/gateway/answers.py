@@ -6,16 +6,33 @@ import asyncio
 import secrets
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from typing import Any
 
-from actors.serving.requests import MAX_END_IDS, Finish, Reason, RefusedError, Request, ServedModel, Update
+from actors.serving.requests import (
+    MAX_END_IDS,
+    Finish,
+    Reason,
+    RefusedError,
+    Request,
+    ServedModel,
+    ServingState,
+    Update,
+)
+from orchestrator.gateway.answer_parts import AnswerParts
 from orchestrator.gateway.answer_text import AnswerText
 from orchestrator.gateway.bodies import MAX_CHOICES, Body, ChatBody, CompletionBody
+from orchestrator.gateway.chat_formats import ChatFormat
+from orchestrator.gateway.conversations import conversation_ids
 from orchestrator.gateway.errors import ApiError
+from orchestrator.gateway.logprobs import ScoredToken
+from orchestrator.gateway.schemas import grammar_of
+from orchestrator.gateway.tool_calls import ToolCall
 from orchestrator.gateway.vocabulary import Vocabulary
+from sharding.generation.batch import Score
 
 COMPLETION_TOKENS, CHAT_TOKENS = 16, 1024
-"""Of an answer, unless the client says. The first is OpenAI's. The stages reserve memory for all of them."""
+"""Of an answer, unless the client says. The first is OpenAI's."""
 SEEDS = 1 << 63
 
 
@@ -30,48 +47,103 @@ class Piece:
     """Names of those who have computed it, by stage."""
     commit: int
     finish: Finish | None
+    reasoning: str = ""
+    calls: tuple[ToolCall, ...] = ()
+    scored: tuple[ScoredToken, ...] = ()
+    cached_tokens: int = 0
+
+    @property
+    def origin(self) -> dict[str, Any]:
+        """The field that a reply has beside those of OpenAI."""
+        return {"tessera": {"route": self.route, "commit": self.commit}}
 
 
-def requests_of(body: Body, vocabulary: Vocabulary, context: int, account: str) -> list[Request]:
-    """Return a request to the stages for each choice, `n` for each prompt. Raises ApiError."""
-    if isinstance(body, ChatBody):
-        field, default = "messages", CHAT_TOKENS
-        prompts = [vocabulary.chat_ids([turn.model_dump() for turn in body.messages], context)]
-    else:
-        assert isinstance(body, CompletionBody)
-        field, default = "prompt", COMPLETION_TOKENS
-        if len(body.prompt) * body.n > MAX_CHOICES:
-            raise ApiError(f"A request may ask for {MAX_CHOICES} answers at most: prompts times `n`.", param=field)
-        prompts = [vocabulary.text_ids(one, context) if isinstance(one, str) else one for one in body.prompt]
-    for prompt in prompts:
-        _check_prompt(prompt, body.limit, context, field)
+def requests_of(
+    body: Body,
+    vocabulary: Vocabulary,
+    context: int,
+    account: str,
+    state: ServingState | None = None,
+    key_hash: str = "",
+) -> list[Request]:
+    """Return a request to the stages for each choice, `n` for each prompt. Raises ApiError.
+
+    `state` says what the run can do. `key_hash` keeps apart the caches of two API keys that have had the same name.
+    """
+    prompts, is_chat = _prompts(body, vocabulary, context), isinstance(body, ChatBody)
+    echoes = isinstance(body, CompletionBody) and body.echo
+    if body.limit == 0 and not echoes:
+        raise ApiError("`max_tokens` must be 1 or more, unless `echo` is set.", param="max_tokens")
+    default = vocabulary.defaults.get("max_tokens", CHAT_TOKENS) if is_chat else COMPLETION_TOKENS
+    limit, alternatives = default if body.limit is None else max(1, body.limit), body.alternatives
+    if alternatives == 1 and not is_chat and not (state and state.is_head_public):
+        alternatives = 0  # harnesses ask for one only to see whether the given token is the likeliest
+    grammar = grammar_of(body, vocabulary, is_reasoning=is_chat and vocabulary.opens_reasoning(prompts[0]))
+    only_scores = echoes and alternatives is not None and limit == 1  # harnesses cut off exactly one new token
+    has_end = grammar or not (body.ignore_eos or only_scores)
+    common = Request(
+        (),
+        limit,
+        (*body.stop_token_ids, *(vocabulary.end_ids if has_end else ()))[:MAX_END_IDS],
+        account=account,
+        grammar=grammar,
+        alternatives=alternatives or 0,
+        grant=body.grant,
+        uses_cache=body.cache_prompt,
+        cache_key=f"{key_hash}/{body.cache_salt}",
+        max_drafts=body.max_drafts,
+        **_sampling(body, vocabulary, is_extended=state is None or state.is_extended),
+    )
     return [
-        Request(
-            tuple(prompt),
-            body.limit or min(default, context - len(prompt)),
-            () if body.ignore_eos else vocabulary.end_ids[:MAX_END_IDS],
-            temperature=body.temperature if body.top_p else 0.0,
-            top_p=body.top_p or 1.0,
-            top_k=max(0, body.top_k),
-            seed=secrets.randbelow(SEEDS) if body.seed is None else (body.seed + number) % SEEDS,
-            account=account,
+        replace(
+            common,
+            prompt=tuple(prompt),
+            max_tokens=min(limit, context - len(prompt)),
+            seed=secrets.randbelow(SEEDS) if body.seed is None or body.seed == -1 else (body.seed + number) % SEEDS,
+            score_from=0 if alternatives is None else 1 if echoes else len(prompt),
         )
         for prompt in prompts
         for number in range(body.n)
     ]
 
 
-def _check_prompt(prompt: Sequence[int], limit: int | None, context: int, field: str) -> None:
-    if not prompt:
-        raise ApiError("The prompt is empty, and this model has no token with which a text begins.", param=field)
-    if not 0 <= min(prompt) <= max(prompt) < 1 << 31:
-        raise ApiError("The prompt has a token id that the model does not know.", param=field)
-    has = f"The model's context has {context:,} tokens, and the prompt has {len(prompt):,}"
-    if len(prompt) >= context:
-        raise ApiError.because(Reason.TOO_LONG, f"{has}: shorten it.", field)
-    if len(prompt) + (limit or 0) > context:
-        text = f"{has}: shorten it, or ask for at most {context - len(prompt):,} tokens."
-        raise ApiError.because(Reason.TOO_LONG, text, field)
+def _sampling(body: Body, vocabulary: Vocabulary, *, is_extended: bool) -> dict[str, Any]:
+    """A run of the previous level gets only those defaults of the model that it can follow."""
+    known = (
+        vocabulary.defaults.keys() if is_extended else vocabulary.defaults.keys() & {"temperature", "top_p", "top_k"}
+    )
+    body = body.model_copy(update={name: vocabulary.defaults[name] for name in known - body.model_fields_set})
+    penalty = body.repetition_penalty if body.repeat_last_n else 1.0
+    return {
+        "temperature": body.temperature if body.top_p else 0.0,
+        "top_p": body.top_p or 1.0,
+        "top_k": max(0, body.top_k),
+        "min_p": body.min_p,
+        "frequency_penalty": body.frequency_penalty,
+        "presence_penalty": body.presence_penalty,
+        "repetition_penalty": penalty,
+        "repetition_window": 0 if penalty == 1 else max(0, body.repeat_last_n),
+        "bias": tuple((int(token), bias) for token, bias in body.logit_bias.items()),
+    }
+
+
+def _prompts(body: Body, vocabulary: Vocabulary, context: int) -> list[list[int]]:
+    if isinstance(body, ChatBody):
+        field, prompts = "messages", [conversation_ids(body, vocabulary, context)]
+    else:
+        assert isinstance(body, CompletionBody)
+        field = "prompt"
+        if len(body.prompt) * body.n > MAX_CHOICES:
+            raise ApiError(f"A request may ask for {MAX_CHOICES} answers at most: prompts times `n`.", param=field)
+        prompts = [vocabulary.text_ids(one, context) if isinstance(one, str) else one for one in body.prompt]
+    for prompt in prompts:
+        if not prompt:
+            raise ApiError("The prompt is empty, and this model has no token with which a text begins.", param=field)
+        if not 0 <= min(prompt) <= max(prompt) < 1 << 31:
+            raise ApiError("The prompt has a token id that the model does not know.", param=field)
+        if len(prompt) >= context:
+            raise ApiError.too_long(f"{len(prompt):,} tokens", context, field)
+    return prompts
 
 
 async def pieces_of(
@@ -84,20 +156,17 @@ async def pieces_of(
             async for piece in pieces:
                 yield piece
     except RefusedError as refusal:
-        raise ApiError.of(refusal) from None
+        is_about_scores = refusal.reason is Reason.NOT_ALLOWED and body.alternatives is not None
+        raise ApiError.because(refusal.reason, refusal.text, "logprobs" if is_about_scores else None) from None
 
 
 async def _choice(
     model: ServedModel, vocabulary: Vocabulary, body: Body, request: Request, index: int
 ) -> AsyncGenerator[Piece, None]:
-    decode, is_chat = vocabulary.tokenizer.decode, isinstance(body, ChatBody)
-    text, echo = AnswerText(decode, body.stop, () if is_chat else request.prompt), ""
-    if isinstance(body, CompletionBody) and body.echo:
-        prompt = body.prompt[index // body.n]
-        echo = prompt if isinstance(prompt, str) else decode(prompt)
+    writer = _Writer(vocabulary, body, request, index)
     async with aclosing(model.generate(request)) as updates:
         async for update in updates:
-            piece, echo = _piece(index, update, text, echo), ""
+            piece = writer.piece(update)
             if piece.finish is not None:
                 break
             yield piece
@@ -106,16 +175,50 @@ async def _choice(
     yield piece  # after the stages were told, so that they do not go on while a client is slow
 
 
-def _piece(index: int, update: Update, text: AnswerText, written: str) -> Piece:
-    ids: list[int] = []
-    for token in update.ids:
-        if not text.is_stopped:
-            ids.append(token)
-            written += text.add(token)
-    if update.finish is not None:
-        written += text.rest()
-    finish = Finish.STOP if text.is_stopped else update.finish
-    return Piece(index, written, tuple(ids), tuple(hop.name for hop in update.route), update.commit, finish)
+class _Writer:
+    """Turns the updates of one choice into its pieces."""
+
+    def __init__(self, vocabulary: Vocabulary, body: Body, request: Request, index: int) -> None:
+        self._vocabulary, self._body, self._request, self._index = vocabulary, body, request, index
+        self._echo, self._echoed_ids = "", tuple[int, ...]()
+        if isinstance(body, ChatBody):
+            form, is_reasoning = vocabulary.form, vocabulary.opens_reasoning(request.prompt)
+            tools = {tool.name: tool.parameters for tool in body.callable_tools(has_tools=form.has_tools)}
+            self._text = AnswerText(
+                vocabulary.decode_with_marks, body.stop, request.prompt * body.continue_final_message
+            )
+            self._parts = AnswerParts(form, tools, is_reasoning=is_reasoning, is_parallel=body.parallel_tool_calls)
+            return
+        decode = vocabulary.tokenizer.decode
+        self._text, self._parts = AnswerText(decode, body.stop, request.prompt), AnswerParts(ChatFormat(), {})
+        if isinstance(body, CompletionBody) and body.echo:
+            prompt = body.prompt[index // body.n]
+            self._echo, self._echoed_ids = prompt if isinstance(prompt, str) else decode(prompt), request.prompt
+
+    def piece(self, update: Update) -> Piece:
+        text, written, ids = self._text, self._echo, list[int]()
+        for token in () if self._body.limit == 0 else update.ids:
+            if not text.is_stopped:
+                ids.append(token)
+                written += text.add(token)
+        if update.finish is not None:
+            written += text.rest()
+        parts = self._parts.add(written, is_last=text.is_stopped or update.finish is not None)
+        finish = Finish.STOP if text.is_stopped or self._parts.is_complete else update.finish
+        if finish is Finish.STOP and self._parts.has_called:
+            finish = Finish.TOOL_CALLS
+        scored = self._scored(ids, update.scores) if self._request.score_from else ()
+        self._echo, self._echoed_ids, route = "", (), tuple(hop.name for hop in update.route)
+        more = parts.reasoning, parts.calls, scored, update.cached_tokens
+        return Piece(self._index, parts.content, tuple(ids), route, update.commit, finish, *more)
+
+    def _scored(self, ids: Sequence[int], scores: Sequence[Score]) -> tuple[ScoredToken, ...]:
+        text_of = self._vocabulary.token_text
+        scored = [ScoredToken(text_of(token)) for token in self._echoed_ids[:1]]
+        for token, score in zip((*self._echoed_ids[1:], *ids), scores, strict=False):
+            alternatives = tuple((text_of(other), logprob) for other, logprob in score.alternatives)
+            scored.append(ScoredToken(text_of(token), score.logprob, score.is_likeliest, alternatives))
+        return tuple(scored)
 
 
 async def _merged(choices: Sequence[AsyncGenerator[Piece, None]]) -> AsyncGenerator[Piece, None]:

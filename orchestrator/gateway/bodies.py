@@ -1,7 +1,7 @@
 """What clients send to `/v1/completions` and `/v1/chat/completions`.
 
-A null means the default, and an unknown field is ignored. A known field that would change the answer, and that Tessera
-lacks, is refused unless its value is neutral.
+A null means the default, and an unknown field is ignored. `foreign_fields` lists those of other servers that would
+change the answer.
 """
 
 from __future__ import annotations
@@ -9,37 +9,27 @@ from __future__ import annotations
 import json
 from typing import Annotated, Any, Literal, NoReturn, TypeVar
 
-from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, ValidationError, field_validator, model_validator
+from pydantic import (
+    AfterValidator,
+    BaseModel,
+    BeforeValidator,
+    ConfigDict,
+    Field,
+    ValidationError,
+    field_validator,
+    model_validator,
+)
 
+from actors.serving.requests import MAX_ALTERNATIVES, MAX_BIASES, MAX_END_IDS
 from orchestrator.gateway.errors import ApiError
+from orchestrator.gateway.foreign_fields import translated
 
-MAX_CHOICES = 16
+MAX_CHOICES = 64
 """Answers to one request: prompts times `n`."""
 MAX_STOPS, MAX_STOP_CHARACTERS = 16, 256
 MAX_MESSAGES = 4096
-_HEAD = "they would give the model's last stage away"
-_UNSUPPORTED: dict[str, tuple[object, ...]] = {
-    "frequency_penalty": (0,),
-    "presence_penalty": (0,),
-    "repetition_penalty": (1,),
-    "min_p": (0,),
-    "typical_p": (1,),
-    "min_tokens": (0,),
-    "use_beam_search": (False,),
-    "logit_bias": ({},),
-    "stop_token_ids": ([],),
-    "suffix": ("",),
-    "functions": ([],),
-    "tools": ([],),
-    "tool_choice": ("none", "auto"),
-    "function_call": ("none", "auto"),
-    "response_format": ({"type": "text"}, {}),
-    "modalities": (["text"], []),
-    "continue_final_message": (False,),
-    "add_generation_prompt": (True,),
-    **dict.fromkeys(("audio", "web_search_options", "grammar", "guided_json", "guided_regex", "guided_choice"), ()),
-}
-"""Field -> its values that change nothing."""
+MAX_TOOLS, MAX_DEPTH = 128, 64
+"""The depth is that of the lists and objects in a schema, in a template's variables or in a call's arguments."""
 
 
 def _whole(value: object) -> object:
@@ -47,7 +37,18 @@ def _whole(value: object) -> object:
     return int(value) if isinstance(value, float) and value.is_integer() else value
 
 
+def _shallow(value: dict[str, Any]) -> dict[str, Any]:
+    level: list[Any] = [value]
+    for _ in range(MAX_DEPTH):
+        inner = (one for outer in level for one in (outer.values() if isinstance(outer, dict) else outer))
+        if not (level := [one for one in inner if isinstance(one, dict | list)]):
+            return value
+    raise ValueError(f"it is nested more than {MAX_DEPTH} levels deep")
+
+
 Integer = Annotated[int, BeforeValidator(_whole)]
+Count = Annotated[Integer, Field(ge=0, lt=1 << 31)]
+Shallow = Annotated[dict[str, Any], AfterValidator(_shallow)]
 
 
 class _Fields(BaseModel):
@@ -65,6 +66,26 @@ class StreamOptions(_Fields):
     include_usage: bool = False
 
 
+class StructuredOutputs(_Fields):
+    """What the answer must match. `response_format` is translated into this."""
+
+    model_config = ConfigDict(extra="forbid")
+    json_schema: Annotated[Shallow | None, Field(alias="json")] = None
+    regex: str | None = None
+    choice: Annotated[list[str], Field(min_length=1, fail_fast=True)] | None = None
+
+    @field_validator("json_schema", mode="before")
+    @classmethod
+    def _parsed(cls, given: object) -> object:
+        return json.loads(given) if isinstance(given, str) else given
+
+    @model_validator(mode="after")
+    def _only_one(self) -> StructuredOutputs:
+        if len(self.model_fields_set) > 1:
+            raise ValueError("it may have only one of json, regex and choice")
+        return self
+
+
 class Body(_Fields):
     """The fields that both kinds of request have."""
 
@@ -78,10 +99,36 @@ class Body(_Fields):
     stop: Annotated[list[Annotated[str, Field(max_length=MAX_STOP_CHARACTERS)]], Field(max_length=MAX_STOPS)] = []
     stream: bool = False
     stream_options: StreamOptions = StreamOptions()
+    frequency_penalty: Annotated[float, Field(ge=-2, le=2)] = 0.0
+    presence_penalty: Annotated[float, Field(ge=-2, le=2)] = 0.0
+    logit_bias: Annotated[
+        dict[Annotated[str, Field(pattern=r"^[0-9]{1,9}$")], Annotated[float, Field(ge=-100, le=100)]],
+        Field(max_length=MAX_BIASES),
+        BeforeValidator(lambda given: given or {}),
+    ] = {}
     top_k: Annotated[Integer, Field(ge=-1, lt=1 << 31)] = 0
-    """This and the next two are extensions, with the names that vLLM has."""
+    """This field and those after it are extensions, with the names of vLLM or llama.cpp where these have one."""
     ignore_eos: bool = False
     return_token_ids: bool = False
+    min_p: Annotated[float, Field(ge=0, le=1)] = 0.0
+    repetition_penalty: Annotated[float, Field(ge=0.01, le=100)] = 1.0
+    repeat_last_n: Annotated[Integer, Field(ge=-1, lt=1 << 31)] = -1
+    stop_token_ids: Annotated[list[Count], Field(max_length=MAX_END_IDS // 2)] = []
+    structured_outputs: StructuredOutputs = StructuredOutputs()
+    cache_prompt: bool = True
+    cache_salt: Annotated[str, Field(max_length=256)] = ""
+    max_drafts: Count | None = None
+    grant: Annotated[str, Field(pattern=r"^[ -~\r\n]*$")] = ""
+
+    @classmethod
+    def prepared(cls, given: dict[str, Any]) -> dict[str, Any]:
+        """Return what a client has sent with the names that this class has. Raises ApiError."""
+        return translated(given, is_chat=issubclass(cls, ChatBody))
+
+    @property
+    def alternatives(self) -> int | None:
+        """How many alternatives each log-probability should have, or None if the client wants none at all."""
+        return None
 
     @field_validator("stop", mode="before")
     @classmethod
@@ -99,6 +146,19 @@ class CompletionBody(Body):
 
     prompt: list[str | list[int]]
     echo: bool = False
+    max_tokens: Annotated[Integer, Field(ge=0)] | None = None
+    """With `echo` it may be 0, to score the prompt."""
+    logprobs: Annotated[Integer, Field(ge=0, le=MAX_ALTERNATIVES)] | None = None
+
+    @field_validator("logprobs", mode="before")
+    @classmethod
+    def _as_number(cls, given: object) -> object:
+        return (0 if given else None) if isinstance(given, bool) else given
+
+    @property
+    def alternatives(self) -> int | None:
+        """See `Body`."""
+        return self.logprobs
 
     @field_validator("prompt", mode="before")
     @classmethod
@@ -113,11 +173,46 @@ def _are_ids(given: object) -> bool:
     return isinstance(given, list) and bool(given) and all(type(one) is int for one in given)
 
 
+class FunctionCall(_Fields):
+    """The function that a message has called, or that the answer must call."""
+
+    name: str
+    arguments: str | Shallow = ""
+
+
+class EarlierCall(_Fields):
+    """A call in a message of the assistant. `tool_choice` has the same form."""
+
+    type: Literal["function"] = "function"
+    id: str = ""
+    function: FunctionCall
+
+
+class Function(_Fields):
+    """What the model is told about a tool."""
+
+    name: Annotated[str, Field(pattern=r"^[A-Za-z0-9_.-]{1,128}$")]
+    description: str = ""
+    parameters: Shallow = {"type": "object", "properties": {}}
+    strict: bool = False
+
+
+class Tool(_Fields):
+    """A function that the answer may call."""
+
+    type: Literal["function"] = "function"
+    function: Function
+
+
 class Turn(_Fields):
     """One message of a conversation."""
 
-    role: Literal["system", "user", "assistant"]
+    role: Literal["system", "user", "assistant", "tool"]
     content: str
+    name: str = ""
+    reasoning_content: str = ""
+    tool_calls: Annotated[list[EarlierCall], Field(max_length=MAX_TOOLS, fail_fast=True)] = []
+    tool_call_id: str = ""
 
     @model_validator(mode="before")
     @classmethod
@@ -125,17 +220,26 @@ class Turn(_Fields):
         if not isinstance(given, dict):
             return given
         role, content = given.get("role"), given.get("content")
-        if role in ("tool", "function") or given.get("tool_calls") or given.get("function_call"):
-            raise ValueError("tools are not supported")
-        if isinstance(content, list):
-            content = "\n".join(map(_text_of, content))
-        elif content is None and role == "assistant":
+        if role == "function" or given.get("function_call"):
+            raise ValueError("`function_call` is not supported: use `tools` and `tool_calls`")
+        if content is None and role == "assistant":
             content = given.get("refusal") or ""
-        return {"role": "system" if role == "developer" else role, "content": content}
+        texts = {
+            "content": content,
+            "reasoning_content": given.get("reasoning_content") or given.get("reasoning") or "",
+        }
+        texts = {name: "\n".join(map(_text_of, one)) if isinstance(one, list) else one for name, one in texts.items()}
+        return given | texts | {"role": "system" if role == "developer" else role}
 
 
 def _text_of(part: object) -> str:
-    if isinstance(part, dict) and part.get("type", "text") in ("text", "input_text", "output_text", "refusal"):
+    if isinstance(part, dict) and part.get("type", "text") in (
+        "text",
+        "input_text",
+        "output_text",
+        "reasoning_text",
+        "refusal",
+    ):
         part = part.get("text", part.get("refusal"))
     if not isinstance(part, str):
         raise ValueError("this model takes only parts of the type text")
@@ -146,6 +250,37 @@ class ChatBody(Body):
     """A conversation to answer."""
 
     messages: Annotated[list[Turn], Field(min_length=1, max_length=MAX_MESSAGES, fail_fast=True)]
+    tools: Annotated[list[Tool], Field(max_length=MAX_TOOLS, fail_fast=True)] = []
+    tool_choice: Literal["none", "auto", "required"] | EarlierCall = "auto"
+    parallel_tool_calls: bool = True
+    logprobs: bool = False
+    top_logprobs: Annotated[Integer, Field(ge=0, le=MAX_ALTERNATIVES)] = 0
+    reasoning_effort: Annotated[str, Field(max_length=16)] = ""
+    chat_template_kwargs: Shallow = {}
+    add_generation_prompt: bool = True
+    continue_final_message: bool = False
+
+    @property
+    def alternatives(self) -> int | None:
+        """See `Body`."""
+        return self.top_logprobs if self.logprobs or self.top_logprobs else None
+
+    @property
+    def must_call(self) -> bool:
+        """Whether the answer has to be a call of a tool."""
+        return self.tool_choice not in ("none", "auto")
+
+    def callable_tools(self, *, has_tools: bool) -> list[Function]:
+        """Return the tools that the answer may call. Raises ApiError.
+
+        has_tools: whether the model's template has tools. Any other model calls one only if it must.
+        """
+        tools, choice = [tool.function for tool in self.tools], self.tool_choice
+        if not self.must_call:
+            return tools if has_tools and choice == "auto" else []
+        if not (tools := [tool for tool in tools if isinstance(choice, str) or tool.name == choice.function.name]):
+            raise ApiError("`tool_choice` asks for a function that `tools` does not have.", param="tool_choice")
+        return tools
 
 
 B = TypeVar("B", bound=Body)
@@ -159,12 +294,12 @@ def read_body(kind: type[B], content: bytes) -> B:
         raise ApiError(f"The body is not valid JSON: {error}.", "invalid_json") from None
     if not isinstance(given, dict):
         raise ApiError("The body must be a JSON object.", "invalid_json")
-    _check_supported(given)
     try:
-        return kind.model_validate(given)
+        return kind.model_validate(kind.prepared(given))
     except ValidationError as error:
         first = error.errors(include_input=False)[0]
-        field = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in first["loc"]).lstrip(".")
+        path = [part for part in first["loc"] if "[" not in str(part)]  # without the members of a union
+        field = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in path).lstrip(".")[:200]
         if first["type"] == "missing":
             raise ApiError(f"The request has no `{field}`.", "missing_required_parameter", field) from None
         why = first["msg"].removeprefix("Value error, ")
@@ -173,14 +308,3 @@ def read_body(kind: type[B], content: bytes) -> B:
 
 def _no_number(name: str) -> NoReturn:
     raise ValueError(f"{name} is no number")
-
-
-def _check_supported(given: dict[str, Any]) -> None:
-    for name in ("logprobs", "top_logprobs", "prompt_logprobs"):
-        value = given.get(name)
-        if not (value is None or value is False or (name == "top_logprobs" and value == 0)):  # logprobs=0 asks for one
-            raise ApiError(f"Tessera returns no `{name}`: {_HEAD}.", "unsupported_parameter", name)
-    unused = {"tools"} if given.get("tool_choice") == "none" else set()
-    for name, neutral in (_UNSUPPORTED | {"best_of": (1, given.get("n"))}).items():
-        if given.get(name) is not None and given[name] not in neutral and name not in unused:
-            raise ApiError(f"`{name}` is not supported: leave it out.", "unsupported_parameter", name)

@@ -41,6 +41,12 @@ class ApiError(ValueError):
         return cls(message, code, param, status)
 
     @classmethod
+    def too_long(cls, length: str, context: int, param: str) -> ApiError:
+        """Return the error for a prompt that does not fit. LangChain and LiteLLM recognise it by these words."""
+        text = f"The prompt is too long: it has {length}, and this model's maximum context length is {context} tokens."
+        return cls.because(Reason.TOO_LONG, text, param)
+
+    @classmethod
     def of(cls, refusal: RefusedError) -> ApiError:
         """Return the error for a refusal by the stages."""
         return cls.because(refusal.reason, refusal.text)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import logging
 import socket
 import time
@@ -15,12 +14,13 @@ from http import HTTPStatus
 
 from aiohttp import web
 
-from actors.serving.requests import Reason, RefusedError, ServedModel
+from actors.serving.requests import Reason, RefusedError, ServedModel, ServingState
 from orchestrator.gateway.answers import Piece, pieces_of, requests_of
 from orchestrator.gateway.bodies import Body, ChatBody, CompletionBody, read_body
 from orchestrator.gateway.errors import ApiError
 from orchestrator.gateway.guard import Caller, Guard
-from orchestrator.gateway.replies import Json, Reply
+from orchestrator.gateway.replies import Json, Reply, as_json
+from orchestrator.gateway.responses import ResponsesBody, ResponsesReply
 from orchestrator.gateway.vocabulary import Vocabulary
 
 log = logging.getLogger("tessera.gateway")
@@ -33,9 +33,10 @@ CLIENT_S = 30.0
 """Time that a client has to send its body, and to read on when the buffers for it are full."""
 CLOSE_S = 0.5
 """Time that answers under way have to say that the gateway closes."""
+STATE_S = 10.0
+GRANT_HEADER = "X-Tessera-Grant"
 CALLER = web.RequestKey("caller", Caller)
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
-_as_json = partial(json.dumps, separators=(",", ":"))
 
 
 @dataclass(frozen=True)
@@ -56,7 +57,8 @@ class Gateway:
 
     def __init__(self, offer: Offer, guard: Guard) -> None:
         self._offer, self._guard = offer, guard
-        self._created, self._context = int(time.time()), 0
+        self._created, self._state_until = int(time.time()), 0.0
+        self._state: ServingState | None = None
         self.under_way = 0
         """Answers that are asked for and not complete."""
 
@@ -70,6 +72,7 @@ class Gateway:
         app.router.add_get("/v1/models/{name:.*}", self._one_model)
         app.router.add_post("/v1/completions", partial(self._answer, CompletionBody))
         app.router.add_post("/v1/chat/completions", partial(self._answer, ChatBody))
+        app.router.add_post("/v1/responses", partial(self._answer, ResponsesBody))
         app.on_response_prepare.append(self._allow_page)
         self._runner = web.AppRunner(
             app,
@@ -110,8 +113,9 @@ class Gateway:
         return response
 
     async def _allow_page(self, request: web.Request, response: web.StreamResponse) -> None:
-        """Let a web page that has a key read the answer."""
-        if "Origin" in request.headers and request.get(CALLER, Caller()).key_hash:
+        """Let a web page that has a key read the answer, and one whose key is wrong read that."""
+        may_read = request.get(CALLER, Caller()).key_hash or response.status == HTTPStatus.UNAUTHORIZED
+        if "Origin" in request.headers and may_read:
             response.headers["Access-Control-Allow-Origin"] = "*"
 
     # Models
@@ -134,7 +138,8 @@ class Gateway:
         model = {"id": self._offer.names[0], "object": "model", "created": self._created, "owned_by": "tessera"}
         with contextlib.suppress(ApiError, RefusedError):  # the name is known before the model is ready
             model["chat"] = self._offer.vocabulary().is_chat
-            model["max_model_len"] = await self._max_context()
+            model["tools"] = self._offer.vocabulary().form.has_tools
+            model["max_model_len"] = (await self._recent_state()).max_context
         return model
 
     def _check_name(self, name: str) -> None:
@@ -142,13 +147,15 @@ class Gateway:
             text = f"The model {name[:100]!r} does not exist here. This gateway serves {self._offer.names[0]!r}."
             raise ApiError(text, "model_not_found", "model", HTTPStatus.NOT_FOUND)
 
-    async def _max_context(self) -> int:
-        if not self._context:
+    async def _recent_state(self) -> ServingState:
+        """The context depends on the caches of the replicas that are there, so it is asked for again and again."""
+        if self._state is None or self._state.problem or time.monotonic() > self._state_until:
+            self._state_until = time.monotonic() + STATE_S
             state = await self._offer.model.state()
             if state.max_context <= 0:
                 raise RefusedError(Reason.UNAVAILABLE, state.problem)
-            self._context = state.max_context
-        return self._context
+            self._state = state
+        return self._state
 
     # Answers
 
@@ -162,10 +169,13 @@ class Gateway:
             is_small = len(content) <= SMALL_BODY
             body = read_body(kind, content) if is_small else await asyncio.to_thread(read_body, kind, content)
             self._check_name(body.model)
-            vocabulary = self._offer.vocabulary()
-            encode = partial(requests_of, body, vocabulary, await self._max_context(), caller.account)
-            requests = encode() if is_small else await asyncio.to_thread(encode)
-            reply = Reply(self._offer.names[0], body, requests)
+            if (grant := request.headers.get(GRANT_HEADER)) and grant.isascii():
+                body = body.model_copy(update={"grant": grant})
+            vocabulary, state = self._offer.vocabulary(), await self._recent_state()
+            encode = partial(requests_of, body, vocabulary, state.max_context, caller.account, state, caller.key_hash)
+            has_schema = body.structured_outputs.model_fields_set or (isinstance(body, ChatBody) and body.tools)
+            requests = encode() if is_small and not has_schema else await asyncio.to_thread(encode)
+            reply = (ResponsesReply if kind is ResponsesBody else Reply)(self._offer.names[0], body, requests)
             with self._counted(len(requests) - 1):
                 async with contextlib.aclosing(pieces_of(self._offer.model, vocabulary, body, requests)) as pieces:
                     if body.stream:
@@ -173,7 +183,7 @@ class Gateway:
                     async for piece in pieces:
                         self._guard.check(caller)
                         reply.add(piece)
-            return web.json_response(reply.whole(), dumps=_as_json)
+            return web.json_response(reply.whole(), dumps=as_json)
 
     @contextlib.contextmanager
     def _counted(self, answers: int) -> Iterator[None]:
@@ -194,8 +204,8 @@ class Gateway:
         headers = {"Content-Type": "text/event-stream", "Cache-Control": "no-cache", "X-Accel-Buffering": "no"}
         response = web.StreamResponse(headers=headers)
 
-        async def send(events: Iterable[str]) -> None:
-            if data := "".join(f"data: {event}\n\n" for event in events):
+        async def send(chunks: Iterable[Json], ending: str = "") -> None:
+            if data := "".join(map(reply.event_text, chunks)) + ending:
                 async with asyncio.timeout(CLIENT_S):
                     await response.write(data.encode())
 
@@ -204,15 +214,15 @@ class Gateway:
             try:
                 while piece is not None:
                     self._guard.check(caller)
-                    await send(map(_as_json, reply.chunks(piece)))
+                    await send(reply.chunks(piece))
                     piece = await anext(pieces, None)
             except (TimeoutError, ConnectionError):
                 raise
             except Exception as error:
                 await pieces.aclose()
-                await send([_as_json(_as_api_error(error, request).to_dict())])
+                await send([reply.failure(_as_api_error(error, request))])
             else:
-                await send([*map(_as_json, reply.last_chunks()), "[DONE]"])
+                await send(reply.last_chunks(), reply.ending)
         except (TimeoutError, ConnectionError):
             _hang_up(request)
         return response
@@ -227,12 +237,14 @@ def _as_api_error(error: Exception, request: web.Request) -> ApiError:
         case web.HTTPRequestEntityTooLarge():
             return ApiError(f"The body is larger than {MAX_BODY >> 20} MiB.", "request_too_large", status=error.status)
         case web.HTTPException():
-            known = "GET /v1/models, POST /v1/completions and POST /v1/chat/completions"
+            known = "GET /v1/models, and POST /v1/completions, /v1/chat/completions and /v1/responses"
             return ApiError(f"This gateway has only {known}.", "unknown_url", status=error.status)
         case TimeoutError():
             return ApiError(
                 f"The body has not come within {CLIENT_S:g} s.", "timeout", status=HTTPStatus.REQUEST_TIMEOUT
             )
+        case RecursionError():
+            return ApiError("A value in the body is nested too deeply.", "invalid_json")
         case web.RequestPayloadError() | ConnectionError():
             return ApiError("The body is incomplete or damaged.", "invalid_json")
     log.error("The gateway has failed at %s", request.path, exc_info=error)

@@ -2,26 +2,40 @@
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
 import json
 import re
-import secrets
 import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from typing import Any
 
-from actors.serving.requests import Reason
 from orchestrator.data.errors import DataError
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
-from orchestrator.data.tokens.tokenizer import SubwordTokenizer, restore
+from orchestrator.data.tokens.prompts import PromptEncoder
+from orchestrator.data.tokens.tokenizer import restore
+from orchestrator.gateway.bodies import Body
+from orchestrator.gateway.chat_formats import ChatFormat
 from orchestrator.gateway.errors import ApiError
+from sharding.generation.grammars import MAX_UNPACKED as MAX_UNPACKED
 
-MAX_UNPACKED = 128 << 20
-"""Bytes. The files of large vocabularies have about 30 MB."""
+_DEFAULTS = "tessera_defaults"
+"""They are packed among the tokenizer's settings, where the previous release ignores them."""
 NO_TEMPLATE = (
     "This is a base model without a chat template, so it only continues texts: use /v1/completions, or fine-tune it "
     "on conversations."
 )
+
+
+def sampling_defaults(generation_config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return those values of a model's generation_config.json that a request could have, too."""
+    found: dict[str, Any] = {}
+    for name in ("temperature", "top_p", "top_k", "min_p", "repetition_penalty", "presence_penalty", "max_tokens"):
+        with contextlib.suppress(ValueError):
+            found |= Body.model_validate({name: generation_config.get(name)}).model_dump(exclude_unset=True)
+    return found | {"temperature": 0.0} if generation_config.get("do_sample") is False else found
 
 
 @dataclass(frozen=True)
@@ -32,64 +46,76 @@ class Vocabulary:
     end_ids: tuple[int, ...]
     is_chat: bool
     """Whether the model has a chat template of its own, or was trained on conversations."""
+    defaults: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+    """What `sampling_defaults` has returned. A request gets these values for the fields that it leaves out."""
 
     def text_ids(self, text: str, context: int) -> list[int]:
         """Return the ids of a text to continue; the name of a special token is that token. Raises ApiError."""
         self._check_length(len(text), context, "prompt")
         try:
-            ids = self.tokenizer.encode(_valid(text))
+            return self._encoder.text_ids(text)
         except DataError:
             raise ApiError("The model's tokenizer cannot encode this prompt.", param="prompt") from None
-        separator = self.tokenizer.tokenizer.separator  # documents begin after it
-        return ids or ([] if separator is None else [separator])
 
-    def chat_ids(self, messages: Sequence[Mapping[str, str]], context: int) -> list[int]:
-        """Return the ids of a conversation, up to where the answer begins. Raises ApiError.
-
-        The name of a special token in a message stays text, so that a message cannot end its turn and write another.
-        """
+    def chat_ids(self, messages: Sequence[Mapping[str, Any]], context: int, **options: Any) -> list[int]:
+        """Return the ids of a conversation; `PromptEncoder.chat_ids` has the options. Raises ApiError."""
         if not self.is_chat:
             raise ApiError(NO_TEMPLATE, "no_chat_template", "messages")
-        self._check_length(sum(len(message["content"]) for message in messages), context, "messages")
-        mark, hidden = secrets.token_hex(8), dict[str, int]()
-
-        def hide(name: re.Match[str]) -> str:
-            return f"{mark}{hidden.setdefault(name[0], len(hidden))}x"
-
-        turns = [{**one, "content": self._special_names.sub(hide, _valid(one["content"]))} for one in messages]
+        texts = (options.get("tools"), *(one.get(name) for one in messages for name in ("content", "tool_calls")))
+        self._check_length(sum(len(str(text or "")) for text in texts), context, "messages")
         try:
-            text = self.tokenizer.template.render(turns, add_generation_prompt=True)
-            if not hidden:
-                return self.tokenizer.encode_with_offsets(text)[0]
-            names, ids = list(hidden), list[int]()
-            for number, part in enumerate(self._special_names.split(text)):
-                if number % 2:  # the template has written it
-                    ids += self.tokenizer.encode_with_offsets(part)[0]
-                else:
-                    ids += self._subwords.ids_of(re.sub(rf"{mark}(\d+)x", lambda found: names[int(found[1])], part))
+            return self._encoder.chat_ids(messages, **options)
         except DataError as error:
             raise ApiError(f"The messages cannot be encoded: {str(error).rstrip('.')}.", param="messages") from None
-        return ids
 
     def _check_length(self, characters: int, context: int, field: str) -> None:
         """Refuse what cannot fit, before the time for encoding it is spent."""
-        if characters > context * self._subwords.longest_token:
-            text = f"The prompt has {characters:,} characters, but the model's context has only {context:,} tokens."
-            raise ApiError.because(Reason.TOO_LONG, text, field)
+        if characters > context * self._encoder.subwords.longest_token:
+            raise ApiError.too_long(f"{characters:,} characters", context, field)
 
     @cached_property
-    def _subwords(self) -> SubwordTokenizer:
-        return self.tokenizer.tokenizer.as_subwords()
+    def _encoder(self) -> PromptEncoder:
+        return PromptEncoder(self.tokenizer)
 
     @cached_property
-    def _special_names(self) -> re.Pattern[str]:
-        names = {*self._subwords.special_names, *self.tokenizer.special_tokens.values()} - {""}
-        return re.compile(f"({'|'.join(map(re.escape, sorted(names, key=len, reverse=True))) or '(?!)'})")
+    def form(self) -> ChatFormat:
+        """How the model writes reasoning and calls."""
+        try:
+            return ChatFormat.of(self.tokenizer.template)
+        except DataError:  # `chat_ids` says what is wrong with the template
+            return ChatFormat()
+
+    @cached_property
+    def mark_ids(self) -> dict[str, int]:
+        """The marks of that format which are single tokens."""
+        names = re.findall(r"<[^<>]+>|\[[A-Z_/]+\]", self.form.marks)
+        return {name: ids[0] for name in names if len(ids := self.tokenizer.encode_with_offsets(name)[0]) == 1}
+
+    def decode_with_marks(self, ids: Sequence[int]) -> str:
+        """Return the text of ids, without the special tokens that are no marks."""
+        marks, decode = self.mark_ids.values(), self.tokenizer.decode
+        if not any(token in marks for token in ids):
+            return decode(ids)
+        return decode(
+            [one for one in ids if one in marks or decode([one]) == decode([one], special=True)], special=True
+        )
+
+    def token_text(self, token: int) -> str:
+        """Return the text that a token has within a text. Some tokenizers drop a space at the beginning."""
+        alone, twice = (self.tokenizer.decode([token] * times, special=True) for times in (1, 2))
+        return twice[len(alone) :]
+
+    def opens_reasoning(self, prompt: Sequence[int]) -> bool:
+        """Whether the model goes on within its reasoning after this prompt."""
+        reasoning = self.form.reasoning
+        return reasoning is not None and self.tokenizer.decode(prompt[-40:], special=True).rstrip().endswith(
+            reasoning.opener
+        )
 
     def pack(self) -> bytes:
         """Return it for a gateway that does not have the model's files."""
         tokenizer = self.tokenizer.tokenizer
-        values = [tokenizer.dump(), dict(tokenizer.settings), self.end_ids, self.is_chat]
+        values = [tokenizer.dump(), {**tokenizer.settings, _DEFAULTS: dict(self.defaults)}, self.end_ids, self.is_chat]
         return zlib.compress(json.dumps(values).encode(), 1)
 
     @classmethod
@@ -97,14 +123,10 @@ class Vocabulary:
         """Read what `pack` has returned. Raises DataError, also if it is not the tokenizer with this hash."""
         try:
             dumped, settings, end_ids, is_chat = json.loads(zlib.decompressobj().decompress(packed, MAX_UNPACKED))
+            defaults = sampling_defaults(settings.pop(_DEFAULTS, {}))
             tokenizer = restore(dumped, settings)
             if tokenizer_hash not in ("", tokenizer.fingerprint):
                 raise ValueError("it is not that of the run")
-            return cls(ChatTokenizer(tokenizer), tuple(map(int, end_ids)), bool(is_chat))
-        except (zlib.error, ValueError, TypeError, RecursionError) as error:
+            return cls(ChatTokenizer(tokenizer), tuple(map(int, end_ids)), bool(is_chat), defaults)
+        except (zlib.error, ValueError, TypeError, AttributeError, RecursionError) as error:
             raise DataError(f"the tokenizer that another participant has sent cannot be used: {error}") from None
-
-
-def _valid(text: str) -> str:
-    """JSON can hold half of a character, as when a client has cut a text in an emoji."""
-    return text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")

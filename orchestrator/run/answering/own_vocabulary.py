@@ -10,8 +10,8 @@ from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.model_tokenizer import read_tokenizer
 from orchestrator.data.tokens.tokenizer import ByteTokenizer
-from orchestrator.export.base_model import end_ids
-from orchestrator.gateway.vocabulary import Vocabulary
+from orchestrator.export.base_model import GENERATION_CONFIG, base_file, end_ids
+from orchestrator.gateway.vocabulary import Vocabulary, sampling_defaults
 from orchestrator.saved.saved_tokenizer import had_conversations, load_tokenizer
 
 
@@ -31,4 +31,7 @@ def own_vocabulary(config: RunConfig) -> Vocabulary:
     if data.tokenizer_hash not in ("", tokenizer.tokenizer.fingerprint):
         raise DataError(f"data.tokenizer={data.tokenizer} is not the tokenizer of the run.")
     base = config.model if config.model.pretrained and data.tokenizer == config.model.pretrained else None
-    return Vocabulary(tokenizer, end_ids(base, tokenizer.stop_ids), tokenizer.has_own_template or has_conversations)
+    defaults = sampling_defaults(base_file(base, GENERATION_CONFIG) | {"max_tokens": config.serve.chat_tokens})
+    return Vocabulary(
+        tokenizer, end_ids(base, tokenizer.stop_ids), tokenizer.has_own_template or has_conversations, defaults
+    )

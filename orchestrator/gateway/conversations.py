@@ -1,0 +1,80 @@
+"""Turns the messages and tools of a request into what the model's chat template expects."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from typing import Any
+
+from orchestrator.gateway.bodies import ChatBody, EarlierCall, Turn
+from orchestrator.gateway.errors import ApiError
+from orchestrator.gateway.vocabulary import Vocabulary
+
+CALL_REQUEST = 'Answer by calling one of these functions, as {"name": ..., "arguments": {...}}:'
+"""Tells a model whose template has no tools about those that it must call."""
+_RESERVED = {"messages", "tools", "add_generation_prompt", "strftime_now", "raise_exception"}
+
+
+def conversation_ids(body: ChatBody, vocabulary: Vocabulary, context: int) -> list[int]:
+    """Return the ids of the prompt. Raises ApiError."""
+    has_tools = vocabulary.form.has_tools
+    tools = [one.model_dump(exclude={"strict"}) for one in body.callable_tools(has_tools=has_tools)]
+    messages = list(map(_with_calls, body.messages)) if has_tools else _as_text(body.messages)
+    if tools and not has_tools:
+        listed = "\n".join(json.dumps(tool, ensure_ascii=False) for tool in tools)
+        messages[-1]["content"] += f"\n\n{CALL_REQUEST}\n{listed}"
+    return vocabulary.chat_ids(
+        messages,
+        context,
+        tools=[{"type": "function", "function": tool} for tool in tools] if tools and has_tools else None,
+        variables=_variables(body, vocabulary),
+        add_generation_prompt=body.add_generation_prompt,
+        continues=body.continue_final_message,
+    )
+
+
+def _variables(body: ChatBody, vocabulary: Vocabulary) -> dict[str, Any]:
+    given, effort = body.chat_template_kwargs, body.reasoning_effort
+    if reserved := sorted(given.keys() & {*_RESERVED, *vocabulary.tokenizer.special_tokens}):
+        raise ApiError(f"`chat_template_kwargs` cannot set `{reserved[0]}`.", param="chat_template_kwargs")
+    if not effort or vocabulary.form.reasoning is None:
+        return given
+    variables = {"reasoning_effort": effort, "enable_thinking": effort != "none"}
+    if not any(name in vocabulary.tokenizer.template.source for name in variables):
+        text = "This model's template cannot change how much it reasons: leave `reasoning_effort` out."
+        raise ApiError(text, "unsupported_parameter", "reasoning_effort")
+    return variables | given
+
+
+def _function(call: EarlierCall) -> dict[str, Any]:
+    """Clients send arguments as a text, and templates expect an object."""
+    arguments = call.function.arguments or {}
+    if isinstance(arguments, str):
+        with contextlib.suppress(ValueError):
+            arguments = json.loads(arguments)
+    return {"name": call.function.name, "arguments": arguments}
+
+
+def _message(turn: Turn) -> dict[str, Any]:
+    message = turn.model_dump(exclude_defaults=True, exclude={"tool_calls"})
+    return message | {"thinking": turn.reasoning_content} if turn.reasoning_content else message
+
+
+def _with_calls(turn: Turn) -> dict[str, Any]:
+    calls = [{"id": call.id, "type": "function", "function": _function(call)} for call in turn.tool_calls]
+    return _message(turn) | ({"tool_calls": calls} if calls else {})
+
+
+def _as_text(turns: list[Turn]) -> list[dict[str, Any]]:
+    """A template without tools would drop earlier calls, and may insist that user and assistant alternate."""
+    messages: list[dict[str, Any]] = []
+    for before, turn in zip([turns[0], *turns], turns, strict=False):
+        calls = [json.dumps(_function(call), ensure_ascii=False) for call in turn.tool_calls]
+        message = _message(turn) | {"content": "\n".join(filter(None, [turn.content, *calls]))}
+        if turn.role == "tool":
+            message = {"role": "user", "content": f"The function has returned: {turn.content}"}
+        if messages and before.role == "tool" and message["role"] == "user":
+            messages[-1]["content"] += f"\n{message['content']}"
+        else:
+            messages.append(message)
+    return messages
