@@ -84,8 +84,10 @@ async def write_answer(
         else CompletionBody.model_construct(prompt=[prompt], **common)
     )
     context = (await model.state()).max_context
-    [request] = requests_of(body, replace(vocabulary, is_chat=True), context, "")  # --chat has a plain template
+    # --chat has a plain template, and only the options decide how tokens are drawn, as without --run.
+    [request] = requests_of(body, replace(vocabulary, is_chat=True, defaults={}), context, "")
     most = options.max_tokens or min(DEFAULT_TOKENS, context - len(request.prompt))
+    body = Body() if chat else body  # the text is shown as it was written, with any reasoning
     routes, last = dict[tuple[str, ...], None](), "\n"
     try:
         async with aclosing(pieces_of(model, vocabulary, body, [replace(request, max_tokens=most)])) as pieces:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cached_property, partial
 
 import numpy as np
 import psutil
@@ -21,6 +21,7 @@ from torch import Tensor, nn
 
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.model_tokenizer import read_tokenizer
+from orchestrator.data.tokens.prompts import PromptEncoder
 from orchestrator.export.base_model import end_ids
 from orchestrator.export.saved_model import SavedModel, open_saved_model
 from orchestrator.export.text_stream import text_pieces
@@ -28,6 +29,9 @@ from orchestrator.export.weights import saved_tensor
 from orchestrator.telemetry.format.text import size
 from sharding.codecs.coefficients.filling import filling
 from sharding.config import ModelConfig
+from sharding.generation.batch import NOT_FINITE, SamplingRule, Score, seed_of
+from sharding.generation.scores import read_score, score_table
+from sharding.generation.token_choice import choose_tokens
 from sharding.model.initial_values import InitialValues
 from sharding.model.kv_cache import KVCache, growing_attention
 from sharding.model.sampling import Sampling
@@ -88,12 +92,14 @@ class TextModel:
 
     def encode(self, prompt: str, *, chat: bool, system: str = "") -> list[int]:
         """Return the ids of a prompt. Raises ValueError."""
-        prompt, system = (text.encode(errors="replace").decode() for text in (prompt, system))
-        if chat:
-            turns = [{"role": "system", "content": system}] if system else []
-            return self.tokenizer.prompt([*turns, {"role": "user", "content": prompt}])
-        separator = self.tokenizer.tokenizer.separator  # documents begin after it
-        return self.tokenizer.encode(prompt) or ([] if separator is None else [separator])
+        if not chat:
+            return self._encoder.text_ids(prompt)
+        turns = [{"role": "system", "content": system}] if system else []
+        return self._encoder.chat_ids([*turns, {"role": "user", "content": prompt}])
+
+    @cached_property
+    def _encoder(self) -> PromptEncoder:
+        return PromptEncoder(self.tokenizer)
 
     def tokens(self, prompt: Sequence[int], max_tokens: int, sampling: Sampling | None = None) -> Iterator[int]:
         """Yield the ids that follow, up to an end token, which is left out, or the end of a sliding window.
@@ -110,18 +116,34 @@ class TextModel:
                 f"The prompt has {len(ids):,} tokens, but the model attends only to {window:,}, and Tessera has no "
                 "sliding window: shorten it."
             )
-        cache, generator, cached = KVCache(), sampling.generator(), 0
+        cache, rule, cached = (
+            KVCache(),
+            SamplingRule(sampling.temperature, sampling.top_p, 0, seed_of(sampling.seed)),
+            0,
+        )
         for _ in range(min(max_tokens, window + 1 - len(ids)) if window else max_tokens):
             for first in range(cached, len(ids), PROMPT_PIECE):
-                logits_V = self._last_logits(ids[: first + PROMPT_PIECE], first, cache)
-            cached, token = len(ids), sampling.choose(logits_V, generator)
+                logits_TV = self._logits(ids[: first + PROMPT_PIECE], first, cache)
+            cached, (token,) = len(ids), choose_tokens(logits_TV[-1:], [rule], [len(ids)])
+            if token == NOT_FINITE:
+                raise ValueError("The model computes values that are not finite: its training had diverged.")
             if token in self.end_ids:
                 return
             ids.append(token)
             yield token
 
+    def scores(self, ids: Sequence[int], score_from: int) -> list[Score]:
+        """Return how likely each token from this position on is. The position must be 1 or more."""
+        cache, before, scores = KVCache(), list(ids[:-1]), list[Score]()
+        for first in range(0, len(before), PROMPT_PIECE):
+            logits_TV = self._logits(before[: first + PROMPT_PIECE], first, cache)
+            if tokens := ids[max(first + 1, score_from) : first + 1 + PROMPT_PIECE]:
+                table = score_table(logits_TV[-len(tokens) :], torch.tensor(tokens, device=logits_TV.device), 0)
+                scores += [read_score(row, 0) for row in table.tolist()]
+        return scores
+
     @torch.no_grad()
-    def _last_logits(self, ids: list[int], first: int, cache: KVCache) -> Tensor:
+    def _logits(self, ids: list[int], first: int, cache: KVCache) -> Tensor:
         """Compute the tokens from `first` on; the cache has those before."""
         device = next(self.module.parameters()).device
         recent = torch.tensor([ids[max(0, first - 3) :]], device=device)  # the first is not used, as in training
@@ -135,7 +157,7 @@ class TextModel:
         finally:
             for hook in hooks:
                 hook.remove()
-        return logits_BTV[0, -1]
+        return logits_BTV[0]
 
 
 def _replace_channels(kept: int, ids: Tensor, _block: nn.Module, _inputs: object, x_BTD: Tensor) -> Tensor:

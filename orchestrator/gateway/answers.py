@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import secrets
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass, replace
@@ -29,11 +28,11 @@ from orchestrator.gateway.logprobs import ScoredToken
 from orchestrator.gateway.schemas import grammar_of
 from orchestrator.gateway.tool_calls import ToolCall
 from orchestrator.gateway.vocabulary import Vocabulary
-from sharding.generation.batch import Score
+from sharding.generation.batch import SEEDS as SEEDS
+from sharding.generation.batch import Score, seed_of
 
 COMPLETION_TOKENS, CHAT_TOKENS = 16, 1024
 """Of an answer, unless the client says. The first is OpenAI's."""
-SEEDS = 1 << 63
 
 
 @dataclass(frozen=True)
@@ -99,7 +98,7 @@ def requests_of(
             common,
             prompt=tuple(prompt),
             max_tokens=min(limit, context - len(prompt)),
-            seed=secrets.randbelow(SEEDS) if body.seed is None or body.seed == -1 else (body.seed + number) % SEEDS,
+            seed=seed_of(body.seed, number),
             score_from=0 if alternatives is None else 1 if echoes else len(prompt),
         )
         for prompt in prompts
@@ -190,7 +189,8 @@ class _Writer:
             self._parts = AnswerParts(form, tools, is_reasoning=is_reasoning, is_parallel=body.parallel_tool_calls)
             return
         decode = vocabulary.tokenizer.decode
-        self._text, self._parts = AnswerText(decode, body.stop, request.prompt), AnswerParts(ChatFormat(), {})
+        before = request.prompt if isinstance(body, CompletionBody) else ()
+        self._text, self._parts = AnswerText(decode, body.stop, before), AnswerParts(ChatFormat(), {})
         if isinstance(body, CompletionBody) and body.echo:
             prompt = body.prompt[index // body.n]
             self._echo, self._echoed_ids = prompt if isinstance(prompt, str) else decode(prompt), request.prompt

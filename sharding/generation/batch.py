@@ -5,6 +5,7 @@ Legend: R rows (the tokens of all pieces, one piece after the other), W channels
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -21,6 +22,7 @@ NO_TOKEN, NOT_FINITE = -1, -2
 """In the place of a token: after a piece that does not end its prompt, and if the logits are not finite."""
 NO_MATCH = -3
 """In the place of a token, if the answer's grammar cannot be followed."""
+SEEDS = 1 << 63
 BLOCK = 32
 """A cache grows by so many tokens at a time."""
 CODEC_BLOCK = 64
@@ -147,6 +149,11 @@ class BatchResult:
 
 
 Computed = Array | BatchResult
+
+
+def seed_of(given: int | None, choice: int = 0) -> int:
+    """Return the seed of an answer, or of a further choice. None, and -1 as in llama.cpp, give a random one."""
+    return secrets.randbelow(SEEDS) if given is None or given == -1 else (given + choice) % SEEDS
 
 
 def blocks_for(tokens: int) -> int:

@@ -1,4 +1,4 @@
-"""Chooses the next token from logits.
+"""How a model in this process chooses its tokens. `sharding.generation.token_choice` does that, as for a served one.
 
 Legend: V vocabulary.
 """
@@ -29,12 +29,12 @@ class Sampling:
             raise ValueError(f"Top-p is {self.top_p:g}. It must be above 0 and at most 1.")
 
     def generator(self) -> torch.Generator:
-        """Return the random numbers of one text. They are drawn on the CPU, so a seed means the same on all devices."""
+        """Deprecated: return the random numbers for `choose`."""
         generator = torch.Generator()
         return generator.manual_seed(generator.seed() if self.seed is None else self.seed % 2**64)
 
     def choose(self, logits_V: Tensor, generator: torch.Generator) -> int:
-        """Return a token id. Raises ValueError if the logits are not finite."""
+        """Deprecated, and not used by Tessera: return a token id. Raises ValueError if the logits are not finite."""
         if not logits_V.isfinite().all():
             raise ValueError("The model computes values that are not finite: its training had diverged.")
         if not self.temperature:

@@ -60,6 +60,7 @@ class ChatTemplate:
         add_generation_prompt: bool = False,
         tools: Sequence[Any] | None = None,
         around_generation: tuple[str, str] = ("", ""),
+        variables: Mapping[str, Any] | None = None,
     ) -> str:
         """Return the text of a conversation. Raises TemplateError.
 
@@ -68,10 +69,11 @@ class ChatTemplate:
             add_generation_prompt: end with what precedes an answer.
             tools: descriptions of the functions that answers may call.
             around_generation: written before and after each `{% generation %}` block.
+            variables: further ones for the template, such as `enable_thinking`.
         """
         try:
             return self._compiled.render(
-                self._special_tokens,
+                {**self._special_tokens, **(variables or {})},
                 messages=list(messages),
                 tools=tools,
                 documents=None,

@@ -7,11 +7,15 @@ import contextlib
 import socket
 import threading
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, field
+
+import openai
+import tokenizers
 
 from actors.serving.requests import Finish, Hop, RefusedError, Request, ServingState, Update
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
-from orchestrator.data.tokens.tokenizer import ByteTokenizer
+from orchestrator.data.tokens.tokenizer import ByteTokenizer, SubwordTokenizer
 from orchestrator.gateway.guard import Guard
 from orchestrator.gateway.keys import KeyFile
 from orchestrator.gateway.server import Gateway, Offer
@@ -19,6 +23,12 @@ from orchestrator.gateway.vocabulary import Vocabulary
 from orchestrator.run.answering.run_keys import OwnKeys
 
 CONTEXT = 2000
+TEMPLATE = (
+    "{{ strftime_now('%Y') }}{% for tool in tools or [] %}{{ tool.function | tojson }}{% endfor %}"
+    "{% for m in messages %}{{ m.role }}:{{ m.content }}"
+    "{% for call in m.tool_calls %}<tool_call>{{ call.function | tojson }}</tool_call>{% endfor %}<|end|>{% endfor %}"
+    "{% if add_generation_prompt %}assistant:{% if enable_thinking %}<think>{% endif %}{% endif %}"
+)
 ROUTE = ("amber-bear", "calm-crane")
 
 
@@ -36,12 +46,13 @@ class Stages:
     go_on: bool = False
     asked: list[Request] = field(default_factory=list)
     caches: int = 0
+    encode: Callable = str.encode
 
     async def generate(self, request):
         self.asked.append(request)
         self.caches += 1
         try:
-            ids, route = self.text.encode()[: request.max_tokens], ()
+            ids, route = self.encode(self.text)[: request.max_tokens], ()
             for place, token in enumerate(ids):
                 while place == self.pause_at and not self.go_on:  # noqa: ASYNC110
                     await asyncio.sleep(0.005)
@@ -72,11 +83,24 @@ class Served:
     def url(self):
         return f"http://127.0.0.1:{self.port}/v1"
 
+    def client(self):
+        http = openai.DefaultHttpxClient(trust_env=False, verify=False)  # loading certificates takes longer than a test
+        return openai.OpenAI(base_url=self.url, api_key="none", max_retries=0, http_client=http)
+
+
+def marked_vocabulary(template=TEMPLATE, **defaults):
+    """Return bytes with the marks of a model that reasons and calls tools. Some marks are special tokens."""
+    library = tokenizers.Tokenizer.from_str(ByteTokenizer().as_subwords().dump())
+    library.add_special_tokens(["<|end|>", "<tool_call>", "</tool_call>"])
+    library.add_tokens(["<think>", "</think>"])
+    tokenizer = ChatTokenizer(SubwordTokenizer(library.to_str(), "", {"chat_template": template}))
+    return Vocabulary(tokenizer, (0, 256), True, defaults)
+
 
 @contextlib.contextmanager
-def serving(folder, *, is_chat=True, max_requests=4):
-    stages, keys = Stages(), KeyFile(str(folder / "keys.json"))
-    vocabulary = Vocabulary(ChatTokenizer(ByteTokenizer()), (0,), is_chat)
+def serving(folder, *, is_chat=True, max_requests=4, stages=None, vocabulary=None):
+    stages, keys = stages or Stages(), KeyFile(str(folder / "keys.json"))
+    vocabulary = vocabulary or Vocabulary(ChatTokenizer(ByteTokenizer()), (0,), is_chat)
     guard, loop = Guard(OwnKeys(keys), needs_key=False), asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever)
     thread.start()

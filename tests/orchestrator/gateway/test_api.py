@@ -27,8 +27,7 @@ def served(tmp_path):
 
 @pytest.fixture
 def client(served):
-    http = openai.DefaultHttpxClient(trust_env=False, verify=False)  # loading certificates takes longer than a test
-    with openai.OpenAI(base_url=served.url, api_key="none", max_retries=0, http_client=http) as one:
+    with served.client() as one:
         yield one
 
 
@@ -54,11 +53,11 @@ def opened(served, **body):
 def test_models_completions_and_chat(served, client):
     assert [(one.id, one.max_model_len) for one in client.models.list()] == [(MODEL, CONTEXT)]
     assert client.models.retrieve(MODEL).id == MODEL
-    text = client.completions.create(model=MODEL, prompt="ab", max_tokens=3, temperature=0.5, top_p=0.8, seed=-1)
+    text = client.completions.create(model=MODEL, prompt="ab", max_tokens=3, temperature=0.5, top_p=0.8, seed=-2)
     assert (text.choices[0].text, text.choices[0].finish_reason) == ("Gr", "length"), "half of ü is left out"
     assert (text.usage.prompt_tokens, text.usage.completion_tokens, text.usage.total_tokens) == (2, 3, 5)
     asked = served.stages.asked[0]
-    assert (asked.prompt, asked.temperature, asked.top_p, asked.seed) == ((97, 98), 0.5, 0.8, 2**63 - 1)
+    assert (asked.prompt, asked.temperature, asked.top_p, asked.seed) == ((97, 98), 0.5, 0.8, 2**63 - 2)
     parts = [{"type": "text", "text": "one"}, {"type": "text", "text": "two"}]
     messages = [{"role": "developer", "content": "Be brief"}, {"role": "user", "content": parts, "name": "ada"}]
     neutral = {"frequency_penalty": 0.0, "logprobs": False, "stop": None, "tools": [], "extra_body": {"unknown": 1}}
@@ -108,15 +107,19 @@ def test_a_wrong_request_gets_an_error_object_that_names_the_field(served, clien
         client.chat.completions.create(model="gpt-4", messages=HELLO)
     image, tool = {"type": "image_url", "image_url": {"url": "x"}}, {"type": "function", "function": {"name": "f"}}
     for change, param, code in (
-        ({"logprobs": True}, "logprobs", "unsupported_parameter"),
-        ({"presence_penalty": 0.5}, "presence_penalty", "unsupported_parameter"),
-        ({"tools": [tool]}, "tools", "unsupported_parameter"),
-        ({"response_format": {"type": "json_object"}}, "response_format", "unsupported_parameter"),
+        ({"extra_body": {"mirostat": 2}}, "mirostat", "unsupported_parameter"),
+        ({"tools": [tool] * 129}, "tools", "invalid_value"),
+        ({"tool_choice": "required"}, "tool_choice", "invalid_value"),
+        ({"response_format": {"type": "yaml"}}, "response_format", "invalid_value"),
+        ({"extra_body": {"json_schema": {"type": "nothing"}}}, "response_format", "invalid_value"),
+        ({"extra_body": {"json_schema": {"$ref": "other.json"}}}, "response_format", "invalid_value"),
+        ({"extra_body": {"json_schema": {"enum": [*range(10**5)]}}}, "response_format", "invalid_value"),
+        ({"extra_body": {"json_schema": '{"a":' * 99 + "1" + "}" * 99}}, "structured_outputs.json", "invalid_value"),
+        ({"extra_body": {"chat_template_kwargs": {"messages": []}}}, "chat_template_kwargs", "invalid_value"),
         ({"temperature": -1}, "temperature", "invalid_value"),
         ({"max_tokens": True}, "max_tokens", "invalid_value"),
         ({"messages": []}, "messages", "invalid_value"),
         ({"messages": [{"role": "user", "content": [image]}]}, "messages[0]", "invalid_value"),
-        ({"max_tokens": CONTEXT}, "messages", "context_length_exceeded"),
         ({"messages": [{"role": "user", "content": "a" * CONTEXT}]}, "messages", "context_length_exceeded"),
         ({"messages": [{"role": "user", "content": "a" * 10**6}]}, "messages", "context_length_exceeded"),
     ):
@@ -166,6 +169,8 @@ def test_web_pages_and_proxies_need_a_key_on_loopback(served):
         assert post(served, {"prompt": "a"}, Authorization=key, **foreign)[0] == 200
     page = {"Origin": "https://chat.example", "Authorization": key}
     assert post(served, {"prompt": "a"}, **page)[1]["Access-Control-Allow-Origin"] == "*"
+    status, headers, _ = post(served, {"prompt": "a"}, **page | {"Authorization": key[:-1]})
+    assert (status, headers["Access-Control-Allow-Origin"]) == (401, "*")
     assert post(served, b"", method="OPTIONS", Access_Control_Request_Headers="authorization")[0] == 204
     assert post(served, b"", method="OPTIONS", Access_Control_Request_Headers="content-type")[0] == 403
 
