@@ -53,7 +53,8 @@ def score_rules(run: ParticipantSections) -> ScoreRules:
     store = run.checkpoint
     is_published = run.model.is_pretrained and run.serve.only and store.resume_commit is None
     trustees = tuple(store.trustees), store.trustees_needed
-    return ScoreRules(is_published or has_base(run), store.owner, store.training, *trustees)
+    has_frozen_head = has_base(run) and not run.model.trained_tokens
+    return ScoreRules(is_published or has_frozen_head, store.owner, store.training, *trustees)
 
 
 def serving_setup(run: ParticipantSections) -> ServingSetup:

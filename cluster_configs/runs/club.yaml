@@ -26,3 +26,5 @@ optimizer:
 checkpoint:
   keep_model: true  # also when this file is tried with `tessera simulate`
   interval: 20
+serve:
+  chat_tokens: 4096  # for clients that set no limit; a model that reasons needs more than the default

@@ -54,6 +54,7 @@ def argument_parser() -> argparse.ArgumentParser:
     _add_trustee(commands)
     _add_export(commands)
     _add_generate(commands)
+    _add_eval(commands)
     _add_serve(commands)
     _add_keys(commands)
     _add_verify(commands)
@@ -551,6 +552,7 @@ def _add_trustee(commands: Subcommands) -> None:
     ask.add_argument("store", metavar="STORE", help="the checkpoints, or the name of a hosted training")
     ask.add_argument("--out", default="keys.request", metavar="FILE", help="default: keys.request")
     ask.add_argument("--answers", nargs="+", default=[], metavar="FILE", help="what `trustee run` has written")
+    _add_grant(actions)
     for action in (key, run):
         action.add_argument("key", metavar="KEY", help="its name, or its folder with a slash; `owner` owns your runs")
     run.add_argument("stores", nargs="+", metavar="STORE", help="checkpoint.url of the run, or a file of `trustee ask`")
@@ -607,6 +609,46 @@ def _add_generate(commands: Subcommands) -> None:
     generate.add_argument("--before", action="store_true", help="use the pretrained model that the run started from")
     generate.add_argument("--device", default="cpu", help="torch's name, such as cuda (default: cpu)")
     generate.add_argument("--dtype", choices=("fp32", "bf16"), default="fp32", help="bf16 needs half the memory")
+
+
+def _add_grant(actions: Subcommands) -> None:
+    text = "Sign a file that allows a number of log-probabilities of a sealed model, such as for `tessera eval`."
+    grant = _add(actions, "grant", text, "tessera trustee grant club --tokens 100000")
+    grant.add_argument("store", metavar="STORE", help="the checkpoints, or the name of a hosted training")
+    grant.add_argument("--tokens", required=True, type=_above_zero(int), metavar="N", help="how many may be scored")
+    grant.add_argument("--account", default="", metavar="NAME", help="the API key that may use it (default: none)")
+    grant.add_argument("--commit", "--step", type=int, metavar="N", help="default: that which `serve` would take")
+    grant.add_argument("--key", default="", metavar="KEY", help="default: yours in a hosted training, or played ones")
+    grant.add_argument("--file", default="scores.grant", metavar="FILE", help="default: scores.grant")
+
+
+def _add_eval(commands: Subcommands) -> None:
+    command = _add(
+        commands,
+        "eval",
+        "Measure a model's loss on a file, or run tasks of lm-evaluation-harness, beside its base model.",
+        "tessera eval outputs/checkpoints --file held-out.jsonl",
+        "tessera eval --run club --tasks arc_easy,piqa --limit 200",
+    )
+    _add_checkpoint_choice(command, "; or a model's folder or name on the Hub", optional=True)
+    add = command.add_argument
+    run = add("--run", nargs="?", const="", metavar="RUN", help="ask the stages of a run (default: the newest)")
+    complete_with(run, complete_run)
+    add("--address", default="", help=ADDRESS_HELP)
+    add("--grant", default="", metavar="FILE", help="from `tessera trustee grant`, if the run's head is sealed")
+    add("--file", action="append", default=[], help="texts or conversations, as data.source; may be repeated")
+    add("--field", default="text", metavar="NAME", help="the field or column that has the text (default: text)")
+    add("--tasks", action="append", default=[], metavar="A,B", help="tasks of lm-eval; they need the extra `eval`")
+    add("--include-path", metavar="FOLDER", help="where your own tasks are")
+    add("--num-fewshot", type=int, metavar="N", help="solved examples before each question (default: the task's)")
+    add("--apply-chat-template", action="store_true", help="ask the questions of tasks as a chat")
+    add("--limit", type=_above_zero(int), metavar="N", help="only the first examples, conversations or windows")
+    add("--window", type=_above_zero(int), metavar="N", help="tokens of context (default: 2,048 in files, else all)")
+    add("--no-base", action="store_true", help="leave the base model out")
+    add("--report", default="", metavar="FOLDER", help="the report that gets the results (default: the run's)")
+    add("--json", action="store_true", help="print JSON")
+    add("--device", default="cpu", help="for a model in this process, such as cuda (default: cpu)")
+    add("--dtype", choices=("fp32", "bf16"), default="fp32", help="bf16 needs half the memory")
 
 
 def _above_zero(kind: Callable[[str], float]) -> Callable[[str], float]:

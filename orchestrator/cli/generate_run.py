@@ -50,19 +50,12 @@ def generate_with_run(options: argparse.Namespace, console: Console) -> int:
 
 
 async def _ask(actors: Sequence[Any], prompt: str, options: argparse.Namespace, console: Console) -> None:
-    from orchestrator.run.answering.participant_calls import fetch_vocabulary  # Ray is imported after its token is set
+    from orchestrator.run.answering.asking import ready_vocabulary  # Ray is imported after its token is set
     from orchestrator.serving.client import MeshModel
 
     model = MeshModel(lambda: actors)
     try:
-        state = await model.state()
-        if state.problem:
-            raise ConfigError(state.problem)
-        try:
-            async with asyncio.timeout(VOCABULARY_S):
-                vocabulary = Vocabulary.unpack(await fetch_vocabulary(lambda: actors))
-        except TimeoutError:
-            raise ConfigError(f"No participant has sent the model's tokenizer within {VOCABULARY_S:g} s.") from None
+        vocabulary = await ready_vocabulary(model, actors, VOCABULARY_S)
         await write_answer(model, vocabulary, prompt, options, console)
     finally:
         await model.close()

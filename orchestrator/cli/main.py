@@ -118,6 +118,14 @@ def _run(options: argparse.Namespace, command_line: str, console: Console) -> in
             from orchestrator.cli.checkpoints import show_checkpoints
 
             return show_checkpoints(options.url, verify=options.verify, as_json=options.json, console=console)
+        case "eval":
+            from orchestrator.evaluation.command import eval_command
+
+            return eval_command(options, console)
+        case "trustee" if options.action == "grant":
+            from orchestrator.evaluation.grants import grant_command
+
+            return grant_command(options, console)
         case "trustee":
             from orchestrator.trustee.command import trustee_command
 

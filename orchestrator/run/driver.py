@@ -515,8 +515,8 @@ def _write_note(config: RunConfig, cluster: LocalCluster | None) -> Path:
     """Leave the note from which `tessera status` finds the run's Ray cluster."""
     address = cluster.address if cluster else ray.get_runtime_context().gcs_address
     token = cluster.token if cluster else os.environ.get("RAY_AUTH_TOKEN", "")
-    owner = str(owner_folder_at(config.site, config.run_id))
-    return ActiveRun(config.run_id, address, token, os.getpid(), not config.site.manages, owner).write(
+    owner, report = str(owner_folder_at(config.site, config.run_id)), str(report_folder(config).absolute())
+    return ActiveRun(config.run_id, address, token, os.getpid(), not config.site.manages, owner, report).write(
         claim_name(config)
     )
 

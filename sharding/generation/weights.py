@@ -5,8 +5,9 @@ Legend: R rows, I inputs, O outputs.
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 from torch import Tensor
@@ -64,6 +65,11 @@ class LayerWeights:
     gate_up: Projection
     down: Projection
 
+    def base(self) -> LayerWeights:
+        """Return them without their adapters."""
+        qkv, out, gate_up, down = (replace(one, adapters=()) for one in (self.qkv, self.out, self.gate_up, self.down))
+        return replace(self, qkv=qkv, out=out, gate_up=gate_up, down=down)
+
 
 class DecoderWeights:
     """This rank's slices. They have no values until `load`.
@@ -103,6 +109,13 @@ class DecoderWeights:
         self._rows = TokenRows(model.trained_tokens, group.share(model.vocab_size))
         self._embedding_rows, self._head_rows = map(self._place, TOKEN_ROWS)
         self._frozen = {}
+
+    def base(self) -> DecoderWeights:
+        """Return the weights of the pretrained model: the same memory, without adapters and trained rows."""
+        base = copy.copy(self)
+        base.layers = [layer.base() for layer in self.layers]
+        base._embedding_rows = base._head_rows = None
+        return base
 
     def load(self, name: str, whole: Tensor) -> None:
         """Take this rank's slice of a whole parameter."""

@@ -30,6 +30,8 @@ class ActiveRun:
     """Whether its participant has joined with a ticket."""
     owner: str = ""
     """The folder in which its site would have the owner's key."""
+    report: str = ""
+    """The folder of its report."""
 
     def write(self, name: str = "") -> Path:
         """Write the note, readable by this user only; return its path.
@@ -82,6 +84,11 @@ def find_run(run_id: str, address: str, *, as_owner: bool = False) -> tuple[str,
     if is_loopback(split_address(runs[0].address)[0]):
         use_loopback()
     return runs[0].address, runs[0].run_id
+
+
+def find_report(run_id: str) -> Path | None:
+    """Return the folder in which a driver of this machine writes the report of an active run."""
+    return next((Path(str(run.report)) for run in _active_runs() if run.run_id == run_id and run.report), None)
 
 
 def find_owner(run_id: str) -> Path:

@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from orchestrator.output.evaluations import COLUMNS, Figure
 from orchestrator.telemetry.format.states import look_of
 from orchestrator.telemetry.format.text import count, layers, loss, loss_unit, moment, share, size
 from orchestrator.telemetry.page.charts import Series, line_chart, samples, stacked_bars
@@ -52,6 +53,8 @@ def _sections(report: Mapping[str, Any], box: Markup | None) -> list[Markup]:
     parts = [_header(report), _banner(report), tiles(report)]
     parts += [box] if box else []
     parts += [tag("p", text, class_="hint") for text in _coverage(report)]
+    if report.get("evaluations"):
+        parts.append(_evaluations([Figure(**one) for one in report["evaluations"]]))
     if report["participants"]:
         parts.append(_mesh(report))
     if trains(report):
@@ -175,6 +178,13 @@ def _preference(report: Mapping[str, Any], name: str) -> Markup:
     chart = line_chart([one for one in series if one.points], f"{name.capitalize()} over steps", form.format)
     legend = _legend([("training", "loss"), ("validation, held-out pairs", "held")])
     return _section(name.capitalize(), hint, legend, tag("div", chart, class_="chart"))
+
+
+def _evaluations(figures: Sequence[Figure]) -> Markup:
+    head = tag("thead", tag("tr", *(tag("th", name) for name in ("step", *COLUMNS))))
+    rows = [tag("tr", *(tag("td", cell) for cell in (f"{one.step:,}", *one.cells))) for one in figures]
+    hint = "Measured by tessera eval. The base model is the one that the training started from; ± is a standard error."
+    return _section("Evaluations", hint, tag("table", head, tag("tbody", *rows)))
 
 
 def _throughput(report: Mapping[str, Any]) -> Markup:

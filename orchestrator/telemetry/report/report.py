@@ -27,6 +27,7 @@ from checkpoint.compat.moved import moved_name
 from checkpoint.format.names import CheckpointId
 from orchestrator.compat.setting_names import with_old_names
 from orchestrator.installation.versions import versions
+from orchestrator.output.evaluations import read_figures
 from orchestrator.output.files import Journal, dump, plain, write_atomic
 from orchestrator.output.shareable import shareable_report
 from orchestrator.telemetry.incidents.log import IncidentLog
@@ -220,6 +221,7 @@ class Report:
         self._ended: float | None = None
         self._outcome: str | None = None
         self._failure = ""
+        self._evaluations: list[dict[str, Any]] = []
 
     def restore(self, earlier: Mapping[str, Any]) -> None:
         """Take from an earlier report.json what no journal has. Raises LookupError, TypeError, ValueError."""
@@ -394,6 +396,7 @@ class Report:
             },
             "steps": steps,
             "validation": validation,
+            "evaluations": self._evaluations,
             "events": [{key: getattr(event, key) for key in EVENT_KEYS} for event in self.events()],
             "incidents": self.incidents.to_list(),
             "totals": totals(steps, validation, series.sums if series.is_thinned else None)
@@ -404,6 +407,7 @@ class Report:
 
     def write(self, folder: Path | str) -> None:
         """Write report.json and report.html atomically."""
+        self._evaluations = [vars(figure) for figure in read_figures(Path(folder))]
         document = self.to_dict()
         write_atomic(Path(folder) / "report.json", dump(document | {"config": with_old_names(document["config"])}))
         write_atomic(Path(folder) / "report.html", render_page(document))

@@ -1,0 +1,83 @@
+"""The loss on a file, which is read and tokenised as the data of a training are. Of conversations, the answers count."""
+
+from __future__ import annotations
+
+import math
+import tempfile
+from collections.abc import Iterator
+from itertools import islice
+from pathlib import Path
+
+import numpy as np
+
+from actors.interface.counted_tokens import plain_ids
+from orchestrator.data.config import DataConfig
+from orchestrator.data.errors import DataError
+from orchestrator.data.stored.opening import open_ids
+from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
+from orchestrator.data.tokens.id_store import Tokens
+from orchestrator.evaluation.subjects import Advance, Subject, Text
+from orchestrator.output.evaluations import Figure
+from orchestrator.run.data_summary import reading_lines
+
+SAMPLES_AT_ONCE = 64
+
+
+class FileLoss:
+    """Each counted token is scored once. A longer text is cut into windows, each of which begins without context.
+
+    Args:
+        source: as `data.source`.
+        field: as `data.field`.
+        tokenizer: of the model.
+        window: the tokens that a window predicts.
+        limit: only so many windows or conversations are scored.
+
+    Raises DataError.
+    """
+
+    def __init__(self, source: str, field: str, tokenizer: ChatTokenizer, window: int, limit: int | None) -> None:
+        self._name, self._window, self._limit = Path(source.partition("?")[0]).name, window, limit
+        with tempfile.TemporaryDirectory() as folder:
+            for name, content in tokenizer.files().items():
+                (Path(folder) / name).write_text(content, encoding="utf-8")
+            named = folder if tokenizer.tokenizer.dump() else "bytes"
+            try:
+                self._corpus = open_ids(DataConfig(source=source, field=field, tokenizer=named))
+            except DataError as error:
+                raise DataError(str(error).replace("data.source", "--file").replace("data.field", "--field")) from None
+        if self._corpus.tokenizer_hash != tokenizer.tokenizer.fingerprint:
+            raise DataError(f"--file '{source}' has the ids of another tokenizer than the model's.")
+        self.notes = reading_lines(self._corpus.notes, source, self._corpus.record.tokens)
+        """Sentences about what was left out or changed."""
+        self.samples = sum(1 for _ in islice(self._samples(), limit))
+        if not self.samples:
+            raise DataError(f"--file '{source}' has no text or answer to score.")
+
+    def _samples(self) -> Iterator[Tokens]:
+        """Yield ids up to the last one that counts. One that does not count is `~id`."""
+        corpus, start = self._corpus, 0
+        for length in [corpus.record.tokens] if corpus.index is None else corpus.index[:, 0].tolist():
+            for first in range(start, start + length - 1, self._window):
+                sample = np.asarray(corpus.ids[first : min(first + self._window + 1, start + length)], np.int32)
+                if len(counted := np.flatnonzero(sample[1:] >= 0)):
+                    yield sample[: counted[-1] + 2]
+            start += length
+
+    def figures(self, subject: Subject, advance: Advance) -> list[Figure]:
+        """Return the mean loss in nats, the perplexity, and the share of the tokens that were the likeliest."""
+        samples, total, right, count = islice(self._samples(), self._limit), 0.0, 0, 0
+        while some := list(islice(samples, SAMPLES_AT_ONCE)):
+            texts = [Text(plain_ids(one).tolist(), 1 + int((one[1:] >= 0).argmax())) for one in some]
+            for sample, scores in zip(some, subject.score(texts, advance), strict=True):
+                for token, score in zip(sample[-len(scores) :], scores, strict=True):
+                    if token >= 0:
+                        total, right, count = total - score.logprob, right + score.is_likeliest, count + 1
+        if not math.isfinite(total):
+            raise ValueError("The model computes values that are not finite: its training had diverged.")
+        values = {
+            "loss": total / count,
+            "perplexity": math.exp(min(total / count, 700)),
+            "token accuracy": right / count,
+        }
+        return [Figure(self._name, metric, f"{count:,} tokens", value) for metric, value in values.items()]
