@@ -8,6 +8,11 @@ from benchmarks.testbed.cluster import bench_cluster
 
 PARTS = {
     "speed": ("single_stream_ratio", "throughput_ratio"),
+    "turns": ("second_turn_ratio",),
+    "drafts": ("draft_speedup",),
+    "useless_drafts": ("useless_draft_speedup",),
+    "sampling": ("sampling_ms_per_token", "gpu_waits_per_batch"),
+    "llama_cpp": ("single_stream_vs_llama_cpp", "throughput_vs_llama_cpp", "bandwidth_share"),
     "latency": ("latency_overhead",),
     "failover": ("failover_s",),
     "memory": ("memory_growth_ratio",),

@@ -2,25 +2,46 @@
 
 from __future__ import annotations
 
+import contextlib
+import shutil
 import statistics
+import subprocess
+import sys
 import time
+from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from functools import partial
 from itertools import pairwise
 from typing import TypeVar
 
 import psutil
+import torch
 
-from benchmarks.serve.peer import MODEL, OneStage, Transformers, chat_prompts, tiny_model
+from benchmarks.serve.llama_cpp import PROGRAM, llama_server, read_s, write_gguf
+from benchmarks.serve.peer import (
+    LARGER_MODEL,
+    MODEL,
+    THREADS,
+    OneStage,
+    Transformers,
+    chat_prompts,
+    random_model,
+    tiny_model,
+)
 from benchmarks.serve.served_run import Completion, ServedRun, served
 from benchmarks.testbed.cluster import BenchCluster
+from sharding.generation.batch import SamplingRule
+from sharding.generation.token_choice import choose_tokens
 
 T = TypeVar("T")
 TOKENS, STAGES, DELAY_MS = 48, 4, 20
 KILLED_AFTER = 8
 """Tokens of an answer."""
 REQUESTS, WARM_UP, CLIENTS = 2000, 200, 8
+PLAIN: dict[str, object] = {"cache_prompt": False, "max_drafts": 0}
+"""The same prompts are asked again and again, so a figure of plain speed must not profit from these."""
 
 
 def _timed(work: Callable[[], T]) -> tuple[T, float]:
@@ -36,6 +57,7 @@ def speed(cluster: BenchCluster, repeats: int) -> dict[str, float]:
     """Return tokens/s with prompts included, ours over those of `generate`, with one client and with eight."""
     prompts, theirs, figures, equal = chat_prompts(), Transformers(), {}, list[bool]()
     with served(cluster, "speed", MODEL) as run:
+        run.options = PLAIN
         for name, batch in (("single_stream", prompts[:1]), ("throughput", prompts)):
             run.complete_all(batch, 2)
             theirs.generate(batch, 2)
@@ -52,10 +74,108 @@ def speed(cluster: BenchCluster, repeats: int) -> dict[str, float]:
     return figures | {"equal_answers_share": statistics.mean(equal)}
 
 
+def turns(cluster: BenchCluster, repeats: int) -> dict[str, float]:
+    """Return the time to the first token of a chat's second turn over that of its first, which has 1,000 tokens."""
+    prompts, rounds = chat_prompts(), []
+
+    def ask(prompt: list[int], **options: object) -> tuple[list[int], float]:
+        began = time.perf_counter()
+        answer = replace(run, options=options).complete(prompt, 8)
+        return answer.ids, answer.times[0] - began
+
+    with served(cluster, "turns", MODEL) as run:
+        ask(prompts[0])
+        for number in range(repeats):
+            first = [100 + number, *(token for prompt in prompts * 4 for token in prompt)][:1000]
+            answer, first_s = ask(first)
+            second = [*first, *answer, *prompts[1][-20:]]
+            (cached, cached_s), (plain, plain_s) = ask(second), ask(second, **PLAIN)
+            rounds.append((cached_s / first_s, plain_s / first_s, first_s, cached_s, cached == plain))
+    *times, equal = zip(*rounds, strict=True)
+    names = ("second_turn_ratio", "second_turn_ratio_without_cache", "first_turn_s", "second_turn_s")
+    return dict(zip(names, map(statistics.median, times), strict=True)) | {
+        "equal_with_cache_share": statistics.mean(equal)
+    }
+
+
+def _draft_figures(cluster: BenchCluster, repeats: int, name: str, draft_model: str) -> dict[str, float]:
+    """Ask each question with and without drafts, in changing order. Every third answer is sampled."""
+    prompts, seconds, equal = chat_prompts(), {0: 0.0, 8: 0.0}, []
+    with served(cluster, name, LARGER_MODEL, "emulate.delay_ms=25", f"serve.draft_model={draft_model}") as run:
+        run.complete(prompts[-1], 16)
+        for number in range(repeats):
+            answers = []
+            for most in sorted(seconds, reverse=bool(number % 2)):
+                run.options = PLAIN | {"max_drafts": most, "temperature": 0.8 * (number % 3 == 2), "seed": number}
+                answer, spent = _timed(partial(run.complete, prompts[number % len(prompts)], TOKENS))
+                answers.append(answer.ids)
+                seconds[most] += spent
+            equal.append(answers[0] == answers[1])
+    return {
+        f"{name}_speedup": seconds[0] / seconds[8],
+        f"{name}_tokens_per_s": repeats * TOKENS / seconds[8],
+        f"equal_with_{name}s_share": statistics.mean(equal),
+    }
+
+
+def drafts(cluster: BenchCluster, repeats: int) -> dict[str, float]:
+    """Return the speed with drafts of `MODEL` over that without, with prompts included, over links of 25 ms."""
+    return _draft_figures(cluster, repeats, "draft", MODEL)
+
+
+def useless_drafts(cluster: BenchCluster, repeats: int) -> dict[str, float]:
+    """Return the same for a draft model that costs as much, and has random weights."""
+    return _draft_figures(cluster, repeats, "useless_draft", random_model(cluster.folder / "random"))
+
+
+def sampling(cluster: BenchCluster, repeats: int) -> dict[str, float]:
+    """Return the sampler's time with top-p, also for nearly equal logits, and that of torch's plain draw."""
+    torch.set_num_threads(THREADS)
+    flat, rules = torch.randn(32, 152_000, generator=torch.Generator().manual_seed(0)), [SamplingRule(0.8, 0.9)] * 32
+    peaked, figures = 4 * flat, {}
+    for name, logits in (("sampling_ms_per_token", peaked), ("flat_sampling_ms_per_token", flat)):
+        times = [
+            _timed(partial(choose_tokens, logits, rules, range(32 * n, 32 * n + 32)))[1] for n in range(5 * repeats)
+        ]
+        figures[name] = 1000 * statistics.median(times) / 32
+    figures["multinomial_ms_per_token"] = 1000 * _timed(lambda: peaked.softmax(1).multinomial(1))[1] / 32
+    waits = subprocess.check_output([sys.executable, "-m", "benchmarks.serve.device_waits"])
+    return figures | {"gpu_waits_per_batch": float(waits.split()[-1])}
+
+
+def llama_cpp(cluster: BenchCluster, repeats: int) -> dict[str, float]:
+    """Return the speed of two stages over that of llama.cpp, if it is on the path, and over that of reading memory."""
+    prompts, nbytes = chat_prompts(), write_gguf(model := cluster.folder / "model.gguf")
+    found: defaultdict[str, list[float]] = defaultdict(list)
+    peer = llama_server(model) if shutil.which(PROGRAM) else contextlib.nullcontext()
+    with peer as theirs, served(cluster, "two-stages", MODEL, "layout.stages=2") as run:
+        run.options = PLAIN
+        run.complete_all(prompts, 2)
+        if theirs is None:
+            sys.stderr.write(f"{PROGRAM} is not on the path, so nothing is compared with it.\n")
+        else:
+            theirs.generate(prompts, 2)
+            sys.stderr.write(f"{PROGRAM} was built for: {' '.join(theirs.instructions) or 'it does not say'}.\n")
+            found["llama_cpp_has_avx2"].append("AVX2" in theirs.instructions)
+        for name, batch in (("single_stream", prompts[:1]), ("throughput", prompts)) * repeats:
+            answers, ours_s = _timed(partial(run.complete_all, batch, TOKENS))
+            found[f"{name}_tokens_per_s_in_two_stages"].append(len(batch) * TOKENS / ours_s)
+            if len(batch) == 1:
+                found["bandwidth_share"].append((least_s := read_s(nbytes)) / statistics.median(_gaps(answers[0])))
+                found["memory_gb_per_s"].append(nbytes / least_s / 1e9)
+            if theirs is not None:
+                expected, theirs_s = _timed(partial(theirs.generate, batch, TOKENS))
+                found[f"{name}_vs_llama_cpp"].append(theirs_s / ours_s)
+                equal = (answer.ids[:16] == ids[:16] for answer, ids in zip(answers, expected, strict=True))
+                found[f"{name}_begins_as_llama_cpp_share"].append(statistics.mean(equal))
+    return {name: float(statistics.median(values)) for name, values in found.items()}
+
+
 def latency(cluster: BenchCluster, repeats: int) -> dict[str, float]:
     """Return the time of a token over that of its four links and of the whole model in one process."""
     prompt, alone, pairs = chat_prompts()[0], OneStage(), []
     with served(cluster, "latency", MODEL, f"emulate.delay_ms={DELAY_MS}") as run:
+        run.options = PLAIN
         for _ in range(repeats):
             token_s = statistics.median(_gaps(run.complete(prompt, TOKENS // 2)))
             pairs.append((token_s, alone.token_s(prompt, TOKENS // 2)))

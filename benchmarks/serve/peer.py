@@ -15,7 +15,7 @@ import transformers
 
 from sharding.config import ModelConfig
 from sharding.engine.engine import EngineSpec
-from sharding.generation.batch import Batch, NewSequence
+from sharding.generation.batch import Batch, BatchResult, NewSequence
 from sharding.generation.engine import ServingEngine
 from sharding.local_config import LocalConfig
 from sharding.plan.partition import whole_stage
@@ -23,6 +23,7 @@ from sharding.pretrained.families import model_settings
 from sharding.pretrained.files import commit_of
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+LARGER_MODEL = "HuggingFaceTB/SmolLM2-360M-Instruct"
 QUESTIONS = (
     "Why is the sky blue?",
     "Write a poem about a lighthouse.",
@@ -66,7 +67,12 @@ def chat_prompts() -> list[list[int]]:
 def tiny_model(folder: Path) -> str:
     """Write a random model of four layers with the tokenizer of `MODEL`; return its folder."""
     sizes = {"hidden_size": 32, "intermediate_size": 48, "num_attention_heads": 2, "num_key_value_heads": 2}
-    config = transformers.AutoConfig.from_pretrained(MODEL, num_hidden_layers=4, head_dim=64, **sizes)
+    return random_model(folder, num_hidden_layers=4, head_dim=64, **sizes)
+
+
+def random_model(folder: Path, **changes: int) -> str:
+    """Write a model like `MODEL` with random weights; return its folder."""
+    config = transformers.AutoConfig.from_pretrained(MODEL, **changes)
     transformers.logging.disable_progress_bar()
     transformers.AutoModelForCausalLM.from_config(config).save_pretrained(folder)
     transformers.AutoTokenizer.from_pretrained(MODEL).save_pretrained(folder)
@@ -85,10 +91,13 @@ class OneStage:
     def token_s(self, prompt: Sequence[int], tokens: int) -> float:
         """Return the median time of a token."""
         opened, ids = (NewSequence(0, len(prompt), len(prompt) + tokens),), np.array(prompt, np.int32)
-        ids, seconds = self._engine.generate(Batch(opened=opened, pieces=((0, len(ids)),), ids=ids)), []
+        ids, seconds = (
+            BatchResult.of(self._engine.generate(Batch(opened=opened, pieces=((0, len(ids)),), ids=ids))).values,
+            [],
+        )
         for _ in range(tokens - 1):
             began = time.perf_counter()
-            ids = self._engine.generate(Batch(pieces=((0, 1),), ids=ids))
+            ids = BatchResult.of(self._engine.generate(Batch(pieces=((0, 1),), ids=ids))).values
             seconds.append(time.perf_counter() - began)
         self._engine.generate(Batch(freed=(0,)))
         return statistics.median(seconds)

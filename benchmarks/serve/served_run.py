@@ -41,13 +41,15 @@ class ServedRun:
     process: subprocess.Popen[Any]
     cluster: BenchCluster
     address: str = ""
+    options: dict[str, object] = field(default_factory=dict)
+    """Further fields of each request."""
 
     def complete(
         self, prompt: Sequence[int], tokens: int, stops: Callable[[Completion], object] = lambda answer: False
     ) -> Completion:
         """Stream a greedy answer of exactly so many tokens. `stops` sees each part, and returns whether to hang up."""
-        body = {"prompt": list(prompt), "max_tokens": tokens, "temperature": 0}
-        body |= {"stream": True, "ignore_eos": True, "return_token_ids": True}
+        body: dict[str, object] = {"prompt": list(prompt), "max_tokens": tokens, "temperature": 0}
+        body |= {"stream": True, "ignore_eos": True, "return_token_ids": True, **self.options}
         answer = Completion()
         with contextlib.closing(http.client.HTTPConnection(self.address, timeout=ANSWER_S)) as connection:
             connection.request("POST", "/v1/completions", json.dumps(body), {"Content-Type": "application/json"})
