@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 from annotated_types import Interval, Unit
 
 AUTO, NO_API = "auto", "none"
-SHARED_SERVE_SETTINGS = ("only", "while_training", "max_context", "kept_channels", "draft_model", "codec")
+SHARED_SERVE_SETTINGS = ("only", "while_training", "max_context", "kept_channels", "codec")
 """Those that the run decides. Each machine chooses the others."""
 
 
@@ -53,7 +53,8 @@ class ServeConfig:
     are made only while they save time. 0: none are made."""
     draft_model: str = ""
     """A small public model with the same tokenizer, as a name on the Hub or a folder. Stage 0 holds all of it, and lets
-    it guess. Empty: guesses only repeat earlier parts of the text."""
+    it guess. A ticket passes a name on to guests, who may choose another.
+    Empty: guesses only repeat earlier parts of the text."""
     codec: Literal["dense", "run", "int8", "int4"] = "dense"
     """How activations travel. `dense`: exactly. `int8` and `int4` let a prompt cross a slow link in about a half or a
     quarter of the time of bf16, and change answers slightly. `run`: as in the training, with int8 for `transform`."""

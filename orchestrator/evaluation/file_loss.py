@@ -1,4 +1,4 @@
-"""The loss on a file, which is read and tokenised as the data of a training are. Of conversations, the answers count."""
+"""The loss on a file, which is read as the data of a training are. Of conversations, the answers count."""
 
 from __future__ import annotations
 

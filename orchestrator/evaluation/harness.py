@@ -1,4 +1,4 @@
-"""Runs tasks of lm-evaluation-harness, which the extra `eval` installs. Texts are encoded and cut as by its model `hf`."""
+"""Runs tasks of lm-evaluation-harness (the extra `eval`). Texts are encoded and cut as by its model `hf`."""
 
 from __future__ import annotations
 

@@ -44,6 +44,22 @@ def test_answers_equal_the_plain_models_among_others_and_when_a_replica_dies():
         assert not any(home.runtime.log.records for home in world.up())
 
 
+@pytest.mark.parametrize(("codec", "temperature"), [("dense", 0.0), ("int8", 0.01)])
+def test_a_cache_drafts_and_a_death_change_no_token_of_a_second_turn(codec, temperature):
+    with ServingWorld(4, [2, 2, 2], replace(SERVING, serve=replace(SERVING.serve, codec=codec))) as world:
+        world.until_ready()
+        request = Request(tuple(prompts_for(MODEL, 70)[0]), 40, temperature=temperature, seed=1)
+        world.until_answered(first := world.ask("s0r0", request))
+        request = replace(request, prompt=(*request.prompt, *first.ids, 3))
+        world.until_answered(plain := world.ask("s0r0", replace(request, uses_cache=False, max_drafts=0)))
+        second = world.ask("s0r0", request)
+        world.until(lambda: second.ids, 60)
+        world.crash(world.named(second.updates[0].route[1].name))
+        world.until_answered(second)
+        assert second.ids == plain.ids and len(second.updates) < len(plain.updates)
+        assert second.updates[0].cached_tokens == 109 and second.updates[0].route != second.updates[-1].route
+
+
 @pytest.mark.usefixtures("one_rank")
 def test_a_guest_fetches_a_stage_of_a_checkpoint_and_takes_over_from_one_that_leaves(tmp_path):
     spec = replace(base_spec(2, 1, steps=2), model=MODEL, checkpoint=CheckpointConfig(url=str(tmp_path)))

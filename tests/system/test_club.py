@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
+import subprocess
 
 import pytest
 import torch
@@ -11,7 +13,7 @@ import transformers
 from safetensors.torch import load_file
 
 from benchmarks.testbed.netlab.club import club, from_guide
-from benchmarks.testbed.netlab.lab import unavailable
+from benchmarks.testbed.netlab.lab import inside, unavailable
 from checkpoint.catalog import newest_good
 from checkpoint.states.state_file import open_state
 from checkpoint.storage.store import Store
@@ -31,6 +33,22 @@ def readable_layers(friend):
         assert b"data.pkl" not in path.read_bytes()  # as every tensor of a plain one has it
     names = {name for path in friend.folder.rglob("*.state") for name in open_state(path).names()}
     return {next(word for word in name.split(".") if word.isdecimal()) for name in names if "lora" in name}
+
+
+def check_daily_use(guest, report):
+    """A guest's gateway follows a schema and reuses a cache, and the guest can compare the model with its base."""
+    friend_says = [{"role": "user", "content": "What is the capital of France?"}]
+    body = json.dumps({"messages": friend_says, "json_schema": {"enum": ["Paris", "Rome"]}})
+    url = json.loads(guest.said(f"{report}/gateway.json"))["url"] + "/chat/completions"
+    post = f"import urllib.request as u; print(u.urlopen({url!r}, {body.encode()!r}).read().decode())"
+    guest.run("eval", "--run", "club", "--file", "example:facts", "--limit", "4")
+    loss = json.loads(guest.said(f"{report}/report.json"))["evaluations"][0]
+    assert loss["value"] < loss["base"]
+    for is_cached in (False, True):
+        command = inside(guest.site.namespace, "-c", post)
+        reply = json.loads(subprocess.check_output(command, env={"PATH": os.environ["PATH"]}))  # without any proxy
+        assert json.loads(reply["choices"][0]["message"]["content"]) in ("Paris", "Rome")
+        assert bool(reply["usage"]["prompt_tokens_details"]["cached_tokens"]) == is_cached
 
 
 def test_friends_train_through_a_power_cut_and_then_serve_and_export_by_consent(tmp_path):
@@ -60,6 +78,7 @@ def test_friends_train_through_a_power_cut_and_then_serve_and_export_by_consent(
         assert all("Any 2 of Olga, " in one.said() for one in friends.friends)
         olga.run(*from_guide("generate"), "--max-tokens", "4")
         assert json.loads(olga.said("outputs/club-serve/gateway.json"))["model"] == "club"
+        check_daily_use(ada, "outputs/joined/Ada/club-serve")
         olga.run(*from_guide("verify"))
         ada.run("verify", "outputs/joined/Ada/club")
         lines = olga.run(*from_guide("shares")).splitlines()

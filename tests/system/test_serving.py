@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import subprocess
@@ -12,7 +13,10 @@ from benchmarks.serve.measures import answer_with_kill
 from benchmarks.serve.peer import MODEL, Transformers, chat_prompts
 from benchmarks.serve.served_run import ServedRun, served
 from orchestrator.cli.main import main
+from orchestrator.trustee.consent import pending_requests
 from tests.hub import real_model
+from tests.orchestrator.evaluation.test_eval import harness_scores, write_tasks
+from tests.orchestrator.evaluation.test_eval import local_datasets as local_datasets
 from tests.system.conftest import HANGS_S, PACED, ROOT, committed, committed_steps, wait_for
 from tests.system.fork_server import FORKED
 
@@ -34,6 +38,32 @@ def test_smollm2_in_four_stages_answers_as_transformers_alone_among_eight_and_af
     assert cluster.bench.count_orphans() == 0
 
 
+def check_evaluation(cluster, folder):
+    """The run `served` has a trained head, so it gives scores only under a grant. They are those of its export."""
+
+    def tessera(*arguments, code=0):
+        command = [*FORKED, "-m", "orchestrator", *map(str, arguments)]
+        done = subprocess.run(command, cwd=ROOT, text=True, timeout=HANGS_S, capture_output=True)
+        assert done.returncode == code, done.stderr
+        return done.stderr if code else done.stdout
+
+    sealed, request, grant = folder / "sealed", folder / "export.request", folder / "scores.grant"
+    asked = ["eval", "--run", "served", "--address", cluster.address, "--json"]
+    assert "need a grant" in tessera(*asked, "--file", ROOT / "SECURITY.md", code=2)
+    tessera("trustee", "grant", sealed, "--tokens", 2000, "--file", grant)
+    write_tasks(tasks := folder / "tasks")
+    figures = json.loads(tessera(*asked, "--grant", grant, "--tasks", "choice", "--include-path", tasks))
+    assert cluster.report("served")["evaluations"] == figures
+    tessera("export", sealed, folder / "export", "--request", request)
+    (pending,) = pending_requests()
+    for key in "ab":
+        tessera("trustee", "approve", key, request, "--request", pending.code, "--out", folder / key)
+    tessera("export", sealed, folder / "export", "--approval", folder / "a", folder / "b")
+    expected = harness_scores(tasks, tasks=["choice"], pretrained=str(folder / "export"))
+    assert {(one["task"], one["metric"]): one["value"] for one in figures} == pytest.approx(expected, 1e-4)
+
+
+@pytest.mark.usefixtures("local_datasets")
 def test_a_sealed_run_answers_while_it_trains_and_is_then_served_with_two_ranks_and_a_guest(cluster, tmp_path):
     same = ["layout.stages=2", "layout.replicas=1", "codec.name=dense", "optimizer.schedule=constant"]
     sealed = [f"checkpoint.url={tmp_path / 'sealed'}", "checkpoint.trustees=[a,b,c]", "serve.while_training=true"]
@@ -60,6 +90,9 @@ def test_a_sealed_run_answers_while_it_trains_and_is_then_served_with_two_ranks_
         assert guest.wait(tmp_path / "served")
         run.until_all_answer(3)
         assert [answer.ids for answer in guest.complete_all([prompt] * 8, 12)] == [expected] * 8
+        guest.options = {"guided_regex": "[ab]{3}"}
+        assert set(guest.complete(prompt, 9).ids) <= set(b"ab")
+        check_evaluation(cluster, tmp_path)
         run.process.send_signal(signal.SIGINT)
         wait_for(lambda: run.process.poll() is not None and guest.process.poll() is not None, "the end of both")
     assert (run.process.returncode, cluster.bench.count_orphans()) == (130, 0)

@@ -35,3 +35,16 @@ def own_vocabulary(config: RunConfig) -> Vocabulary:
     return Vocabulary(
         tokenizer, end_ids(base, tokenizer.stop_ids), tokenizer.has_own_template or has_conversations, defaults
     )
+
+
+def draft_model_problem(source: str, vocabulary: Vocabulary) -> str:
+    """Return a line for the user if `serve.draft_model` cannot be found or has another tokenizer, else nothing."""
+    probe = "Do both tokenizers cut these 12 words alike?\n    Grüße, 世界!".encode()
+    try:
+        is_same = (
+            read_tokenizer(source).parse().encode(probe).tolist()
+            == vocabulary.tokenizer.tokenizer.encode(probe).tolist()
+        )
+    except ValueError as error:
+        return f"No drafts come from a model: {str(error).replace('data.tokenizer', 'serve.draft_model')}"
+    return "" if is_same else f"serve.draft_model={source} has another tokenizer, so its drafts will be useless."

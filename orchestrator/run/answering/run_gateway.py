@@ -29,7 +29,7 @@ from orchestrator.ledger.genesis import Genesis
 from orchestrator.ledger.serving_file import RunIdentity
 from orchestrator.output.files import write_atomic
 from orchestrator.run.answering.exchange import Exchange
-from orchestrator.run.answering.own_vocabulary import own_vocabulary
+from orchestrator.run.answering.own_vocabulary import draft_model_problem, own_vocabulary
 from orchestrator.run.answering.participant_calls import Actors, fetch_vocabulary
 from orchestrator.run.answering.run_keys import MeshKeys, OwnKeys
 from orchestrator.serving.client import MeshModel
@@ -137,6 +137,9 @@ class RunGateway:
                 self._packed = await asyncio.to_thread(self._vocabulary.pack)
                 if self._exchange is not None:
                     self._exchange.vocabulary = self._packed
+                drafter = config.serve.draft_model
+                if drafter and (problem := await asyncio.to_thread(draft_model_problem, drafter, self._vocabulary)):
+                    self._say(problem)
                 return
             except ValueError as error:
                 self._problem = f"The gateway has no tokenizer: {error}"

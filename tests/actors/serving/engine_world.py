@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from actors.serving.events import StateRequested
 from actors.serving.requests import RefusedError
 from sharding.generation.batch import BatchResult
@@ -18,7 +20,8 @@ class EngineWorld(World):
             node.protocol.context.tokenizer = vocabulary.pack
 
     def _compute(self, node, batch):
-        return BatchResult.of(self._engines[node.stage].generate(batch)), 0
+        result = BatchResult.of(self._engines[node.stage].generate(batch))
+        return replace(result, drafting_s=sum(batch.drafts) * self.draft_s, draft_s=self.draft_s), 0  # no real times
 
     async def generate(self, request):
         stream = self.answer(request)

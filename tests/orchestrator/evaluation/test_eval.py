@@ -69,7 +69,14 @@ def harness_scores(folder, model="hf", tasks=KINDS, **arguments):
 
 
 @pytest.fixture
-def saved(release, monkeypatch):
+def local_datasets(monkeypatch):
+    """The library would report each load to its makers, even that of a local file."""
+    monkeypatch.setenv("HF_UPDATE_DOWNLOAD_COUNTS", "0")
+    monkeypatch.setattr("datasets.config.HF_UPDATE_DOWNLOAD_COUNTS", False)
+
+
+@pytest.fixture
+def saved(release, monkeypatch, local_datasets):
     """Open the checkpoint with the keys of two trustees, and export it."""
 
     def keys(store, manifest):
@@ -77,7 +84,6 @@ def saved(release, monkeypatch):
         return shares.combine({shares.number_of(one.public): shares.shares_of(one) for one in trustees})
 
     monkeypatch.setenv("XDG_STATE_HOME", str(release / "state"))
-    monkeypatch.setattr("datasets.config.HF_UPDATE_DOWNLOAD_COUNTS", False)
     monkeypatch.setattr(saved_model, "own_keys", keys)
     export_model(opened := saved_model.open_saved_model("store"), release / "export", dtype="fp32")
     return opened

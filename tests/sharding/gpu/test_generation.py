@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 import pytest
 
+from benchmarks.serve.device_waits import waits_of_a_batch
 from sharding.config import ModelConfig
 from sharding.engine.engine import EngineSpec, StageEngine
 from sharding.generation.batch import Batch, NewSequence, SamplingRule
@@ -40,6 +41,15 @@ def beside_training(gpu, rank, rendezvous, local):
     for one in copies:
         one.keep([0])
     return answers(copies, PROMPTS, 4) if rank < local.tensor_parallel else None
+
+
+def batches_of_two_sizes(gpu, rank, rendezvous):
+    return waits_of_a_batch(gpu, 4), waits_of_a_batch(gpu, 32)
+
+
+def test_a_batch_waits_twice_at_most_and_its_operations_do_not_grow_with_its_size():
+    [(small, large)] = on_gpus(batches_of_two_sizes)
+    assert small == large and large[0] <= 2
 
 
 @pytest.mark.parametrize("ranks", [1, 2])
