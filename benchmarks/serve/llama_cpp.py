@@ -8,7 +8,7 @@ import re
 import socket
 import subprocess
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from http.client import OK, HTTPConnection
@@ -55,6 +55,7 @@ def write_gguf(path: Path) -> int:
     """Write `MODEL` in llama.cpp's format; return the bytes of its weights, all of which one token reads."""
     import gguf
 
+    transformers.logging.disable_progress_bar()
     model = transformers.AutoModelForCausalLM.from_pretrained(MODEL, dtype=torch.float32)
     config, writer = model.config, gguf.GGUFWriter(path, "llama")
     writer.add_context_length(config.max_position_embeddings)
@@ -113,7 +114,8 @@ def read_s(nbytes: int) -> float:
     torch.set_num_threads(THREADS)
     memory, times = torch.ones(THREADS, nbytes // (4 * 1024 * THREADS), 1024), []
     row, column = torch.ones(THREADS, 1, memory.shape[1]), torch.ones(THREADS, 1, 1024)
-    for read in (memory.sum, lambda: row @ memory, lambda: column @ memory.mT) * 3:
+    reads: list[Callable[[], object]] = [memory.sum, lambda: row @ memory, lambda: column @ memory.mT]
+    for read in reads * 3:
         began = time.perf_counter()
         read()
         times.append(time.perf_counter() - began)

@@ -16,7 +16,8 @@ from sharding.generation.batch import Score
 if TYPE_CHECKING:
     from orchestrator.export.generation import TextModel
 
-T, R = TypeVar("T"), TypeVar("R")
+T = TypeVar("T")
+R = TypeVar("R")
 Advance = Callable[[], object]
 """It is called after each text, for a progress bar."""
 CLIENTS = 8

@@ -130,7 +130,7 @@ def test_the_loss_of_a_checkpoint_counts_the_answers_and_goes_into_the_report(sa
     loss, *_ = figures = json.loads(capsys.readouterr().out)
     tokenizer = transformers.AutoTokenizer.from_pretrained("export")
     asked = len(tokenizer.apply_chat_template(chat[:1], add_generation_prompt=True)["input_ids"])
-    ids = tokenizer.apply_chat_template(chat, return_tensors="pt")["input_ids"][:, :-1]  # without the last line end
+    ids = tokenizer.apply_chat_template(chat, return_tensors="pt")["input_ids"]
     labels = ids.where(torch.arange(ids.shape[1]) >= asked, -100)
     for name, source in (("value", "export"), ("base", saved.base.pretrained)):
         model = transformers.AutoModelForCausalLM.from_pretrained(source, dtype=torch.float32)
