@@ -85,6 +85,9 @@ class MeshConfig:
     """This site has come with a ticket, so it cannot stop the run for all. `tessera join` sets it."""
     contacts: list[str] = field(default_factory=list)
     """Addresses at which a site without an invitation looks for the others. `tessera join` and `host` set them."""
+    stage: Annotated[int, Interval(ge=-1, le=4096)] = -1
+    """The stage that `tessera join` asks for, to replace a lost machine; -1 lets the run choose. A hosted run grants it
+    if nobody serves that stage, and any run with `layout.guests_choose_stage=true`."""
 
     @property
     def mode(self) -> RunMode:

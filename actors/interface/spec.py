@@ -159,6 +159,7 @@ def step_setup(spec: ParticipantSpec) -> StepSetup:
         ),
         trains=spec.site.trains,
         hosted=spec.mesh.hosted,
+        wished_stage=spec.mesh.stage,
         config_hash=spec.config_hash,
         run_id=spec.run_id,
         trusted_decision=spec.trusted_decision,

@@ -219,3 +219,9 @@ class MeshStatus:
     """The decided level of the protocol; 0 before the run has begun."""
     member_levels: dict[str, int | None] = field(default_factory=dict)
     """Name -> the newest level of that member's release; None while it is away."""
+    convicted_peers: tuple[str, ...] = ()
+    """The peer ids of `convicted`, in the same order."""
+    step_id: int = 0
+    """Timeline and step as one number, as a pardon names them."""
+    without_stand_in: tuple[int, ...] = ()
+    """The stages with at most one replica that no member of another stage may take over, because of the share limit."""

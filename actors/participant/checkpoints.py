@@ -17,6 +17,7 @@ from actors.interface.seal_terms import seal_terms
 from actors.interface.spec import ParticipantSpec
 from actors.participant.keeping_driver import KeepingDriver
 from actors.participant.sealed_store import SealedStore
+from actors.participant.stored_proofs import last_before_gap
 from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import CheckpointCompleted, CheckpointsNotListed
 from actors.run_events.shares import HoldingsNotRecorded
@@ -319,6 +320,8 @@ def _clean_up(spec: ParticipantSpec, store: Store, newest: CheckpointId, kept: C
     others = {one.id for one in found if one.manifest is not None and one.manifest.run != spec.run_id}
     if not spec.site.starts_all and spec.checkpoint.resumed:  # a site that restarts reads its manifest
         others.add(spec.checkpoint.resumed)
+    if spec.checkpoint.is_sealed:
+        others.update(last_before_gap(store, spec.run_id))
     return len(clean_up(store, policy, time.time(), busy={newest, *kept, *others}).removed)
 
 

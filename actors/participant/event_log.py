@@ -12,6 +12,7 @@ from typing import TypeVar
 from actors.interface.clock import SYSTEM_CLOCK, Clock
 from actors.interface.status import Event, PollAnswer, RunPhase
 from actors.participant.decision_archive import DecisionArchive
+from actors.participant.storage.decision_history import DecisionHistory
 from actors.run_events.base import RunEvent
 from actors.run_events.membership import MemberJoined
 from actors.run_events.run_end import ParticipantLeft, RunFailed, RunFinished, RunStopped
@@ -121,6 +122,8 @@ class EventLog:
         """Newest last."""
         self.archive: DecisionArchive | None = None
         """Gets every decision of a hosted run."""
+        self.history: DecisionHistory | None = None
+        """Gets every decision of any other run."""
         self.gets_summaries = False
         """Whether the newest record came without its details."""
         self._abridged: dict[int, _Abridged] = {}
@@ -149,6 +152,8 @@ class EventLog:
         self.decisions.append(proven)
         if self.archive is not None:
             self.archive.decided(proven)
+        if self.history is not None:
+            self.history.add(proven)
 
     def recall(self, state: AcceptorState) -> None:
         """Keep the decisions of a vote file. The process that wrote it may have been killed before it was polled."""

@@ -17,6 +17,7 @@ from actors.keeping.choice import RunState, live_checkpoints, people_with
 from actors.keeping.keeper import Keeper, Scanned, SendChunk, StoreFile
 from actors.keeping.listing import Kind, place_of
 from actors.participant.storage.kept_folder import KeptFolder
+from actors.participant.stored_proofs import last_before_gap
 from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import CopiesNotKept, CopyDamaged
 from actors.steps.core import effects, events
@@ -178,9 +179,10 @@ class KeepingDriver:
         """A member that is short of room keeps the data of the newest complete checkpoint only."""
         rules, disks = self._rules, list(self._keeper.disks.values())
         policy = RetentionPolicy(rules.keep_last, rules.keep_every_n, rules.keep_hours * 3600.0)
-        self._folder.tidy(policy, run.newest, live_checkpoints(disks, run, rules))
+        provable = set(last_before_gap(self._folder.store, self._context.setup.run_id))
+        self._folder.tidy(policy, run.newest, provable | live_checkpoints(disks, run, rules))
         if is_short and run.newest is not None:
-            self._folder.drop_data(run.newest, live_checkpoints(disks, run, replace(rules, keep_last=1)))
+            self._folder.drop_data(run.newest, provable | live_checkpoints(disks, run, replace(rules, keep_last=1)))
 
     # Waiting for copies
 

@@ -19,6 +19,7 @@ from actors.participant.checkpoints import check_store
 from actors.participant.process import ParticipantProcess
 from actors.shards.memory_fit import FreeMemory, free_memory
 from actors.steps.consensus.level_order import LevelOrder
+from actors.steps.consensus.pardon import Pardon
 from sharding.zero.heap import keep_heap
 
 if TYPE_CHECKING:
@@ -137,6 +138,10 @@ class MeshActor:
     def send_renewals(self, certificates: dict[str, bytes]) -> None:
         """Pass on renewed certificates to the voters of these names."""
         self._call(lambda: self._process.send_renewals(certificates))
+
+    def pardon(self, pardon: Pardon) -> None:
+        """Give the voters a pardon that the run's owner has signed."""
+        self._call(lambda: self._process.pardon(pardon))
 
     def raise_level(self, order: LevelOrder) -> None:
         """Give the voters an order that the run's owner has signed."""

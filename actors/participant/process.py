@@ -49,6 +49,7 @@ from actors.shards.processors import shared_device
 from actors.shards.ray_group import RayShardGroup, ShardRoom
 from actors.steps.consensus.level_order import LevelOrder
 from actors.steps.consensus.membership_messages import RemoveVoters
+from actors.steps.consensus.pardon import Pardon
 from actors.transport.connections.address import is_loopback, is_wildcard, join_address, on_loopback, split_address
 from actors.transport.connections.messages import Renewal
 from actors.transport.connections.profile import PROFILES
@@ -457,6 +458,10 @@ class ParticipantProcess:
             _opened(self._runtime).gossip.show_credential(RunCrypto(identity, self._spec.run_id).credential)
         except (IdentityError, OSError) as error:  # any member can send one, and the owner tries again
             log.debug("%s does not take a renewed certificate: %s", self._spec.name, error)
+
+    def pardon(self, pardon: Pardon) -> None:
+        """Give the voters a pardon that the run's owner has signed."""
+        _opened(self._runtime).pardon(pardon)
 
     def raise_level(self, order: LevelOrder) -> None:
         """Give the voters an order that the run's owner has signed."""

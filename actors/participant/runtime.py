@@ -44,6 +44,7 @@ from actors.participant.sealed_store import SealedStore
 from actors.participant.serving_driver import ServingDriver, ServingParts
 from actors.participant.status_snapshot import describe_run
 from actors.participant.step_driver import StepDriver
+from actors.participant.storage.decision_history import DecisionHistory
 from actors.participant.storage.stable_storage import StableStorage
 from actors.run_events.participant import ProcessRestarted, StageRequested, StageServed, StateInDoubt
 from actors.serving.messages import ServingMessage
@@ -51,7 +52,8 @@ from actors.shards.profiler import StepProfiler
 from actors.shards.supervisor import MakeShards, ShardSupervisor, describe_failure
 from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.level_order import LevelOrder
-from actors.steps.consensus.membership_messages import RaiseLevel, RemoveVoters, removal_text
+from actors.steps.consensus.membership_messages import GrantPardon, RaiseLevel, RemoveVoters, removal_text
+from actors.steps.consensus.pardon import Pardon
 from actors.steps.core import events
 from actors.steps.core.store_access import has_store
 from actors.steps.protocol import StepProtocol
@@ -208,6 +210,8 @@ class ParticipantRuntime:
         self.gossip.join(tuple(f"tcp:{address}" for address in bootstrap if f"tcp:{address}" not in own))
         self._spawn(self.shards.open())
         self.log.archive = DecisionArchive.of(self.spec, self.log.add)
+        if self.log.archive is None and self.spec.folder:
+            self.log.history = DecisionHistory(Path(self.spec.folder), self.spec.config_hash, self.log.add)
         if self._acceptor_state is not None:
             self.log.recall(self._acceptor_state)
         if self.log.archive is not None:
@@ -275,6 +279,8 @@ class ParticipantRuntime:
         )
         checkpoints = RunCheckpoints(spec, protocol, self.handle, self.log.add, self.log.records)
         context, report = protocol.context, self.log.add
+        if self.log.history is not None:
+            context.history = self.log.history.since
         if spec.checkpoint.keepers:
             person = person_of(self.transport.peer_id, context.setup.group, context.setup.ticket)
             checkpoints.keeping = self.keeping = KeepingDriver(spec, context, person, self._peers.send, report)
@@ -397,6 +403,10 @@ class ParticipantRuntime:
     def remove_voters(self, message: RemoveVoters) -> None:
         """Remove permanently lost voters from the quorum; the run's owner has signed the message."""
         self.handle(events.Received(self.transport.peer_id, message))
+
+    def pardon(self, pardon: Pardon) -> None:
+        """Give the voters a pardon that the run's owner has signed."""
+        self.handle(events.Received(self.transport.peer_id, GrantPardon(pardon)))
 
     def raise_level(self, order: LevelOrder) -> None:
         """Give the voters an order that the run's owner has signed."""

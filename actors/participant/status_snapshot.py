@@ -20,6 +20,7 @@ from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import NO_CHECKPOINT
 from actors.steps.consensus.holdings import group_of, holdings_of, largest_share
 from actors.steps.core.level_rules import member_levels
+from actors.steps.core.stage_assignment import without_stand_in
 from actors.steps.core.step_state import StepContext
 from actors.steps.protocol import StepProtocol
 from actors.transport.wire.values import LinkState
@@ -95,6 +96,9 @@ def describe_run(runtime: DescribedRuntime, protocol: StepProtocol | None) -> Me
         quorum=protocol.context.view.quorum if protocol else 0,
         largest_share=_largest_share(protocol.context) if protocol and protocol.started else None,
         convicted=tuple(map(protocol.context.name, protocol.context.decision.convicted)) if protocol else (),
+        convicted_peers=protocol.context.decision.convicted if protocol else (),
+        step_id=protocol.context.step_id if protocol else 0,
+        without_stand_in=without_stand_in(protocol.context) if protocol and protocol.started else (),
         disputes=_disputes(protocol.context) if protocol else (),
         view_decision=changes[-1].decision.reference if changes else "",
         hosted=spec.mesh.hosted,

@@ -5,12 +5,14 @@ from __future__ import annotations
 import zlib
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
+from itertools import count
 
 import msgpack
 
 from actors.steps.consensus.proof import ProvenDecision
 from actors.transport.wire.errors import WireError
 from actors.transport.wire.fields import Budget, converter_for
+from checkpoint.catalog import CheckpointState, catalog
 from checkpoint.format.names import CheckpointId
 from checkpoint.format.strict_json import MalformedError
 from checkpoint.sealing import mailbox
@@ -79,6 +81,20 @@ def post_views(store: Store, run: str, changes: Iterable[ProvenDecision]) -> Non
     """Add changes of view to a store that lacks them. Raises StoreError."""
     files = ((view_prefix(one.proof.view_number), StoredProof(one).to_bytes()) for one in changes)
     mailbox.post(store, mailbox.run_folder(run), files)
+
+
+def last_before_gap(store: Store, run: str) -> list[CheckpointId]:
+    """Return the newest checkpoint that can be proven, if the store lacks a change of view. Raises StoreError.
+
+    No later one can be opened until a member supplies that change, so this one must not be deleted.
+    """
+    folder, length = mailbox.run_folder(run), len(view_prefix(0))
+    stored = {path.rpartition("/")[2][:length] for path in mailbox.listed(store, folder, "view-")}
+    gap = next(number for number in count() if view_prefix(number) not in stored)
+    if gap == len(stored):
+        return []
+    good = (one.manifest for one in catalog(store) if one.manifest and one.state is CheckpointState.GOOD)
+    return sorted(one.id for one in good if one.protocol.get("view") in range(gap + 1))[-1:]
 
 
 def post_proof(store: Store, id: CheckpointId, proof: StoredProof) -> None:

@@ -16,6 +16,15 @@ class MemberConvicted(RunEvent):
     template = "{name} is removed for good, and all work of step {step} is done again: {grounds}"
 
 
+@event("pardoned", Severity.INFO)
+class MemberPardoned(RunEvent):
+    """A decision has lifted a conviction, as the run's owner has ordered."""
+
+    name: str
+    peer_id: str
+    template = "the owner has pardoned {name}, who may take part again"
+
+
 @event("work-disputed", Severity.ERROR)
 class WorkDisputed(RunEvent):
     """Twins disagree with a member, but they are too few to convict it."""

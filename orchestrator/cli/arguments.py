@@ -50,6 +50,7 @@ def argument_parser() -> argparse.ArgumentParser:
     _add_stop_and_leave(commands)
     _add_remove_voters(commands)
     _add_upgrade(commands)
+    _add_pardon(commands)
     _add_checkpoints(commands)
     _add_trustee(commands)
     _add_export(commands)
@@ -464,6 +465,15 @@ def _add_upgrade(commands: Subcommands) -> None:
     upgrade.add_argument("--without-absent", action="store_true", help="do not wait for members who are away")
     upgrade.add_argument("--owner", default="", metavar="FOLDER", help=OWNER_HELP)
     upgrade.add_argument("--address", default="", help=ADDRESS_HELP)
+
+
+def _add_pardon(commands: Subcommands) -> None:
+    summary = "Let a member that was removed for wrong work take part again (run owner only)."
+    pardon = _add(commands, "pardon", summary, "tessera pardon club Ada")
+    complete_with(pardon.add_argument("run", help="run id"), complete_run)
+    pardon.add_argument("name", help="the member, as `tessera status` names it")
+    pardon.add_argument("--owner", default="", metavar="FOLDER", help=OWNER_HELP)
+    pardon.add_argument("--address", default="", help=ADDRESS_HELP)
 
 
 def _add_checkpoints(commands: Subcommands) -> None:

@@ -109,6 +109,10 @@ def _run(options: argparse.Namespace, command_line: str, console: Console) -> in
                 assume_yes=options.yes,
                 console=console,
             )
+        case "pardon":
+            from orchestrator.cli.pardon import pardon
+
+            return pardon(options.run, options.name, options.address, options.owner, console)
         case "upgrade":
             from orchestrator.cli.upgrade import upgrade
 

@@ -133,7 +133,10 @@ def _notes(lineage: Lineage) -> Iterator[str]:
         where = f"In run {run.stored.genesis.run_id},"
         for peer in sorted(run.members.barred):
             name = run.members.names.get(peer, peer[:16])
-            yield f"{where} {name} was removed for false work or a lie: it earns nothing."
+            if (step := run.members.forfeits.get(peer)) is None:
+                yield f"{where} {name} was removed for a lie: it earns nothing."
+            else:
+                yield f"{where} {name} was removed for false work: it earns nothing from step {step + 1} on."
         doubtful = [one.name for one in run.trained if one.work - one.confirmed > NOTABLE * one.work]
         if doubtful and len(run.trained) > 1:
             names = ", ".join(doubtful[:10]) + (" and others" if len(doubtful) > 10 else "")

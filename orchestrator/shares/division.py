@@ -71,7 +71,7 @@ def shares_of(runs: Sequence[CountedRun], rule: SharesConfig, payee_of: PayeeOf)
         trained = Counter({(one.peer_id, stage): n for one in run.trained for stage, n in one.tokens.items()})
         served = Counter(run.served.tokens)
         for peer, stage in trained | served:
-            if peer in run.members.barred:
+            if peer in run.members.barred and peer not in run.members.forfeits:
                 continue
             name = run.members.names[peer]
             payee = payee_of(run_id, name, peer) or _person(run, peer, payee_of)

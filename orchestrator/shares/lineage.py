@@ -129,7 +129,7 @@ def _count(run: StoredRun, lineage: Lineage, timeline: int | None, limit: int | 
         if record is not None and record.tokens and (limit is None or record.commit <= limit):
             for step in range(record.step, record.commit):
                 steps.add(step + 1)
-    trained = contributions(proven, parameters_of(genesis), limit)
+    trained = contributions(proven, parameters_of(genesis), limit, earned=True)
     counted = CountedRun(run, members, trained, steps.ranges(), served, proven.decisions > 0)
     lineage.runs.append(counted)
     return counted

@@ -142,6 +142,8 @@ def _print(
     for conviction in run.convictions:
         who = f"{conviction.name} ({conviction.peer_id[:16]})"
         say(f"{who} was convicted in step {conviction.step}: {conviction.grounds}. Its earlier work may be wrong, too.")
+        if conviction.forfeits_from is None:
+            say(f"The owner has pardoned {who}.")
     if served.records:
         say(f"{served.records} serving records are signed. {served.unconfirmed:,} tokens lack a second signature.")
         for shown in filter(None, (served_table(served, people), usage_table(served.keys))):

@@ -35,7 +35,9 @@ def parameters_of(genesis: Genesis) -> list[int]:
     return [stage_parameters(model, stage) for stage in partition(model, layout["stages"], layout["layers_per_stage"])]
 
 
-def contributions(run: ProvenRun, parameters: Sequence[int], before: int | None = None) -> list[Contribution]:
+def contributions(
+    run: ProvenRun, parameters: Sequence[int], before: int | None = None, *, earned: bool = False
+) -> list[Contribution]:
     """Return what each key has contributed, the largest first.
 
     A microbatch is confirmed by a participant that has worked on it in a stage beside, as it has received the results.
@@ -45,7 +47,9 @@ def contributions(run: ProvenRun, parameters: Sequence[int], before: int | None 
         run: its decisions.
         parameters: of each stage.
         before: count only the steps that lead to this commit.
+        earned: leave out what convicted members have forfeited.
     """
+    forfeits = {one.peer_id: one.forfeits_from for one in run.convictions if earned and one.forfeits_from is not None}
     found: dict[str, Contribution] = {}
     for decision in run.commits.values():
         record, work = decision.record, decision.work
@@ -56,6 +60,8 @@ def contributions(run: ProvenRun, parameters: Sequence[int], before: int | None 
         tokens = record.tokens // max(1, len({index for indices in work.values() for index in indices}))
         confirmed = _confirmed(run, decision, work, stages)
         for peer, indices in work.items():
+            if peer in forfeits and record.commit > forfeits[peer]:
+                continue
             one = found.setdefault(peer, Contribution(names[peer], peer))
             stage = stages[peer]
             one.stages.add(stage)

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from actors.steps.checks.verdict import convictions_error, grounds
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.proof import DecisionProofs
+from actors.steps.consensus.timeline import step_of
 
 
 @dataclass(frozen=True)
@@ -20,6 +21,8 @@ class Conviction:
     step: int
     """From this step on, none of its work is in the model."""
     grounds: str
+    forfeits_from: int | None = None
+    """The first step of the round that was proven wrong. It earns nothing from there on; None after a pardon."""
 
 
 class Convictions:
@@ -47,10 +50,16 @@ class Convictions:
             and (wrong := convictions_error(self._proofs, before, decision, recorded=True))
         ):
             return f"decision {decision.slot} is signed, but {wrong}"
-        for peer in decision.convicted[len(known) :]:
+        self.found = [
+            one if one.peer_id in decision.convicted else replace(one, forfeits_from=None) for one in self.found
+        ]
+        for peer in decision.newly_convicted(before) if before is not None else decision.convicted:
             member = before.view.member(peer) if before is not None else None
             why = grounds(decision.evidence[0]) if is_next else "this site has not seen the evidence"
-            self.found.append(Conviction(member.name if member else peer[:12], peer, decision.step, why))
+            # A commit waits only so long for open checks, so the evidence can be about a round that is committed.
+            wrong_at = [step_of(one.step_id) for one in decision.evidence if one.peer == peer]
+            name = member.name if member else peer[:12]
+            self.found.append(Conviction(name, peer, decision.step, why, min([decision.step, *wrong_at])))
         return ""
 
 

@@ -37,18 +37,22 @@ class Members:
     """Peer ids of those that the run has removed for false work or for a lie."""
     people: Mapping[str, str] = field(default_factory=dict)
     """Peer id -> the person whose machine it is, as far as tickets have named one."""
+    forfeits: Mapping[str, int] = field(default_factory=dict)
+    """Those of `barred` that keep what they have earned before a step, by peer id. A liar keeps nothing."""
 
 
 def members_of(genesis: Genesis, decisions: Iterable[ProvenDecision], run: ProvenRun) -> Members:
     """Return the members by the proven ones of these decisions."""
-    names, barred, view = {one.peer_id: one.name for one in genesis.members}, set[str](), -1
+    names, liars, view = {one.peer_id: one.name for one in genesis.members}, set[str](), -1
     groups: dict[str, str] = {}
     for decision in (proven.decision for proven in islice(decisions, run.decisions)):
-        barred.update(decision.convicted, decision.liars_removed)
+        liars.update(decision.liars_removed)
         if decision.view_number != view:
             names, view = names | {one.peer_id: one.name for one in decision.members}, decision.view_number
             groups |= decision.group_by_peer
-    return Members(names, frozenset(barred), people_of(names, groups))
+    convicted = (one for one in run.convictions if one.peer_id not in liars)
+    forfeits = {one.peer_id: one.forfeits_from for one in convicted if one.forfeits_from is not None}
+    return Members(names, frozenset({*liars, *forfeits}), people_of(names, groups), forfeits)
 
 
 @dataclass

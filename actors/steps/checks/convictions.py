@@ -1,12 +1,14 @@
-"""Bringing evidence to a decision, also if the accused member leads."""
+"""Brings evidence to a decision, also if the accused member leads, and does the same for the owner's pardons."""
 
 from __future__ import annotations
 
-from actors.run_events.checks import MemberConvicted
+from actors.run_events.checks import MemberConvicted, MemberPardoned
 from actors.steps.checks.messages import Accusation
 from actors.steps.checks.verdict import grounds, proves
 from actors.steps.consensus.evidence import Evidence
+from actors.steps.consensus.membership_messages import GrantPardon
 from actors.steps.core.hooks import DecisionChange
+from actors.steps.core.pardon_rules import is_valid
 from actors.steps.core.part import Part, on_message, on_timer
 from actors.steps.core.step_state import StepContext
 from actors.steps.leadership.leader import Leader
@@ -64,10 +66,27 @@ class Convictions(Part):
         else:
             self._election.replace_leader()
 
+    @on_message(GrantPardon)
+    def pardoned(self, peer: str, message: GrantPardon) -> None:
+        """The owner's participant passes a pardon on to all who may lead."""
+        context = self._context
+        if not is_valid(context, message.pardon):
+            context.ignore("a pardon that is not the owner's, or for no conviction")
+            return
+        context.pardon = message.pardon
+        for voter in context.view.voting if peer == context.me.peer_id else ():
+            if voter.peer_id != peer:
+                context.send(voter.peer_id, message)
+        self._leader.consider_soon()
+
     def decided(self, change: DecisionChange) -> None:
         """Report a conviction, and leave if it is this participant's."""
         context, decision = self._context, change.decision
-        for peer in decision.convicted[len(change.before.convicted) :]:
+        for peer in sorted({*change.before.convicted} - {*decision.convicted}):
+            context.notify(MemberPardoned(context.name(peer), peer))
+        if context.pardon is not None and not is_valid(context, context.pardon):
+            context.pardon = None
+        for peer in decision.newly_convicted(change.before):
             context.process.leaving |= peer == context.me.peer_id
             if (member := change.view_before.member(peer)) is not None:
                 context.peers.names[peer] = member.name

@@ -125,12 +125,14 @@ def accusers_needed(decision: Decision) -> int:
 
 
 def proves(proofs: DecisionProofs, known: Decision, evidence: Evidence, *, recorded: bool = False) -> bool:
-    """Whether evidence convicts a participant after this decision. It does not expire.
+    """Whether evidence convicts a participant after this decision. Only a pardon makes it expire.
 
     Only results of equal weights convict. Up to version 0.4, those of later local steps did too, so they are accepted
     in a decision that is `recorded` with the signatures of a quorum.
     """
     peer, answer = evidence.peer, evidence.answer
+    if evidence.step_id <= known.pardoned_until(peer):
+        return False
     if answer is not None:
         accusers, stages = [one.twin for one in evidence.twins], {answer.stage}
     else:
@@ -154,9 +156,10 @@ def proves(proofs: DecisionProofs, known: Decision, evidence: Evidence, *, recor
 
 def convictions_error(proofs: DecisionProofs, known: Decision, decision: Decision, *, recorded: bool = False) -> str:
     """Why a decision cannot follow on another, as far as convictions are concerned; empty if it can. See `proves`."""
-    if decision.convicted[: len(known.convicted)] != known.convicted:
+    standing = tuple(one for one in known.convicted if decision.pardoned_until(one) <= known.pardoned_until(one))
+    if decision.convicted[: len(standing)] != standing:
         return "a convicted participant would be forgotten"
-    new = decision.convicted[len(known.convicted) :]
+    new = decision.convicted[len(standing) :]
     if len(new) > 1 or (new and (decision.record is not None or decision.rollbacks != known.rollbacks)):
         return "a conviction needs a decision of its own"
     if new != tuple(one.peer for one in decision.evidence) or not all(

@@ -6,12 +6,14 @@ What does not fit into one page is sent in several, each when it is asked for:
 2. The participant asks again, and names the view that it knows.
 3. It gets the oldest decisions that it lacks, checks and takes them, and asks for the next page.
 
+Decisions that are no longer in memory come from the disk, in pages from the first answer on.
 If the decisions that are kept do not lead on from its view, it gets the newest one, on which others have to agree.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from itertools import islice
 
 from actors.steps.consensus.messages import Decided
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision, leading
@@ -21,13 +23,29 @@ PAGE_BYTES = 256 << 10
 trips."""
 LAST_CHANGES = 2
 """Changes of view in an abridged answer. They connect it with the answers of others, which are a moment older."""
+STORED_PAGE = 32
+"""The decisions in a page from the disk."""
+History = Callable[[int], Iterable[ProvenDecision]]
+"""Returns the consecutive decisions from a slot on, as far as this participant has them on its disk."""
 
 
-def answer(proofs: DecisionProofs, newest: ProvenDecision, slot: int, view_number: int | None = None) -> Decided:
+def answer(
+    proofs: DecisionProofs,
+    newest: ProvenDecision,
+    slot: int,
+    view_number: int | None = None,
+    history: History = lambda slot: (),
+) -> Decided:
     """Return the answer for a participant that knows the decision of `slot`. `view_number`: see `DecisionRequest`."""
     missed = (*proofs.between(slot, newest.decision.slot), newest)
     if view_number is not None and view_number < 0:  # a newcomer needs no records
         missed = (*_changes(missed[:-1]), newest)
+    elif slot > 0 and len(missed) < newest.decision.slot - slot:
+        # The page begins with the decision that the participant has, from whose roster the others follow.
+        page = leading(islice(history(slot), STORED_PAGE), PAGE_BYTES)
+        if len(page) > 1:
+            continues = page[-1].decision.slot < newest.decision.slot
+            return Decided(page[-1].decision, page[-1].proof, page[:-1], continues=continues)
     page = leading(missed, PAGE_BYTES)
     if len(page) == len(missed) or (view_number is not None and _leads_on(missed, slot, view_number)):
         return Decided(page[-1].decision, page[-1].proof, page[:-1], continues=len(page) < len(missed))

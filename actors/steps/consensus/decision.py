@@ -15,6 +15,7 @@ from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.consensus.details import Details, summary
 from actors.steps.consensus.evidence import Evidence
 from actors.steps.consensus.level_order import LevelOrder
+from actors.steps.consensus.pardon import Pardon
 from actors.steps.consensus.planned_route import PlanNumber, RouteTable
 from actors.steps.consensus.roster import Roster, RosterChange
 from actors.steps.consensus.timeline import plausible_rollbacks
@@ -146,7 +147,7 @@ class Decision:
     """Keys and groups that begin with more than their share, and the stages that the owner has given them. They get no
     others. The first decision sets it."""
     convicted: tuple[str, ...] = field(default=(), metadata=ADDED)
-    """Peer ids of those whose work was proven wrong, the newest last. They never get a vote or a stage again."""
+    """Peer ids of those whose work was proven wrong, the newest last. Only a pardon lets them take part again."""
     evidence: tuple[Evidence, ...] = field(default=(), metadata=ADDED)
     """Against those that this decision adds to `convicted`. All work of the step under way is discarded then."""
     omitted_details: bytes = field(default=b"", metadata=ADDED)
@@ -161,9 +162,19 @@ class Decision:
     """Only the decision that raises the level has it."""
     best: BestStep | None = field(default=None, metadata=ADDED)
     """The step with the lowest validation loss, with `train.keep_best` or `train.patience`; see `best_rules.py`."""
+    pardons: tuple[Pardon, ...] = field(default=(), metadata=ADDED)
+    """The newest one of each member that the owner has pardoned."""
+
+    def pardoned_until(self, peer: str) -> int:
+        """Return the `step_id` up to which no evidence counts against a participant; -1 without a pardon."""
+        return next((one.step_id for one in self.pardons if one.peer == peer), -1)
+
+    def newly_convicted(self, before: Decision) -> list[str]:
+        """Return those who are convicted now, and were not at an earlier decision."""
+        return [peer for peer in self.convicted if peer not in before.convicted]
 
     def is_barred(self, peer: str) -> bool:
-        """Whether a participant is removed for good."""
+        """Whether a participant is removed for a lie or for wrong work."""
         return peer in self.liars_removed or peer in self.convicted
 
     def is_plausible(self, stages: int) -> bool:

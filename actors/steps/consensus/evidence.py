@@ -67,3 +67,8 @@ class Evidence:
     answer: SignedAnswer | None = None
     twins: tuple[TwinFinding, ...] = ()
     parts: tuple[PartFinding, ...] = ()
+
+    @property
+    def step_id(self) -> int:
+        """Of the earliest step or round that it is about."""
+        return self.answer.step_id if self.answer else min((one.step_id for one in self.parts), default=0)

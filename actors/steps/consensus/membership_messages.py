@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from actors.steps.consensus.decision import MemberReport
 from actors.steps.consensus.level_order import LevelOrder
+from actors.steps.consensus.pardon import Pardon
 from actors.steps.schema.message import AskingMessage, Message, SlotMessage
 
 
@@ -111,6 +112,13 @@ class RaiseLevel(Message):
     """From a participant of the run's owner, to the voters: go on at the next level when all members speak it."""
 
     order: LevelOrder
+
+
+@dataclass(frozen=True)
+class GrantPardon(Message):
+    """From a participant of the run's owner, to the voters: lift a conviction."""
+
+    pardon: Pardon
 
 
 @dataclass(frozen=True)

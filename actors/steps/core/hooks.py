@@ -34,7 +34,8 @@ class DecisionChange:
     @property
     def convicts(self) -> bool:
         """Whether the step under way begins anew, as a member's work in it was wrong."""
-        return self.decision.convicted != self.before.convicted and not (self.rolled_back or self.next_step)
+        now, before = ((one.convicted, one.pardons) for one in (self.decision, self.before))  # a pardon may hide one
+        return now != before and not (self.rolled_back or self.next_step)
 
     @property
     def ends_work(self) -> bool:

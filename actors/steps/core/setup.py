@@ -118,6 +118,8 @@ class StepSetup(StepSections):
     """That of this release. What a participant sends and computes depends only on `Decision.level`."""
     trains: bool = True
     """False in a run that only answers requests: its leaders decide changes of view, and plan no step."""
+    wished_stage: int = -1
+    """The stage that this participant asks for if it has none."""
 
     stages = Alias[int]("layout.stages")
     max_share = Alias[float]("layout.max_model_share")

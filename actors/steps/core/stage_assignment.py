@@ -52,6 +52,19 @@ def within_share(setup: StepSetup, decision: Decision, peer: str, stage: int) ->
     )
 
 
+def without_stand_in(context: StepContext) -> tuple[int, ...]:
+    """Return the stages that the loss of one machine would leave without anybody who may take them over."""
+    setup, view = context.setup, context.view
+    return tuple(
+        stage
+        for stage in range(setup.stages)
+        if len(view.replicas(stage)) <= 1
+        and not any(
+            one.stage != stage and within_share(setup, context.decision, one.peer_id, stage) for one in view.members
+        )
+    )
+
+
 def founders_above_share(setup: StepSetup, first: Decision, founders: Log) -> tuple[tuple[str, tuple[int, ...]], ...]:
     """Return `Decision.above_share` of a run's first decision. `founders`: the stages that the owner has given."""
     groups = tuple((peer, group) for peer, group in first.groups if peer in founders)

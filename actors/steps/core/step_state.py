@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from actors.run_events.base import RunEvent
-from actors.steps.consensus.catch_up import answer
+from actors.steps.consensus.catch_up import History, answer
 from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.consensus.decision import NO_CHECKPOINT, Decision, Equivocation, SignedProposal, UnusableCheckpoint
 from actors.steps.consensus.details import KeptDetails
@@ -18,6 +18,7 @@ from actors.steps.consensus.leader_messages import ReadyToCommit
 from actors.steps.consensus.level_order import LevelOrder
 from actors.steps.consensus.membership_messages import Abort
 from actors.steps.consensus.messages import Decided
+from actors.steps.consensus.pardon import Pardon
 from actors.steps.consensus.paxos import PaxosInstance
 from actors.steps.consensus.planned_route import PlannedRoute, PlanNumber, RouteTable
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision
@@ -265,6 +266,9 @@ class StepContext:
     """Messages that an envelope has brought, with their authors; handled within the same event."""
     level_order: LevelOrder | None = None
     """The owner's order that no decision has followed yet. Written by `Upgrades`."""
+    pardon: Pardon | None = None
+    """The owner's pardon that no decision has granted yet. Written by `Convictions`."""
+    history: History = field(default=lambda slot: ())
     is_owners: Callable[[bytes, bytes], bool] = field(default=lambda body, signature: False)
     """Returns whether the run's owner has made a signature."""
 
@@ -534,7 +538,9 @@ class StepContext:
             and self.now < before[2] + self.setup.heartbeat_s / 2
         ):
             return
-        message = answer(self.proofs, ProvenDecision(self.decision, self.proofs.newest), slot, view_number)
+        message = answer(
+            self.proofs, ProvenDecision(self.decision, self.proofs.newest), slot, view_number, self.history
+        )
         if message.decision.weight + sum(one.weight for one in message.earlier or ()) >= LARGE_ANSWER_BYTES:
             self.peers.answered[peer] = (slot, view_number, self.now)
         self.send(peer, message)

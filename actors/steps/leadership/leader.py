@@ -79,7 +79,7 @@ class Leader(Part):
         """The slot is over, also for a participant that leaves and begins no other one."""
         reports, before, after = self._slot.member_reports, change.before, change.decision
         is_own = after is self._slot.proposal and after.slot == before.slot + 1 and before.view_number > 0
-        continues = not (change.next_step or change.rolled_back) and after.convicted == before.convicted
+        continues = not (change.next_step or change.rolled_back or change.convicts)
         knows = is_own and self._slot.has_worked and not reports.resetting
         self._carried = reports if self._context.is_large and continues and knows else None
         self.stop()

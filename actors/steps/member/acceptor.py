@@ -12,6 +12,7 @@ from actors.steps.consensus.proof import ProvenDecision, Vote
 from actors.steps.consensus.timeline import rollback_error
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.level_rules import level_error
+from actors.steps.core.pardon_rules import pardons_error
 from actors.steps.core.part import Part, on_message
 from actors.steps.core.stage_assignment import assignments_error, groups_error, tickets_error
 from actors.steps.core.step_state import StepContext
@@ -120,6 +121,7 @@ class PaxosAcceptor(Part):
         members = [member.peer_id for member in decision.members]
         wrong = wrong or removals_error(context, known.liars_removed, decision.liars_removed, members)
         wrong = wrong or convictions_error(context.proofs, known, decision) or level_error(context, decision)
+        wrong = wrong or pardons_error(context, decision)
         if not wrong and peer in context.evidence:  # its successor repeats what may have been decided
             return "the work of its leader is proven wrong"
         if wrong or message.endorsement is not None:

@@ -229,8 +229,8 @@ class SelfReport(Part):
         if context.paxos.is_admitted or context.finished or (process.leaving and not self.needed):
             return None
         if context.step >= 0 and me.peer_id not in context.decision.assignments:
-            config = context.setup.config_hash
-            return StageRequest(slot, me.generation, me.name, me.stage, process.memory, config, process.spare)
+            config, wish = context.setup.config_hash, me.stage if me.stage >= 0 else context.setup.wished_stage
+            return StageRequest(slot, me.generation, me.name, wish, process.memory, config, process.spare)
         return DecisionRequest(slot) if me.stage < 0 else AdmissionRequest(slot, me.name, me.stage, self.report())
 
     @property

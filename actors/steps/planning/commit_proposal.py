@@ -67,6 +67,7 @@ def step_decision(
         codec_learns=len(passes) == 1 or record.local_steps is None,
         manifests=manifests_to_name(context),
         convicted=decision.convicted,
+        pardons=decision.pardons,
         groups=decision.groups,
         held_before=decision.held_before,
         above_share=decision.above_share,

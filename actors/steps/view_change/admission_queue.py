@@ -43,6 +43,8 @@ class AdmissionQueue:
         """(Joiner, its generation) -> time of its first request."""
         self.stage_requests: dict[str, StageRequest] = {}
         """Participants without a stage."""
+        self._asked_at: dict[str, float] = {}
+        """When each of them first asked for one."""
         self.leaving: dict[str, int] = {}
         """Members that want to leave -> their generation."""
         self.attested: dict[str, tuple[int, int]] = {}
@@ -71,11 +73,16 @@ class AdmissionQueue:
                 if not self._same_config(sender, message.config_hash):
                     return False
                 self.stage_requests[sender] = message
+                self._asked_at.setdefault(sender, self._context.now)
             case LeaveRequest():
                 self.leaving[sender] = message.generation
             case StateAttestation():
                 self.attested[message.peer] = (message.generation, message.commit)
         return True
+
+    def waited_for_stage(self, peer: str) -> float:
+        """Return the seconds since a participant first asked for a stage."""
+        return self._context.now - self._asked_at.get(peer, self._context.now)
 
     def deny(self, peer: str, denial: StageDenial) -> None:
         """Deny a participant a stage. Unless that is final, it may ask again."""
@@ -103,6 +110,7 @@ class AdmissionQueue:
         self.attested = {peer: what for peer, what in self.attested.items() if peer in self.joiners}
         assigned, view = self._context.decision.assignments, self._context.view
         self.stage_requests = {peer: one for peer, one in self.stage_requests.items() if peer not in assigned}
+        self._asked_at = {peer: at for peer, at in self._asked_at.items() if peer in self.stage_requests}
         self.leaving = {
             peer: generation for peer, generation in self.leaving.items() if view.is_admitted(peer, generation)
         }

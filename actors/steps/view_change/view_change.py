@@ -17,6 +17,7 @@ from actors.steps.consensus.evidence import Evidence
 from actors.steps.consensus.membership_messages import AdmissionRequest
 from actors.steps.core.level_rules import next_level
 from actors.steps.core.named_manifests import manifests_to_name
+from actors.steps.core.pardon_rules import pardons_with
 from actors.steps.core.stage_assignment import (
     certified_group,
     certified_ticket,
@@ -34,6 +35,10 @@ from actors.steps.view_change.admission_queue import AdmissionQueue, StageDenial
 from actors.steps.view_change.empty_stages import stages_to_restore, stand_in
 from actors.steps.view_change.rebalance import due_move, successor
 from checkpoint.format.holdings import Holdings
+
+UNNOTICED_LOSS_S = 30.0
+"""A newcomer to a hosted run waits this long before it becomes a further replica. It may have come to replace a machine
+whose loss nobody has noticed yet, and its share may never allow it a second stage."""
 
 
 @dataclass(frozen=True)
@@ -164,6 +169,13 @@ class _Draft:
                 groups = tuple(sorted((*groups, (peer, group))))
             drafted = replace(self.shares, assignments=self.assignments, tickets=tickets, groups=groups)
             chooses = not ticket or context.setup.layout.guests_choose_stage
+            if context.setup.hosted:
+                empty = [stage for stage, speed in strength.items() if not speed]
+                replaces = wanted.preferred_stage in empty
+                is_needed = replaces or (wanted.preferred_stage < 0 and bool(empty))
+                if not is_needed and waiting.waited_for_stage(peer) < UNNOTICED_LOSS_S:
+                    continue
+                chooses |= replaces
             stage = stage_for(context, peer, wanted, poor, drafted, chooses=chooses)
             if stage is None:
                 fits = stage_for(context, peer, wanted, poor, drafted) is not None
@@ -263,8 +275,11 @@ def next_view(
     after, denied = draft.view, draft.denied
     spares = tuple(sorted(draft.spares))
     is_same = (after, draft.assignments, spares) == (view.members, decision.assignments, decision.spares)
-    level, order = next_level(context, between_rounds=idle and not spent and not context.plan.routes)
-    if is_same and not (evidence or order or lacks_committee(context)):
+    between_rounds = idle and not spent and not context.plan.routes
+    level, order = next_level(context, between_rounds=between_rounds)
+    pardon = context.pardon if between_rounds or (idle and member_reports.missing_stages()) else None
+    convicted = [peer for peer in decision.convicted if pardon is None or peer != pardon.peer]
+    if is_same and not (evidence or order or pardon or lacks_committee(context)):
         return ViewChange(None, denied=denied)
     averages, holders, factor = decision.averages, decision.holders, decision.clip_factor
     slot, step = decision.slot + 1, context.step
@@ -286,7 +301,8 @@ def next_view(
         tickets=draft.tickets,
         liars_removed=draft.liars,
         codec_learns=decision.codec_learns,
-        convicted=(*decision.convicted, *(one.peer for one in evidence)),
+        convicted=(*convicted, *(one.peer for one in evidence)),
+        pardons=pardons_with(decision, pardon) if pardon else decision.pardons,
         evidence=evidence,
         groups=draft.shares.groups,
         held_before=draft.shares.held_before,

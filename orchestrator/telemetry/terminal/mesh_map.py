@@ -104,6 +104,11 @@ def render_status(status: MeshStatus) -> RenderableType:
         who = group_name(most.group, [*(member.name for member in status.participants), *status.away])
         line = f"largest share ever held: {share(most.share)} by {shorten(who, 60)} (limit {share(most.limit)})"
         parts.append(Text(line, "dim" if is_within(most.share, most.limit) else "yellow"))
+    if status.without_stand_in:
+        stages = _first([str(stage) for stage in status.without_stand_in])
+        parts.append(
+            Text(f"no stand-in for stage {stages}: within the share limit, only a newcomer can take over", "dim")
+        )
     parts += device_lines(status)
     other = sorted(member.name for member in status.participants if not member.data_ok)
     if other:

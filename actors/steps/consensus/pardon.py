@@ -1,0 +1,22 @@
+"""What the run's owner signs to let a convicted member take part again."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+PARDONS_LEVEL = 11
+MAX_PARDONED = 64
+"""Every decision has the newest pardon of each member, so their number is limited."""
+
+
+@dataclass(frozen=True)
+class Pardon:
+    """Lifts a conviction. Evidence does not expire, so a pardon also voids all evidence up to a step."""
+
+    peer: str
+    step_id: int
+    signature: bytes = b""
+
+    def text(self, run_id: str) -> bytes:
+        """Return the bytes that the owner signs."""
+        return f"tessera/pardon/1\n{run_id}\n{self.peer}\n{self.step_id}".encode()

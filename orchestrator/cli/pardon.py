@@ -1,0 +1,45 @@
+"""`tessera pardon`: the owner lets a member that was removed for wrong work take part again."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+from functools import partial
+
+from rich.console import Console
+
+from actors.interface.status import MeshStatus
+from actors.steps.consensus.pardon import PARDONS_LEVEL, Pardon
+from orchestrator.cli.upgrade import CONFIRM_S, LOOK_S
+from orchestrator.config.run_config import ConfigError
+from orchestrator.run.run_connection import connect, load_owner
+from orchestrator.telemetry.incidents.incident import names
+
+
+def pardon_for(status: MeshStatus, name: str) -> Pardon:
+    """Return what the owner has to sign for a member. Raises ConfigError."""
+    if name not in status.convicted:
+        others = f", only {names(status.convicted)}" if status.convicted else ""
+        raise ConfigError(f"Run {status.run_id} has not removed {name} for wrong work{others}.")
+    if status.level < PARDONS_LEVEL:
+        raise ConfigError(f"A pardon needs level {PARDONS_LEVEL}: see `tessera upgrade {status.run_id}`.")
+    return Pardon(status.convicted_peers[status.convicted.index(name)], status.step_id)
+
+
+def pardon(run_id: str, name: str, address: str, owner: str, console: Console) -> int:
+    """Give the voters a pardon; return 1 if they have not decided on it in time. Raises ConfigError."""
+    say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
+    with connect(run_id, address, as_owner=True) as connection:
+        status, run_id = connection.status(), connection.run_id
+        order = pardon_for(status, name)
+        order = replace(order, signature=load_owner(run_id, owner, "pardon a member", status).sign(order.text(run_id)))
+        deadline = time.monotonic() + CONFIRM_S
+        while not (status := connection.status()).level or order.peer in status.convicted_peers:
+            if time.monotonic() > deadline:
+                say(f"The pardon is given, and waits for the round to end. Check with `tessera status {run_id}`.")
+                return 1
+            if actor := connection.actors().get(status.observer):  # each time, since a voter that restarts forgets it
+                actor.pardon.remote(order)
+            time.sleep(LOOK_S)
+    say(f"{name} is pardoned, and takes part again by repeating the command on that machine.")
+    return 0
