@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import gc
+import os
 from collections.abc import Iterator
 
 import pytest
 from hypothesis import settings
 
 from orchestrator.run.local.local_cluster import use_loopback, use_token
-from tests.effort import by_effort
+from tests.effort import VARIABLE, by_effort
 
 pytest_plugins = ["tests.checkpoint.support.store_urls"]
 
@@ -25,10 +26,11 @@ use_loopback()
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leave out what is marked `long`, except in a long run. Files marked `early` come first."""
+    """Leave out what is marked `long`, or with `--rest` all others. Files marked `early` come first."""
     if by_effort(quick=True, usual=True, long=False):
-        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("long")])
-        items[:] = [item for item in items if not item.get_closest_marker("long")]
+        is_rest = os.environ.get(VARIABLE) == "rest"
+        config.hook.pytest_deselected(items=[one for one in items if bool(one.get_closest_marker("long")) != is_rest])
+        items[:] = [one for one in items if bool(one.get_closest_marker("long")) == is_rest]
     items.sort(key=lambda item: item.get_closest_marker("early") is None)
 
 

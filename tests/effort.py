@@ -1,4 +1,4 @@
-"""How many seeds and combinations the tests try. `scripts/test --quick` and `--long` set the variable."""
+"""How many seeds and combinations the tests try. `scripts/test --quick`, `--rest` and `--long` set the variable."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ T = TypeVar("T")
 
 def by_effort(*, quick: T, usual: T, long: T) -> T:
     """Return the value for the effort of this run. Raises ValueError if the variable names none."""
-    values, effort = {"quick": quick, "usual": usual, "long": long}, os.environ.get(VARIABLE, "usual")
+    values, effort = {"quick": quick, "usual": usual, "rest": usual, "long": long}, os.environ.get(VARIABLE, "usual")
     if effort not in values:
         raise ValueError(f"{VARIABLE} is {effort!r}. Set it to one of {', '.join(values)}.")
     return values[effort]

@@ -24,3 +24,5 @@ jobs:
             pyproject.toml
             scripts/constraints.txt
       - run: scripts/test ${{ github.event_name == 'schedule' && '--long' || '' }}
+      - run: scripts/test --rest
+        if: github.event_name != 'schedule'

@@ -1,4 +1,4 @@
-"""scripts/bench cheating [--only cost|cheats|honest|local ...] [--repeats N] [--share SHARE]"""
+"""scripts/bench cheating [--only cost|cheats|honest|local|rounds|low-loss ...] [--repeats N] [--share SHARE]"""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from orchestrator.config.loading import load
 from orchestrator.installation.import_path import ROOT
 
 HOME_CONFIG = ROOT / "cluster_configs" / "runs" / "mixed_homes.yaml"
-PARTS = ("cost", "cheats", "honest", "local")
+PARTS = ("cost", "cheats", "honest", "local", "rounds", "low-loss")
 
 
 def options(command: argparse.ArgumentParser) -> None:
@@ -25,12 +25,13 @@ def options(command: argparse.ArgumentParser) -> None:
 
 
 def run(given: argparse.Namespace) -> dict[str, float]:
-    """Return the figures. Those without the name of a cheat are of the worst one."""
-    from benchmarks.cheating import study  # it imports torch
+    """Return the figures. Those without the name of a cheat are of the worst one, but rounds are the median."""
+    from benchmarks.cheating import full_rounds, study  # they import torch
     from benchmarks.cheating.split_engine import Ranks
     from sharding.engine.process_group import import_deepspeed
 
-    share = given.share or load(str(HOME_CONFIG), []).consensus.check_share
+    shipped = load(str(HOME_CONFIG), [])
+    share = given.share or shipped.consensus.check_share
     import_deepspeed("cpu")
     gc.freeze()  # DeepSpeed collects garbage for each engine
     began, ranks, runs = time.process_time(), Ranks(), given.repeats
@@ -39,6 +40,8 @@ def run(given: argparse.Namespace) -> dict[str, float]:
         "cost": (1, lambda advance: study.cost(share, advance)),
         "cheats": (len(CHEATS) * (runs + 1), lambda advance: study.cheated(share, runs, advance)),
         "local": (len(CHEATS), lambda advance: study.cheated_in_rounds(share, runs, advance)),
+        "rounds": (len(CHEATS) * runs, lambda advance: full_rounds.cheated(shipped, share, runs, advance)),
+        "low-loss": (1, lambda advance: full_rounds.honest(shipped, share, advance)),
         "honest": (len(study.HONEST), lambda advance: study.honest(ranks, advance)),
     }
     try:

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-import numpy as np
 import pytest
 
 from actors.interface.spec import ParticipantSpec
 from actors.steps.checks.verdict import differs, is_local
 from actors.steps.core.setup import ConsensusConfig
 from benchmarks.cheating import checked_run
+from benchmarks.cheating.full_rounds import EightSamples
 from sharding.config import AveragingConfig, CodecConfig
 
 pytestmark = [pytest.mark.slow, pytest.mark.long]
@@ -32,13 +32,7 @@ def honest_run(spec: ParticipantSpec, speeds: dict[str, float]) -> checked_run.S
 
 
 def test_replicas_that_drift_apart_at_a_loss_near_zero_are_not_convicted(monkeypatch) -> None:
-    usual = checked_run.SourceCode.batch
-
-    def eight_samples(source, step):
-        drawn = usual(source, 0)
-        return drawn[np.random.default_rng(step).integers(8, size=len(drawn))]
-
-    monkeypatch.setattr(checked_run.SourceCode, "batch", eight_samples)
+    monkeypatch.setattr(checked_run, "SourceCode", EightSamples)
     monkeypatch.setattr(checked_run, "STAGES", 2)
     spec = checked_run.spec_of(4000, 0.02, ROUNDS, CodecConfig("quantized"))
     optimizer = replace(spec.optimizer, lr=0.005, warmup_steps=10)

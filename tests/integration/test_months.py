@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 
+from actors.steps.checks.records import Records
 from actors.steps.core import effects
 from actors.steps.durability.local_snapshots import LocalSnapshots
 from actors.steps.durability.messages import CheckpointAnnounced
@@ -157,6 +158,33 @@ def test_the_world_finds_a_failure_of_the_store_that_is_remembered_for_good(monk
     monkeypatch.setattr(LocalSnapshots, "_may_fetch", lambda self, one: not self._context.saved.unusable_checkpoints)
     with pytest.raises(Stalled):
         outage_in_a_rollback()
+
+
+def test_the_world_finds_unfinished_checkpoints_that_are_never_deleted(monkeypatch):
+    story = Story(0, (1, 1), BUCKET, (Incident(Trouble.STORE_OUTAGE, 1, (1,), 50),), checkpoint_interval=2)
+    assert play(story).steps_lost == 0
+    monkeypatch.setattr("actors.participant.checkpoints.remove_abandoned", lambda *given: [])
+    with pytest.raises(Violation, match="unfinished checkpoints fill"):
+        play(story)
+
+
+def test_the_world_finds_a_sleeper_whose_inner_steps_are_held_against_it(monkeypatch):
+    incidents = (Incident(Trouble.SLEEP, 11, (1,), 40), Incident(Trouble.POWER_CUT, 11, (0,), 20))
+    story = Story(0, (1, 1), BUCKET | {Feature.LOCAL_STEPS, Feature.CHECKS}, incidents, "home.yaml")
+    assert play(story).step >= 18
+    monkeypatch.setattr(Records, "_most_inner_steps", lambda self: len(self._context.plan.losses) + 2)
+    with pytest.raises(Stalled):
+        play(story)
+
+
+def test_a_newcomer_that_comes_before_a_loss_is_noticed_takes_the_lost_stage():
+    with MonthsWorld(Story(0, (1, 1, 1), KEEPERS, steps=9)) as world:
+        world.until(lambda: world.step >= 8, 300)
+        assert world.founders[0].runtime.status().without_stand_in == (0, 1, 2)
+        world.wipe(world.founders[2])
+        newcomer = world.arrive("new")
+        finish(world)
+        assert world.newest.assignments[newcomer.peer] == (2,)
 
 
 @pytest.mark.parametrize(

@@ -22,11 +22,12 @@ import psutil
 import pytest
 import yaml
 
+import tessera
 from actors.shards.priority import SHARD_NICENESS
 from orchestrator.run.local.local_cluster import use_token
 from orchestrator.run.local.ray_privacy import private_environment
 from tests.ports import free_ports
-from tests.system.conftest import PACED, ROOT, SMALL, wait_for
+from tests.system.conftest import HANGS_S, PACED, ROOT, SMALL, committed, wait_for
 from tests.system.ray_watch import niceness, ray_servers
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("no_forks")]
@@ -232,3 +233,44 @@ def test_a_job_is_found_by_its_name_and_leaves_nothing_when_it_is_stopped(head: 
     assert "Traceback" not in jobs.get_job_logs(RUN)
     wait_for(lambda: not actors() and not processes(head), "the end of all actors and processes")
     assert [group for group in list_placement_groups(address=head.url) if group.state != "REMOVED"] == []
+
+
+@pytest.mark.long
+def test_two_people_with_a_bucket_are_hosted_by_a_job_and_then_from_python(head, bucket, tmp_path, monkeypatch):
+    from ray.job_submission import JobSubmissionClient
+
+    (port,), output = free_ports(1), tmp_path / "outputs"
+    settings = [one for one in SMALL if "max_model_share" not in one]
+    settings += [*PACED, "train.steps=30", f"checkpoint.url={bucket}/club", f"telemetry.output={output}"]
+    command = [sys.executable, "-m", "orchestrator"]
+    host = [*command, "host", "--name", "Olga", "--address", "127.0.0.1", "--port", str(port), *settings]
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "Olga"))
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    unit = subprocess.check_output([*host, "--service"], text=True)
+    (entrypoint,) = re.findall("^ExecStart=(.*)", unit, re.MULTILINE)
+    variables = {key: value for key, value in os.environ.items() if key.startswith(("AWS_", "XDG_", "PYTHONPATH"))}
+    jobs = JobSubmissionClient(head.url)
+    job = jobs.submit_job(entrypoint=entrypoint, runtime_env={"env_vars": variables})
+
+    def running():
+        assert not jobs.get_job_status(job).is_terminal(), jobs.get_job_logs(job)
+        return jobs.get_job_logs(job)
+
+    wait_for(lambda: "tessera ticket" in running(), "the host", every=1)
+    printed = subprocess.check_output([*command, "ticket", "--name", "Ada"], text=True)
+    (ticket,) = re.findall(r"^tessera join (\S+)", printed, re.MULTILINE)
+    with started([*command, "join", ticket], tmp_path, XDG_STATE_HOME=str(tmp_path / "Ada")) as ada:
+
+        def trains():
+            assert running() and ada.status() != psutil.STATUS_ZOMBIE, next(tmp_path.glob("*.log")).read_text()
+            return committed(output, "club") >= 3
+
+        wait_for(trains, "three steps", every=1)
+        jobs.stop_job(job)
+        wait_for(lambda: jobs.get_job_status(job).is_terminal() and not processes(head), "the end of the job", every=1)
+        assert committed(output, "club") < 30
+        result = tessera.host(None, settings)
+    report = json.loads((output / "club" / "report.json").read_text())
+    assert result.outcome == "finished" and [one["step"] for one in report["steps"]] == list(range(30))
+    assert report["max_group_share"] == pytest.approx(0.5, abs=1e-3)
+    subprocess.run([*command, "verify", output / "club"], check=True, timeout=HANGS_S)

@@ -42,6 +42,8 @@ class Trouble(StrEnum):
     WIPED_DISK = "wiped disk"
     PARTITION = "partition"
     LOST_SHARD = "lost shard"
+    UPGRADE = "upgrade"
+    """All homes begin with the release before, and change it one after another. The host then raises the level."""
 
 
 LAST_STEP = "fault at the last step"
@@ -77,6 +79,7 @@ class Story:
     incidents: tuple[Incident, ...] = ()
     config: str = CONFIGS[0]
     steps: int = STEPS
+    checkpoint_interval: int = CHECKPOINT_INTERVAL
 
     def spec(self, bucket: str) -> ParticipantSpec:
         """Return the shipped settings with the story's features. `bucket` is used if all share a store."""
@@ -90,7 +93,7 @@ class Story:
             train=replace(spec.train, num_microbatches=MICROBATCHES, validation_microbatches=1),
             averaging=replace(spec.averaging, interval=interval, growth=1.0),
             consensus=replace(spec.consensus, liars=int(has(Feature.LIARS)), check_share=0.3 * has(Feature.CHECKS)),
-            checkpoint=replace(store, interval=CHECKPOINT_INTERVAL),
+            checkpoint=replace(store, interval=self.checkpoint_interval),
             serve=replace(spec.serve, while_training=has(Feature.SERVING), max_context=16),
         )
 
@@ -111,5 +114,8 @@ def story_of(seed: int) -> Story:
         step, count = rng.choice(steps), rng.choice([1, 1, 2, sum(layout)])
         homes = tuple(rng.sample(range(sum(layout)), count))
         seconds, delay_s = rng.choice([5, 40, 120]) * rng.uniform(0.5, 1.5), rng.choice([0, 2, 10]) * rng.random()
+        if trouble is Trouble.UPGRADE:
+            step, homes, seconds = min(step, CHECKPOINT_INTERVAL), tuple(range(sum(layout))), 5
         incidents.append(Incident(trouble, step, homes, round(seconds), round(delay_s, 1), rng.choice([0, 1, 15])))
-    return Story(seed, layout, frozenset(features), tuple(incidents), config)
+    interval = rng.choice([2, *[CHECKPOINT_INTERVAL] * 4])
+    return Story(seed, layout, frozenset(features), tuple(incidents), config, checkpoint_interval=interval)

@@ -10,12 +10,18 @@ from functools import partial
 from typing import Any
 from unittest.mock import patch
 
-from actors.interface.spec import step_setup
+from actors.interface.spec import ParticipantSpec, step_setup
 from actors.interface.status import RunPhase
+from actors.participant.runtime import ParticipantRuntime
+from actors.run_events.checks import WorkDisputed
 from actors.serving.events import Answered, Refused, Requested
 from actors.serving.requests import Request
+from actors.steps.consensus.level_order import LevelOrder
 from actors.steps.core import effects
+from actors.transport.wire.levels import NEWEST_LEVEL
+from checkpoint.catalog import checkpoint_ids
 from checkpoint.sealing.keys import PrivateKey
+from checkpoint.storage.store import Store
 from orchestrator.simulation.faults import WorldFault
 from orchestrator.simulation.membership.stub_crypto import StubCrypto
 from orchestrator.simulation.months.disks import failing_disks
@@ -31,6 +37,9 @@ STALL_S = 300.0
 """Without a fault, the next step has to follow within this time."""
 KILL_S = 90.0
 """A shutdown kills the processes that have not ended after this time."""
+NEWCOMER = "new"
+MAX_UNFINISHED = 4
+"""With more checkpoints that lack a manifest, a small store would be full for good."""
 NIGHT_S, REQUEST_S = 36_000.0, 7.0
 
 
@@ -54,7 +63,10 @@ class MonthsWorld(ClubWorld):
         self._off_until: dict[str, float] = {}
         self._requests: dict[tuple[object, float], Home] = {}
         """Those without an answer, by the process that was asked and the time."""
+        self._upgrades = any(one.trouble is Trouble.UPGRADE for one in story.incidents)
+        self._upgraded = {NEWCOMER}
         with ExitStack() as stack:
+            stack.enter_context(patch("orchestrator.simulation.runtime.home.ParticipantRuntime", self._release))
             bucket = stack.enter_context(tempfile.TemporaryDirectory(".checkpoints", dir=SHM if SHM.is_dir() else None))
             stack.enter_context(failing_disks(self._full, self._cut_off))
             stack.enter_context(patch("actors.shards.supervisor.log.error", self._shards_failed))
@@ -69,6 +81,21 @@ class MonthsWorld(ClubWorld):
             self.speeds[self.founders[-1].name] = SPEEDUP
         if Feature.SERVING in story.features:
             self.kernel.after(REQUEST_S, self._ask)
+
+    def _release(self, spec: ParticipantSpec, *given: Any) -> ParticipantRuntime:
+        is_old = self._upgrades and spec.name not in self._upgraded
+        return partial(ParticipantRuntime, newest_level=NEWEST_LEVEL - is_old)(spec, *given)
+
+    def _raise_level(self) -> None:
+        """Repeat the owner's order, as `tessera upgrade --raise` does, until it is decided."""
+        host, order = self.founders[0], LevelOrder(NEWEST_LEVEL, without_absent=len(self.survivors) < len(self.homes))
+        if self.newest and self.newest.level == NEWEST_LEVEL:
+            self.met.add(Trouble.UPGRADE)
+            return
+        if host.up and host.runtime:
+            signature = self.signatures.sign(order.text(self.spec.run_id))
+            host.inside(host.runtime.raise_level, replace(order, signature=signature))
+        self.kernel.after(2.0, self._raise_level)
 
     def close(self) -> None:
         """Also restore what was replaced."""
@@ -94,7 +121,7 @@ class MonthsWorld(ClubWorld):
     def train(self) -> None:
         """Let the story happen, until a decision ends the training. Raises Violation."""
         assert self.trace is not None
-        step, advanced_at = 0, 0.0
+        step, advanced_at, looked_at = 0, 0.0, 0
         while not (self.newest and self.newest.finished):
             self.kernel.run(self.now + 0.5)
             self._repeat_commands()
@@ -109,12 +136,22 @@ class MonthsWorld(ClubWorld):
             self._check_requests()
             if self.step > step:
                 step, advanced_at = self.step, self.now
+            if self.step != looked_at:
+                looked_at = self.step
+                self._check_unfinished()
             if self.now - advanced_at > STALL_S:
                 raise Stalled(self.seed, f"nothing follows commit {self.step} within {STALL_S:.0f} s", self.trace)
+
+    def _check_unfinished(self) -> None:
+        for store in [Store.open(url)] if (url := self.spec.checkpoint.url) else map(self.store, self.up()):
+            if sum(not store.exists(id.manifest) for id in checkpoint_ids(store)) > MAX_UNFINISHED:
+                raise self.violation("unfinished checkpoints fill a store")
 
     def _note(self, home: Home, effect: effects.Effect) -> None:
         if isinstance(effect, effects.Notify):
             self.say(home, effect.event)
+            if isinstance(effect.event, WorkDisputed):
+                self.problems.append(f"honest work is disputed: {effect.event.sentence}")
         assert home.participant is not None
         for incident in [one for one in self._waiting if one.step <= home.participant.step]:
             self._waiting.remove(incident)
@@ -147,6 +184,11 @@ class MonthsWorld(ClubWorld):
         trouble, seconds = incident.trouble, incident.seconds
         home = self.founders[0 if trouble is Trouble.STOP else number]
         runtime = home.runtime if home.up else None
+        if trouble is Trouble.UPGRADE:
+            self._upgraded.add(home.name)
+            trouble = Trouble.SHUTDOWN if runtime else Trouble.POWER_CUT
+            if len(self._upgraded) > len(self.founders):
+                self._later(KILL_S if len(self.survivors) < len(self.homes) else 0.0, self._raise_level)
         match trouble:
             case Trouble.SHUTDOWN if runtime:
                 home.inside(runtime.leave, "it shuts down")
@@ -171,7 +213,9 @@ class MonthsWorld(ClubWorld):
                 self._later(2 * seconds, partial(self.absent_trustees.discard, home.peer))
             case Trouble.WIPED_DISK if len(self.founders) > 2 and self._has_kept_checkpoint():
                 self.wipe(home := self.founders[number or 1])  # the host's disk has the authority, and is needed
-                self._later(seconds, partial(self.arrive, "new"))
+                assert self.newest is not None
+                mesh = replace(self.spec.mesh, stage=self.newest.assignments[home.peer][-1])
+                self._later(seconds, partial(self.arrive, NEWCOMER, mesh=mesh))
             case Trouble.PARTITION:
                 begin(self, WorldFault(self.now, "partition", (home.name,), seconds))
             case Trouble.LOST_SHARD if runtime:

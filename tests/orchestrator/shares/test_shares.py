@@ -252,11 +252,10 @@ def test_the_machines_of_a_person_have_one_line(tmp_path, shares, capsys):
     assert "2 keys" in (text := capsys.readouterr().out) and "Ada-2" not in text
 
 
-def test_a_convicted_member_earns_nothing(tmp_path, shares):
-    run = trained(tmp_path, "run", range(2), convicted="A")
-    served(run)
-    answer = shares(run.report)
-    assert set(column(answer, "share")) == set("BCD") and any("A was removed" in note for note in answer["notes"])
+def test_a_convicted_member_keeps_what_it_has_earned_before(tmp_path, shares):
+    answer = shares(trained(tmp_path, "run", range(3), convicted="A").report)
+    assert column(answer, "trained_tokens") == {"A": 300, "B": 300, "C": 600, "D": 600}
+    assert any("A was removed for false work: it earns nothing from step 2 on" in note for note in answer["notes"])
 
 
 def test_payees_join_keys_and_their_names_stay_text(tmp_path, capsys):
