@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 
-from actors.run_events.base import RunEvent
-from actors.run_events.driver import RowsStayFrozen
-from checkpoint.format.manifest import Manifest
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.tokens.added_tokens import added_tokens, occurring
-from orchestrator.saved.changed_settings import saved_settings
 from sharding.config import ModelConfig
 from sharding.pretrained.model_tensors import ModelTensors
 from sharding.pretrained.names import HEAD
@@ -64,11 +59,3 @@ def _untrained(model: ModelConfig, counted: set[int], names: dict[int, str]) -> 
 def _named(tokens: list[int], names: dict[int, str]) -> str:
     more = f" and {len(tokens) - MAX_NAMED:,} more" if len(tokens) > MAX_NAMED else ""
     return ", ".join(repr(names[token][:40]) for token in tokens[:MAX_NAMED]) + more
-
-
-def with_saved_tokens(config: RunConfig, manifest: Manifest, report_event: Callable[[RunEvent], None]) -> RunConfig:
-    """Return the config of a run that resumes, with the trained tokens of its checkpoint: no other has rows there."""
-    saved = list(saved_settings(manifest).get("model", {}).get("trained_tokens") or ())
-    if frozen := sorted(set(config.model.trained_tokens) - set(saved)):
-        report_event(RowsStayFrozen(", ".join(map(str, frozen[:MAX_NAMED]))))
-    return replace(config, model=replace(config.model, trained_tokens=saved)) if config.model.lora_rank else config

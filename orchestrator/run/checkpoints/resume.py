@@ -7,10 +7,17 @@ from collections.abc import Callable
 from functools import partial
 
 from actors.run_events.base import RunEvent
-from actors.run_events.driver import CheckpointSkipped, NothingToResume, ResumedFromCheckpoint, SamplesSkipped
+from actors.run_events.driver import (
+    CheckpointSkipped,
+    NothingToResume,
+    ResumedFromCheckpoint,
+    RowsStayFrozen,
+    SamplesSkipped,
+)
 from checkpoint.catalog import CheckpointState, checkpoint_ids, inspect, next_timeline
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.errors import CheckpointError, StoreError
+from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.load import load_manifest
 from checkpoint.storage.claim_lease import has_run_out
@@ -20,13 +27,13 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.checkpoints.calibration import with_calibration
 from orchestrator.run.checkpoints.held_out import KEPT, NOT_CLEAN, held_out_after
 from orchestrator.run.checkpoints.scoring import with_scoring
-from orchestrator.run.new_tokens import with_saved_tokens
 from orchestrator.saved.best import best_checkpoint, resumed_best
 from orchestrator.saved.changed_settings import (
     changed_settings,
     is_same_corpus,
     next_sample,
     samples_per_step,
+    saved_settings,
 )
 from orchestrator.saved.choice import choose_checkpoint
 from orchestrator.trustee.sealed_run import owner_of, with_trustees
@@ -141,7 +148,7 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
     except ValueError as error:
         raise ConfigError(f"checkpoint.resume={settings.resume}: {error}") from None
     config = with_scoring(with_calibration(config, manifest), manifest, report_event)
-    config = with_saved_tokens(config, manifest, report_event)
+    config = _with_saved_tokens(config, manifest, report_event)
     updates = config.codec_steps.updates_before(manifest.id.commit)
     if config.site.trains and updates >= config.train.steps:
         raise ConfigError(
@@ -171,6 +178,18 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
         resumed_best=resumed_best(manifest, config),
     )
     return with_trustees(dataclasses.replace(config, checkpoint=settings), manifest)
+
+
+def _with_saved_tokens(config: RunConfig, manifest: Manifest, report_event: Callable[[RunEvent], None]) -> RunConfig:
+    """Return the config of a run that resumes, with the trained tokens of its checkpoint: no other has rows there."""
+    saved = list(saved_settings(manifest).get("model", {}).get("trained_tokens") or ())
+    if frozen := sorted(set(config.model.trained_tokens) - set(saved)):
+        report_event(RowsStayFrozen(", ".join(map(str, frozen[:5]))))
+    return (
+        dataclasses.replace(config, model=dataclasses.replace(config.model, trained_tokens=saved))
+        if config.model.lora_rank
+        else config
+    )
 
 
 def resumed_loss(config: RunConfig) -> float | None:

@@ -28,7 +28,7 @@ from orchestrator.telemetry.incidents.incident import Incident
 from orchestrator.telemetry.report.report import MAX_EVENTS, Report
 from orchestrator.telemetry.report.thinned_series import MAX_POINTS
 from orchestrator.telemetry.sinks.base import OutputDelayedError
-from sharding.plan.pairs import PairTally
+from sharding.plan.pairs import NO_TALLY, PairTally
 
 MIN_REPORT_INTERVAL_S = 10.0
 MAX_REPORT_SHARE = 0.05
@@ -102,7 +102,8 @@ class Recorder:
         has_profiles = self._commits <= MAX_POINTS or is_due(TIMELINE_EVERY, first - 1, record.step - first + 1)
         profiles = {name: asdict(profile) for name, profile in record.profiles.items()} if has_profiles else {}
         unused = ("local_steps", "round") if record.round is None else ("local_steps",)
-        values = {name: value for name, value in vars(record).items() if name not in unused}
+        values = {name: value for name, value in vars(record).items() if name not in unused and value != NO_TALLY}
+        values |= {name: asdict(value) for name, value in values.items() if isinstance(value, PairTally)}
         return values | {"profiles": profiles, "time": time.time()}
 
     def begin(self, genesis: Genesis) -> None:
