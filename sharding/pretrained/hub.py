@@ -62,8 +62,11 @@ def model_file(source: str, revision: str, name: str, *, required: bool = False)
             return None
         try:
             return Path(retried(partial(hf_hub_download, source, name, revision=revision or None)))
-        except errors.LocalEntryNotFoundError:
+        except errors.LocalEntryNotFoundError as error:
             is_cached = any(cached_file(source, revision, one) for one in (CONFIG, "tokenizer.json"))
+            answer = error.__cause__  # a mirror's 404 lacks the code by which the Hub tells files from models
+            if is_cached and isinstance(answer, errors.HfHubHTTPError) and answer.response.status_code == 404:
+                return None
             if required or not (known_missing or (constants.HF_HUB_OFFLINE and is_cached)):
                 raise
         except errors.EntryNotFoundError:
