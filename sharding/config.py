@@ -100,6 +100,12 @@ class ModelConfig:
     added_tokens: Annotated[int, Interval(ge=0, le=10_000_000)] = 0
     """The last ids of `vocab_size`, which the tokenizer has and the model's files have no rows for. The launcher sets
     it."""
+    adapter: str = ""
+    """Continue this LoRA adapter of peft: a folder, or a name on the Hub. It decides the rank, the scale and the
+    targets. An adapter in `pretrained` sets it, and names its base model itself. Each machine needs it, unless the run
+    resumes."""
+    adapter_hash: str = ""
+    """Hash of its weights, set by the launcher. Another adapter is refused."""
 
     @property
     def is_pretrained(self) -> bool:

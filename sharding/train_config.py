@@ -44,7 +44,8 @@ class TrainConfig:
     microbatch_size: Annotated[int, Interval(ge=1, le=100_000)] = 8
     """Sequences of one microbatch, B."""
     seq_len: Annotated[int, Interval(ge=2, le=10_000_000), Unit("tokens")] = 128
-    """Tokens of one sequence, T."""
+    """Tokens of one sequence, T. `auto` takes the length of the longest conversation, up to 2,048 tokens, or up to
+    8,192 if more than a hundredth are longer."""
     seed: Annotated[int, Interval(ge=-(10**18), le=10**18)] = 0
     """Seeds the initial values and the order of the data."""
     max_in_flight: Annotated[int, Interval(ge=0, le=100_000)] = 0
@@ -80,6 +81,12 @@ class TrainConfig:
     """`dpo`: the pairs that are scored for validations. The launcher sets it."""
     scoring_steps: list[Annotated[int, Interval(ge=0, le=2_000_000_000)]] = field(default_factory=list, hash=False)
     """The start and the end of each range of steps that compute scores. The launcher sets it when a run resumes."""
+    epochs: Annotated[float, Interval(ge=0, le=1_000_000)] = 0.0
+    """Passes over the training data, in the place of `steps`. The start turns them into steps. 0: use `steps`."""
+    auto_seq_len: bool = False
+    """Stands for `seq_len=auto` until the launcher has read the data."""
+    auto_warmup: bool = False
+    """Says until then that `optimizer.warmup_steps` has to follow from `epochs`."""
 
     @property
     def has_pairs(self) -> bool:

@@ -25,3 +25,12 @@ def with_block(config: RunConfig) -> RunConfig:
     from tessera.block_costs import measured  # it imports torch
 
     return dataclasses.replace(config, model=measured(config.model, config.train.seq_len))
+
+
+def for_planning(config: RunConfig) -> RunConfig:
+    """Return the config with all that a plan needs. The data are read only if they decide a size. Raises ValueError."""
+    if not (config.train.auto_seq_len or config.train.epochs):
+        return with_block(config)
+    from orchestrator.run.data_sizes import with_data_sizes
+
+    return with_data_sizes(prepared(config))

@@ -35,7 +35,7 @@ from tessera import runs
 from tessera.callbacks import CallbackList, Event, Result, Step
 from tessera.child_process import FOLDER_PREFIX
 from tessera.errors import RunError
-from tessera.own_parts import prepared, with_block
+from tessera.own_parts import for_planning, prepared
 
 MAX_WAITING = 100_000
 """Messages that wait for slow callbacks. Beyond, the driver waits, too; the participants never do."""
@@ -132,7 +132,7 @@ def _plan(caller: Caller, participants: str, tokens: float, **settings: Any) -> 
     from orchestrator.output.files import plain
     from orchestrator.planning.command import make_plan, plan_json
 
-    config = with_block(_config(caller, **settings))
+    config = for_planning(_config(caller, **settings))
     return plain(plan_json(make_plan(config, participants, tokens, settings["arguments"])))
 
 

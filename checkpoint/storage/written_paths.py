@@ -8,6 +8,13 @@ import re
 _VARIABLE = re.compile(r"\$(?:env:)?([A-Za-z_]\w*)|\$\{([A-Za-z_]\w*)\}|\$\(([A-Za-z_]\w*)\)")
 _WINDOWS_VARIABLE = re.compile(r"%([A-Za-z_]\w+)%")
 _DRIVE = re.compile(r"(?:file:/*)?([A-Za-z]):(?:[\\/]|$)(.*)", re.DOTALL)
+_QUOTES = "\"'`\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb\u2039\u203a\u300c\u300d"
+_NEARLY_URL = re.compile(
+    r"\s*(s3a?|gs|gcs|az|abfss?|r2|https?|s?ftp|ssh|hdfs|(?:hf|memory)(?=[:;]?[/\\]))"
+    r"(?:\s*[:;\uff1a](?!:)\s*[/\\]{0,2}|::/+|/:/*|//:?)(.*)",
+    re.IGNORECASE | re.DOTALL,
+)
+"""A URL of a usual kind, whatever has become of its `://`."""
 
 
 class UnusableFolderError(ValueError):
@@ -21,8 +28,9 @@ def meant_path(text: str, what: str) -> str:
         text: the path.
         what: the setting, for the message.
 
-    Raises UnusableFolderError for a variable that is not set, and for a path of Windows.
+    Raises UnusableFolderError for a variable that is not set, a path of Windows, a mistyped URL and quotation marks.
     """
+    _check_slips(text, what)
     if text.startswith(("http://", "https://")) or _exists(text):
         return text
     is_local = "://" not in text or text.startswith("file:")
@@ -39,6 +47,19 @@ def meant_path(text: str, what: str) -> str:
         return os.environ[name]
 
     return _VARIABLE.sub(value, _WINDOWS_VARIABLE.sub(value, text) if is_local else text)
+
+
+def _check_slips(text: str, what: str) -> None:
+    if os.path.lexists(os.path.expanduser(text)):
+        return
+    if (bare := text.strip().strip(_QUOTES)) != text.strip() and not os.path.lexists(
+        text.partition("/")[0] * (text[0] in _QUOTES)
+    ):
+        raise UnusableFolderError(f"{what}={_shown(text)} has quotation marks in its value. Write {_shown(bare)}.")
+    if file := re.fullmatch(r"file(?::/|//+|;/+)(?![/]|[A-Za-z]:)(.*)", text):
+        raise UnusableFolderError(f"{what}={_shown(text)} looks like a mistyped URL. Write /{_shown(file[1])}.")
+    if (url := _NEARLY_URL.fullmatch(text)) and text != (meant := f"{url[1].lower()}://{url[2]}"):
+        raise UnusableFolderError(f"{what}={_shown(text)} looks like a mistyped URL. Write {_shown(meant)}.")
 
 
 def _exists(text: str) -> bool:

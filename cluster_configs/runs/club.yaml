@@ -18,7 +18,7 @@ train:
   steps: 40
   num_microbatches: 4
   microbatch_size: 2
-  seq_len: 64
+  seq_len: auto  # that of the longest conversation
   validate_every: 10
   validation_microbatches: 1
 optimizer:

@@ -40,6 +40,7 @@ def argument_parser() -> argparse.ArgumentParser:
     _add_config(commands)
     _add_host(commands)
     _add_training_commands(commands)
+    _add_data(commands)
     _add_tokenize(commands)
     _add_plan(commands)
     _add_invite(commands)
@@ -238,6 +239,19 @@ def _add_serve(commands: Subcommands) -> None:
     )
     serve.add_argument("--base", default="", metavar="MODEL", help="where a fine-tuning's pretrained model is now")
     serve.add_argument("--verbose", action="store_true", help="print every event as each participant reports it")
+
+
+def _add_data(commands: Subcommands) -> None:
+    data = _add(
+        commands,
+        "data",
+        "Show samples as the model gets them, with the tokens that it learns marked.",
+        "tessera data --config finetune.yaml data.source=chats.jsonl",
+    )
+    _add_config_arguments(data)
+    data.add_argument("--samples", type=_above_zero(int), default=3, metavar="N", help="how many to show (default: 3)")
+    data.add_argument("--validation", action="store_true", help="show held-out samples")
+    data.add_argument("--json", action="store_true", help="print a line of JSON for each sample, with its token ids")
 
 
 def _add_tokenize(commands: Subcommands) -> None:

@@ -19,7 +19,7 @@ from orchestrator.config.loading import as_settings, as_yaml, load
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.participants.tickets import is_ticket
 from tessera import runs
-from tessera.own_parts import prepared, with_block
+from tessera.own_parts import for_planning, prepared
 
 
 def run_config_command(options: argparse.Namespace, command_line: str, console: Console) -> int:
@@ -36,7 +36,7 @@ def run_config_command(options: argparse.Namespace, command_line: str, console: 
         from orchestrator.planning.command import show_plan
 
         return show_plan(
-            with_block(config),
+            for_planning(config),
             options.participants,
             options.tokens,
             as_json=options.json,
@@ -44,6 +44,10 @@ def run_config_command(options: argparse.Namespace, command_line: str, console: 
             arguments=options.set,
         )
     config = prepared(config)
+    if options.command == "data":
+        from orchestrator.cli.data import data_command
+
+        return data_command(config, options, console)
     if options.command == "doctor":
         from orchestrator.doctor.command import show_findings
 

@@ -44,8 +44,10 @@ def export_command(options: argparse.Namespace, console: Console) -> int:
             f"Wrote the {what} of step {saved.manifest.id.commit:,} to {folder}: {count(written.parameters)} "
             f"parameters in {written.dtype}, {size(written.nbytes)}."
         )
+        if written.left_out:
+            say(f"Of the base model's files, it leaves out {', '.join(written.left_out)}.")
         if saved.model.pretrained and saved.base is None:
-            say("The base model was not found, so only the tokenizer's end tokens are known. --base names its folder.")
+            say("The base model was not found, so its licence and its settings are left out. --base names its folder.")
         loader = "peft.AutoPeftModelForCausalLM" if options.adapter else "transformers.AutoModelForCausalLM"
         trust = ", trust_remote_code=True" if saved.boundaries else ""
         say(f"Load it with {loader}.from_pretrained({str(folder)!r}{trust})")

@@ -41,6 +41,8 @@ def check(config: RunConfig) -> None:
         raise ConfigError(str(error)) from None
     check_pretrained(config)
     _check_mix(config.data)
+    if config.data.chat_template and config.data.tokenizer in ("bytes", "bpe") and config.data.source != NO_CORPUS:
+        raise ConfigError("data.chat_template needs the tokenizer of a model. Set model.pretrained or data.tokenizer.")
     _check_addresses(config)
     if config.limits.hours:
         try:

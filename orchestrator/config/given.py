@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -11,7 +13,8 @@ from orchestrator.compat.setting_names import NEW_NAMES
 from orchestrator.config.run_config import ConfigError
 from orchestrator.config.settings import Setting, sections, settings
 from orchestrator.config.suggestions import quoted, unknown_setting
-from orchestrator.config.yaml_text import parse_yaml, read_config_file
+from orchestrator.config.yaml_slips import first_slip
+from orchestrator.config.yaml_text import parse_yaml, read_config_file, read_yaml_text
 
 Given: TypeAlias = dict[str, Any]
 """Key such as `train.steps` -> its value, mostly still text. Old names are as they were given."""
@@ -34,7 +37,26 @@ def verbatim(value: Any) -> Any:
 
 def from_file(path: str) -> Given:
     """Return the settings in a YAML file. Raises ConfigError."""
-    return from_mapping(read_config_file(path), f"The config file {path}")
+    try:
+        given = from_mapping(read_config_file(path), f"The config file {path}")
+    except ConfigError:
+        _check_slips(path)
+        raise
+    if any(
+        settings()[NEW_NAMES.get(key, key)].interval and re.search(r"\s\w", str(one))
+        for key, one in given.items()
+        if isinstance(one, str)
+    ):
+        _check_slips(path)  # YAML has joined the next line to a number
+    return given
+
+
+def _check_slips(path: str) -> None:
+    slip, file = "", Path(path).expanduser()
+    with contextlib.suppress(OSError, ValueError):
+        slip = first_slip(read_yaml_text(file)) if file.is_file() else ""  # a pipe cannot be read again
+    if slip:
+        raise ConfigError(f"The config file {path} cannot be read as YAML: {slip}.") from None
 
 
 def config_files(path: str | Path | Sequence[str] | None) -> Sequence[str]:
@@ -88,6 +110,8 @@ def _value(setting: Setting, value: Any) -> Any:
     """Return the value as its type can read it. An empty one empties the setting; one entry is a list of one."""
     if setting.optional and value in ("", "null"):
         return None
+    if setting.key == "data.field" and isinstance(value, list) and len(value) == 2:
+        return ",".join(map(str, value))
     if setting.value_type is dict:
         return _mapping(setting.key, value)
     if setting.optional:

@@ -11,6 +11,7 @@ from typing import Any
 import yaml
 
 from actors.serving.config import SHARED_SERVE_SETTINGS
+from orchestrator.config.adapter import with_adapter
 from orchestrator.config.added_settings import without_added_defaults
 from orchestrator.config.checks import check
 from orchestrator.config.given import Given, config_files, from_argument, from_file, from_mapping, verbatim
@@ -67,8 +68,10 @@ def load(
 
 
 def _merged(earlier: Given, later: Given) -> Given:
-    """Return the settings of two sources. A pretrained model takes the place of an earlier preset."""
+    """Return the settings of two sources. A pretrained model takes the place of a preset, and steps of epochs."""
     replaced = {"model.preset"} if later.get("model.pretrained") else set()
+    if "train.steps" in later and "train.epochs" not in later:
+        replaced |= {"train.epochs", "train.auto_warmup"}
     return {key: value for key, value in earlier.items() if key not in replaced} | later
 
 
@@ -77,6 +80,8 @@ def _composed(given: Given) -> RunConfig:
     from_preset = next((values for name, values in PRESETS.items() if name == preset), {})
     sizes = {f"model.{name}": value for name, value in from_preset.items() if name != "vocab_size"}
     config = validated(sizes | given)  # the tokenizer decides the vocabulary
+    if (continued := with_adapter(config, given)) is not given:
+        given, config = continued, validated(sizes | continued)
     return _with_default_codec(with_pretrained(config, given), given)
 
 
@@ -97,6 +102,8 @@ def as_dict(config: RunConfig) -> dict[str, Any]:
 def as_settings(config: RunConfig) -> dict[str, Any]:
     """Return the same for users: without the results of a run's start, unless the config was given them."""
     values = as_dict(config)
+    if config.train.auto_seq_len:
+        values["train"] |= {"seq_len": "auto", "auto_seq_len": False}
     for key in RESULTS:
         section, name = key.split(".")
         if values[section][name] == settings()[key].default:
@@ -155,7 +162,7 @@ def shared_values(config: RunConfig) -> dict[str, Any]:
     shared["consensus"] = dataclasses.asdict(config.consensus)
     del shared["model"]["block_flops"], shared["model"]["block_activations"]  # they depend on the version of torch
     if config.model.pretrained_hash:  # sites may have the same files anywhere
-        del shared["model"]["pretrained"], shared["model"]["revision"]
+        del shared["model"]["pretrained"], shared["model"]["revision"], shared["model"]["adapter"]
     if config.data.fingerprint:  # it says all that matters, so sites may have their corpus and tokenizer anywhere
         shared["data"] = {"fingerprint": config.data.fingerprint}
     else:

@@ -26,12 +26,20 @@ def with_absolute_paths(config: RunConfig) -> RunConfig:
     data, mesh, telemetry, checkpoint = config.data, config.mesh, config.telemetry, config.checkpoint
     absolute = dataclasses.replace(
         config,
-        model=dataclasses.replace(config.model, pretrained=_absolute_model(config.model.pretrained)),
+        model=dataclasses.replace(
+            config.model,
+            pretrained=_absolute_model(config.model.pretrained),
+            adapter=_absolute_model(config.model.adapter),
+        ),
         data=dataclasses.replace(
             data.with_sources(lambda one: _absolute_corpus(one.source)),
             tokenizer=data.tokenizer
             if data.tokenizer in ("bytes", "bpe") or is_hub_name(data.tokenizer)
             else _absolute_url(data.tokenizer, "data.tokenizer"),
+            validation=_absolute_corpus(data.validation),
+            chat_template=_absolute_url(data.chat_template, "data.chat_template")
+            if os.path.exists(os.path.expanduser(data.chat_template))
+            else data.chat_template,
             cache=data.cache and _absolute_folder(data.cache, "data.cache"),
         ),
         mesh=dataclasses.replace(

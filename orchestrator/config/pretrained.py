@@ -43,13 +43,19 @@ def with_pretrained(config: RunConfig, given: Given) -> RunConfig:
             given = given | {key: value}
     defaults: Given = {
         "optimizer.lr": (LORA_RATE if model.lora_rank else FULL_RATE) / (DPO_DIVISOR if config.train.has_pairs else 1),
-        "optimizer.warmup_steps": min(MAX_WARMUP_STEPS, round(WARMUP_SHARE * config.train.steps)),
+        "optimizer.warmup_steps": warmup_steps(config.train.steps),
+        "train.auto_warmup": bool(config.train.epochs) and "optimizer.warmup_steps" not in given,
         "codec.ratio": float(UNCALIBRATED_RATIO),
     }
     if tokenizer and given.get("data.tokenizer", model.pretrained) == model.pretrained:
         given = {"data.tokenizer_revision": revision} | given | {"data.tokenizer": tokenizer}
     chosen = defaults | decided | given | {"model.revision": revision}
     return validated(chosen)
+
+
+def warmup_steps(steps: int) -> int:
+    """Return the default of `optimizer.warmup_steps` for a fine-tuning of so many steps."""
+    return min(MAX_WARMUP_STEPS, round(WARMUP_SHARE * steps))
 
 
 def _model_settings(config: RunConfig) -> Given:
@@ -78,7 +84,7 @@ def check_pretrained(config: RunConfig) -> None:
         raise ConfigError("model.trained_tokens needs model.lora_rank: without LoRA, all rows are trained anyway.")
     if model.lora_dropout and not model.lora_rank:
         raise ConfigError("model.lora_dropout needs model.lora_rank: only the inputs of adapters are dropped.")
-    if 0 < model.sliding_window < length:
+    if 0 < model.sliding_window < length and not config.train.auto_seq_len:
         raise ConfigError(
             f"The model attends only to the last {model.sliding_window} tokens, and Tessera has no sliding window: set "
             f"train.seq_len={length} to at most {model.sliding_window}."

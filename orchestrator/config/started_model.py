@@ -25,6 +25,7 @@ CHOSEN = (
     "lora_rank",
     "lora_alpha",
     "lora_dropout",
+    "adapter",
     "lora_targets",
     *NO_OWN_BLOCK,
 )

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import re
 from difflib import SequenceMatcher
 
 from orchestrator.compat.setting_names import NEW_NAMES
@@ -24,18 +25,19 @@ _NAMES = {
     "model.lora_targets": "target_modules lora_target_modules",
     "optimizer.name": "optim optimizer",
     "optimizer.lr": "learning_rate max_lr peak_lr",
-    "optimizer.beta1": "adam_beta1 betas",
+    "optimizer.beta1": "adam_beta1",
     "optimizer.beta2": "adam_beta2",
     "optimizer.eps": "adam_epsilon adam_eps epsilon",
     "optimizer.weight_decay": "wd",
     "optimizer.max_grad_norm": "grad_clip gradient_clipping gradient_clip_val clip_grad clip_grad_norm max_norm",
     "optimizer.schedule": "lr_scheduler lr_scheduler_type lr_schedule lr_decay_style scheduler",
-    "optimizer.warmup_steps": "warmup warmup_iters warmup_ratio num_warmup_steps lr_warmup_iters lr_warmup_steps",
-    "optimizer.min_lr_ratio": "min_lr",
+    "optimizer.warmup_steps": "warmup warmup_iters num_warmup_steps lr_warmup_iters lr_warmup_steps",
     "train.steps": "max_steps max_iters num_steps train_steps train_iters total_steps num_training_steps "
-    "num_iterations iters epochs num_epochs max_epochs num_train_epochs",
-    "train.num_microbatches": "gradient_accumulation_steps grad_accum grad_accum_steps accumulate_grad_batches "
-    "global_batch_size train_batch_size",
+    "num_iterations iters",
+    "train.epochs": "num_epochs n_epochs max_epochs num_train_epochs",
+    "train.dpo_beta": "rl_beta pref_beta",
+    "data.validation": "validation_file eval_dataset val_file test_datasets",
+    "train.num_microbatches": "gradient_accumulation_steps grad_accum grad_accum_steps accumulate_grad_batches",
     "train.microbatch_size": "batch_size micro_batch_size per_device_train_batch_size train_micro_batch_size_per_gpu "
     "device_batch_size local_batch_size",
     "train.seq_len": "block_size max_length max_seq_len max_seq_length seq_length sequence_len sequence_length "
@@ -47,20 +49,35 @@ _NAMES = {
     "data.source": "dataset datasets dataset_name dataset_path data_path data_dir data_files train_file path",
     "data.field": "dataset_text_field text_field text_column text_key column",
     "data.tokenizer": "tokenizer_name tokenizer_path",
-    "data.holdout": "val_set_size validation_split validation_split_percentage test_size",
+    "data.holdout": "val_set_size validation_split test_size",
     "layout.stages": "pipeline_parallel_size pipeline_model_parallel_size pipeline_parallel_degree num_stages pp",
     "local.tensor_parallel": "tensor_parallel_size tensor_model_parallel_size tensor_parallel_degree tp",
-    "local.dtype": "bf16 fp16 precision mixed_precision torch_dtype",
+    "local.dtype": "precision mixed_precision torch_dtype",
     "local.activation_checkpointing": "gradient_checkpointing",
     "averaging.interval": "local_steps inner_steps sync_every",
     "checkpoint.url": "output_dir out_dir save_dir checkpoint_dir",
     "checkpoint.interval": "save_steps save_interval save_every",
     "checkpoint.keep_last": "save_total_limit keep_latest_k",
     "checkpoint.resume": "resume_from_checkpoint resume_from",
-    "telemetry.wandb": "report_to wandb_log wandb_mode",
+    "telemetry.wandb": "wandb_log wandb_mode",
 }
 OTHER_NAMES = {name: key for key, names in _NAMES.items() for name in names.split()}
-"""Name without a section -> the setting that comes nearest. It is only suggested: units and meanings differ."""
+"""Name without a section -> the setting that means the same."""
+_OTHERWISE = {
+    "betas": "Set optimizer.beta1 and optimizer.beta2",
+    "warmup_ratio": "optimizer.warmup_steps takes a number of steps, and no share",
+    "min_lr": "optimizer.min_lr_ratio takes a share of optimizer.lr",
+    "global_batch_size train_batch_size": "A step has train.num_microbatches times train.microbatch_size sequences",
+    "validation_split_percentage": "data.holdout takes a share, such as 0.05",
+    "bf16 fp16": "local.dtype takes the name of the type to compute with",
+    "report_to": "Every run writes a report, and telemetry.wandb also sends it to Weights & Biases",
+    "load_in_4bit load_in_8bit": "model.frozen takes the type of the frozen weights, such as nf4",
+    "train_on_inputs assistant_only_loss completion_only_loss": "Of a conversation, only the answers are learned",
+    "rl pref_loss": "train.objective=dpo is the only kind of preference tuning",
+    "modules_to_save": "model.trained_tokens trains single rows of the embedding and the head",
+}
+OTHER_MEANINGS = {name: sentence for names, sentence in _OTHERWISE.items() for name in names.split()}
+"""The names of other trainers that no setting stands for, each with what to do instead."""
 RENAMED = NEW_NAMES | {
     "model.activation_checkpointing": "local.activation_checkpointing",
     "layout.local_data_parallel": "local.data_parallel",
@@ -72,10 +89,24 @@ RENAMED = NEW_NAMES | {
 """Names that a user may know -> the current ones. Configs can have those of `NEW_NAMES`, which were released."""
 
 
+_AMBIGUOUS = (
+    "name",
+    "interval",
+    "bits",
+    "ratio",
+    "format",
+    "profile",
+    "url",
+    "threshold",
+    "source",
+    "output",
+    "address",
+)
+"""These names mean something else in each section."""
 MAX_QUOTED = 80
 """Characters of a user's text that an error message repeats."""
-MIN_SIMILARITY = 0.5
-"""Of each part of a key, from 0 to 1, so that it is suggested."""
+MIN_SIMILARITY = 0.75
+"""Each word of a key must be this similar, from 0 to 1, to count as a typing error."""
 
 
 def quoted(value: object) -> str:
@@ -91,7 +122,10 @@ def unknown_setting(key: str) -> str:
         return f"{key} is now called {RENAMED[key]}."
     section, _, name = key.rpartition(".")
     name = name.strip().lower().replace("-", "_")
+    if name in OTHER_MEANINGS:
+        return f"Unknown setting {quoted(key)}. {OTHER_MEANINGS[name]}."
     same = [known for known in user_settings() if known.endswith(f".{name}") and "[" not in known]
+    same = [] if name in _AMBIGUOUS and section in sections() else same
     nearest = max(same, key=lambda known: SequenceMatcher(None, known, key.lower()).ratio(), default=None)
     has_typo = nearest and SequenceMatcher(None, nearest.partition(".")[0], section.lower()).ratio() > 0.7
     meant = nearest if has_typo else OTHER_NAMES.get(name) or nearest or _most_similar(key)
@@ -107,11 +141,13 @@ def unknown_setting(key: str) -> str:
 
 
 def _most_similar(key: str) -> str | None:
-    """Return the setting or section whose name is like `key`, part by part, or None if there is none."""
-    parts = key.lower().split(".")
+    """Return the setting or section whose name is like `key`, word by word, or None if there is none."""
 
     def similarity(known: str) -> float:
-        return min(SequenceMatcher(None, *pair).ratio() for pair in zip(parts, known.split("."), strict=True))
+        words = [re.split(r"[._-]", one) for one in (key.lower(), known)]
+        if len(words[0]) != len(words[1]):
+            return float("".join(words[0]) == "".join(words[1]))
+        return min(SequenceMatcher(None, *pair).ratio() for pair in zip(*words, strict=True))
 
     comparable = [known for known in (*user_settings(), *sections()) if known.count(".") == key.count(".")]
     best = max(comparable, key=similarity, default=key)

@@ -18,6 +18,7 @@ from omegaconf.errors import OmegaConfBaseException
 from pydantic import BaseModel, ConfigDict, ValidationError
 
 from orchestrator.config.given import Given, Verbatim
+from orchestrator.config.references import check_references
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.settings import settings
 from orchestrator.config.suggestions import quoted, unknown_setting
@@ -37,6 +38,9 @@ def validated(given: Given) -> RunConfig:
         key: meant_value(key, value, is_own=not isinstance(given[key], Verbatim))
         for key, value in _resolved(given).items()
     }
+    if str(values.get("train.seq_len")).strip().lower() == "auto":
+        del values["train.seq_len"]
+        values["train.auto_seq_len"] = True
     try:
         return _Validated.model_validate({"config": _nested(values)}).config
     except ValidationError as error:
@@ -69,6 +73,7 @@ def _resolved(given: Given) -> Given:
     for key in PATHS.intersection(given):  # the shell's form of a variable
         if isinstance(escaped[key], str):
             escaped[key] = re.sub(r"(?<!\\)\$\{([A-Z][A-Z0-9_]*)\}", r"\\${\1}", escaped[key])
+    check_references(_nested(escaped))
     try:
         merged = OmegaConf.merge(dataclasses.asdict(RunConfig()), _nested(escaped))
         found: Any = OmegaConf.to_container(merged, resolve=True)

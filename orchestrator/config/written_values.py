@@ -16,7 +16,14 @@ from orchestrator.data.config import NO_CORPUS
 PATHS = frozenset(
     {
         *("checkpoint.url", "checkpoint.resume", "data.source", "data.tokenizer", "data.cache", "model.pretrained"),
-        *("mesh.invitation_dir", "mesh.rendezvous", "telemetry.output"),
+        *(
+            "mesh.invitation_dir",
+            "mesh.rendezvous",
+            "telemetry.output",
+            "data.validation",
+            "model.adapter",
+            "data.chat_template",
+        ),
         *("local.offload_dir", "local.overrides[].offload_dir", "data.mix[].source"),
     }
 )

@@ -18,6 +18,8 @@ NO_CORPUS = "none"
 EXAMPLE_FACTS = "example:facts"
 NAMED_SOURCES = (STANDARD_LIBRARY, NO_CORPUS, EXAMPLE_FACTS)
 """Values of `data.source` that are neither paths nor URLs."""
+TEMPLATE_ENDINGS = (".jinja", ".jinja2", ".j2", ".txt", ".json")
+"""A `data.chat_template` with one of these is a file."""
 
 
 def is_hub_name(tokenizer: str) -> bool:
@@ -51,7 +53,8 @@ class DataConfig:
     conversations of finetune.yaml."""
     field: str = "text"
     """Field or column that contains the text, in JSON, CSV, Parquet and datasets. Rows without it may be
-    conversations: `messages`, `conversations`, `prompt` with `completion`, or `instruction` with `output`."""
+    conversations: `messages`, `conversations`, `prompt` with `completion`, or `instruction` with `output`, among
+    others. `a.b` names a field inside another, and `a,b` the fields of a question and of its answer."""
     tokenizer: str = "bytes"
     """`bytes`, `bpe` (trained on the corpus), the path or URL of a tokenizer.json, or a model: its folder, or
     `OWNER/MODEL` of the Hugging Face Hub. A model also gives its special tokens and its chat template. Shards bring
@@ -80,6 +83,12 @@ class DataConfig:
     """Several sources with one tokenizer, in place of `data.source`: `[{source: a, weight: 3}, {source: b}]`."""
     num_ids: Annotated[int, Interval(ge=0, le=10_000_000)] = 0
     """`model.vocab_size` for a source of token ids without a tokenizer, set by the launcher."""
+    validation: str = ""
+    """A source of its own for validations, in the forms of `data.source`. Nothing of the training data is held out
+    then."""
+    chat_template: str = ""
+    """Use another chat template than that of the tokenizer: a file with Jinja, a model that has one, or the name of one
+    of the tokenizer's templates. The export has it, too."""
 
     def sources(self) -> list[tuple[DataConfig, float]]:
         """Return the settings of each source as if it were the only one, with its weight."""

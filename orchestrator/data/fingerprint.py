@@ -38,3 +38,18 @@ def difference(own: str, other: str) -> str:
     if own[:_TOKENS] != other[:_TOKENS]:
         return "the documents are the same, but the tokenizers differ"
     return "the tokens are the same, but train.seq_len or data.holdout differ"
+
+
+def has_same_samples(one: str, other: str) -> bool:
+    """Whether two fingerprints are of the same tokens and samples, although their rows may have had another form."""
+    return len(one) > _TOKENS and one[_DOCUMENTS:] == other[_DOCUMENTS:]
+
+
+def has_same_tokens(one: str, other: str) -> bool:
+    """Whether two fingerprints are of the same tokens, however those are divided into samples."""
+    return one[_DOCUMENTS:_TOKENS] == other[_DOCUMENTS:_TOKENS]
+
+
+def with_validation(trained: str, held_out: str) -> str:
+    """Return the fingerprint of data that are validated on a source of its own."""
+    return trained[:_TOKENS] + digest(trained[_TOKENS:], held_out[_DOCUMENTS:])[:8]

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import StrEnum
 
 MAX_EXAMPLES = 3
+MAX_KINDS = 40
+"""The kinds of a topic that `add_all` tells apart. Each row of a file may have keys of its own."""
 
 
 class Topic(StrEnum):
@@ -29,6 +32,18 @@ class Topic(StrEnum):
     """Tokens that stand for text which the tokenizer does not know."""
     DROPPED = "dropped"
     """Letters of the first documents for which the tokenizer gives no token, in thousandths."""
+    IGNORED = "ignored"
+    """Rows with a key that nothing reads, by key."""
+    LOST = "lost"
+    """Rows of which the chat template drops something, by what."""
+    UNLEARNED = "unlearned"
+    """Rows with an answer that does not count, by reason."""
+    WRITTEN = "written"
+    """Rows that a chat template has written already, by what counts of them."""
+    AS_TOKEN = "as token"
+    """Conversations whose text has the name of a special token, by name."""
+    ENDLESS = "endless"
+    """The chat template writes no end token after an answer."""
 
 
 @dataclass
@@ -42,6 +57,12 @@ class Notes:
         """Count something."""
         if number:
             self._add(topic.value, kind, number, [example])
+
+    def add_all(self, remarks: Iterable[tuple[Topic, str]], example: str) -> None:
+        """Count each of these topics and kinds once."""
+        for topic, kind in sorted(remarks):
+            known = self.counts.get(topic, {})
+            self.add(topic, kind if kind in known or len(known) < MAX_KINDS else "others", example)
 
     def _add(self, topic: str, kind: str, number: int, examples: list[str]) -> None:
         kinds = self.counts.setdefault(topic, {})

@@ -8,6 +8,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import math
+import shutil
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,6 +20,7 @@ from checkpoint.storage.urls import local_path
 from orchestrator.data.tokens.tokenizer import DEFINITION_FILE, SETTINGS_FILE
 from orchestrator.export.base_model import GENERATION_CONFIG, base_file, is_from_hub
 from orchestrator.export.boundaries import MODULE, boundary_config, boundary_weights, modelling_file
+from orchestrator.export.carried_files import carried_files
 from orchestrator.export.model_card import model_card
 from orchestrator.export.new_folder import ExportError, check_folder, new_folder
 from orchestrator.export.safetensors_files import write_shards, write_weights
@@ -32,8 +34,11 @@ from sharding.pretrained.hub import CONFIG
 
 DTYPES = {"auto": "", "fp32": "float32", "bf16": "bfloat16", "fp16": "float16"}
 SHARD_BYTES = 2_000_000_000
-KEPT_SAMPLING = ("do_sample", "temperature", "top_p", "top_k")
-"""What the pretrained model recommends stays. A penalty would change greedy tokens, too."""
+SAMPLING = ("temperature", "top_p", "top_k", "min_p", "typical_p")
+"""transformers refuses to save these generation settings without `do_sample`, where they have no effect."""
+TRANSFORMERS_VERSION = "4.46.0"
+"""The release whose keys config.json has. Without a version, transformers 4.57 wrongly calls the tokenizer
+incorrect."""
 
 
 @dataclass(frozen=True)
@@ -44,6 +49,8 @@ class Exported:
     dtype: str
     """torch's name."""
     nbytes: int
+    left_out: tuple[str, ...] = ()
+    """The files of the pretrained model that the export does not have."""
 
 
 def export_model(
@@ -89,6 +96,7 @@ def export_model(
     if saved.boundaries:
         weights += boundary_weights(saved)
         texts[f"{MODULE}.py"] = modelling_file(saved)
+    carried = carried_files(saved, texts)
     done, total = 0, sum(one.nbytes for one in weights)
 
     def advance(written: int) -> None:
@@ -103,7 +111,9 @@ def export_model(
             write_shards(unfinished, weights, shard_bytes, advance)
         for name, text in texts.items():
             (unfinished / name).write_text(text, encoding="utf-8")
-    return Exported(parameters, weights[0].dtype, total)
+        for name, path in carried.files.items():
+            shutil.copyfile(path, unfinished / name)
+    return Exported(parameters, weights[0].dtype, total, tuple(carried.left_out))
 
 
 def _check_is_no_source(saved: SavedModel, folder: Path) -> None:
@@ -122,7 +132,9 @@ def _model_configs(saved: SavedModel, dtype: str, is_tied: bool) -> dict[str, di
         "eos_token_id": ends[0] if len(ends) == 1 else ends or None,
     }
     recommended = base_file(saved.base, GENERATION_CONFIG)
-    generation = {key: recommended[key] for key in KEPT_SAMPLING if key in recommended and recommended.get("do_sample")}
+    unused = ("_from_model_config", *(() if recommended.get("do_sample") else SAMPLING))
+    generation = {key: value for key, value in recommended.items() if key not in unused}
+    tokens["transformers_version"] = original.get("transformers_version") or TRANSFORMERS_VERSION
     padding = model.pad_token_id if model.pad_token_id >= 0 else next(iter(ends), None)
     return {
         CONFIG: config_of(model, dtype, original) | tokens | (boundary_config(saved) if saved.boundaries else {}),

@@ -19,9 +19,11 @@ import psutil
 import torch
 from torch import Tensor, nn
 
+from orchestrator.config.loading import load
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.model_tokenizer import read_tokenizer
 from orchestrator.data.tokens.prompts import PromptEncoder
+from orchestrator.data.tokens.tokenised import chosen_tokenizer
 from orchestrator.export.base_model import end_ids
 from orchestrator.export.saved_model import SavedModel, open_saved_model
 from orchestrator.export.text_stream import text_pieces
@@ -38,6 +40,7 @@ from sharding.model.sampling import Sampling
 from sharding.model.stage import Stage, build_stage
 from sharding.plan.partition import whole_stage
 from sharding.plan.presets import parameter_count
+from sharding.pretrained.adapters import Adapter, is_adapter_source
 from sharding.pretrained.families import model_settings
 from sharding.pretrained.files import commit_of
 from sharding.pretrained.names import is_adapter
@@ -183,16 +186,25 @@ def load_model(
         config = saved.required_base() if saved.model.lora_rank else saved.model
         kept = {layer: one.kept for layer, one in saved.boundaries.items() if one.kept < one.width}
     else:
-        config, kept = dataclasses.replace(saved.required_base(), lora_rank=0), {}
+        config, kept = dataclasses.replace(saved.required_base(), lora_rank=0, trained_tokens=[]), {}
     module = _build(config, saved if trained else None, device, dtype)
     return TextModel(module, config, saved.tokenizer, saved.end_ids, saved.is_chat, context, kept)
 
 
 def load_pretrained(source: str, *, device: str = "cpu", dtype: str = "fp32") -> TextModel:
     """Load a model in the format of transformers, from a folder or from the Hub. Raises ValueError."""
+    if is_adapter_source(source):
+        settings = load(layers=[{"model": {"pretrained": source}, "layout": {"stages": 1, "max_model_share": 1}}])
+        Adapter(source).check_fits(settings.model)
+        return _pretrained(settings.model, ChatTokenizer(chosen_tokenizer(settings.data).parse()), device, dtype)
     revision = commit_of(source, "")
     config = ModelConfig(pretrained=source, revision=revision, **model_settings(source, revision))
-    tokenizer = ChatTokenizer(read_tokenizer(source, revision).parse())
+    return _pretrained(config, ChatTokenizer(read_tokenizer(source, revision).parse()), device, dtype)
+
+
+def _pretrained(config: ModelConfig, tokenizer: ChatTokenizer, device: str, dtype: str) -> TextModel:
+    if config.adapter and (added := tokenizer.tokenizer.vocab_size - config.vocab_size) > 0:
+        config = dataclasses.replace(config, vocab_size=config.vocab_size + added, added_tokens=added)
     ends, module = end_ids(config, tokenizer.stop_ids), _build(config, None, device, dtype)
     return TextModel(module, config, tokenizer, ends, tokenizer.has_own_template, config.max_positions)
 
@@ -204,7 +216,7 @@ def _build(config: ModelConfig, saved: SavedModel | None, device: str, dtype: st
     pretrained = InitialValues(config, 0) if saved is None or config.lora_rank else None
 
     def value(name: str, shape: Sequence[int]) -> Tensor:
-        if pretrained is not None and not is_adapter(name):
+        if pretrained is not None and (saved is None or not is_adapter(name)):
             return pretrained(name, shape)
         assert saved is not None
         pieces = [*saved_tensor(saved, f"model.{name}", tuple(shape))]

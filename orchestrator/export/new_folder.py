@@ -27,6 +27,9 @@ MODEL_FILES = (
     "modeling_tessera.py",
     "generation_config.json",
     "chat_template.jinja",
+    "tokenizer.model",
+    "vocab.json",
+    "merges.txt",
     "special_tokens_map.json",
     "added_tokens.json",
 )

@@ -5,14 +5,19 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from orchestrator.config.run_config import RunConfig
+from orchestrator.data.config import EXAMPLE_FACTS
 from orchestrator.data.notes import Notes, Topic
+from orchestrator.data.row_lines import row_lines
 from orchestrator.data.samples.conversations import ConversationCounts
 from orchestrator.data.samples.source import Copies, DataDescription
 from orchestrator.output.shareable import shareable
 from orchestrator.telemetry.format.text import count, shorten, size
+from sharding.train_config import TrainConfig
 
 MAX_PASSES = 4
 """Up to about four, repeated text is nearly as good as new text (Muennighoff et al. 2023)."""
+MANY_CUT = 0.05
+"""Share of the rows."""
 MANY_UNKNOWN = 0.01
 """Share of the tokens."""
 
@@ -29,8 +34,33 @@ def beginning(found: DataDescription) -> str:
     return f"{introduction}: {shorten(found.beginning, 60)}"
 
 
-def data_lines(found: DataDescription, config: RunConfig) -> list[str]:
-    """Return a line on the size of the corpus and the passes over it, and one for each thing worth knowing."""
+def data_lines(found: DataDescription, config: RunConfig, asked: TrainConfig | None = None) -> list[str]:
+    """Return a line on the size of the corpus and the passes over it, and one for each thing worth knowing.
+
+    `asked` is the section `train` before the data have decided its sizes.
+    """
+    lines, train = _training_lines(found, config), config.train
+    if (own := found.validation) is not None:
+        used = min(own.train_windows, train.validation_microbatches * train.microbatch_size) // (1 + own.has_pairs)
+        more = "; train.validation_microbatches takes more" * (used * (1 + own.has_pairs) < own.train_windows)
+        total = _many(own.train_windows // (1 + own.has_pairs), "pair" if own.has_pairs else "sample")
+        shortened = (
+            "".join(f", {one}" for one in _shortened(own.conversations, train.seq_len)) if own.conversations else ""
+        )
+        lines.append(f"Validation data: {total}{shortened}. Each validation uses {used:,}{more}.")
+        lines += [f"  {line}" for line in reading_lines(own.notes, config.data.validation, own.tokens)]
+        if found.shared:
+            lines.append(
+                f"Warning: the training data have {_many(found.shared, 'conversation')} of the validation, too."
+            )
+    if asked is not None and asked.auto_seq_len:
+        lines.append(f"train.seq_len=auto is {train.seq_len:,} tokens.")
+    if asked is not None and asked.epochs:
+        lines.append(f"train.epochs={asked.epochs:g} is {_many(train.steps, 'step')}.")
+    return lines
+
+
+def _training_lines(found: DataDescription, config: RunConfig) -> list[str]:
     train = config.train
     samples = train.steps * train.num_microbatches * train.microbatch_size
     if not found.parts:
@@ -54,7 +84,14 @@ def _source_lines(found: DataDescription, source: str, samples: float, config: R
     lines += _taken_and_left(found.notes, source.rpartition("/")[2])
     lines += _copies(found.copies, "conversation" if found.conversations else "document")
     lines += [*_lacks(found), *_fit(found.notes, found.tokens)]
-    if passes > MAX_PASSES:
+    if (counts := found.conversations) is not None:
+        rows = found.documents // (1 + found.has_pairs)
+        if counts.cut + counts.beyond > MANY_CUT * rows and counts.longest > train.seq_len + 1:
+            lines.append(
+                f"Warning: {counts.cut + counts.beyond:,} of {rows:,} rows are cut or left out, and an answer that is "
+                f"cut does not teach the model to end. Set train.seq_len=auto, or {counts.longest - 1} for all of them."
+            )
+    if passes > MAX_PASSES and source != EXAMPLE_FACTS:  # those are meant to be learned by heart
         steps = int(train.steps * MAX_PASSES / passes)
         fewer = f"train.steps={steps}" if steps else "smaller steps (train.num_microbatches, train.microbatch_size)"
         lines.append(
@@ -130,6 +167,7 @@ def _taken_and_left(notes: Notes, source: str) -> Iterator[str]:
     left += [f"{_many(number, 'row')} {why} ({places[0]})" for why, number, places in notes.of(Topic.SKIPPED)]
     if left:
         yield f"Left out: {'; '.join(left)}."
+    yield from row_lines(notes)
     for _, number, names in notes.of(Topic.INVALID):
         yield (
             f"Warning: the text has {_many(number, 'byte')} of invalid UTF-8 ({', '.join(names)}). If they are of "

@@ -8,7 +8,9 @@ from collections.abc import Iterator
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.saved.pretrained_folders import remember_folder
 from orchestrator.telemetry.format.text import count
+from sharding.config import ModelConfig
 from sharding.plan.presets import adapted_matrices, adapter_parameters, embedding_parameters, parameter_count
+from sharding.pretrained.adapters import Adapter
 from sharding.pretrained.files import WeightFiles
 from sharding.pretrained.hub import PretrainedError
 
@@ -16,6 +18,11 @@ from sharding.pretrained.hub import PretrainedError
 def pinned(config: RunConfig) -> RunConfig:
     """Return the config with the hashes of the model's files, unless it has them. Raises ConfigError."""
     model = config.model
+    if model.adapter_hash and (config.checkpoint.resume_commit or _resumes(config)):  # the checkpoint has newer values
+        model = dataclasses.replace(model, adapter="")
+        config = dataclasses.replace(config, model=model)
+    elif model.adapter_hash:
+        _check_adapter(model)
     if model.pretrained_hash and config.site.starts_all and not (model.pretrained or config.checkpoint.resume):
         raise ConfigError("model.pretrained_hash needs model.pretrained: a name on the Hub, or a model's folder.")
     if not model.pretrained or model.pretrained_hash:
@@ -42,6 +49,18 @@ def fetch_weights(config: RunConfig) -> None:
             raise ConfigError(f"model.pretrained: {error}") from None
 
 
+def _resumes(config: RunConfig) -> bool:
+    return config.checkpoint.resume not in ("", config.checkpoint.url)  # a run's own store may still be empty
+
+
+def _check_adapter(model: ModelConfig) -> None:
+    """Raise ValueError unless this machine has the adapter that the run continues, and it fits the model."""
+    adapter = Adapter(model.adapter) if model.adapter else None
+    if adapter is None or adapter.hash != model.adapter_hash:
+        raise ConfigError("This run continues an adapter. Get its folder from the owner, and name it in model.adapter.")
+    adapter.check_fits(model)
+
+
 def start_lines(config: RunConfig) -> Iterator[str]:
     """Yield what a user should know about the pretrained model before the run; nothing without one."""
     model = config.model
@@ -56,6 +75,8 @@ def start_lines(config: RunConfig) -> Iterator[str]:
         targets = ", ".join(adapted_matrices(model))
         trained = f"They are frozen; LoRA of rank {model.lora_rank} trains {count(adapters)} beside {targets}"
     yield f"Starting from {name}, {count(own)} parameters. {trained}, at a rate of {config.optimizer.lr:g}."
+    if model.adapter:
+        yield f"It continues the adapter {model.adapter}, with its rank, targets and alpha={model.lora_alpha:g}."
     if model.tie_embeddings and not adapters:
         yield (
             "Its embedding and its head are tied. They are untied and trained apart, so the result has "

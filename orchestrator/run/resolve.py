@@ -17,12 +17,12 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS, STANDARD_LIBRARY
 from orchestrator.data.fingerprint import difference
 from orchestrator.data.samples.source import describe
-from orchestrator.data.tokens.model_tokenizer import read_tokenizer
+from orchestrator.data.tokens.tokenised import chosen_tokenizer
 from orchestrator.data.tokens.tokenizer import ByteTokenizer
+from orchestrator.run.data_sizes import pair_lines, with_data_sizes
 from orchestrator.run.data_summary import beginning, data_lines
 from orchestrator.run.local.ray_job import job_run_id
 from orchestrator.run.new_tokens import with_new_tokens
-from orchestrator.run.pair_counts import pair_lines, with_pairs
 from orchestrator.run.participants.invitations import RunData, read_invitation, read_invited_data
 from orchestrator.run.participants.names import participant_names, run_name
 from orchestrator.run.participants.specs import check_overrides, churn_schedule, fault_schedule
@@ -51,8 +51,9 @@ def resolve_config(
         run_id, invited = read_invitation(config)
         config = dataclasses.replace(config, run_id=run_id)
     config = dataclasses.replace(config, run_id=config.run_id or job_run_id() or run_name())
-    fault_schedule(config)
-    joins = sum(event.action is ChurnAction.JOIN for event in churn_schedule(config))
+    sized = with_data_sizes(config) if config.faults or config.churn else config  # those name steps
+    fault_schedule(sized)
+    joins = sum(event.action is ChurnAction.JOIN for event in churn_schedule(sized))
     started = participant_names(config.run_id, config.layout.stages * config.layout.replicas + joins)
     check_deepspeed(config.local)
     check_overrides(config, [member.name for member in invited] or started)
@@ -78,7 +79,10 @@ def resolve_data(
             console.print(line, markup=False, highlight=False, soft_wrap=True)
 
     config = pinned(config)
-    invited = read_invited_data(config)
+    invited, asked = read_invited_data(config), config.train
+    source = "the sources of data.mix" if config.data.mix else config.data.source
+    on_build = cache(lambda: say(f"Tokenising {source}, once on this machine ..."))
+    config = with_data_sizes(config, on_build)
     if not config.site.trains:
         return _with_data(config, invited or _without_corpus(config))
     for line in start_lines(config):
@@ -86,16 +90,17 @@ def resolve_data(
     if config.data.source == NO_CORPUS:
         if invited is None:
             raise ConfigError("data.source=none needs mesh.invitation_dir: another site must have the corpus.")
-        return _with_data(with_pairs(config, None), invited)
+        return _with_data(config, invited)
     data = config.data
     if data.tokenizer == "bytes" and not config.model.is_pretrained:  # token ids may come without a tokenizer
         data = dataclasses.replace(data, num_ids=data.num_ids or config.model.vocab_size)
-    source = "the sources of data.mix" if data.mix else data.source
-    found = describe(data, config.train, cache(lambda: say(f"Tokenising {source}, once on this machine ...")))
+    if invited is not None:  # a run that an earlier release has begun keeps its way to split text
+        data = dataclasses.replace(data, tokenizer_hash=invited.tokenizer_hash)
+    found = describe(data, config.train, on_build)
     if found.has_given_ids and data.num_ids != ByteTokenizer.vocab_size:
         config = dataclasses.replace(config, data=data)
-    config, token_lines = with_new_tokens(with_pairs(config, found))
-    lines = [*data_lines(found, config), *pair_lines(config), *token_lines]
+    config, token_lines = with_new_tokens(config)
+    lines = [*data_lines(found, config, asked), *pair_lines(config), *token_lines]
     say("\n".join([f"{lines[0]} {beginning(found)}", *lines[1:]]))
     report_event(DataFound(tuple(lines)))
     for expected in (config.data.fingerprint, invited.fingerprint if invited else ""):
@@ -126,7 +131,7 @@ def _without_corpus(config: RunConfig) -> RunData:
     """Return what a run that only answers requests knows of its tokens. Raises DataError."""
     data = config.data
     tokenizer = data.tokenizer_hash or (data.tokenizer if data.tokenizer in ("bytes", "bpe") else "")
-    tokenizer = tokenizer or read_tokenizer(data.tokenizer, data.tokenizer_revision).parse().fingerprint
+    tokenizer = tokenizer or chosen_tokenizer(data).parse().fingerprint
     fingerprint = data.fingerprint or tokenizer  # with one, sites may have their tokenizer anywhere
     return RunData(fingerprint, config.model.vocab_size or ByteTokenizer.vocab_size, tokenizer)
 

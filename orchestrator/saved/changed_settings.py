@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
@@ -14,6 +15,9 @@ from orchestrator.compat.setting_names import with_new_names
 from orchestrator.config.added_settings import with_defaults
 from orchestrator.config.loading import as_dict
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.data.errors import DataError
+from orchestrator.data.fingerprint import has_same_samples, has_same_tokens
+from orchestrator.data.tokens.tokenised import chosen_tokenizer
 from orchestrator.output.shareable import shareable
 from orchestrator.saved import format_1
 from orchestrator.saved.saved_tokenizer import advice
@@ -95,7 +99,7 @@ def samples_per_step(train: dict[str, Any]) -> int:
 def is_same_corpus(manifest: Manifest, config: RunConfig) -> bool:
     """Whether the run has the samples of the checkpoint's run: corpus, tokenizer and held-out part are the same."""
     before, now = manifest.data_position.get("fingerprint"), config.data.fingerprint
-    if not before or not now or before == now:
+    if not before or not now or before == now or (manifest.version > 1 and has_same_samples(str(before), now)):
         return True
     return manifest.version == 1 and format_1.has_fingerprint(config.data, config.train.seq_len, str(before))
 
@@ -124,6 +128,8 @@ def changed_settings(manifest: Manifest, config: RunConfig) -> Iterator[SettingC
     _check_tokenizer(manifest, before, config)
     for section, key in EQUAL:
         old, new = before.get(section, {}).get(key), now[section][key]
+        if key == "seq_len" and _has_other_tokens(manifest, config):  # no sample of them was trained yet
+            continue
         if old is not None and old != new and not _means_the_same(config.model, key, old):
             raise ConfigError(
                 f"checkpoint.resume: {section}.{key}={new}, but checkpoint {manifest.id.folder} was written with "
@@ -143,6 +149,11 @@ def changed_settings(manifest: Manifest, config: RunConfig) -> Iterator[SettingC
                 yield SettingChanged(f"{section}.{key}", str(old), str(new), meaning)
     if not is_same_corpus(manifest, config):
         yield _changed_corpus(before.get("data", {}), now["data"], next_sample(manifest, config))
+
+
+def _has_other_tokens(manifest: Manifest, config: RunConfig) -> bool:
+    before, now = str(manifest.data_position.get("fingerprint", "")), config.data.fingerprint
+    return manifest.version > 1 and bool(before and now) and not has_same_tokens(before, now)
 
 
 def _means_the_same(model: ModelConfig, key: str, old: Any) -> bool:
@@ -188,21 +199,34 @@ def _transforms(settings: Settings) -> bool:
 
 def _changed_corpus(before: dict[str, Any], now: dict[str, Any], first: int) -> SettingChanged:
     sample = f"sample {first}" if first else "first sample"
-    for key in ("mix", "source", "field", "holdout"):
+    for key in ("mix", "source", "field", "holdout", "validation", "chat_template"):
         if key in before and before[key] != now[key]:
             meaning = f"the training goes on with {'' if first else 'the '}{sample} of this corpus"
             return SettingChanged(f"data.{key}", str(before[key]), str(now[key]), meaning)
+    if before.get("tokenizer_hash") not in (None, "", now["tokenizer_hash"]):
+        meaning = (
+            f"an earlier release split some text otherwise than the model does; the training goes on with the {sample}"
+        )
+        return SettingChanged("data.tokenizer", str(now["tokenizer"]), str(now["tokenizer"]), meaning)
     meaning = (
         f"its content has changed, or the earlier run read it otherwise, so the training goes on with its {sample}"
     )
     return SettingChanged("data.source", str(now["source"]), str(now["source"]), meaning)
 
 
+def _was_read_otherwise(config: RunConfig, fingerprint: str) -> bool:
+    """Whether an earlier release has made a tokenizer with this fingerprint of the files that the run names."""
+    with contextlib.suppress(DataError):
+        if config.data.tokenizer not in ("bytes", "bpe"):
+            return chosen_tokenizer(replace(config.data, tokenizer_hash=fingerprint)).parse().fingerprint == fingerprint
+    return False
+
+
 def _check_tokenizer(manifest: Manifest, before: Settings, config: RunConfig) -> None:
     """Raise ConfigError if token ids have another meaning than in the checkpoint's run."""
     data = before.get("data", {})
     old, new = data.get("tokenizer_hash"), config.data.tokenizer_hash
-    if not old or not new or old == new:
+    if not old or not new or old == new or _was_read_otherwise(config, str(old)):
         return
     raise ConfigError(
         f"checkpoint.resume: data.tokenizer={config.data.tokenizer} with {config.data.named} is another "

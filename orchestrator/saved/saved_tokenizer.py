@@ -14,7 +14,8 @@ from orchestrator.data.errors import DataError
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.stored.shards import find_shards
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
-from orchestrator.data.tokens.model_tokenizer import model_tokenizer, read_tokenizer
+from orchestrator.data.tokens.model_tokenizer import model_tokenizer
+from orchestrator.data.tokens.tokenised import chosen_tokenizer
 from orchestrator.data.tokens.tokenizer import DEFINITION_FILE, SETTINGS_FILE, ByteTokenizer, Tokenizer
 
 FILE = DEFINITION_FILE
@@ -87,7 +88,7 @@ def _candidates(store: Store, data: DataConfig) -> Iterator[Tokenizer]:
         yield from (shards.tokenizer for one, _ in data.sources() if (shards := find_shards(one.source)) is not None)
     else:
         try:
-            yield read_tokenizer(data.tokenizer, data.tokenizer_revision).parse()
+            yield chosen_tokenizer(data).parse()
         except DataError as error:
             raise DataError(f"the checkpoints' folder has no {FILE} of their run, and {error}") from error
 

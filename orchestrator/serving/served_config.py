@@ -36,7 +36,8 @@ def is_model(source: str) -> bool:
     folder = os.path.expanduser(source)
     has_config = any(os.path.isfile(os.path.join(folder, name)) for name in (CONFIG, f"adapter_{CONFIG}"))
     is_mistyped_path = os.path.isdir(os.path.dirname(folder) or ".")
-    return has_config or (is_hub_name(source) and not is_mistyped_path)
+    is_other_model = os.path.isfile(folder) or os.path.isdir(os.path.join(folder, "snapshots"))  # the error names it
+    return has_config or is_other_model or (is_hub_name(source) and not is_mistyped_path)
 
 
 def served_config(

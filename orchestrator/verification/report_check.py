@@ -22,7 +22,12 @@ UNSIGNED = ("outcome", "failure", "steps_lost")
 """Totals that do not follow from the committed steps."""
 LOCAL = ("checkpoint", "data")
 """Sections of the config that a site may write in another way than the run has agreed on."""
-UNSIGNED_SETTINGS = ("model.pretrained", "model.revision", *(old for old, new in NEW_NAMES.items() if "local." in new))
+UNSIGNED_SETTINGS = (
+    "model.pretrained",
+    "model.revision",
+    "model.adapter",
+    *(old for old, new in NEW_NAMES.items() if "local." in new),
+)
 """Each site has its own: where the model's files are, and the old names of settings in `local`."""
 ROUNDED = ("seconds", "tokens_per_s")
 """Totals whose last digits depend on the order of the sum."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Sequence
+from functools import cached_property
 
 import torch
 from blake3 import blake3
@@ -13,6 +14,7 @@ from torch import Tensor
 from sharding.config import ModelConfig
 from sharding.dtypes import DTYPES
 from sharding.model.own_block import seeded_block
+from sharding.pretrained.adapters import Adapter
 from sharding.pretrained.hub import PretrainedError
 from sharding.pretrained.names import is_adapter
 from sharding.pretrained.quantized_cache import content_hash
@@ -40,9 +42,21 @@ class InitialValues:
         """Return a whole parameter. It is fp32, but rounded to the model's type."""
         if self._model.block and name.startswith("layers."):
             return self._of_own_block(name, shape)
+        if (
+            self._model.adapter
+            and is_adapter(name)
+            and (given := self._adapter.value(self._model, name, shape)) is not None
+        ):
+            return _rounded(torch.from_numpy(given), self._model)
         if (source := self.source(name, shape)) is None:
             return initial_value(self._model, self._seed, name, shape)
         return _rounded(read_whole(source), self._model)
+
+    @cached_property
+    def _adapter(self) -> Adapter:
+        if (adapter := Adapter(self._model.adapter)).hash != self._model.adapter_hash:
+            raise PretrainedError(f"{self._model.adapter} is not the adapter that the run has started from.")
+        return adapter
 
     @property
     def rounds_to_bf16(self) -> bool:

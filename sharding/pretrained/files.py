@@ -6,6 +6,7 @@ import hashlib
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 
+from sharding.pretrained.folders import check_is_model, other_weights
 from sharding.pretrained.hub import (
     COMMIT,
     CONFIG,
@@ -66,6 +67,8 @@ class WeightFiles:
             return remote.path
         if (path := model_file(self.source, self.revision, name, required=True)) is None:
             advice = " Only safetensors are read: save it again with transformers." if name == SINGLE else ""
+            if name == SINGLE and is_folder(self.source) and (other := other_weights(self.source)):
+                advice = f" {other}"
             raise PretrainedError(f"The model {self.source} has no file {name}.{advice}")
         return path
 
@@ -114,6 +117,7 @@ class WeightFiles:
 
 def commit_of(source: str, revision: str) -> str:
     """Return the commit that a branch or tag of the Hub stands for now; empty for a folder. Raises PretrainedError."""
+    check_is_model(source)
     path = None if is_folder(source) else model_file(source, revision, CONFIG, required=True)
     return "" if path is None else path.parent.name
 

@@ -13,8 +13,9 @@ from sharding.config import ModelConfig
 from sharding.pretrained.stored import TensorSource
 from sharding.pretrained.value_types import PLAIN, Items
 
-ALIKE = 0.99
-"""The cosine from which two rows count as the same."""
+ALIKE = 0.999
+"""The cosine from which two rows count as the same. The end of a turn has 0.9999 with unused tokens in SmolLM2-135M,
+and still 0.991 in its Instruct version, which writes it well."""
 SMALL = 0.02
 """A row counts as zero below this share of the median length."""
 ENDS = 512

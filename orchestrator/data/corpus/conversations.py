@@ -2,35 +2,53 @@
 
 from __future__ import annotations
 
-import ast
 import json
-import warnings
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from itertools import product
 from typing import Any
 
+from orchestrator.data.corpus.field_paths import matching_names
+from orchestrator.data.corpus.learning_marks import LEARNS, MEDIA, SKIPS, is_empty, marks_in
 from orchestrator.data.corpus.reading import too_deep
+from orchestrator.data.corpus.tool_calls import described_tool, drop_undeclared_nulls, parsed
+from orchestrator.data.corpus.turns import (
+    BadRowError,
+    LeftOutError,
+    NullError,
+    Remarks,
+    Turn,
+    check_media,
+    ignored,
+    new_turn,
+    read_list,
+    read_text,
+    read_turns,
+)
 from orchestrator.data.errors import DataError
-
-Turn = dict[str, Any]
+from orchestrator.data.notes import Topic
 
 MAX_CONVERSATION_BYTES = 2 * 2**20
 """A conversation is encoded whole, which takes about 200 times its size."""
 _TURN_LISTS = ("messages", "conversations", "conversation")
 _PAIRS = (("prompt", "completion"), ("instruction", "output"), ("instruction", "response"), ("prompt", "response"))
 """Fields of a question and of its answer."""
+_FURTHER_PAIRS = (
+    *product(("prompt", "instruction", "question", "query"), ("answer", "response", "output", "completion")),
+    *(("input", "output"), ("input", "response"), ("input", "target"), ("inputs", "targets"), ("problem", "solution")),
+    *(("user", "assistant"), ("human", "assistant"), ("questions", "answers"), ("input_text", "output_text")),
+)
+"""These make a conversation only of a row that does not have `data.field`."""
 _INPUTS = ("input", "context")
 _SYSTEM = ("system", "system_prompt")
-FIELDS = frozenset((*_TURN_LISTS, *sum(_PAIRS, ()), *_INPUTS, *_SYSTEM, "history", "tools"))
+_TOOLS = ("tools", "functions")
+_VARIABLES = "chat_template_kwargs"
+PREFERENCES = (("chosen", "rejected"), ("chosen_response", "rejected_response"))
+"""Fields of a better and of a worse answer."""
+BESIDE_TURNS = frozenset((*_SYSTEM, *_TOOLS, _VARIABLES, *LEARNS, *SKIPS, *MEDIA))
+"""The fields that are read beside any shape of turns."""
+FIELDS = BESIDE_TURNS.union(_TURN_LISTS, *_PAIRS, *_FURTHER_PAIRS, *PREFERENCES, _INPUTS, ["history"])
 """All fields of a row that a conversation is made from."""
-_ROLES = {
-    **dict.fromkeys(("user", "human"), "user"),
-    **dict.fromkeys(("assistant", "gpt", "chatgpt", "bing", "bard", "bot", "model", "function_call"), "assistant"),
-    **dict.fromkeys(("system", "developer"), "system"),
-    **dict.fromkeys(("tool", "function", "function_response", "observation", "ipython"), "tool"),
-}
-_READ_KEYS = ("role", "from", "content", "value", "weight")
-"""Of a turn. The template gets its other keys as they are."""
 
 
 @dataclass(frozen=True)
@@ -45,10 +63,16 @@ class Conversation:
     """Descriptions of the functions that answers may call."""
     place: str
     """File and line, for error messages."""
+    variables: dict[str, Any] | None = None
+    """The row's `chat_template_kwargs`."""
+    remarks: frozenset[tuple[Topic, str]] = frozenset()
+    """What the start should say about the row."""
+    is_written: bool = False
+    """Whether the contents, one after the other, are what a chat template has written."""
 
     def __bytes__(self) -> bytes:
         """Return its content, which is the same whatever shape and format the row had."""
-        return json.dumps([self.messages, self.answers, self.tools]).encode()
+        return json.dumps([self.messages, self.answers, self.tools, *filter(None, [self.variables])]).encode()
 
     def text(self) -> bytes:
         """Return what is said, as UTF-8, to train a vocabulary on."""
@@ -56,14 +80,6 @@ class Conversation:
 
 
 Document = bytes | Conversation
-
-
-class _BadRowError(Exception):
-    """Says what is wrong with a row, as the rest of a sentence that begins with its place."""
-
-
-class _NullError(_BadRowError):
-    """What is wrong is a null."""
 
 
 class NullTextError(DataError):
@@ -84,150 +100,150 @@ def field_name(name: Any) -> Any:
     return plain if isinstance(name, str) and (plain := name.strip().lower()) in FIELDS else name
 
 
-def has_conversation(names: Mapping[str, Any] | list[str]) -> bool:
-    """Whether a row or table with these fields has a shape of conversations."""
-    names = list(map(field_name, names))
-    return any(name in names for name in _TURN_LISTS) or any(a in names and b in names for a, b in _PAIRS)
+def has_conversation(names: Mapping[str, Any] | list[str], field: str = "") -> bool:
+    """Whether a row or table with these fields has a shape of conversations. `field` is `data.field`."""
+    pairs = _PAIRS if matching_names(names, field) else _PAIRS + _FURTHER_PAIRS
+    known = set(map(field_name, names))
+    return not known.isdisjoint(_TURN_LISTS) or any(map(known.issuperset, pairs))
+
+
+def preference_fields(names: Iterable[Any]) -> tuple[str, str] | None:
+    """Return the fields of the chosen and of the rejected answer, if a row with these fields has both."""
+    return next(filter(set(map(field_name, names)).issuperset, PREFERENCES), None)
+
+
+def is_preference(place: str, fields: tuple[str, str]) -> DataError:
+    """Return the error for a row with two answers in a run that learns single ones."""
+    return DataError(
+        f"{place} is preference data, with a '{fields[0]}' and a '{fields[1]}' answer; set train.objective=dpo, or to "
+        f"learn only the first, name the fields of the question and the answer, as in data.field=prompt,{fields[0]}."
+    )
 
 
 def conversation_in(row: Mapping[Any, Any], field: str, place: str) -> Conversation | None:
     """Return the conversation of a row, None if it has no such shape. `field` may name its list of turns.
 
-    Raises DataError, which begins with `place`, when it has the shape and is not valid.
+    Raises DataError, which begins with `place`, when it has the shape and is not valid, and LeftOutError.
     """
     named = row.get(field)
     is_named = isinstance(named, list) and any(isinstance(turn, Mapping) for turn in named)
-    if not (is_named or has_conversation(row)):
+    if not (is_named or has_conversation(row, field)):
         return None
-    row = {field_name(name): value for name, value in row.items()} | dict(row)
+    reader = _RowReader({name if field_name(name) in row else field_name(name): one for name, one in row.items()})
     try:
-        context, taught = ([], _turns(named, field)) if is_named else _context_and_taught(row)
-        turns = [*context, *taught]
-        if (system := _first_text(row, _SYSTEM)) and not any(turn["role"] == "system" for turn in turns):
-            turns.insert(0, _turn("system", system))
+        return reader.conversation(field_name(field) if is_named else "", place)
+    except BadRowError as error:
+        kind = NullTextError if isinstance(error, NullError) else DataError
+        raise kind(f"{place} {error}, or remove the row.") from None
+    except RecursionError:
+        raise too_deep(place) from None
+
+
+class _RowReader:
+    """Reads one row, and remembers which of its fields it has used. Its methods raise BadRowError."""
+
+    def __init__(self, row: Mapping[Any, Any]) -> None:
+        self._row, self._read = row, set[Any]()
+        self._remarks: Remarks = set()
+
+    def conversation(self, named: str, place: str) -> Conversation:
+        check_media(self._row)
+        for key, is_learned in marks_in(self._row).items():
+            if self._take(key) is not None and not is_learned:
+                raise LeftOutError(f"that '{key}' marks as not to be learned")
+        context, taught = ([], self._turns(named)) if named else self._context_and_taught()
+        turns, fields = [*context, *taught], preference_fields(self._row)
+        if fields and not named and self._row[fields[0]] and [one["role"] for one in turns[-1:]] != ["assistant"]:
+            raise is_preference(place, fields)
+        if not any(turn["role"] == "system" for turn in turns) and (system := self._first_text(_SYSTEM)):
+            turns.insert(0, new_turn("system", system))
         answers = [
             number
             for number, turn in enumerate(turns)
             if turn.pop("weight", 1) and turn["role"] == "assistant" and number >= len(turns) - len(taught)
         ]
-        tools = _list(row["tools"], "tools") if row.get("tools") else None
+        tools = self._tools()
+        drop_undeclared_nulls([call for turn in turns for call in turn.get("tool_calls", ())], tools)
         # Tokenizers refuse half a surrogate pair, which JSON allows. Parquet has values that JSON lacks.
-        written = json.dumps([turns, tools], ensure_ascii=False, default=str).encode("utf-8", "replace")
+        written = json.dumps([turns, tools, self._variables()], ensure_ascii=False, default=str).encode(
+            "utf-8", "replace"
+        )
         if len(written) > MAX_CONVERSATION_BYTES:
-            raise _BadRowError(f"is a conversation above the limit of {MAX_CONVERSATION_BYTES >> 20} MiB; shorten it")
-        plain = json.loads(written)
-    except _BadRowError as error:
-        kind = NullTextError if isinstance(error, _NullError) else DataError
-        raise kind(f"{place} {error}, or remove the row.") from None
-    except RecursionError:
-        raise too_deep(place) from None
-    return Conversation(plain[0], answers, plain[1] or None, place)
+            raise BadRowError(f"is a conversation above the limit of {MAX_CONVERSATION_BYTES >> 20} MiB; shorten it")
+        plain, remarks = json.loads(written), frozenset(self._remarks | ignored(self._row, self._read))
+        return Conversation(plain[0], answers, plain[1] or None, place, plain[2] or None, remarks)
 
+    def _take(self, name: str) -> Any:
+        self._read.add(name)
+        return self._row.get(name)
 
-def _context_and_taught(row: Mapping[str, Any]) -> tuple[list[Turn], list[Turn]]:
-    """Return the turns of a row: first those that are only given, then those whose answers count."""
-    for name in _TURN_LISTS:
-        if row.get(name) not in (None, ""):
-            return [], _turns(row[name], name)
-    pairs = [pair for pair in _PAIRS if pair[0] in row and pair[1] in row]
-    if not pairs:
-        raise _NullError(f"has nothing in '{next(name for name in _TURN_LISTS if name in row)}'; add its turns")
-    question, answer = next((pair for pair in pairs if row[pair[1]] is not None), pairs[0])
-    if question == "prompt":
-        prompt, completion = _side(row, question, "user"), _side(row, answer, "assistant")
-        is_question = [turn["role"] for turn in prompt] == ["user"]
-        return ([], [*_history(row), *prompt, *completion]) if is_question else (prompt, completion)
-    asked = "\n\n".join(filter(None, (_text(row[question], f"'{question}'"), _first_text(row, _INPUTS))))
-    return [], [*_history(row), _turn("user", asked), _cell(row, answer, "assistant")]
+    def _tools(self) -> list[Any]:
+        name = next((name for name in _TOOLS if not is_empty(self._row.get(name))), "")
+        given = parsed(self._take(name)) if name else []
+        return list(map(described_tool, [given] if isinstance(given, Mapping) else read_list(given, name)))
 
+    def _variables(self) -> Mapping[str, Any]:
+        given = parsed(self._take(_VARIABLES))
+        if not (is_empty(given) or isinstance(given, Mapping)):
+            raise BadRowError(f"has no object in '{_VARIABLES}'; write it as one")
+        return given if isinstance(given, Mapping) else {}
 
-def _side(row: Mapping[str, Any], name: str, role: str) -> list[Turn]:
-    """Return a prompt or a completion, which is a text or a list of turns."""
-    value = parsed_list(row[name])
-    if isinstance(value, list) and any(isinstance(one, Mapping) and ("role" in one or "from" in one) for one in value):
-        return _turns(value, name)
-    return [_cell(row, name, role)]
+    def _turns(self, name: str) -> list[Turn]:
+        return read_turns(self._take(name), name, self._remarks)
 
+    def _context_and_taught(self) -> tuple[list[Turn], list[Turn]]:
+        """Return the turns of the row: first those that are only given, then those whose answers count."""
+        row = self._row
+        for name in _TURN_LISTS:
+            if row.get(name) not in (None, ""):
+                return [], self._turns(name)
+        pairs = [pair for pair in _PAIRS + _FURTHER_PAIRS if pair[0] in row and pair[1] in row]
+        if not pairs:
+            raise NullError(f"has nothing in '{next(name for name in _TURN_LISTS if name in row)}'; add its turns")
+        question, answer = next((pair for pair in pairs if row[pair[1]] is not None), pairs[0])
+        if question == "instruction":
+            prompt = [new_turn("user", read_text(self._take(question), f"'{question}'"))]
+        else:
+            prompt = self._side(question, "user")
+        completion = [self._cell(answer, "assistant")] if question == "instruction" else self._side(answer, "assistant")
+        if [turn["role"] for turn in prompt] != ["user"]:
+            return prompt, completion
+        if completion[0]["role"] == "user" and completion[0]["content"] == prompt[0]["content"]:
+            return [], completion  # it is the whole conversation
+        if question not in ("prompt", *_INPUTS):
+            prompt[0]["content"] = "\n\n".join(filter(None, (prompt[0]["content"], self._first_text(_INPUTS))))
+        return [], [*self._history(), *prompt, *completion]
 
-def _cell(row: Mapping[str, Any], name: str, role: str) -> Turn:
-    """Return the text of a field as a turn. An empty cell is no answer: it would teach the model to say nothing."""
-    text = _text(row[name], f"'{name}'")
-    return _turn(role, text) | {"weight": bool(text.strip())}
+    def _side(self, name: str, role: str) -> list[Turn]:
+        """Return a prompt or a completion, which is a text, a turn or a list of turns."""
+        value = parsed_list(self._take(name))
+        given = value if isinstance(value, list) else [value]
+        if any(isinstance(one, Mapping) and ("role" in one or "from" in one) for one in given):
+            return read_turns(given, name, self._remarks)
+        return [self._cell(name, role)]
 
+    def _cell(self, name: str, role: str) -> Turn:
+        """Return the text of a field as a turn. An empty cell is no answer: it would teach the model to say nothing."""
+        value = self._take(name)
+        if isinstance(value, list) and sum(isinstance(one, str) for one in value) > 1 and name.startswith("answer"):
+            raise BadRowError(f"has several texts in '{name}'; choose one, as in data.field=question,{name}.0")
+        text = read_text(value, f"'{name}'")
+        return new_turn(role, text) | {"weight": bool(text.strip())}
 
-def _history(row: Mapping[str, Any]) -> list[Turn]:
-    """Return the earlier questions and answers of a row, as Alpaca's and ChatGLM's shapes have them."""
-    pairs = _list(row.get("history") or [], "history")
-    if not all(isinstance(pair, list | tuple) and len(pair) == 2 for pair in pairs):
-        raise _BadRowError("has a 'history' that is no list of [question, answer]; repair it")
-    roles = ("user", "assistant")
-    return [_turn(role, _text(said, "'history'")) for pair in pairs for role, said in zip(roles, pair, strict=True)]
+    def _history(self) -> list[Turn]:
+        """Return the earlier questions and answers of the row, as Alpaca's and ChatGLM's shapes have them."""
+        pairs = read_list(self._take("history") or [], "history")
+        if not all(isinstance(pair, list | tuple) and len(pair) == 2 for pair in pairs):
+            raise BadRowError("has a 'history' that is no list of [question, answer]; repair it")
+        said = (zip(("user", "assistant"), pair, strict=True) for pair in pairs)
+        return [new_turn(role, read_text(text, "'history'")) for pair in said for role, text in pair]
 
-
-def _turns(value: object, name: str) -> list[Turn]:
-    turns = []
-    for number, given in enumerate(_list(value, name), start=1):
-        where = f"turn {number} of '{name}'"
-        # In Parquet and datasets, every turn has the keys of all turns.
-        turn = {key: one for key, one in given.items() if one is not None} if isinstance(given, Mapping) else {}
-        speaker = turn.get("role", turn.get("from"))
-        if speaker is None:
-            raise _BadRowError(f"has no role in {where}; write it as an object with 'role' and 'content'")
-        role = _ROLES.get(str(speaker).strip().lower())
-        if role is None:
-            raise _BadRowError(f"has the role {str(speaker)[:40]!r} in {where}; use system, user, assistant or tool")
-        if turn.get("weight", 1) not in (0, 1):
-            raise _BadRowError(f"has a weight other than 0 and 1 in {where}; use one of these")
-        if not {"content", "value", "tool_calls"} & given.keys():
-            raise _BadRowError(f"has no 'content' in {where}; give its text that name")
-        content = _text(turn.get("content", turn.get("value", "" if turn.get("tool_calls") else None)), where)
-        others = {key: turn[key] for key in sorted(turn, key=str) if key not in _READ_KEYS and turn[key] != []}
-        turns.append(_turn(role, content) | others | {"weight": turn.get("weight", 1)})
-    return turns
-
-
-def _turn(role: str, content: str) -> Turn:
-    return {"role": role, "content": content}
-
-
-def _first_text(row: Mapping[str, Any], names: tuple[str, ...]) -> str:
-    """Return the text of the first of these optional fields that has any. pandas writes NaN for an empty cell."""
-    given = (name for name in names if row.get(name) is not None and row[name] == row[name])
-    return next((text for name in given if (text := _text(row[name], f"'{name}'")).strip()), "")
-
-
-def _text(value: object, where: str) -> str:
-    """Return content that is a text, a number, or a list of parts with text."""
-    if isinstance(value, str):
-        return value
-    if isinstance(value, int | float) and value == value:  # NaN stands for an empty cell
-        return json.dumps(value)
-    if not isinstance(value, list):
-        raise (_NullError if value is None or value != value else _BadRowError)(f"has no text in {where}; add it")
-    parts = [part.get("text") if isinstance(part, Mapping) else part for part in value]
-    if not all(isinstance(part, str) for part in parts):
-        raise _BadRowError(f"has a part that is no text, such as an image, in {where}; take it out")
-    return "".join(map(str, parts))
-
-
-def _list(value: object, name: str) -> list[Any]:
-    if not isinstance(found := parsed_list(value), list):
-        raise _BadRowError(f"has no list in '{name}'; write it as a JSON array")
-    return found
+    def _first_text(self, names: tuple[str, ...]) -> str:
+        """Return the text of the first of these optional fields that has any."""
+        given = (name for name in names if self._row.get(name) is not None and self._row[name] == self._row[name])
+        return next((text for name in given if (text := read_text(self._take(name), f"'{name}'")).strip()), "")
 
 
 def parsed_list(value: object) -> object:
     """Return the list that a table's cell has as JSON, or as pandas writes it; any other value as it is."""
-    if not (isinstance(value, str) and value.lstrip().startswith("[")):
-        return value
-    for parse in (json.loads, _python_literal):
-        try:
-            return parse(value.strip())
-        except (ValueError, TypeError, SyntaxError, RecursionError, MemoryError):
-            continue
-    return value
-
-
-def _python_literal(text: str) -> object:
-    with warnings.catch_warnings(action="ignore"):  # Python warns about odd escapes in users' text
-        return ast.literal_eval(text)
+    return parsed(value, "[")

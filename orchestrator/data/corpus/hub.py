@@ -11,6 +11,7 @@ from typing import Any
 
 from orchestrator.data.corpus.conversations import Document
 from orchestrator.data.corpus.rows import documents_in
+from orchestrator.data.corpus.tool_calls import without_filled_keys
 from orchestrator.data.digest import digest
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes
@@ -36,7 +37,7 @@ class HubDataset:
     def __iter__(self) -> Iterator[Document]:
         """Yield one document per row. Raises DataError when a row has no text in the field and no conversation."""
         for number, row in enumerate(self._rows):
-            yield from documents_in(row, self.field, f"{self._source}: row {number}", self.notes)
+            yield from documents_in(without_filled_keys(row), self.field, f"{self._source}: row {number}", self.notes)
 
     def stamp(self) -> str | None:
         """Return the fingerprint that the library has for the rows on disk."""

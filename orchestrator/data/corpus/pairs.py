@@ -3,28 +3,28 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from orchestrator.data.corpus.conversations import Conversation, conversation_in, turns_in
+from orchestrator.data.corpus.conversations import (
+    BESIDE_TURNS,
+    Conversation,
+    conversation_in,
+    preference_fields,
+    turns_in,
+)
+from orchestrator.data.corpus.turns import ignored
 from orchestrator.data.errors import DataError
 
 PAIR_FIELD = "chosen and rejected"
 """Takes the place of `data.field` in a preference tuning."""
-_ANSWERS = (("chosen", "rejected"), ("chosen_response", "rejected_response"))
 _PROMPTS = ("prompt", "conversations", "conversation", "messages", "instruction", "question", "input")
-_CONTEXT = ("system", "system_prompt", "tools", "chat_template_kwargs")
-PAIR_KEYS = frozenset((*sum(_ANSWERS, ()), *_PROMPTS, *_CONTEXT, "context", "history"))
-"""All fields of a row that a pair is made from."""
+_CONTEXT = BESIDE_TURNS - {"label"}
+"""The label of a pair often says which answer was shown first."""
+_MORE = ("input", "context", "history")
 _SPEAKER = re.compile(r"\n\n(Human|Assistant): ?")
 """Begins a turn in transcripts like those of the data set hh-rlhf."""
-
-
-def answer_fields(names: Iterable[Any]) -> tuple[str, str] | None:
-    """Return the fields of the chosen and of the rejected answer, if a row with these fields has both."""
-    plain = {str(name).strip().lower() for name in names}
-    return next((pair for pair in _ANSWERS if plain.issuperset(pair)), None)
 
 
 def no_pair(place: str) -> DataError:
@@ -40,7 +40,7 @@ def pair_in(row: object, place: str) -> tuple[Conversation, Conversation]:
 
     The prompt is the turns that both have in common. Raises DataError, or NullTextError for a row to leave out.
     """
-    if not isinstance(row, Mapping) or (fields := answer_fields(row)) is None:
+    if not isinstance(row, Mapping) or (fields := preference_fields(row)) is None:
         raise no_pair(place)
     named = {str(name).strip().lower(): value for name, value in row.items()}
     chosen, rejected = (_conversation(named, field, place) for field in fields)
@@ -51,6 +51,8 @@ def pair_in(row: object, place: str) -> tuple[Conversation, Conversation]:
             f"{place} has a '{fields[0]}' and a '{fields[1]}' that are not two answers to the same prompt; repair or "
             "remove the row."
         )
+    read = {*fields, *_CONTEXT, *_MORE, next((name for name in _PROMPTS if named.get(name)), "")}
+    chosen = replace(chosen, remarks=chosen.remarks | rejected.remarks | ignored(named, read))
     return _after(chosen, common), _after(rejected, common)
 
 
@@ -77,7 +79,7 @@ def _prompt(row: Mapping[str, Any], place: str) -> list[Any]:
         raise DataError(f"{place} has two answers, but no 'prompt' that they answer; add it, or remove the row.")
     name = next((name for name in present if row[name]), present[0])
     turns = _turns(row[name] or None, "user")
-    more = {key: row[key] for key in ("input", "context", "history") if row.get(key) and key != name}
+    more = {key: row[key] for key in _MORE if row.get(key) and key != name}
     if not more or turns != [{"role": "user", "content": row[name]}]:
         return turns
     alpaca = conversation_in({"instruction": row[name], "output": "-", **more}, "", place)

@@ -7,12 +7,11 @@ import shutil
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack
-from typing import BinaryIO
+from typing import Any, BinaryIO
 
-from orchestrator.data.corpus.conversations import FIELDS, Document, field_name, has_conversation
-from orchestrator.data.corpus.pairs import PAIR_FIELD
-from orchestrator.data.corpus.reading import MAX_ROW_BYTES, Reading, row_too_large
-from orchestrator.data.corpus.rows import documents_in, has_document, matching_names, no_field
+from orchestrator.data.corpus.conversations import Document
+from orchestrator.data.corpus.reading import Reading
+from orchestrator.data.corpus.rows import has_document, no_field, table_documents
 from orchestrator.data.errors import DataError
 
 _ROWS_AT_ONCE = 256
@@ -35,14 +34,9 @@ def read_parquet(stream: BinaryIO, field: str, path: str, reading: Reading | Non
         names = table.schema_arrow.names
         if not has_document(names, field):
             raise no_field(path, field, names)
-        wanted = matching_names(names, field)
-        columns = [
-            name
-            for name in names
-            if name in wanted or field == PAIR_FIELD or (field_name(name) in FIELDS and has_conversation(names))
-        ]
-        rows = (row for batch in table.iter_batches(_ROWS_AT_ONCE, columns=columns) for row in batch.to_pylist())
-        for number, row in enumerate(rows, start=1):
-            if any(isinstance(cell, str) and len(cell) > MAX_ROW_BYTES for cell in row.values()):
-                raise row_too_large(f"{path}, row {number}")
-            yield from documents_in(row, field, f"{path}, row {number}", notes)
+
+        def rows(columns: list[str]) -> Iterator[tuple[str, dict[str, Any]]]:
+            read = (row for batch in table.iter_batches(_ROWS_AT_ONCE, columns=columns) for row in batch.to_pylist())
+            return ((f"{path}, row {number}", row) for number, row in enumerate(read, start=1))
+
+        yield from table_documents(names, rows, field, notes)

@@ -4,19 +4,30 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from checkpoint.compat.moved import moved_name
 from orchestrator.data.corpus.conversations import (
+    BESIDE_TURNS,
     FIELDS,
+    Conversation,
     Document,
     NullTextError,
     conversation_in,
+    field_name,
     has_conversation,
+    is_preference,
+    preference_fields,
     turns_in,
 )
-from orchestrator.data.corpus.pairs import PAIR_FIELD, answer_fields, no_pair, pair_in
+from orchestrator.data.corpus.field_paths import MISSING, paths_to, roots_of, value_at
+from orchestrator.data.corpus.field_paths import matching_names as matching_names
+from orchestrator.data.corpus.pairs import PAIR_FIELD, no_pair, pair_in
+from orchestrator.data.corpus.reading import MAX_ROW_BYTES, row_too_large
+from orchestrator.data.corpus.tool_calls import without_filled_keys
+from orchestrator.data.corpus.turns import LeftOutError, ignored
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes, Topic
 
@@ -31,28 +42,41 @@ def __getattr__(name: str) -> Any:
     return moved_name(__name__, name)
 
 
-def matching_names(names: Collection[Any], field: str) -> list[str]:
-    """Return `field` if it is among the names; else those that differ from it only in letter case or spaces."""
-    if not field:
-        return []
-    wanted = field.strip().casefold()
-    return [field] if field in names else [name for name in names if str(name).strip().casefold() == wanted]
-
-
 def has_document(names: Collection[Any], field: str) -> bool:
     """Whether rows with these fields have a text or a conversation."""
     if field == PAIR_FIELD:
-        return answer_fields(names) is not None
-    return bool(matching_names(names, field)) or has_conversation(list(names))
+        return preference_fields(names) is not None
+    return bool(matching_names(names, field) or roots_of(names, field)) or has_conversation(list(names))
 
 
 def documents_in(row: object, field: str, place: str, notes: Notes) -> Iterator[Document]:
     """Yield the document of a row, or count the row as one without text. Raises DataError."""
-    documents = _pair(row, place) if field == PAIR_FIELD else (document_in(row, field, place),)
-    if all(documents):
-        yield from documents
-    else:
+    try:
+        documents = _pair(row, place) if field == PAIR_FIELD else (document_in(row, field, place),)
+    except LeftOutError as error:
+        notes.add(Topic.SKIPPED, str(error), os.path.basename(place))
+        return
+    if not all(documents):
         notes.add(Topic.SKIPPED, "with an empty or null text", os.path.basename(place))
+        return
+    if isinstance(documents[0], Conversation):
+        notes.add_all(documents[0].remarks, os.path.basename(place))
+    elif isinstance(row, Mapping) and len(row) > 1 and not FIELDS.isdisjoint(row.keys() - {field}):
+        notes.add_all(ignored(row, {*roots_of(row, field), field}), os.path.basename(place))
+    yield from documents
+
+
+def table_documents(
+    names: Sequence[str], rows: Callable[[list[str]], Iterable[tuple[str, dict[str, Any]]]], field: str, notes: Notes
+) -> Iterator[Document]:
+    """Yield the documents of Parquet or of a saved data set. `rows` yields each row's place and these columns of it."""
+    columns = matching_names(names, field)
+    if not columns or not FIELDS.isdisjoint(map(field_name, names)):  # the start names the keys that are ignored
+        columns = list(names)
+    for place, row in rows(columns):
+        if any(isinstance(cell, str) and len(cell) > MAX_ROW_BYTES for cell in row.values()):
+            raise row_too_large(place)
+        yield from documents_in(without_filled_keys(row), field, place, notes)
 
 
 def _pair(row: object, place: str) -> tuple[Document, ...]:
@@ -73,6 +97,8 @@ def document_in(row: object, field: str, place: str) -> Document:
         if turns_in(row) is None:
             raise DataError(f"{place} is {_kind(row)}, not an object with the field '{field}'; repair or remove it.")
         row = {"messages": row}
+    if ("." in field or "," in field) and not matching_names(row, field):
+        return _at_paths(row, field, place)
     text = row.get(field) if field else None
     if isinstance(text, str):
         if not _LIST_OF_OBJECTS.match(text) or (turns := turns_in(text)) is None:
@@ -88,7 +114,35 @@ def document_in(row: object, field: str, place: str) -> Document:
     names = matching_names(row, field)
     if len(names) == 1 and names != [field]:
         return document_in(row, names[0], place)
+    if not isinstance(row.get(field), str | list) and (field not in row or isinstance(row[field], Mapping)):
+        wanted = (field, *USUAL_FIELDS, "messages", "conversations")
+        if (
+            not preference_fields(row)
+            and not row.keys() & set(USUAL_FIELDS) - {field}
+            and (path := next(paths_to(row, wanted), ""))
+        ):
+            raise DataError(
+                f"{place} has no text in the field '{field}', but inside another; set data.field={path[:80]}."
+            )
     return text_in(row, field, place)
+
+
+def _at_paths(row: Mapping[Any, Any], field: str, place: str) -> Document:
+    """Return the document of a row for a `data.field` that names a field inside another, or two fields."""
+    paths = field.split(",", 1)
+    values = [value_at(row, path) for path in paths]
+    for path, value in zip(paths, values, strict=True):
+        if value is MISSING:
+            raise no_field(place, path.strip(), list(row))
+    roots = roots_of(row, field)
+    beside = {name: one for name, one in row.items() if field_name(name) in BESIDE_TURNS and name not in roots}
+    chosen = dict(zip(("prompt", "completion"), values, strict=False)) if len(paths) > 1 else {field: values[0]}
+    if len(paths) == 1 and isinstance(parent := value_at(row, field.rpartition(".")[0]), Mapping):
+        beside |= {name: one for name, one in parent.items() if name in BESIDE_TURNS}
+    found = document_in(beside | chosen, "" if len(paths) > 1 else field, place)
+    if isinstance(found, Conversation):
+        return replace(found, remarks=found.remarks | ignored(row, {*roots, *beside}))
+    return found
 
 
 def _is_blank(row: Mapping[Any, object]) -> bool:
@@ -116,18 +170,22 @@ def no_field(place: str, field: str, names: Collection[Any], more: str = "") -> 
     """Return the error for a row or table with these names of fields. `more` is another possible mend."""
     if field == PAIR_FIELD:
         return no_pair(place)
+    if fields := preference_fields(names):
+        return is_preference(place, fields)
     listed = sorted(map(str, names))
     shown = [name if name.isprintable() and len(name) <= 40 else repr(name[:40]) for name in listed[:_SHOWN_NAMES]]
     known = f" (it has: {', '.join(shown)}{', ...' * (len(listed) > _SHOWN_NAMES)})" if listed else ""
     usual = next((name for one in USUAL_FIELDS for name in matching_names(listed, one) if name != field), "")
     if usual:
         mend = f"set data.field={usual.strip()}"
-    elif FIELDS & set(listed):
+    elif (FIELDS - BESIDE_TURNS) & set(listed):
         mend = (
-            "set data.field, or for a conversation give it messages, prompt and completion, or instruction and output"
+            "set data.field, or for a conversation give it messages, prompt and completion, or instruction and output, "
+            "or name the fields of question and answer: data.field=A,B"
         )
     else:
         mend = f"set data.field{more}, or leave it out"
+        mend += " (data.field=A,B names a question and its answer)" * (len(listed) > 1)
     return DataError(f"{place} has no text in the field '{field}'{known}; {mend}.")
 
 

@@ -10,13 +10,12 @@ from contextlib import contextmanager
 from functools import cached_property
 from typing import Any
 
-from orchestrator.data.corpus.conversations import FIELDS, Document, field_name, has_conversation
+from orchestrator.data.corpus.conversations import Document
 from orchestrator.data.corpus.file_search import Listing
 from orchestrator.data.corpus.files import TextFiles, readable
 from orchestrator.data.corpus.formats import check_pointer
-from orchestrator.data.corpus.pairs import PAIR_FIELD
-from orchestrator.data.corpus.reading import MAX_ROW_BYTES, Reading, row_too_large
-from orchestrator.data.corpus.rows import documents_in, has_document, matching_names, no_field
+from orchestrator.data.corpus.reading import Reading
+from orchestrator.data.corpus.rows import has_document, no_field, table_documents
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Topic
 
@@ -69,14 +68,7 @@ class SavedDataset(TextFiles):
             raise has_ids_already(self._source)
         if not has_document(names, field):
             raise no_field(f"data.source '{self._source}'", field, names)
-        wanted = matching_names(names, field)
-        wanted += [
-            name for name in names if field == PAIR_FIELD or (field_name(name) in FIELDS and has_conversation(names))
-        ]
-        for place, row in self.rows(list(dict.fromkeys(wanted))):
-            if any(isinstance(cell, str) and len(cell) > MAX_ROW_BYTES for cell in row.values()):
-                raise row_too_large(place)
-            yield from documents_in(row, field, place, self._reading.notes)
+        yield from table_documents(names, self.rows, field, self._reading.notes)
 
     def rows(self, columns: list[str]) -> Iterator[tuple[str, dict[str, Any]]]:
         """Yield these columns of each row, after its place. Raises DataError."""

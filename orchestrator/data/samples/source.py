@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from fractions import Fraction
 from functools import cached_property
+from itertools import islice
 
 import numpy as np
 
@@ -16,8 +17,9 @@ from actors.steps.core.setup import TrainConfig
 from orchestrator.data.config import NO_CORPUS, DataConfig
 from orchestrator.data.corpus.pairs import PAIR_FIELD, no_pair
 from orchestrator.data.errors import DataError
-from orchestrator.data.fingerprint import data_fingerprint, mixed_fingerprint
+from orchestrator.data.fingerprint import data_fingerprint, mixed_fingerprint, with_validation
 from orchestrator.data.notes import Notes
+from orchestrator.data.row_lines import row_lines
 from orchestrator.data.samples.conversations import ConversationCounts, ConversationSamples, plan_conversations
 from orchestrator.data.samples.kept import Passage, locate, passages, with_held_out
 from orchestrator.data.samples.leaks import Samples, is_enough, without_leaks
@@ -28,8 +30,9 @@ from orchestrator.data.samples.pairs import PairSamples, plan_pairs
 from orchestrator.data.samples.permutation import Permutation
 from orchestrator.data.samples.windows import plan_windows
 from orchestrator.data.stored.opening import CorpusIds, checked_tokenizer, leaving_out_copies, open_ids
+from orchestrator.data.stored.shards import find_shards
 from orchestrator.data.tokens.id_store import Tokens, TokenSequence
-from orchestrator.data.tokens.tokenised import Tokenised
+from orchestrator.data.tokens.tokenised import Tokenised, tokenise_like
 from orchestrator.data.tokens.tokenizer import SubwordTokenizer, Tokenizer
 from sharding.plan.pairs import NO_PAIR, held_out_pair, trained_pair
 
@@ -89,6 +92,10 @@ class DataDescription:
     """Of a mix: each source, with its share of the samples."""
     has_pairs: bool = False
     """Whether each two documents, and each two samples, are a pair of a preference tuning."""
+    validation: DataDescription | None = None
+    """That of `data.validation`, all of whose samples count as `train_windows`."""
+    shared: int = 0
+    """Its conversations that the training data have, too."""
 
 
 class CorpusTokens(Microbatches):
@@ -115,6 +122,8 @@ class CorpusTokens(Microbatches):
     ) -> None:
         super().__init__(train, begin, is_remote=corpus.is_remote)
         self._corpus, self._planned = corpus, windows
+        self.validated_on: CorpusTokens | None = None
+        """The samples of `data.validation`."""
         self._data, self._copies = data or DataConfig(), copies or Copies()
         self.every_token_counts = not isinstance(windows, ConversationSamples)
         self.may_wait = not isinstance(corpus.ids, np.ndarray)
@@ -195,11 +204,18 @@ class CorpusTokens(Microbatches):
 
         The order starts again after the last one. Conversations may be few and unequal, so repeated ones do not count.
         """
+        if self.validated_on is not None:
+            return self.validated_on.sample_once(number)
         if not (held := self._windows.validation):
             raise DataError("data.holdout is 0, so there is nothing to validate on; set it above 0.")
         order = Permutation(held, f"validate {self._train.seed} 0")
         sample = self._windows.validation_sample(self._corpus.ids, order(number % held))
         return sample if self.every_token_counts or number < held else ~plain_ids(sample)
+
+    def sample_once(self, number: int) -> Tokens:
+        """Return a sample of a source that is only validated on. Repeated conversations do not count."""
+        sample = self.train_sample(number)
+        return sample if self.every_token_counts or number < self._planned.train else ~plain_ids(sample)
 
 
 class PairTokens(CorpusTokens):
@@ -239,6 +255,8 @@ class PairTokens(CorpusTokens):
             return ~plain_ids(self._planned.train_sample(ids, 0))
         if pair < trained:
             return self._planned.train_sample(ids, 2 * pair + side)
+        if (own := self.validated_on) is not None:
+            return own._planned.train_sample(own.corpus.ids, 2 * (pair - trained) + side)
         return self._planned.validation_sample(ids, 2 * (pair - trained) + side)
 
 
@@ -256,6 +274,7 @@ class MixedTokens(Microbatches):
         ordered = sorted(parts, key=lambda part: (part[1], part[2].fingerprint))
         self._parts, self._shares = parts, [share for _, share, _ in ordered]
         self._sources = [tokens for _, _, tokens in ordered]
+        self.validated_on: CorpusTokens | None = None
         self.every_token_counts = all(tokens.every_token_counts for tokens in sources)
         self.may_wait = any(tokens.may_wait for tokens in sources)
         self.fingerprint = mixed_fingerprint([(str(share), tokens.fingerprint) for _, share, tokens in ordered])
@@ -303,6 +322,8 @@ class MixedTokens(Microbatches):
 
     def validation_sample(self, number: int) -> Tokens:
         """Return a held-out sample, shape [T + 1]."""
+        if self.validated_on is not None:
+            return self.validated_on.sample_once(number)
         source, own = turn(self._shares, number)
         return self._sources[source].validation_sample(own)
 
@@ -321,13 +342,15 @@ class OpenTokens:
 
     def open(self, on_build: Callable[[], None]) -> CorpusTokens | MixedTokens:
         """The same; `on_build` is called before a corpus is tokenised, which may take long."""
+        if self.data.validation:
+            return self._with_validation(on_build)
         if self.train.validate_every and not self.data.holdout:
             raise DataError(
                 f"data.holdout is 0, but train.validate_every is {self.train.validate_every}: set data.holdout above 0 "
                 "or train.validate_every to 0."
             )
         if self.train.has_pairs:
-            return self._pairs(on_build)
+            return self._pairs(self.corpora(on_build)[0])
         sources = self.data.sources()
         if len(sources) == 1:
             return self._one(sources[0][0], self.begin, on_build)
@@ -339,9 +362,44 @@ class OpenTokens:
         _check_mix([(name, tokens.corpus) for name, _, tokens in parts])
         return MixedTokens(parts, self.train, self.begin)
 
-    def _pairs(self, on_build: Callable[[], None]) -> PairTokens:
-        data, train = replace(self.data, field=PAIR_FIELD), self.train
-        corpus = open_ids(data, on_build)
+    def corpora(self, on_build: Callable[[], None]) -> list[CorpusIds]:
+        """Return the ids of each source, and last those of `data.validation`. They do not depend on any length."""
+        data = replace(self.data, field=PAIR_FIELD) if self.train.has_pairs else self.data
+        found = [open_ids(one, on_build) for one, _ in data.sources()]
+        if not data.validation:
+            return found
+        own = replace(data, source=data.validation, mix=[])
+        with _about_validation():
+            is_learned = data.tokenizer == "bpe" or not isinstance(found[0], Tokenised)
+            is_text = is_learned and find_shards(own.source) is None and found[0].tokenizer_hash != "bytes"
+            held = tokenise_like(found[0].tokenizer, own, on_build) if is_text else open_ids(own, on_build)
+        if held.tokenizer_hash != found[0].tokenizer_hash:
+            raise DataError(f"data.validation '{own.source}' has the ids of another tokenizer than the training data.")
+        return [*found, held]
+
+    def _with_validation(self, on_build: Callable[[], None]) -> CorpusTokens | MixedTokens:
+        data, train = replace(self.data, validation="", holdout=0.0), replace(self.train, validate_every=0)
+        tokens = OpenTokens(data, train, replace(self.begin, held_out="")).open(on_build)
+        *trained, corpus = self.corpora(on_build)
+        own = OpenTokens(replace(data, source=self.data.validation, mix=[]), replace(train, pairs=0))
+        with _about_validation():
+            held = (
+                own._pairs(corpus)
+                if train.has_pairs
+                else CorpusTokens(corpus, own._planned(corpus, own.data), train, own.begin, data=own.data)
+            )
+        tokens.validated_on, tokens.fingerprint = held, with_validation(tokens.fingerprint, held.fingerprint)
+        tokens.every_token_counts &= held.every_token_counts
+        tokens.may_wait |= held.may_wait
+        shared = len(_conversation_hashes(corpus) & set().union(*map(_conversation_hashes, trained)))
+        found = held.description
+        tokens.description = replace(
+            tokens.description, validation=found, validation_windows=found.train_windows, shared=shared
+        )
+        return tokens
+
+    def _pairs(self, corpus: CorpusIds) -> PairTokens:
+        data, train = self.data, self.train
         if corpus.index is None or not isinstance(corpus, Tokenised) or corpus.record.has_given_ids:
             raise no_pair(f"data.source '{data.source}'")
         planned = plan_pairs(corpus.ids, corpus.index, train.seq_len, data.holdout, corpus.separator or 0, data.source)
@@ -364,7 +422,28 @@ class OpenTokens:
     def _planned(self, corpus: CorpusIds, data: DataConfig) -> Samples:
         if corpus.index is None:
             return plan_windows(corpus.record.tokens, self.train.seq_len, data.holdout, data.source)
-        return plan_conversations(corpus.index, self.train.seq_len, data.holdout, corpus.separator or 0, data.source)
+        try:
+            return plan_conversations(
+                corpus.index, self.train.seq_len, data.holdout, corpus.separator or 0, data.source
+            )
+        except DataError as error:  # the notes say why so few are left
+            raise DataError(" ".join([str(error), *islice(row_lines(corpus.notes), 1)])) from None
+
+
+@contextmanager
+def _about_validation() -> Iterator[None]:
+    """Let errors name the setting that they are about."""
+    try:
+        yield
+    except DataError as error:
+        raise DataError(str(error).replace("data.source", "data.validation")) from None
+
+
+def _conversation_hashes(corpus: CorpusIds) -> set[int]:
+    """Return a hash of each conversation of a corpus in the cache."""
+    if corpus.index is None or not isinstance(corpus.ids, np.ndarray):
+        return set()
+    return {hash(one.tobytes()) for one in np.split(np.asarray(corpus.ids), np.cumsum(corpus.index[:, 0])) if len(one)}
 
 
 def _check_mix(corpora: Sequence[tuple[str, CorpusIds]]) -> None:

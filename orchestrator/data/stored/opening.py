@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
 from orchestrator.data.config import DataConfig
 from orchestrator.data.corpus.bin_files import BinFiles
@@ -43,6 +44,7 @@ def checked_tokenizer(corpus: CorpusIds, config: DataConfig) -> Tokenizer:
     """Return the tokenizer of a run. Raises DataError if the settings name another one than that of its shards."""
     if not isinstance(corpus, Shards) or config.tokenizer == "bytes":
         return corpus.tokenizer
+    config = replace(config, tokenizer_hash=corpus.tokenizer_hash)
     if config.tokenizer == "bpe":
         if corpus.manifest.tokenizer_choice.startswith("bpe "):
             return corpus.tokenizer

@@ -19,8 +19,10 @@ import numpy as np
 from actors.interface.token_source import Int32
 from orchestrator.data.corpus.conversations import Conversation
 from orchestrator.data.errors import DataError
+from orchestrator.data.notes import Notes
 from orchestrator.data.tokens.chat_template import TemplateError
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
+from orchestrator.data.tokens.writing import ConversationWriter
 
 Spans = dict[int, tuple[int, int]]
 """Number of a message -> range of its characters in the text."""
@@ -46,12 +48,13 @@ class _Frame:
 class ConversationEncoder:
     """Writes conversations with a tokenizer's template. Raises DataError when the template is invalid."""
 
-    def __init__(self, tokenizer: ChatTokenizer) -> None:
+    def __init__(self, tokenizer: ChatTokenizer, notes: Notes | None = None) -> None:
         self._tokenizer, self._template = tokenizer, tokenizer.template
-        self._has_marks = bool(_GENERATION.search(self._template.source))
+        self._has_marks = bool(_GENERATION.search(self._template.source + self._template.tool_source))
         self._earlier = self._last = _Frame()
         with suppress(TemplateError):  # then it refuses the rows as well, and their errors have a place
             self._earlier, self._last = self._frames()
+        self._writer = ConversationWriter(tokenizer, self._last.closing, notes or Notes())
 
     def encode(self, conversation: Conversation) -> Int32:
         """Return the ids that `apply_chat_template` gives, shape [n]. Those outside the answers are stored as `~id`.
@@ -62,30 +65,30 @@ class ConversationEncoder:
 
     def encode_batch(self, conversations: Sequence[Conversation]) -> list[Int32]:
         """Return the same for each conversation."""
-        texts = [self._written(conversation) for conversation in conversations]
-        encoded = zip(conversations, texts, self._tokenizer.batch_with_offsets(texts), strict=True)
-        return [self._counted(conversation, text, *tokens) for conversation, text, tokens in encoded]
+        written = [self._written(conversation) for conversation in conversations]
+        encoded = self._tokenizer.batch_with_offsets([text for text, _ in written])
+        return [_counted(spans, *tokens) for (_, spans), tokens in zip(written, encoded, strict=True)]
 
-    def _written(self, conversation: Conversation) -> str:
-        if not conversation.answers:
-            return ""
-        try:
-            return self._template.render(conversation.messages, tools=conversation.tools)
-        except TemplateError as error:
-            raise DataError(f"{conversation.place}: {error}; repair the row or remove it.") from error
-
-    def _counted(
-        self, conversation: Conversation, text: str, tokens: list[int], offsets: list[tuple[int, int]]
-    ) -> Int32:
-        if not conversation.answers:
-            return np.empty(0, np.int32)
+    def _written(self, given: Conversation) -> tuple[str, list[tuple[int, int]]]:
+        """Return the text of a conversation and the ranges of it that count; no text if nothing does."""
+        if not given.answers:
+            return "", []
+        if given.is_written:
+            return self._completed(
+                "".join(turn["content"] for turn in given.messages[:-1]), given.messages[-1]["content"]
+            )
+        conversation, text, answers = self._writer.write(given)
         spans = self._spans(conversation, text)
-        ids, (starts, ends) = np.array(tokens, np.int32), np.array(offsets, np.int64).reshape(-1, 2).T
-        counts = np.zeros(len(ids), np.bool_)
-        for start, end in (spans[number] for number in conversation.answers if number in spans):
-            counts |= (ends > start) & (starts < end)
-        counts[:1] = False  # nothing predicts the first token
-        return np.where(counts, ids, ~ids)
+        return text if answers else "", [spans[number] for number in answers if number in spans]
+
+    def _completed(self, prompt: str, answer: str) -> tuple[str, list[tuple[int, int]]]:
+        """Give a text that is in the template already the first token and an end token, unless it has them."""
+        tokenizer = self._tokenizer
+        first = "" if tokenizer.tokenizer.beginning is None else tokenizer.special_tokens["bos_token"]
+        prompt = prompt if (prompt + answer).lstrip().startswith(first) else first + prompt
+        ends = tuple(tokenizer.decode([token], special=True) for token in tokenizer.stop_ids)
+        answer += ends[-1] if ends and not answer.rstrip().endswith(ends) else ""
+        return prompt + answer, [(len(prompt), len(prompt + answer))]
 
     def _spans(self, conversation: Conversation, text: str) -> Spans:
         for find in (self._by_marks, self._by_placeholders, self._by_prefixes):
@@ -94,16 +97,15 @@ class ConversationEncoder:
                     return spans
         raise DataError(
             f"{conversation.place}: the answers cannot be found in what the chat template writes; in a copy of the "
-            "model's template, put {% generation %} and {% endgeneration %} around them."
+            "model's template, put {% generation %} and {% endgeneration %} around them, and name it in "
+            "data.chat_template."
         )
 
     def _by_marks(self, conversation: Conversation, text: str) -> Spans | None:
         """Take the `{% generation %}` blocks, if there is one for each turn of the assistant."""
         if not self._has_marks:
             return None
-        marked = self._template.render(
-            conversation.messages, tools=conversation.tools, around_generation=(_OPEN, _OPEN)
-        )
+        marked = self._writer.render(conversation, around_generation=(_OPEN, _OPEN))
         pieces, numbers = marked.split(_OPEN), _assistant_turns(conversation)
         if "".join(pieces) != text or len(pieces) != 2 * len(numbers) + 1:
             return None
@@ -120,7 +122,7 @@ class ConversationEncoder:
         messages = list(conversation.messages)
         for number in _assistant_turns(conversation):
             messages[number] = _placeholder("assistant", number)
-        first, *rest = _PLACEHOLDER.split(self._template.render(messages, tools=conversation.tools))
+        first, *rest = _PLACEHOLDER.split(self._writer.render(conversation, messages))
         before = self._without_lead(first)
         if not text.startswith(before):
             return None
@@ -143,10 +145,10 @@ class ConversationEncoder:
 
     def _by_prefixes(self, conversation: Conversation, text: str) -> Spans | None:
         """Write the conversation up to each answer, for templates that refuse a placeholder for a call of a tool."""
-        spans, messages, tools = {}, conversation.messages, conversation.tools
+        spans, messages = {}, conversation.messages
         for number in conversation.answers:
-            prompt = self._template.render(messages[:number], tools=tools, add_generation_prompt=True)
-            whole = self._template.render(messages[: number + 1], tools=tools)
+            prompt = self._writer.render(conversation, messages[:number], add_generation_prompt=True)
+            whole = self._writer.render(conversation, messages[: number + 1])
             if not (text.startswith(whole) and whole.startswith(prompt) and whole != prompt):
                 return None
             spans[number] = (len(prompt), len(whole.rstrip()))
@@ -174,6 +176,15 @@ class ConversationEncoder:
             return _Frame(shared, lead, closing[: special[1]] if special else closing)
 
         return frame(1, _shared_beginning(after.get(1, ""), after.get(3, ""))), frame(3, after.get(3, ""))
+
+
+def _counted(spans: Sequence[tuple[int, int]], tokens: list[int], offsets: list[tuple[int, int]]) -> Int32:
+    ids, (starts, ends) = np.array(tokens, np.int32), np.array(offsets, np.int64).reshape(-1, 2).T
+    counts = np.zeros(len(ids), np.bool_)
+    for start, end in spans:
+        counts |= (ends > start) & (starts < end)
+    counts[:1] = False  # nothing predicts the first token
+    return np.where(counts, ids, ~ids)
 
 
 def _shared_beginning(one: str, other: str) -> str:

@@ -35,11 +35,12 @@ class ChatTemplate:
     Args:
         source: the template's text.
         special_tokens: its variables, such as `eos_token`.
+        tool_source: the text of another template for conversations with tools, if the model has one.
     """
 
-    def __init__(self, source: str, special_tokens: Mapping[str, str]) -> None:
+    def __init__(self, source: str, special_tokens: Mapping[str, str], tool_source: str = "") -> None:
         """Raise TemplateError when the text is no template."""
-        self.source = source
+        self.source, self.tool_source = source, tool_source
         self._special_tokens = dict(special_tokens)
         environment = ImmutableSandboxedEnvironment(
             trim_blocks=True, lstrip_blocks=True, extensions=[_Generation, jinja2.ext.loopcontrols]
@@ -48,6 +49,7 @@ class ChatTemplate:
         environment.globals.update(raise_exception=_refuse, strftime_now=TODAY.strftime)
         try:
             self._compiled = environment.from_string(source)
+            self._for_tools = environment.from_string(tool_source) if tool_source else self._compiled
         except jinja2.TemplateSyntaxError as error:
             raise TemplateError(
                 f"the chat template of data.tokenizer is not valid in its line {error.lineno} ({error.message})."
@@ -72,7 +74,7 @@ class ChatTemplate:
             variables: further ones for the template, such as `enable_thinking`.
         """
         try:
-            return self._compiled.render(
+            return (self._for_tools if tools else self._compiled).render(
                 {**self._special_tokens, **(variables or {})},
                 messages=list(messages),
                 tools=tools,

@@ -8,7 +8,13 @@ from functools import cached_property
 from typing import Any
 
 from orchestrator.data.tokens.chat_template import ChatTemplate, Message, TemplateError
-from orchestrator.data.tokens.tokenizer import DEFINITION_FILE, SETTINGS_FILE, SubwordTokenizer, Tokenizer
+from orchestrator.data.tokens.tokenizer import (
+    DEFINITION_FILE,
+    SETTINGS_FILE,
+    TOOL_TEMPLATE,
+    SubwordTokenizer,
+    Tokenizer,
+)
 
 PLAIN_TEMPLATE = (
     "{% for message in messages %}"
@@ -43,7 +49,7 @@ class ChatTokenizer:
     @cached_property
     def template(self) -> ChatTemplate:
         """The model's template, or the plain one. Raises DataError when it is invalid."""
-        return ChatTemplate(self._template_source, self.special_tokens)
+        return ChatTemplate(self._template_source, self.special_tokens, self._subwords.settings.get(TOOL_TEMPLATE, ""))
 
     @property
     def _template_source(self) -> str:
@@ -106,5 +112,11 @@ class ChatTokenizer:
             "tokenizer_class": "PreTrainedTokenizerFast",
             "model_input_names": ["input_ids", "attention_mask"],
             "chat_template": self._template_source,
+            "added_tokens_decoder": {
+                one.pop("id"): one for one in json.loads(self._subwords.dump()).get("added_tokens") or ()
+            },
         }
+        if for_tools := settings.pop(TOOL_TEMPLATE, ""):
+            named = {"default": self._template_source, "tool_use": for_tools}
+            settings["chat_template"] = [{"name": name, "template": one} for name, one in named.items()]
         return {DEFINITION_FILE: self._subwords.dump(), SETTINGS_FILE: json.dumps(settings, indent=2) + "\n"}

@@ -132,7 +132,7 @@ def conversation_ids(
     documents: Iterable[Document], tokenizer: Tokenizer, notes: Notes, known: Iterable[bytes] = ()
 ) -> Iterator[tuple[Document, bytes]]:
     """Yield each conversation with the ids that its template writes, as `<i4`; those that do not count are `~id`."""
-    encoder, fit = ConversationEncoder(ChatTokenizer(tokenizer)), Fit(tokenizer, notes)
+    encoder, fit = ConversationEncoder(ChatTokenizer(tokenizer), notes), Fit(tokenizer, notes)
     conversations = _as_conversations(documents)
     for stored, conversation in zip(known, conversations, strict=False):
         fit.add(conversation.text(), plain_ids(np.frombuffer(stored, "<i4", len(stored) // 4)), names_are_text=False)

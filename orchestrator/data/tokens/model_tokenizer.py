@@ -6,24 +6,26 @@ import io
 import json
 import os
 import re
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field, replace
 from typing import Any
 
+import tokenizers
+
 from checkpoint.storage.urls import local_path, open_place
-from orchestrator.data.config import is_hub_name
+from orchestrator.data.config import TEMPLATE_ENDINGS, is_hub_name
 from orchestrator.data.corpus.encodings import as_utf8
 from orchestrator.data.corpus.files import read_whole, readable
 from orchestrator.data.corpus.formats import check_pointer
 from orchestrator.data.digest import digest
 from orchestrator.data.errors import DataError
-from orchestrator.data.tokens.tokenizer import DEFINITION_FILE, SETTINGS_FILE, SubwordTokenizer
+from orchestrator.data.tokens.tokenizer import DEFINITION_FILE, SETTINGS_FILE, TOOL_TEMPLATE, SubwordTokenizer
 from sharding.pretrained.hub import CONFIG, PretrainedError, model_file
 
 ReadFile = Callable[[str], bytes | None]
 """Name of a model's file -> its content, or None if the model lacks it."""
 
-_KEPT_SETTINGS = ("model_max_length", "clean_up_tokenization_spaces", "padding_side")
+_KEPT_SETTINGS = ("model_max_length", "clean_up_tokenization_spaces", "padding_side", TOOL_TEMPLATE)
 _HAS_MODEL = re.compile(r'"model"\s*:\s*\{')
 _CONVERT = (
     "name a model that has one, or write it with transformers: "
@@ -46,6 +48,15 @@ class TokenizerFiles:
     """Content of tokenizer.json."""
     settings: dict[str, Any]
     """Special tokens and chat template, with the keys of tokenizer_config.json; empty without a model."""
+    former: str = ""
+    """The definition that earlier releases made of the same files, if it is another. Its ids mean the same."""
+    templates: Mapping[str, str] = field(default_factory=dict)
+    """All chat templates of the model, by name."""
+
+    def as_run_has_it(self, fingerprint: str) -> TokenizerFiles:
+        """Return the `former` tokenizer if it has this fingerprint, and else the present one."""
+        former = replace(self, definition=self.former)
+        return former if self.former and fingerprint and former.parse().fingerprint == fingerprint else self
 
     def identity(self) -> str:
         """Return a hash of the content."""
@@ -124,9 +135,69 @@ def model_tokenizer(source: str, read: ReadFile) -> TokenizerFiles:
     older = {} if "added_tokens_decoder" in config else _json_object(source, "special_tokens_map.json", read)
     settings = {key: config[key] for key in _KEPT_SETTINGS if key in config}
     settings |= _special_tokens(config | older)
-    if template := _text(read("chat_template.jinja") or b"").replace("\r\n", "\n") or _default_template(source, config):
+    templates = _templates(source, config, read)
+    if template := templates.get("default", next(iter(templates.values())) if len(templates) == 1 else ""):
         settings["chat_template"] = template
-    return TokenizerFiles(source, _as_its_class_splits(source, _text(definition), config, read), settings)
+    if templates.get("tool_use", template) != template:
+        settings[TOOL_TEMPLATE] = templates["tool_use"]
+    former = _as_its_class_splits(source, _text(definition), config, read)
+    is_llama = str(config.get("tokenizer_class")).startswith("Llama")
+    own = _with_declared_tokens(former if is_llama else _text(definition), config)
+    return TokenizerFiles(source, own, settings, "" if own == former else former, templates)
+
+
+def _with_declared_tokens(definition: str, config: dict[str, Any]) -> str:
+    """Return a tokenizer.json with the tokens that only tokenizer_config.json declares, as transformers adds them."""
+    flags = dict.fromkeys(("single_word", "lstrip", "rstrip", "normalized", "special"), False)
+    try:
+        declared = [
+            one for _, one in sorted(config.get("added_tokens_decoder", {}).items(), key=lambda one: int(one[0]))
+        ]
+        for key in ("additional_special_tokens", "extra_special_tokens"):
+            names = config[key] if isinstance(config.get(key), list) else []
+            declared += [{"content": name, "special": True} for name in names if isinstance(name, str)]
+        known = {one["content"] for one in json.loads(definition).get("added_tokens") or ()} if declared else set()
+        new = [one for one in declared if one["content"] not in known]
+        if not new:
+            return definition
+        library: Any = tokenizers.Tokenizer.from_str(definition)
+        for one in new:
+            library.add_tokens([tokenizers.AddedToken(one["content"], **{key: bool(one.get(key)) for key in flags})])
+    except Exception:  # the library raises plain Exception; parsing the definition will say what is wrong with it
+        return definition
+    return str(library.to_str())
+
+
+def with_template(files: TokenizerFiles, choice: str) -> TokenizerFiles:
+    """Return a tokenizer with the template that `data.chat_template` names. Raises DataError."""
+    if not choice:
+        if files.templates and "chat_template" not in files.settings:
+            raise DataError(
+                f"data.tokenizer '{files.name}' has no chat template named 'default'; set data.chat_template to one of "
+                f"{', '.join(files.templates)}."
+            )
+        return files
+    chosen = {"chat_template": files.templates[choice]} if choice in files.templates else _read_template(choice)
+    kept = {key: value for key, value in files.settings.items() if key not in ("chat_template", TOOL_TEMPLATE)}
+    return replace(files, settings=kept | chosen)
+
+
+def _read_template(source: str) -> dict[str, str]:
+    problem, path = "it has none", local_path(source)
+    try:
+        if source.endswith(TEMPLATE_ENDINGS) or (path is not None and os.path.isfile(path)):
+            content = read_whole(source)
+            config = _json_object(source, "the file", lambda _: content) if source.endswith(".json") else {}
+            found = _templates(source, config, {}.get if config else {"chat_template.jinja": content}.get)
+        else:
+            found = dict(read_tokenizer(source).templates)
+        if "messages" in found.get("default", ""):
+            return {"chat_template": found["default"]} | (
+                {TOOL_TEMPLATE: found["tool_use"]} if "tool_use" in found else {}
+            )
+    except DataError as error:
+        problem = str(error).removeprefix("data.tokenizer").strip(" :.")
+    raise DataError(f"data.chat_template={source[:200]} must be a file or a model with a chat template, but {problem}.")
 
 
 def _json_object(source: str, name: str, read: ReadFile) -> dict[str, Any]:
@@ -146,26 +217,26 @@ def _special_tokens(config: dict[str, Any]) -> dict[str, str]:
     return {key: text for key, text in texts.items() if text and isinstance(text, str)}
 
 
-def _default_template(source: str, config: dict[str, Any]) -> str:
-    """Return the template of a tokenizer_config.json, which may have several with names; empty if it has none."""
-    found = config.get("chat_template") or ""
+def _templates(source: str, config: dict[str, Any], read: ReadFile) -> dict[str, str]:
+    """Return a model's chat templates by name. Files go before tokenizer_config.json."""
+    if default := read("chat_template.jinja"):
+        files = {"default": default, "tool_use": read("additional_chat_templates/tool_use.jinja")}
+        return {name: _text(content).replace("\r\n", "\n") for name, content in files.items() if content}
+    found = config.get("chat_template") or {}
     if isinstance(found, list):
-        found = {one.get("name"): one.get("template") for one in found if isinstance(one, dict)}
-    if isinstance(found, dict):
-        found = next(iter(found.values())) if len(found) == 1 else found.get("default")
-    if not isinstance(found, str):
-        raise DataError(
-            f"data.tokenizer '{source}' has no chat template named 'default'; in a copy of its folder, save the right "
-            "one as chat_template.jinja."
-        )
-    return found
+        found = {str(one.get("name")): one.get("template") for one in found if isinstance(one, dict)}
+    named = found if isinstance(found, dict) else {"default": found}
+    if not all(isinstance(one, str) for one in named.values()):
+        raise DataError(f"{SETTINGS_FILE} of data.tokenizer '{source}' has a chat template that is no text; repair it.")
+    return named
 
 
 def _as_its_class_splits(source: str, definition: str, config: dict[str, Any], read: ReadFile) -> str:
     """Return a tokenizer.json that splits text as transformers 5 does, where that overrides the model's file.
 
     Llama 2's file puts a space after every special token, and `LlamaTokenizer` does not unless `legacy` is set.
-    SmolLM2's splits at digits first, and `GPT2Tokenizer` does not, which changes the spaces before a number.
+    SmolLM2's splits at digits first, and `GPT2Tokenizer` does not, which changes the spaces before a number. The model
+    knows its own file better, so only earlier releases have used that result.
     """
     kind = str(config.get("tokenizer_class")).removesuffix("Fast")
     try:

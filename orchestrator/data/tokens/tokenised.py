@@ -26,14 +26,15 @@ from orchestrator.data.tokens.bpe import check_vocab_size, train_bpe
 from orchestrator.data.tokens.building import one_builder
 from orchestrator.data.tokens.id_writing import WrittenIds, text_of, write_ids
 from orchestrator.data.tokens.marks import split_at_marks
-from orchestrator.data.tokens.model_tokenizer import TokenizerFiles, read_tokenizer
+from orchestrator.data.tokens.model_tokenizer import TokenizerFiles, read_tokenizer, with_template
 from orchestrator.data.tokens.repeats import REPEAT
+from orchestrator.data.tokens.templated import with_written_rows
 from orchestrator.data.tokens.tokenizer import ByteTokenizer, SubwordTokenizer, Tokenizer, restore
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
 
-_FORMAT = "6"
+_FORMAT = "7"
 """Format version of the cache. Increase it when the same corpus gives other ids or another record."""
 
 
@@ -115,8 +116,12 @@ def documents_of(
     """Return the documents that are encoded: those of the corpus, divided at end-of-text marks."""
     if not config.split_at_marks:
         return corpus
-    own = tokenizer.special_tokens.get("eos_token", "") if isinstance(tokenizer, SubwordTokenizer) else ""
-    return split_at_marks(corpus, notes, own)
+    if not isinstance(tokenizer, SubwordTokenizer):
+        return split_at_marks(corpus, notes)
+    names = tokenizer.special_tokens
+    documents = with_written_rows(corpus, tokenizer, notes) if tokenizer.settings else corpus
+    first = "" if tokenizer.beginning is None else names["bos_token"]
+    return split_at_marks(documents, notes, names.get("eos_token", ""), first)
 
 
 def not_copies(documents: Iterable[tuple[int, T]], repeats: id_store.Tokens) -> Iterator[T]:
@@ -183,7 +188,26 @@ class TokenizerChoice:
 
     @cached_property
     def _files(self) -> TokenizerFiles:
-        return read_tokenizer(self.config.tokenizer, self.config.tokenizer_revision)
+        return chosen_tokenizer(self.config)
+
+
+def chosen_tokenizer(config: DataConfig) -> TokenizerFiles:
+    """Read the tokenizer that the settings name, with their chat template. Raises DataError."""
+    files = read_tokenizer(config.tokenizer, config.tokenizer_revision).as_run_has_it(config.tokenizer_hash)
+    return with_template(files, config.chat_template)
+
+
+def tokenise_like(other: Tokenizer, config: DataConfig, on_build: Callable[[], None]) -> Tokenised:
+    """Return a corpus as ids of another corpus's tokenizer. Raises DataError."""
+    notes = Notes()
+    corpus, left = open_corpus(config, notes), notes + Notes()
+    key = digest(_FORMAT, identity(corpus), other.fingerprint, repr(sorted(other.settings.items())))
+
+    def build() -> None:
+        notes.counts.clear()  # of earlier passes
+        _build(documents_of(corpus, config, notes, other), other, notes, config, key)
+
+    return cached(cache_folder(config), key, left, on_build, build)
 
 
 def _build(documents: Iterable[Document], tokenizer: Tokenizer, notes: Notes, config: DataConfig, key: str) -> None:

@@ -28,6 +28,8 @@ _LIKE_SEPARATORS = [
 """For a vocabulary without those: names of special tokens that end a text, the likelier ones first."""
 DEFINITION_FILE = "tokenizer.json"
 SETTINGS_FILE = "tokenizer_config.json"
+TOOL_TEMPLATE = "tool_use_template"
+"""The key of a tokenizer's settings with the template for conversations that have tools."""
 
 
 class Tokenizer(Protocol):
@@ -126,9 +128,10 @@ class SubwordTokenizer:
         self.special_names = [added[token].content for token in self.special_ids]
         self.separator: int | None = self._first_known(
             self.settings.get("eos_token"),
-            *SEPARATORS,
+            *(name for name in SEPARATORS if name in self.added.values()),
             self.settings.get("sep_token"),
             *(name for names in _LIKE_SEPARATORS for name in self.special_names if names.fullmatch(name)),
+            *SEPARATORS,  # last, because a vocabulary may have learned one as an ordinary word
         )
         if self.separator is None:
             self.separator = self._added_end()

@@ -27,7 +27,7 @@ def measured_flops(model: ModelConfig, seq_len: int, participants: int) -> float
     from sharding.model.stage import build_stage
 
     threads = torch.get_num_threads()
-    model = dataclasses.replace(model, pretrained="", lora_rank=0, **NO_OWN_BLOCK)  # as many FLOP/s
+    model = dataclasses.replace(model, pretrained="", lora_rank=0, trained_tokens=[], **NO_OWN_BLOCK)  # as many FLOP/s
     if model.hidden_size > MAX_WIDTH:
         model = dataclasses.replace(model, hidden_size=MAX_WIDTH, num_heads=16, num_kv_heads=8, intermediate_size=2816)
     spec = StageSpec(1, 3, 0, 1, False, False)

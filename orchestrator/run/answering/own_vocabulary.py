@@ -9,6 +9,7 @@ from orchestrator.data.errors import DataError
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.model_tokenizer import read_tokenizer
+from orchestrator.data.tokens.tokenised import chosen_tokenizer
 from orchestrator.data.tokens.tokenizer import ByteTokenizer
 from orchestrator.export.base_model import GENERATION_CONFIG, base_file, end_ids
 from orchestrator.gateway.vocabulary import Vocabulary, sampling_defaults
@@ -27,7 +28,7 @@ def own_vocabulary(config: RunConfig) -> Vocabulary:
     elif data.tokenizer == "bytes":
         tokenizer = ChatTokenizer(ByteTokenizer())
     else:
-        tokenizer = ChatTokenizer(read_tokenizer(data.tokenizer, data.tokenizer_revision).parse())
+        tokenizer = ChatTokenizer(chosen_tokenizer(data).parse())
     if data.tokenizer_hash not in ("", tokenizer.tokenizer.fingerprint):
         raise DataError(f"data.tokenizer={data.tokenizer} is not the tokenizer of the run.")
     base = config.model if config.model.pretrained and data.tokenizer == config.model.pretrained else None

@@ -76,8 +76,8 @@ def write_invitation(config: RunConfig, folder: Path, addresses: list[str], site
         members.append(Member(identity.peer_id, spec.name, stage, address))
     data = RunData(config.data.fingerprint, config.model.vocab_size, config.data.tokenizer_hash)
     signature, sealed = founding_signature(config.run_id, owner, members), invitation_entries(config, owner.ca_pem)
-    pairs = {"pairs": [config.train.pairs, config.train.held_out_pairs]} if config.train.has_pairs else {}
-    write_roster(folder, config.run_id, data, members, signature, config.model, {**sealed, **pairs})
+    sizes = {name: getattr(config.train, name) for name in ("seq_len", "steps", "pairs", "held_out_pairs")}
+    write_roster(folder, config.run_id, data, members, signature, config.model, {**sealed, "sizes": sizes})
     return members
 
 

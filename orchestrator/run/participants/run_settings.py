@@ -13,7 +13,7 @@ from actors.serving.config import SHARED_SERVE_SETTINGS
 from orchestrator.config.added_settings import without_added_defaults
 from orchestrator.config.loading import SHARED_CHECKPOINT_SETTINGS, SHARED_SECTIONS, as_dict
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.data.config import NAMED_SOURCES, NO_CORPUS, STANDARD_LIBRARY, is_hub_name
+from orchestrator.data.config import NAMED_SOURCES, NO_CORPUS, STANDARD_LIBRARY, TEMPLATE_ENDINGS, is_hub_name
 from sharding.pretrained.hub import HUB_NAME, is_model_source
 
 DECIDED_SECTIONS = (*(section for section in SHARED_SECTIONS if section != "data"), "consensus", "shares")
@@ -29,6 +29,8 @@ DECIDED = (
 )
 SOURCE = ("model.pretrained", "model.revision")
 """Where a machine gets the pretrained model. Each may choose: `model.pretrained_hash` decides."""
+ADAPTER = "model.adapter"
+"""The same holds for an adapter, with `model.adapter_hash`."""
 BLOCK_OPTIONS = "model.block_options"
 COMMIT = re.compile(r"[0-9a-f]{40}")
 
@@ -44,7 +46,7 @@ def flat(nested: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any
 
 def is_decided(key: str) -> bool:
     """Whether the run as a whole decides a setting, so that nobody who joins can change it."""
-    return (key.partition(".")[0] in DECIDED_SECTIONS and key not in SOURCE) or key in DECIDED
+    return (key.partition(".")[0] in DECIDED_SECTIONS and key not in (*SOURCE, ADAPTER)) or key in DECIDED
 
 
 def shared_settings(config_text: str) -> dict[str, Any]:
@@ -59,7 +61,7 @@ def shared_settings(config_text: str) -> dict[str, Any]:
         for key, value in given.items()
         if may_share(key, value) and (key.startswith(("model.", "codec.name")) or value != defaults.get(key))
     }
-    sources = {"data.source": STANDARD_LIBRARY, "data.mix": []}
+    sources = {"data.source": STANDARD_LIBRARY, "data.mix": [], "data.validation": "", "data.chat_template": ""}
     if not all(may_share(key, given.get(key, default)) for key, default in sources.items()):  # on the owner's machine
         found["data.source"] = NO_CORPUS
     if not (found.get("model.pretrained") and found.get("model.revision")):  # only a model of the Hub has both
@@ -71,6 +73,8 @@ def may_share(key: str, value: Any) -> bool:
     """Whether a ticket may have this setting: what the run decides, and places that are not on a single machine."""
     if key == BLOCK_OPTIONS or "." not in key:  # a text would be read as a file, and a section may hide anything
         return key == BLOCK_OPTIONS and isinstance(value, dict)
+    if key == ADAPTER:
+        return is_hub_name(str(value))
     if key in SOURCE:
         return value == "" or bool((HUB_NAME if key == "model.pretrained" else COMMIT).fullmatch(str(value)))
     if key == "serve.draft_model":
@@ -79,7 +83,11 @@ def may_share(key: str, value: Any) -> bool:
         return isinstance(value, list) and all(
             isinstance(one, dict) and may_share("data.source", one.get("source")) for one in value
         )
-    if key in ("data.source", "data.tokenizer", "mesh.rendezvous"):
+    if key == "data.chat_template":
+        return (
+            value == "" or _is_remote(str(value)) or (is_hub_name(str(value)) and not value.endswith(TEMPLATE_ENDINGS))
+        )
+    if key in ("data.source", "data.validation", "data.tokenizer", "mesh.rendezvous"):
         return value in NAMED or _is_remote(str(value)) or (key == "data.tokenizer" and is_hub_name(str(value)))
     return is_decided(key) or (key.startswith("data.") and key not in LOCAL)
 

@@ -10,11 +10,13 @@ from unittest.mock import patch
 
 from actors.participant.decision_archive import publish
 from actors.shards.storage.part_saver import load_checkpoint
+from checkpoint.format.manifest import Manifest
 from checkpoint.load import load_keys
 from checkpoint.storage.store import Store
 from orchestrator.ledger.ledger_file import Ledger, LedgerFile
 from orchestrator.ledger.shares_config import SharesConfig
 from orchestrator.run.missed_records import MissedDecisions
+from orchestrator.saved.best import best_checkpoint
 from orchestrator.shares import stored_runs
 from orchestrator.shares.division import shares_of
 from orchestrator.shares.lineage import lineage_of
@@ -40,11 +42,19 @@ def audit(world: MonthsWorld) -> None:
 
 
 def _open_model(world: MonthsWorld, runs: StoredRuns, url: str) -> None:
-    """The newest proven checkpoint is of the last step, and has exactly the weights that the members have held."""
+    """The newest proven checkpoint is of the last step. It and the best one have the weights that members held."""
     manifest, _ = runs.newest(lambda: "", (), "")
+    if manifest.id.commit != world.step or not (manifest.ends_early or world.step == world.story.steps):
+        raise ValueError(f"the newest proven checkpoint is {manifest.id.folder}")
+    best, lacking = best_checkpoint(runs.store, manifest, lambda one: runs.doubt(one, lambda: ""), ())
+    if lacking:
+        raise ValueError(f"{lacking[0].id.folder}: {lacking[0].problems[0]}")
+    for one in {manifest.id: manifest, best.id: best}.values():
+        _open_checkpoint(world, runs, url, one)
+
+
+def _open_checkpoint(world: MonthsWorld, runs: StoredRuns, url: str, manifest: Manifest) -> None:
     id, stages = manifest.id, world.spec.layout.stages
-    if id.commit != world.story.steps:
-        raise ValueError(f"the newest proven checkpoint is {id.folder}")
     if world.copies(manifest) < world.spec.checkpoint.keepers - (len(world.homes) - len(world.survivors)):
         raise ValueError(f"too few homes keep {id.folder}")
     sealed = load_keys(runs.store, manifest)
@@ -67,12 +77,12 @@ def _pay(world: MonthsWorld, runs: StoredRuns) -> None:
         missed.fetch(newest=True)
     ledger = Ledger(folder)
     proven = proven_run.follow(ledger.genesis, ledger)
-    if proven.problem or proven.steps != train.steps:
-        raise ValueError(f"the records prove {proven.steps} of {train.steps} steps. {proven.problem}")
+    if proven.problem or proven.steps != world.step:
+        raise ValueError(f"the records prove {proven.steps} of {world.step} steps. {proven.problem}")
     found = stored_runs.StoredRuns()
     shares = shares_of(lineage_of(found, found.add(folder)).runs, SharesConfig(), lambda run, name, peer: name)
     worked = Counter[str]()
-    for step in range(train.steps):
+    for step in range(world.step):
         for name, counted in world.invariants.steps[step].counted.items():
             worked[name] += len(counted) * train.microbatch_size * train.seq_len
     if (paid := Counter({one.name: one.trained_tokens for one in shares if one.share})) != worked:

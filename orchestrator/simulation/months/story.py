@@ -27,6 +27,7 @@ class Feature(StrEnum):
     LIARS = "liars=1"
     SERVING = "serving"
     SPEEDS = "unequal speeds"
+    PATIENCE = "early stopping"
 
 
 class Trouble(StrEnum):
@@ -86,11 +87,12 @@ class Story:
         spec, has = club_spec(len(self.layout), self.steps, self.config), self.features.__contains__
         interval = max(4, spec.averaging.interval) if has(Feature.LOCAL_STEPS) else 1
         store = replace(spec.checkpoint, url=bucket, keepers=0) if has(Feature.BUCKET) else spec.checkpoint
+        train = replace(spec.train, validate_every=3, patience=2) if has(Feature.PATIENCE) else spec.train
         return replace(
             spec,
             layout=replace(spec.layout, replicas=1),  # as the lobby sets it
             optimizer=replace(spec.optimizer, lr=0.01),
-            train=replace(spec.train, num_microbatches=MICROBATCHES, validation_microbatches=1),
+            train=replace(train, num_microbatches=MICROBATCHES, validation_microbatches=1),
             averaging=replace(spec.averaging, interval=interval, growth=1.0),
             consensus=replace(spec.consensus, liars=int(has(Feature.LIARS)), check_share=0.3 * has(Feature.CHECKS)),
             checkpoint=replace(store, interval=self.checkpoint_interval),
@@ -101,7 +103,11 @@ class Story:
 def story_of(seed: int) -> Story:
     """Draw the story of a seed."""
     rng = random.Random(f"months {seed}")
-    features: set[Feature] = {one for one in Feature if one is not Feature.KEEPERS and rng.random() < 0.35}
+    features: set[Feature] = {
+        one for one in Feature if one not in (Feature.KEEPERS, Feature.PATIENCE) and rng.random() < 0.35
+    }
+    if random.Random(f"patience {seed}").random() < 0.35:
+        features.add(Feature.PATIENCE)
     if Feature.BUCKET not in features:
         features.add(Feature.KEEPERS)
     if (config := rng.choice(CONFIGS[:1] + CONFIGS)) != CONFIGS[0]:

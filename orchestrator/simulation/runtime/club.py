@@ -49,7 +49,7 @@ def club_spec(stages: int, steps: int, file: str = "club.yaml") -> ParticipantSp
         model=replace(tiny.model, intermediate_size=512),  # its halves are then nearly equal
         optimizer=replace(tiny.optimizer, lr=1e-4),  # rounding errors stay small for many thousand steps
         layout=replace(shipped.layout, stages=stages),
-        train=replace(shipped.train, steps=steps, seq_len=tiny.train.seq_len, microbatch_size=1),
+        train=replace(shipped.train, steps=steps, seq_len=tiny.train.seq_len, auto_seq_len=False, microbatch_size=1),
         averaging=shipped.averaging,
         consensus=shipped.consensus,
         mesh=MeshConfig(profile=shipped.mesh.profile, hosted=True, contacts=[HOST_ADDRESS]),

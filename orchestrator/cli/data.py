@@ -1,0 +1,67 @@
+"""`tessera data`: shows samples as the model gets them, with the tokens that count in the loss marked."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from itertools import groupby
+
+import numpy as np
+from rich.console import Console
+from rich.text import Text
+
+from actors.interface.counted_tokens import plain_ids
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.data.config import NO_CORPUS
+from orchestrator.data.samples.source import OpenTokens
+from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
+from orchestrator.data.tokens.id_store import Tokens
+from orchestrator.export.text_stream import without_control_codes
+from orchestrator.run.resolve import resolve_data
+
+OPENS, CLOSES = "⟦", "⟧"
+
+
+def data_command(config: RunConfig, options: argparse.Namespace, console: Console) -> int:
+    """Print what the start of a run says about its data, and its first samples. Raises ValueError."""
+    if config.data.source == NO_CORPUS:
+        raise ConfigError("data.source=none has no samples to show. Name the data.")
+    config = resolve_data(config, Console(stderr=True) if options.json else console)
+    source = OpenTokens(config.data, config.train)()
+    found, tokenizer = source.description, ChatTokenizer(source.tokenizer)
+    sample, count = source.train_sample, 2 * config.train.pairs if found.has_pairs else found.train_windows
+    if options.validation:
+        sample, count = (
+            source.validation_sample,
+            2 * config.train.held_out_pairs if found.has_pairs else found.validation_windows,
+        )
+    for number in range(min(count, options.samples * (1 + found.has_pairs))):
+        ids = _without_padding(sample(number))
+        runs = [(bool(counts), list(run)) for counts, run in groupby(ids, lambda token: token >= 0)]
+        texts = [(counts, tokenizer.decode(plain_ids(np.array(run)), special=True)) for counts, run in runs]
+        if options.json:
+            shown = {"ids": plain_ids(ids).tolist(), "counted": (ids >= 0).tolist()}
+            sys.stdout.write(json.dumps(shown | {"text": tokenizer.decode(plain_ids(ids), special=True)}) + "\n")
+            continue
+        name = (
+            f"Pair {number // 2 + 1}, {('chosen', 'rejected')[number % 2]}"
+            if found.has_pairs
+            else f"Sample {number + 1}"
+        )
+        console.print(
+            Text(f"\n{name}: {len(ids):,} tokens, of which the {(ids >= 0).sum():,} in {OPENS} {CLOSES} count", "bold")
+        )
+        parts = (
+            (f"{OPENS}{without_control_codes(text)}{CLOSES}", "green") if counts else without_control_codes(text)
+            for counts, text in texts
+        )
+        console.print(Text.assemble(*parts), soft_wrap=True)
+    return 0
+
+
+def _without_padding(sample: Tokens) -> Tokens:
+    """Return a sample up to its last counted token. Nothing predicts the first one, so that never counts."""
+    ids = np.array(sample[: int(np.flatnonzero(sample >= 0).max(initial=0)) + 1], np.int32)
+    ids[:1] = ~plain_ids(ids[:1])
+    return ids

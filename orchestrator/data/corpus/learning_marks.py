@@ -1,0 +1,55 @@
+"""The keys by which trainers say that a row, a turn or a part is not to be learned, or that it has other media."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+LEARNS = frozenset(
+    [
+        "weight",
+        "label",
+        "kto_tag",
+        "train",
+        "training",
+        "trainable",
+        "learn",
+        "loss",
+        "loss_mask",
+        "loss_scale",
+        "loss_weight",
+        "step_loss_mask",
+    ]
+)
+"""These keys say with a false value or 0 that something is not to be learned."""
+SKIPS = frozenset(("mask", "masked"))
+"""These say it with a true value."""
+DETAILS = frozenset(("train_detail", "train_details", "training_detail"))
+"""These have a list of such marks for ranges of a turn's characters."""
+MEDIA = frozenset(
+    f"{medium}{ending}"
+    for medium in ("image", "video", "audio")
+    for ending in ("", "s", "_url", "_urls", "_path", "_paths")
+)
+_TRUTHS = dict.fromkeys(("true", "1", "1.0", "yes"), True) | dict.fromkeys(("false", "0", "0.0", "no"), False)
+
+
+def marks_in(thing: Mapping[Any, Any]) -> dict[str, bool]:
+    """Return the keys that say whether to learn something, with what they say. Other values than truths say nothing."""
+    found = {}
+    for key, value in thing.items():
+        if key in DETAILS and isinstance(value, list):
+            found[key] = all(all(marks_in(one).values()) for one in value if isinstance(one, Mapping))
+        elif (key in LEARNS or key in SKIPS) and (truth := _TRUTHS.get(str(value).strip().lower())) is not None:
+            found[key] = truth == (key in LEARNS)
+    return found
+
+
+def medium_in(thing: Mapping[Any, Any]) -> str:
+    """Return a key that brings an image, a sound or a video, or nothing."""
+    return next((key for key, value in thing.items() if key in MEDIA and not is_empty(value)), "")
+
+
+def is_empty(value: object) -> bool:
+    """Whether a value says nothing. Tables have empty texts for that, and pandas has NaN."""
+    return value is None or value != value or value in ("", "[]", [], {})

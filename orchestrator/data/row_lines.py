@@ -1,0 +1,31 @@
+"""Says what became of the parts of rows that the model does not learn as the file has them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from orchestrator.data.notes import Notes, Topic
+
+
+def row_lines(notes: Notes) -> Iterator[str]:
+    """Yield a sentence for each thing that was dropped, ignored or read in a way of its own."""
+    if lost := _listed(notes, Topic.LOST):
+        yield f"Warning: the chat template drops {lost}. data.chat_template names another template."
+    for why, number, places in notes.of(Topic.UNLEARNED):
+        yield f"Not learned: an answer {why}, in {_rows(number)} ({places[0]})."
+    if keys := _listed(notes, Topic.IGNORED):
+        yield f"Ignored keys: {keys}."
+    for what_counts, number, _ in notes.of(Topic.WRITTEN):
+        yield f"The chat template has written {_rows(number)} already. They are taken as they are, and {what_counts}."
+    if names := _listed(notes, Topic.AS_TOKEN):
+        yield f"The names of special tokens inside turns are read as those tokens: {names}."
+    if notes.total(Topic.ENDLESS):
+        yield "Warning: the chat template writes no known end token after an answer, so answers may not end."
+
+
+def _listed(notes: Notes, topic: Topic) -> str:
+    return "; ".join(f"{kind} in {_rows(number)} ({places[0]})" for kind, number, places in notes.of(topic))
+
+
+def _rows(number: int) -> str:
+    return f"{number:,} row{'s' * (number != 1)}"

@@ -1,0 +1,118 @@
+"""The sizes of a run that follow from its data: `train.seq_len=auto`, `train.epochs`, and the numbers of pairs."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import math
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from checkpoint.catalog import newest_good
+from checkpoint.storage.store import Store
+from orchestrator.config.checks import check
+from orchestrator.config.pretrained import warmup_steps
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.config.started_model import ROSTER
+from orchestrator.data.config import NO_CORPUS
+from orchestrator.data.samples.source import DataDescription, OpenTokens, describe
+from orchestrator.saved.changed_settings import is_same_corpus, saved_settings
+from sharding.train_config import TrainConfig
+
+FEW_HELD_OUT = 30
+"""With fewer pairs, an accuracy is uncertain by more than about a tenth."""
+USUAL_LENGTH, MAX_LENGTH, TEXT_LENGTH = 2048, 8192, 512
+"""Memory grows with the length. So a few conversations do not raise it above the first, and none above the second."""
+
+
+def with_data_sizes(config: RunConfig, on_build: Callable[[], None] = lambda: None) -> RunConfig:
+    """Return the config with these sizes. Tickets and invitations have them already. Raises ValueError."""
+    train, site = config.train, config.site
+    if not (train.auto_seq_len or train.epochs or train.has_pairs):
+        return config
+    if site.trains and site.is_invited:
+        train = _invited(config)
+    elif site.trains and site.starts_all and config.data.source != NO_CORPUS:
+        train = (
+            replace(train, seq_len=_resumed_length(config) or _length(config, on_build))
+            if train.auto_seq_len
+            else train
+        )
+        train = _counted(train, describe(config.data, train, on_build)) if train.epochs or train.has_pairs else train
+    optimizer = (
+        replace(config.optimizer, warmup_steps=warmup_steps(train.steps)) if train.auto_warmup else config.optimizer
+    )
+    config = replace(
+        config, optimizer=optimizer, train=replace(train, epochs=0.0, auto_seq_len=False, auto_warmup=False)
+    )
+    check(config)
+    return config
+
+
+def _length(config: RunConfig, on_build: Callable[[], None]) -> int:
+    wanted = 2
+    for corpus in OpenTokens(config.data, config.train).corpora(on_build):
+        if corpus.index is None:  # a small text has to give enough samples to hold some out
+            wanted = max(wanted, min(TEXT_LENGTH, max(16, corpus.record.tokens // 32)))
+        else:
+            lengths = corpus.index[:, 0] - 1  # the last token is only a label
+            most = min(MAX_LENGTH, max(USUAL_LENGTH, int(np.percentile(lengths, 99, method="higher"))))
+            wanted = max(wanted, min(most, int(lengths.max())))
+    return min(filter(None, (wanted, config.model.max_positions, config.model.sliding_window)))
+
+
+def _resumed_length(config: RunConfig) -> int:
+    """Return the length of the checkpoints that the run resumes, if they are of the same tokens; else 0."""
+    with contextlib.suppress(ValueError, KeyError):  # choosing the checkpoint says what is wrong with it
+        if config.checkpoint.resume:
+            manifest, _ = newest_good(Store.open(config.checkpoint.resume))
+            train = replace(config.train, seq_len=int(saved_settings(manifest)["train"]["seq_len"]))
+            data = replace(config.data, fingerprint=describe(config.data, train).fingerprint)
+            return train.seq_len if is_same_corpus(manifest, replace(config, data=data, train=train)) else 0
+    return 0
+
+
+def _counted(train: TrainConfig, found: DataDescription) -> TrainConfig:
+    samples = min(found.train_windows, 2 * train.pairs) if train.has_pairs and train.pairs else found.train_windows
+    if train.epochs:
+        steps = math.ceil(round(train.epochs * samples / (train.num_microbatches * train.microbatch_size), 9))
+        train = replace(train, steps=max(1, steps))
+    if not train.has_pairs:
+        return train
+    pairs = min(samples // 2, train.pairs or max(1, train.steps * train.pairs_per_step))
+    held_out = min(found.validation_windows, train.validation_microbatches * train.microbatch_size) // 2
+    return replace(train, pairs=pairs, held_out_pairs=held_out)
+
+
+def _invited(config: RunConfig) -> TrainConfig:
+    train = config.train
+    names = (
+        ["seq_len"] * train.auto_seq_len
+        + ["steps"] * bool(train.epochs)
+        + ["pairs", "held_out_pairs"] * train.has_pairs
+    )
+    try:
+        sizes = json.loads((config.site.folder / ROSTER).read_bytes())["sizes"]
+        given: dict[str, Any] = {name: int(sizes[name]) for name in names}
+    except (OSError, ValueError, LookupError, TypeError):
+        raise ConfigError(
+            f"The invitation in {config.site.folder} does not say train.{names[0]}. Set it to a number."
+        ) from None
+    return replace(train, **given)
+
+
+def pair_lines(config: RunConfig) -> list[str]:
+    """Return what a user should know before a preference tuning; nothing for another run."""
+    train = config.train
+    if not train.has_pairs:
+        return []
+    lines = [
+        f"Preference tuning with beta {train.dpo_beta:g}. Before the first update, {train.scoring_length:,} more steps "
+        f"let the reference score {train.pairs:,} pairs to train on and {train.held_out_pairs:,} to validate on."
+    ]
+    if train.validate_every and train.held_out_pairs < FEW_HELD_OUT:
+        lines.append("The accuracy of so few pairs says little: raise train.validation_microbatches and data.holdout.")
+    return lines
