@@ -17,6 +17,7 @@ scripts/bench drift [--codec NAME] [--json PATH]
 scripts/bench finetune [--only FIGURE ...] [--repeats N] [--json PATH]
 scripts/bench large [--only FIGURE ...] [--repeats N] [--json PATH]
 scripts/bench preference [--only FIGURE ...] [--set section.key=value ...] [--json PATH]
+scripts/bench families [--only FIGURE ...] [--family TYPE ...] [--table PAGE] [--repeats N] [--json PATH]
 scripts/bench serve [--only FIGURE ...] [--repeats N] [--json PATH]
 scripts/bench tickets [--json PATH] [section.key=value ...]
 scripts/bench club [--output FOLDER] [--json PATH]
@@ -44,6 +45,7 @@ from benchmarks.cheating import command as cheating
 from benchmarks.codecs import command as codecs
 from benchmarks.devices import gpu, local
 from benchmarks.drift import command as drift
+from benchmarks.families import command as families
 from benchmarks.finetune import command as finetune
 from benchmarks.homes import links as homes
 from benchmarks.hostile import measure as hostile
@@ -75,6 +77,7 @@ BENCHMARKS = {
     "finetune": finetune,
     "large": large,
     "preference": preference,
+    "families": families,
     "serve": serve,
     "hostile": hostile,
     "homes": homes,

@@ -10,6 +10,7 @@ from typing import Annotated, Any, Literal
 
 from annotated_types import Interval
 
+from sharding.architecture import Architecture, LayerCosts, parse_architecture
 from sharding.overrides import apply_overrides
 
 PresetName = Literal["tiny-1.5m", "small-6m", "10m", "50m", "125m", "350m", "1b", "3b", "8b"]
@@ -40,8 +41,8 @@ class ModelConfig:
     dtype: Literal["fp32", "bf16"] = "fp32"
     """Type of parameters and activations. With bf16, the optimizer keeps fp32 master weights."""
     pretrained: str = ""
-    """Start from this model: a name on the Hugging Face Hub or a folder, with safetensors of Llama 2 or 3, SmolLM2,
-    Mistral, Qwen2.5 or Qwen3. It decides the sizes, and is the default of `data.tokenizer`. Empty: random values."""
+    """Start from this model: a name on the Hugging Face Hub or a folder, with safetensors of a causal language model
+    that transformers knows. It decides the sizes, and is the default of `data.tokenizer`. Empty: random values."""
     revision: str = ""
     """Branch, tag or commit of `pretrained` on the Hub. Empty: `main`. The launcher replaces it by the commit."""
     pretrained_hash: str = ""
@@ -52,7 +53,8 @@ class ModelConfig:
     """An adapter's output is multiplied by lora_alpha / lora_rank, as in peft."""
     lora_targets: list[str] = field(default_factory=lambda: ["q_proj", "v_proj"], hash=False)
     """The matrices of each block that get an adapter, as in peft: of q_proj, k_proj, v_proj, o_proj, gate_proj, up_proj
-    and down_proj, or `all-linear` for all of them."""
+    and down_proj, or `all-linear` for all of them. Other architectures have other names; for one without q_proj
+    and v_proj, the default is `all-linear`."""
     frozen: Literal["model", "bf16", "int8", "nf4"] = "model"
     """How LoRA's frozen weights are held. `model`: in the type that a shard computes with. `bf16` takes 2 bytes a
     parameter, `int8` 1.06, and `nf4` 0.56 (QLoRA; it needs the extra `nf4`). Embedding and head are not quantised."""
@@ -106,6 +108,37 @@ class ModelConfig:
     resumes."""
     adapter_hash: str = ""
     """Hash of its weights, set by the launcher. Another adapter is refused."""
+    implementation: Literal["auto", "transformers"] = "auto"
+    """What computes a pretrained model. `auto`: Tessera's own decoder if it has the architecture, and else the modules
+    of transformers. `transformers`: always those."""
+    architecture: str = field(default="", repr=False)
+    """The description of a model that is computed with transformers' modules; see `sharding.architecture`."""
+    layer_costs: list[Annotated[int, Interval(ge=0, le=10**15)]] = field(default_factory=list, hash=False)
+    """The `LayerCosts` of its kinds of layers, one after the other."""
+    transformers_version: str = ""
+    """The version of transformers that all machines of such a run must have, without its last number."""
+
+    @property
+    def generic(self) -> Architecture | None:
+        """The model's description, unless the own decoder computes it. Raises ValueError if it is damaged."""
+        return parse_architecture(str(self.architecture)) if self.architecture else None
+
+    @property
+    def boundary_width(self) -> int:
+        """The values of a token that travel between stages. A few architectures have several residual streams."""
+        return self.generic.width if self.generic else self.hidden_size
+
+    @property
+    def can_pack(self) -> bool:
+        """Whether the layers can keep several texts in one row apart."""
+        return self.generic.can_pack if self.generic else not self.block
+
+    def measured(self, layers: range) -> list[LayerCosts]:
+        """Return the costs of these layers if they were measured, which is so for transformers' modules."""
+        size, kinds = len(LayerCosts._fields), self.generic.layers if self.generic and self.layer_costs else ()
+        return [
+            LayerCosts(*self.layer_costs[size * one : size * (one + 1)]) for one in kinds[layers.start : layers.stop]
+        ]
 
     @property
     def is_pretrained(self) -> bool:

@@ -35,7 +35,7 @@ def most_kept(spec: ParticipantSpec) -> int:
 
     With less, shards wait for the network; with more, a peer that floods takes more memory.
     """
-    shape = (spec.train.microbatch_size, spec.train.seq_len, spec.model.hidden_size)
+    shape = (spec.train.microbatch_size, spec.train.seq_len, spec.model.boundary_width)
     boundary = [
         sum(
             TensorSpec(array.dtype, array.shape).nbytes
@@ -207,7 +207,7 @@ class TensorAdmission:
             codec_for(coding, spec.codec.at(boundary)),
             spec.model,
             Direction.FORWARD if isinstance(message, Forward) else Direction.BACKWARD,
-        ).arrays((train.microbatch_size, train.seq_len, spec.model.hidden_size))
+        ).arrays((train.microbatch_size, train.seq_len, spec.model.boundary_width))
         return tuple(TensorSpec(array.dtype, array.shape) for array in arrays)
 
 

@@ -65,6 +65,7 @@ def participant_memory(spec: ParticipantSpec) -> MemoryEstimate:
         return training
     per_token = cache_bytes_per_token(spec.model, spec.stage, spec.local)
     caches = min(serve.cache_mb << 20, serve.max_requests * max_context(spec) * per_token)
+    caches += serve.max_requests * sum(one.state for one in spec.model.measured(spec.stage.layers))
     return serving_memory(spec, spec.stage, caches, on_gpu=on_gpu, training=training, copies=MAX_VERSIONS)
 
 

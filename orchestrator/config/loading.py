@@ -16,7 +16,7 @@ from orchestrator.config.added_settings import without_added_defaults
 from orchestrator.config.checks import check
 from orchestrator.config.given import Given, config_files, from_argument, from_file, from_mapping, verbatim
 from orchestrator.config.old_settings import OldSettings
-from orchestrator.config.pretrained import with_pretrained
+from orchestrator.config.pretrained import check_generic, with_pretrained
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.settings import RESULTS, settings
 from orchestrator.config.validation import validated
@@ -63,6 +63,7 @@ def load(
             old.imply(f"codec.name=dense, because {origin} is from before codecs")
     finally:  # an error has the new names, which the warning explains
         (warn or sys.stderr.write)(old.warning())
+    check_generic(config.model)
     check(config)
     return config
 
@@ -161,6 +162,7 @@ def shared_values(config: RunConfig) -> dict[str, Any]:
     shared["shares"] = dataclasses.asdict(config.shares)
     shared["consensus"] = dataclasses.asdict(config.consensus)
     del shared["model"]["block_flops"], shared["model"]["block_activations"]  # they depend on the version of torch
+    del shared["model"]["layer_costs"]
     if config.model.pretrained_hash:  # sites may have the same files anywhere
         del shared["model"]["pretrained"], shared["model"]["revision"], shared["model"]["adapter"]
     if config.data.fingerprint:  # it says all that matters, so sites may have their corpus and tokenizer anywhere

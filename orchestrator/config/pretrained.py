@@ -6,9 +6,11 @@ from orchestrator.config.given import Given
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.started_model import invited_model, resumed_model
 from orchestrator.config.validation import validated
+from sharding.architecture import ALL_LINEAR, parse_architecture
 from sharding.codecs.formats import MAX_PRETRAINED_RATIO, UNCALIBRATED_RATIO
 from sharding.config import ModelConfig
-from sharding.pretrained.families import model_settings
+from sharding.generic.version import check_transformers
+from sharding.inspection.settings import pretrained_settings
 from sharding.pretrained.files import commit_of
 from sharding.pretrained.hub import PretrainedError
 
@@ -17,6 +19,7 @@ FULL_RATE, LORA_RATE = 2e-5, 2e-4
 DPO_DIVISOR = 10
 """Preference tuning takes lower rates: its loss does not keep the model from unlearning both answers."""
 WARMUP_SHARE, MAX_WARMUP_STEPS = 0.05, 100
+OWN_DECODER = ("rope_", "norm_eps", "family", "head_dim", "sliding_window")
 CHANGEABLE = ("model.rope_", "model.norm_eps", "model.pad_token_id")
 """Settings of the model with which its weights still fit, such as YaRN for longer texts."""
 
@@ -47,6 +50,8 @@ def with_pretrained(config: RunConfig, given: Given) -> RunConfig:
         "train.auto_warmup": bool(config.train.epochs) and "optimizer.warmup_steps" not in given,
         "codec.ratio": float(UNCALIBRATED_RATIO),
     }
+    if described := decided.get("model.architecture"):
+        defaults |= _generic_defaults(described, model)
     if tokenizer and given.get("data.tokenizer", model.pretrained) == model.pretrained:
         given = {"data.tokenizer_revision": revision} | given | {"data.tokenizer": tokenizer}
     chosen = defaults | decided | given | {"model.revision": revision}
@@ -58,6 +63,32 @@ def warmup_steps(steps: int) -> int:
     return min(MAX_WARMUP_STEPS, round(WARMUP_SHARE * steps))
 
 
+def _generic_defaults(described: str, model: ModelConfig) -> Given:
+    """Return the defaults that depend on a model's layers. Raises ConfigError for settings that they would ignore."""
+    for name, usual in vars(ModelConfig()).items():
+        if name.startswith(OWN_DECODER) and getattr(model, name) != usual:
+            raise ConfigError(
+                f"model.{name} is a setting of Tessera's own decoder. transformers computes this model as its "
+                "config.json says: change it there, in a copy of the model's folder."
+            )
+    try:
+        has_usual = all(parse_architecture(described).targets([one]) for one in ModelConfig().lora_targets)
+    except ValueError as error:
+        raise ConfigError(str(error)) from None
+    return {} if has_usual else {"model.lora_targets": [ALL_LINEAR]}
+
+
+def check_generic(model: ModelConfig) -> None:
+    """Raise ConfigError unless this machine can compute a model that needs transformers."""
+    if (model.architecture or model.implementation != "auto") and not model.is_pretrained:
+        raise ConfigError("model.implementation needs model.pretrained: a new model has Tessera's own decoder.")
+    try:
+        if model.generic:
+            check_transformers(model.transformers_version)
+    except ValueError as error:
+        raise ConfigError(str(error)) from None
+
+
 def _model_settings(config: RunConfig) -> Given:
     """Return the settings that the model's files decide. A resumed full fine-tuning does without them if need be."""
     model = config.model
@@ -65,7 +96,7 @@ def _model_settings(config: RunConfig) -> Given:
         return {}
     try:
         revision = commit_of(model.pretrained, model.revision)
-        found = model_settings(model.pretrained, revision) | {"revision": revision}
+        found = pretrained_settings(model.pretrained, revision, model.implementation) | {"revision": revision}
     except PretrainedError as error:
         if saved := resumed_model(config):
             return saved
@@ -86,8 +117,9 @@ def check_pretrained(config: RunConfig) -> None:
         raise ConfigError("model.lora_dropout needs model.lora_rank: only the inputs of adapters are dropped.")
     if 0 < model.sliding_window < length and not config.train.auto_seq_len:
         raise ConfigError(
-            f"The model attends only to the last {model.sliding_window} tokens, and Tessera has no sliding window: set "
-            f"train.seq_len={length} to at most {model.sliding_window}."
+            f"The model attends only to the last {model.sliding_window} tokens, and the own decoder has no sliding "
+            f"window: set model.implementation=transformers, or train.seq_len={length} to at most "
+            f"{model.sliding_window}."
         )
     if model.is_pretrained:
         _check_ratios(config)

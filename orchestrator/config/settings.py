@@ -23,7 +23,7 @@ _RESULTS = {
     "checkpoint": "first_sample first_timeline held_out owner training resume_manifest resumed_best keepers",
     "codec": "calibration_steps",
     "train": "held_out_pairs scoring_steps auto_seq_len auto_warmup",
-    "model": "pretrained_hash added_tokens adapter_hash "
+    "model": "pretrained_hash added_tokens adapter_hash architecture layer_costs transformers_version "
     "published_4bit block_hash block_sizes block_flops block_activations",
     "serve": "kept_channels",
     "mesh": "joins trusted_decision hosted has_ticket contacts",

@@ -19,6 +19,7 @@ ROSTER = "roster.json"
 """In the folder of an invitation."""
 CHOSEN = (
     "preset",
+    "implementation",
     "dtype",
     "frozen",
     "pretrained",

@@ -27,6 +27,7 @@ from orchestrator.export.safetensors_files import write_shards, write_weights
 from orchestrator.export.saved_model import SavedModel
 from orchestrator.export.token_rows import with_row_adapters
 from orchestrator.export.weights import adapter_weights, model_weights, modules_with_rows
+from sharding.config import ModelConfig
 from sharding.plan.presets import adapted_matrices
 from sharding.pretrained.config_file import config_of
 from sharding.pretrained.families import settings_of
@@ -148,7 +149,7 @@ def _adapter_config(saved: SavedModel) -> dict[str, Any]:
         raise ExportError("This model was trained without LoRA, so it has no adapter. Leave --adapter out.")
     base = model if is_from_hub(model) else saved.required_base()
     original = base_file(saved.base, CONFIG)
-    if saved.boundaries or (original and _computes_otherwise(saved, original)):
+    if saved.boundaries or (original and not model.generic and _computes_otherwise(saved, original)):
         raise ExportError(
             "The run has changed how the base model computes (codec, model.rope_… or model.norm_eps), which an adapter "
             "cannot say. Leave --adapter out."
@@ -161,10 +162,18 @@ def _adapter_config(saved: SavedModel) -> dict[str, Any]:
         "r": model.lora_rank,
         "lora_alpha": int(model.lora_alpha) if model.lora_alpha == int(model.lora_alpha) else model.lora_alpha,
         "lora_dropout": model.lora_dropout,
-        "target_modules": adapted_matrices(model),
+        "target_modules": _target_modules(model),
         "bias": "none",
         "inference_mode": True,
     }
+
+
+def _target_modules(model: ModelConfig) -> list[str]:
+    """Short names would also match the layers of an encoder of images, and the matrices of experts."""
+    if not (found := model.generic):
+        return adapted_matrices(model)
+    matrices = ((layer, one) for layer in range(model.num_layers) for one in found.kind(layer).matrices)
+    return [f"{found.layers_path}.{layer}.{one.module}" for layer, one in matrices if one.is_target(model.lora_targets)]
 
 
 def _computes_otherwise(saved: SavedModel, original: dict[str, Any]) -> bool:

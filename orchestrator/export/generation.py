@@ -34,14 +34,15 @@ from sharding.config import ModelConfig
 from sharding.generation.batch import NOT_FINITE, SamplingRule, Score, seed_of
 from sharding.generation.scores import read_score, score_table
 from sharding.generation.token_choice import choose_tokens
+from sharding.inspection.settings import pretrained_settings, with_installed_transformers
 from sharding.model.initial_values import InitialValues
+from sharding.model.interface import StageModule
 from sharding.model.kv_cache import KVCache, growing_attention
 from sharding.model.sampling import Sampling
-from sharding.model.stage import Stage, build_stage
+from sharding.model.stage import build_stage
 from sharding.plan.partition import whole_stage
 from sharding.plan.presets import parameter_count
 from sharding.pretrained.adapters import Adapter, is_adapter_source
-from sharding.pretrained.families import model_settings
 from sharding.pretrained.files import commit_of
 from sharding.pretrained.names import is_adapter
 
@@ -54,7 +55,7 @@ PROMPT_PIECE = 256
 class TextModel:
     """A model with its tokenizer. It writes one text at a time."""
 
-    module: Stage
+    module: StageModule
     config: ModelConfig
     tokenizer: ChatTokenizer
     end_ids: tuple[int, ...]
@@ -198,7 +199,7 @@ def load_pretrained(source: str, *, device: str = "cpu", dtype: str = "fp32") ->
         Adapter(source).check_fits(settings.model)
         return _pretrained(settings.model, ChatTokenizer(chosen_tokenizer(settings.data).parse()), device, dtype)
     revision = commit_of(source, "")
-    config = ModelConfig(pretrained=source, revision=revision, **model_settings(source, revision))
+    config = ModelConfig(pretrained=source, revision=revision, **pretrained_settings(source, revision))
     return _pretrained(config, ChatTokenizer(read_tokenizer(source, revision).parse()), device, dtype)
 
 
@@ -209,10 +210,11 @@ def _pretrained(config: ModelConfig, tokenizer: ChatTokenizer, device: str, dtyp
     return TextModel(module, config, tokenizer, ends, tokenizer.has_own_template, config.max_positions)
 
 
-def _build(config: ModelConfig, saved: SavedModel | None, device: str, dtype: str) -> Stage:
+def _build(config: ModelConfig, saved: SavedModel | None, device: str, dtype: str) -> StageModule:
     """Build the whole model from a checkpoint, and what that lacks from the pretrained model."""
     config = dataclasses.replace(config, dtype="bf16" if dtype == "bf16" else "fp32", block_hash="")  # as it is now
     _check_device(config, device)
+    config = with_installed_transformers(config)
     pretrained = InitialValues(config, 0) if saved is None or config.lora_rank else None
 
     def value(name: str, shape: Sequence[int]) -> Tensor:

@@ -20,7 +20,7 @@ from checkpoint.storage.atomic_file import fsync_handle
 from sharding.pretrained.files import INDEX, SINGLE
 
 Floats = npt.NDArray[np.float32]
-TYPES = {"float32": "F32", "bfloat16": "BF16", "float16": "F16"}
+TYPES = {"float32": "F32", "bfloat16": "BF16", "float16": "F16", "int64": "I64"}
 """torch's name -> that of the format."""
 PIECE_VALUES = 1 << 19
 """Of a tensor that are in memory together."""

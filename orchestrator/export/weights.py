@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 import numpy as np
 
@@ -11,15 +11,23 @@ from checkpoint.format.errors import DivergedError
 from checkpoint.format.slices import TensorSlice
 from orchestrator.export.safetensors_files import Floats, Weight, narrowed, read_weights, row_ranges, widened
 from orchestrator.export.saved_model import SavedModel
+from orchestrator.export.stored_forms import as_stored, buffer_types
 from orchestrator.export.token_rows import row_adapter, with_changed_rows
+from sharding.architecture import Stored
 from sharding.config import ModelConfig
 from sharding.plan.partition import whole_stage
-from sharding.plan.presets import adapted_matrices
 from sharding.pretrained.files import WeightFiles
 from sharding.pretrained.hub import PretrainedError, cached_file, is_folder
 from sharding.pretrained.model_tensors import ModelTensors
-from sharding.pretrained.names import EMBEDDING, HEAD, hub_name, is_adapter
-from sharding.pretrained.stage_tensors import parameter_shapes, required_tensor, stored_names
+from sharding.pretrained.names import EMBEDDING, HEAD, is_adapter
+from sharding.pretrained.stage_tensors import (
+    parameter_shapes,
+    required_tensor,
+    stage_places,
+    stored_names,
+    stored_place,
+    table_names,
+)
 
 
 def saved_tensor(saved: SavedModel, name: str, shape: tuple[int, ...]) -> Iterator[Floats]:
@@ -34,7 +42,12 @@ def saved_tensor(saved: SavedModel, name: str, shape: tuple[int, ...]) -> Iterat
 
 def trained_weight(saved: SavedModel, name: str, shape: tuple[int, ...]) -> Weight:
     """Return a parameter of the checkpoint, by our name for it."""
-    return Weight(hub_name(name), shape, "float32", lambda: saved_tensor(saved, f"model.{name}", shape))
+    return Weight(
+        stored_place(saved.model, name, shape).name,
+        shape,
+        "float32",
+        lambda: saved_tensor(saved, f"model.{name}", shape),
+    )
 
 
 def adapter_weights(saved: SavedModel) -> list[Weight]:
@@ -49,9 +62,9 @@ def adapter_weights(saved: SavedModel) -> list[Weight]:
 
 def modules_with_rows(model: ModelConfig) -> dict[str, str]:
     """Return transformers' names of the embedding and the head by ours, if some of their rows are trained."""
-    return {
-        end: hub_name(f"{end}.weight").removesuffix(".weight") for end in ("embedding", "head") if model.trained_tokens
-    }
+    paths = [one.path for one in model.generic.tables] if model.generic else [EMBEDDING, HEAD]
+    ends = zip(("embedding", "head"), paths, strict=True)
+    return {end: path.removesuffix(".weight") for end, path in ends if model.trained_tokens}
 
 
 def _changed_rows(saved: SavedModel, end: str) -> Floats:
@@ -65,24 +78,45 @@ def model_weights(saved: SavedModel, dtype: str) -> tuple[list[Weight], bool]:
     Without a `dtype`, they have the types of the pretrained model if that loses nothing, and else fp32.
     Raises CheckpointError, PretrainedError.
     """
-    model = saved.model
-    shapes = {name: one for name, one in parameter_shapes(model, whole_stage(model)).items() if not is_adapter(name)}
-    if model.lora_rank:
+    model, original = saved.model, _original(saved)
+    shapes, places = parameter_shapes(model, whole_stage(model)), stage_places(model, whole_stage(model))
+    grouped: dict[str, list[str]] = {}
+    for name, place in places.items():
+        grouped.setdefault(place.name, []).append(name)
+    weights: dict[str, Weight] = {}
+    for stored, names in grouped.items():
+        place = places[names[0]]
+        if model.lora_rank:
+            weights[stored] = _merged(saved, names[0], _frozen(model, original, place), shapes)
+        else:
+            weights[stored] = as_stored([trained_weight(saved, name, shapes[name]) for name in names], place)
+    embedding, head = table_names(model)
+    is_tied = model.tie_embeddings and _are_equal(weights[embedding], weights[head])
+    if is_tied and head not in original:
+        del weights[head]
+    if model.generic:  # its config also names the parts that no stage has, such as an encoder of images
+        weights |= {name: one for name, one in original.items() if name not in weights}
+    buffers = buffer_types(model, places, original)
+    typed = _in_type(saved, [one for name, one in weights.items() if name not in buffers], dtype, original)
+    return [*typed, *(dataclasses.replace(weights[name], dtype=one) for name, one in buffers.items())], is_tied
+
+
+def _original(saved: SavedModel) -> dict[str, Weight]:
+    """Return the tensors of the pretrained model, if the export needs them or this machine has them anyway."""
+    if saved.model.lora_rank or (saved.model.generic and saved.model.generic.has_towers):
         original = _base_weights(saved.required_base())
-        original |= _with_added_rows(saved.required_base(), original)
-        weights = [_merged(saved, name, _frozen(model, original, name, one)) for name, one in shapes.items()]
-    else:
-        original = _base_weights(saved.base) if saved.base is not None and _is_here(saved.base) else {}
-        weights = [trained_weight(saved, name, one) for name, one in shapes.items()]
-    is_tied = model.tie_embeddings and _are_equal(weights[0], weights[-1])
-    if is_tied and HEAD not in original:
-        weights.pop()
+        return original | _with_added_rows(saved.required_base(), original)
+    return _base_weights(saved.base) if saved.base is not None and _is_here(saved.base) else {}
+
+
+def _in_type(saved: SavedModel, weights: list[Weight], dtype: str, original: dict[str, Weight]) -> list[Weight]:
+    model = saved.model
     if dtype:
-        return _typed(weights, dtype), is_tied
+        return _typed(weights, dtype)
     candidates = [_typed(weights, one) for one in ("bfloat16", "float16") if model.pretrained_hash]
     if original:
         candidates = [[dataclasses.replace(one, dtype=original.get(one.name, one).dtype) for one in weights]]
-    return next((one for one in candidates if all(map(_is_exact, one))), _typed(weights, "float32")), is_tied
+    return next((one for one in candidates if all(map(_is_exact, one))), _typed(weights, "float32"))
 
 
 def _typed(weights: Sequence[Weight], dtype: str) -> list[Weight]:
@@ -122,29 +156,31 @@ def _with_added_rows(base: ModelConfig, original: dict[str, Weight]) -> dict[str
         table = required_tensor(base, ModelTensors(base).find, weight.name, shape)
         return dataclasses.replace(weight, shape=shape, pieces=lambda: map(table.floats, row_ranges(shape)))
 
-    return {name: extended(original[name]) for name in (EMBEDDING, HEAD) if base.added_tokens and name in original}
+    return {name: extended(original[name]) for name in table_names(base) if base.added_tokens and name in original}
 
 
-def _frozen(model: ModelConfig, original: dict[str, Weight], name: str, shape: tuple[int, ...]) -> Weight:
-    wanted = hub_name(name)
+def _frozen(model: ModelConfig, original: dict[str, Weight], place: Stored) -> Weight:
+    wanted, shape = place.name, place.shape
     found = next((original[one] for one in stored_names(model, wanted) if one in original), None)
     if found is None or found.shape != shape:
         raise PretrainedError(f"The model {model.pretrained} has no tensor {wanted} of shape {shape}.")
     return dataclasses.replace(found, name=wanted)
 
 
-def _merged(saved: SavedModel, name: str, frozen: Weight) -> Weight:
+def _merged(saved: SavedModel, name: str, frozen: Weight, shapes: Mapping[str, tuple[int, ...]]) -> Weight:
     """Return W + alpha / rank * B A if the matrix has an adapter."""
     model, layer = saved.model, name.removesuffix(".weight")
     if layer in modules_with_rows(model):
         return with_changed_rows(frozen, model.trained_tokens, _changed_rows(saved, layer))
-    if frozen.name.split(".")[-2] not in adapted_matrices(model) or layer == name:
+    if f"{layer}.lora_A.weight" not in shapes:
         return frozen
-    (outputs, inputs), rank = frozen.shape, model.lora_rank
+    (outputs, inputs), rank = shapes[name], model.lora_rank
 
     def pieces() -> Iterator[Floats]:
         down = np.concatenate([*saved_tensor(saved, f"model.{layer}.lora_A.weight", (rank, inputs))])
         up = np.concatenate([*saved_tensor(saved, f"model.{layer}.lora_B.weight", (outputs, rank))])
+        if stored_place(model, name, shapes[name]).transposed:
+            up, down = down.T, up.T
         for rows, values in zip(row_ranges(frozen.shape), frozen.pieces(), strict=True):
             change = up[rows.start : rows.stop] @ down * np.float32(model.lora_alpha / rank)
             yield np.where(change == 0, values, values + change)  # adding 0 would change the sign of -0

@@ -22,6 +22,7 @@ from orchestrator.hosting.notice import Notice
 from orchestrator.hosting.training import Training
 from orchestrator.run.participants.run_settings import flat, is_decided
 from orchestrator.trustee.members import check_hosted_trustees
+from sharding.generic.version import requirement
 
 DEFAULTS = {
     "run_id": "club",
@@ -74,7 +75,7 @@ def with_own_store(config: RunConfig, folder: Path) -> RunConfig:
 
 def asked_settings(config: RunConfig) -> dict[str, Any]:
     """Return the settings of a config that cannot change once its training has begun."""
-    free = ("model.block_flops", "model.block_activations")  # they depend on the version of torch
+    free = ("model.block_flops", "model.block_activations", "model.layer_costs")  # they depend on the version of torch
     found = {key: value for key, value in flat(as_dict(config)) if is_decided(key) and key not in free}
     plain: dict[str, Any] = json.loads(json.dumps(found | {"checkpoint.url": config.checkpoint.url}))
     return plain
@@ -83,6 +84,16 @@ def asked_settings(config: RunConfig) -> dict[str, Any]:
 def check_unchanged(training: Training, asked: Mapping[str, Any]) -> None:
     """Raise ConfigError if a repeated command asks for another training than the one that has begun."""
     changed = [key for key, value in training.asked.items() if asked.get(key, value) != value]
+    if "model.transformers_version" in changed and (version := training.asked["model.transformers_version"]):
+        raise ConfigError(
+            f"The training {training.run_id} has begun with a model in transformers {version}: to go on, keep that "
+            f"model and run `pip install '{requirement(version)}'`."
+        )
+    if "model.architecture" in changed:
+        raise ConfigError(
+            f"The training {training.run_id} has begun with another model, or another config.json of it: set "
+            "model.pretrained and model.implementation back to go on, or choose another run_id for a new training."
+        )
     if changed:
         key = min(changed, key=lambda one: one.startswith("optimizer."))  # some of those follow from others
         raise ConfigError(

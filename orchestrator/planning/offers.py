@@ -124,7 +124,7 @@ class _Planner:
             for one, line in zip(offers, lines, strict=True)
         ]
         self._forecasts = LayoutForecasts(config, self._machines)
-        self._search = PlacementSearch(self._machines, config.model.num_layers, self._cost)
+        self._search = PlacementSearch(self._machines, config.model.num_layers, self._cost, config.model)
 
     def _cost(self, stage: StageSpec) -> StageCost:
         """A stage is above the exact limit only if so few stages leave no choice, as with two halves."""

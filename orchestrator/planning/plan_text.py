@@ -17,6 +17,7 @@ from orchestrator.planning.limits import LimitKind, speed_limit
 from orchestrator.planning.run_plan import RunPlan
 from orchestrator.planning.steps.pipeline_simulation import PipelineTimes
 from orchestrator.planning.traffic_settings import loss_costs
+from orchestrator.telemetry.format.architecture import architecture_lines
 from orchestrator.telemetry.format.text import count, duration, share, shorten, size
 from orchestrator.telemetry.terminal.mesh_map import STAGE_COLOURS
 from sharding.plan.layer_shares import LayerShares
@@ -165,7 +166,7 @@ def notes(plan: RunPlan) -> list[str]:
     found += _stand_in_notes(plan)
     if layout.replicas == 1:
         found.append("A stage with one replica has no copy: when that machine goes off, the run pauses.")
-    return found
+    return [*found, *architecture_lines(plan.costs.model)]
 
 
 def _replicas(planned: PlannedLayout) -> str:

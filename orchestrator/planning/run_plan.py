@@ -15,6 +15,7 @@ from orchestrator.planning.layouts.stage_costs import StageCosts, extra_rounds
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.traffic_settings import RATIO_EXCESS, changed_traffic_settings, with_traffic_settings
+from orchestrator.telemetry.format.architecture import architecture_lines
 from sharding.codecs.formats import Direction, message_format
 from sharding.config import AveragingConfig, CodecConfig
 from sharding.plan.partition import partition
@@ -185,7 +186,7 @@ def plan_run(
     forecasts, as_given = LayoutForecasts(traffic, participants), LayoutForecasts(config, participants)
     layouts = find_layouts(traffic, participants)
     if not layouts:
-        raise ConfigError(_why_nothing_fits(config, len(participants)))
+        raise ConfigError("\n".join([_why_nothing_fits(config, len(participants)), *architecture_lines(config.model)]))
     configured = as_given.forecast(layout) if layout is not None and as_given.fits_memory(layout) else None
     if configured is not None and traffic == config and configured.forecast.seconds <= layouts[0].forecast.seconds:
         layouts = [configured, *(one for one in layouts if one.layout.stages != configured.layout.stages)]
@@ -225,7 +226,7 @@ def _configured_layout(config: RunConfig, participants: Sequence[PlannedParticip
     if layout.stages * layout.replicas > len(participants):
         return None
     stages = partition(costs.model, layout.stages, layout.layers_per_stage)
-    search = PlacementSearch(participants, costs.model.num_layers, costs.of)
+    search = PlacementSearch(participants, costs.model.num_layers, costs.of, costs.model)
     placement = search.place([len(stage.layers) for stage in stages], layout.replicas)
     if placement.rate < 0:
         return None

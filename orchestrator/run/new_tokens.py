@@ -8,10 +8,10 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.data.tokens.added_tokens import added_tokens, occurring
 from sharding.config import ModelConfig
+from sharding.plan.presets import table_width
 from sharding.pretrained.model_tensors import ModelTensors
-from sharding.pretrained.names import HEAD
 from sharding.pretrained.new_tokens import untrained_rows
-from sharding.pretrained.stage_tensors import required_tensor
+from sharding.pretrained.stage_tensors import required_tensor, table_names
 
 MAX_NAMED = 5
 
@@ -52,8 +52,10 @@ def with_new_tokens(config: RunConfig) -> tuple[RunConfig, list[str]]:
 def _untrained(model: ModelConfig, counted: set[int], names: dict[int, str]) -> list[int]:
     if not counted:
         return []
-    shape = model.vocab_size - model.added_tokens, model.hidden_size
-    return untrained_rows(required_tensor(model, ModelTensors(model).find, HEAD, shape), counted, names)
+    shape = model.vocab_size - model.added_tokens, table_width(model)
+    return untrained_rows(
+        required_tensor(model, ModelTensors(model).find, table_names(model)[1], shape), counted, names
+    )
 
 
 def _named(tokens: list[int], names: dict[int, str]) -> str:

@@ -7,9 +7,14 @@ from collections.abc import Iterator
 
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.saved.pretrained_folders import remember_folder
+from orchestrator.telemetry.format.architecture import architecture_lines
 from orchestrator.telemetry.format.text import count
 from sharding.config import ModelConfig
-from sharding.plan.presets import adapted_matrices, adapter_parameters, embedding_parameters, parameter_count
+from sharding.plan.presets import (
+    adapted_matrices,
+    layer_adapters,
+    parameter_count,
+)
 from sharding.pretrained.adapters import Adapter
 from sharding.pretrained.files import WeightFiles
 from sharding.pretrained.hub import PretrainedError
@@ -66,8 +71,8 @@ def start_lines(config: RunConfig) -> Iterator[str]:
     model = config.model
     if not model.is_pretrained:
         return
-    adapters = model.num_layers * adapter_parameters(model)
-    own = parameter_count(model) - adapters - model.tie_embeddings * embedding_parameters(model)
+    adapters = sum(layer_adapters(model))
+    own = parameter_count(model) - adapters - model.tie_embeddings * model.vocab_size * model.hidden_size
     name = f"{model.pretrained} at {model.revision[:8]}" if model.revision else model.pretrained
     name = name if model.pretrained else "a pretrained one that this machine does not have"
     trained = "All are trained"
@@ -77,6 +82,7 @@ def start_lines(config: RunConfig) -> Iterator[str]:
     yield f"Starting from {name}, {count(own)} parameters. {trained}, at a rate of {config.optimizer.lr:g}."
     if model.adapter:
         yield f"It continues the adapter {model.adapter}, with its rank, targets and alpha={model.lora_alpha:g}."
+    yield from architecture_lines(model)
     if model.tie_embeddings and not adapters:
         yield (
             "Its embedding and its head are tied. They are untied and trained apart, so the result has "

@@ -21,6 +21,7 @@ from orchestrator.data.tokens.tokenised import chosen_tokenizer
 from orchestrator.output.shareable import shareable
 from orchestrator.saved import format_1
 from orchestrator.saved.saved_tokenizer import advice
+from sharding.architecture import parse_architecture
 from sharding.config import ModelConfig
 from sharding.plan.presets import adapted_matrices
 
@@ -47,6 +48,7 @@ OTHER_VALUE = "the model computes with another value than it was trained with"
 POSITIONS = "the model sees positions otherwise than it was trained with, so the loss may rise until it has adapted"
 MEANINGS = {
     ("model", "block_hash"): "the source of model.block has changed, and its parameters go on with the new one",
+    ("model", "transformers_version"): "the layers are computed by another version of transformers",
     ("model", "block_options"): OTHER_VALUE,
     ("model", "rope_theta"): OTHER_VALUE,
     ("model", "norm_eps"): OTHER_VALUE,
@@ -125,6 +127,7 @@ def changed_settings(manifest: Manifest, config: RunConfig) -> Iterator[SettingC
     """
     before, now = shareable(saved_settings(manifest)), shareable(as_dict(config))  # folders may have moved
     _check_frozen_weights(manifest, before.get("model", {}), config.model)
+    _check_architecture(manifest, before.get("model", {}), config.model)
     _check_tokenizer(manifest, before, config)
     for section, key in EQUAL:
         old, new = before.get(section, {}).get(key), now[section][key]
@@ -161,6 +164,17 @@ def _means_the_same(model: ModelConfig, key: str, old: Any) -> bool:
     if key == "lora_targets":
         return adapted_matrices(replace(model, lora_targets=old)) == adapted_matrices(model)
     return key == "head_dim" and replace(model, head_dim=old).head_size == model.head_size
+
+
+def _check_architecture(manifest: Manifest, before: dict[str, Any], model: ModelConfig) -> None:
+    """The two implementations have other names for their parameters, and so may two versions of transformers."""
+    old, new = parse_architecture(text) if (text := before.get("architecture")) else None, model.generic
+    if (old and (old.model_type, old.kinds, old.layers)) != (new and (new.model_type, new.kinds, new.layers)):
+        what = f"{old.model_type} in transformers {before.get('transformers_version')}" if old else "the own decoder"
+        raise ConfigError(
+            f"checkpoint.resume: checkpoint {manifest.id.folder} has other layers, those of {what}. Use the same "
+            f"model, with model.implementation={before.get('implementation', 'auto')}."
+        )
 
 
 def _check_frozen_weights(manifest: Manifest, before: dict[str, Any], model: ModelConfig) -> None:

@@ -20,6 +20,7 @@ from orchestrator.export.places import Found, find_checkpoint
 from orchestrator.saved.changed_settings import saved_settings
 from sharding.codecs.narrow_boundaries import model_boundaries
 from sharding.config import CodecConfig, LayoutConfig, ModelConfig
+from sharding.inspection.settings import with_installed_transformers
 from sharding.pretrained.hub import CONFIG
 
 NO_TRAINING = ("serve.only=true", "checkpoint.url=", "checkpoint.keep_model=false", "train.on_stage_lost=wait")
@@ -110,6 +111,7 @@ def _of_checkpoint(found: Found, given_base: str, given: Collection[str]) -> dic
         raise IncompatibleError(
             f"checkpoint {manifest.id.folder} has no settings of a model that this version of Tessera knows."
         ) from None
+    model = with_installed_transformers(model)
     base = locate_base(model, found.url, given_base)
     if base is None and model.lora_rank:
         raise ConfigError(

@@ -102,7 +102,7 @@ def build_boundary(
         averaging: of the run; it says how often the codecs learn.
     """
     dtype = getattr(torch, DTYPES[compute_type or model.dtype].torch_name)
-    calibration = Calibration(model.vocab_size, model.hidden_size) if is_calibrated(codec, model) else None
+    calibration = Calibration(model.vocab_size, model.boundary_width) if is_calibrated(codec, model) else None
     boundaries = {}
     for coding in Coding:
         forward, backward = (

@@ -192,9 +192,9 @@ def message_format(codec: CodecConfig, model: ModelConfig, direction: Direction)
         calibrated = codec.ratio > UNCALIBRATED_RATIO
         share = CALIBRATED_BACKWARD_SHARE if calibrated else UNCALIBRATED_BACKWARD_SHARE
         bits = 2 * BF16_BITS / codec.ratio * (1 - share if forward else share)
-        return AllChannelsFormat(model.hidden_size, bits, forward, calibrated)
+        return AllChannelsFormat(model.boundary_width, bits, forward, calibrated)
     if codec.name == "transform":
-        width, bits = model.hidden_size, 2 * BF16_BITS / codec.ratio
+        width, bits = model.boundary_width, 2 * BF16_BITS / codec.ratio
         kept = min(width, 8 * math.ceil(width * FULL_WIDTH_RATIO / codec.ratio / 8))
         least = (kept + 8) * 9 / 8 / width  # a plane and a size for each token, and weights for each sequence
         backward = max(BACKWARD_SHARE * bits, min(least, bits / 2))
@@ -209,7 +209,7 @@ def boundary_bytes_per_token(
 
     Message headers come on top. The length matters only to `transform`, and little.
     """
-    arrays = message_format(codec, model, direction).arrays((seq_len, model.hidden_size))
+    arrays = message_format(codec, model, direction).arrays((seq_len, model.boundary_width))
     return sum(array.nbytes for array in arrays) / seq_len
 
 

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
+from functools import lru_cache
 
 from sharding.codecs.coefficients.table_size import learned_sums
 from sharding.codecs.formats import Direction, TransformFormat, message_format
 from sharding.config import DENSE, CodecConfig, ModelConfig
 from sharding.plan.partition import StageSpec
-from sharding.plan.presets import adapted_matrices, block_matrices
+from sharding.plan.presets import adapted_matrices, block_matrices, table_width
+from sharding.pretrained.names import is_adapter
+from sharding.pretrained.stage_tensors import parameter_shapes
 
 Rows = tuple[int, int]
 """A number of rows, and the values of each."""
@@ -39,17 +43,31 @@ class GradientLayout:
 
 def gradient_layout(model: ModelConfig, stage: StageSpec, codec: CodecConfig = DENSE) -> GradientLayout:
     """Return the layout of a stage's vector."""
-    vocabulary = (model.vocab_size, model.hidden_size)
-    tensors = [(1, size) for size in _block_sizes(model)] * len(stage.layers)
-    if not model.lora_rank:
-        tensors = [vocabulary] * stage.embedding + tensors + [(1, model.hidden_size), vocabulary] * stage.head
-    elif model.trained_tokens:
-        rows = (len(model.trained_tokens), model.hidden_size)
+    tensors = _described_tensors(model, stage) if model.generic else _own_tensors(model, stage)
+    if model.lora_rank and model.trained_tokens:
+        rows = (len(model.trained_tokens), table_width(model))
         tensors = [rows] * stage.embedding + tensors + [rows] * stage.head
     ends = [stage.index - 1] * (not stage.embedding) + [stage.index] * (not stage.head)
     formats = [message_format(codec.at(end), model, way) for end in ends for way in Direction]
     sums = sum(sum(learned_sums(model.vocab_size, one.kept)) for one in formats if isinstance(one, TransformFormat))
     return GradientLayout(tuple(tensors), sums)
+
+
+@lru_cache(maxsize=1024)
+def _described_tensors(model: ModelConfig, stage: StageSpec) -> list[Rows]:
+    return [
+        (shape[0], shape[1]) if len(shape) == 2 and not name.startswith("layers.") else (1, math.prod(shape))
+        for name, shape in parameter_shapes(model, stage).items()
+        if is_adapter(name) or not model.lora_rank
+    ]
+
+
+def _own_tensors(model: ModelConfig, stage: StageSpec) -> list[Rows]:
+    vocabulary = (model.vocab_size, model.hidden_size)
+    tensors = [(1, size) for size in _block_sizes(model)] * len(stage.layers)
+    if not model.lora_rank:
+        tensors = [vocabulary] * stage.embedding + tensors + [(1, model.hidden_size), vocabulary] * stage.head
+    return tensors
 
 
 def _block_sizes(model: ModelConfig) -> list[int]:

@@ -72,7 +72,7 @@ def _advice(codec: CodecConfig, model: ModelConfig, boundaries: list[CodecConfig
 
 def calibration_length(codec: CodecConfig, model: ModelConfig, train: StepSizes) -> int:
     """Return how many steps one calibration takes."""
-    tokens = codec.calibration_tokens or TOKENS_PER_CHANNEL * model.hidden_size
+    tokens = codec.calibration_tokens or TOKENS_PER_CHANNEL * model.boundary_width
     return min(MAX_CALIBRATION_STEPS, -(-tokens // (train.num_microbatches * train.microbatch_size * train.seq_len)))
 
 
@@ -97,4 +97,4 @@ def calibration_values(codec: CodecConfig, model: ModelConfig, stage: StageSpec)
     """Return how many values the replicas of a stage add up in a step that calibrates, instead of their gradient."""
     ends = [stage.index - 1] * (not stage.embedding) + [stage.index] * (not stage.head)
     count = sum(is_calibrated(codec.at(number), model) for number in ends)
-    return max(1, count * sum(calibration_sums(model.vocab_size, model.hidden_size)))
+    return max(1, count * sum(calibration_sums(model.vocab_size, model.boundary_width)))

@@ -290,7 +290,7 @@ class StageEngine(FormerMembers):
             return None
         with self._weights.recording(key if count else None):
             # The same as passing `g` to `grad`, which would import sympy to compare shapes: 0.4 s in each process.
-            gradients = torch.autograd.grad((microbatch.y * g).sum(), wanted)
+            gradients = torch.autograd.grad((microbatch.y * g).sum(), wanted, materialize_grads=True)
         sent: Arrays = ()
         if inputs:
             with self.stopwatch.during(Activity.CODEC):

@@ -170,16 +170,18 @@ def common_prefix(one: Array, other: Array) -> int:
 
 def can_roll_back(model: ModelConfig) -> bool:
     """Whether the model's caches can forget their last tokens. Drafts need that, and so does reusing part of one."""
-    return True
+    return model.generic is None or model.generic.can_roll_back
 
 
 def cache_bytes_per_token(model: ModelConfig, stage: StageSpec, local: LocalConfig) -> int:
     """Return the memory for keys and values of all local ranks. Tensor parallel ones may repeat a head."""
     heads = model.num_kv_heads if local.tensor_parallel == 1 else model.num_heads
     size = 2 if local.compute_type(model.dtype, has_bf16=False) == "bf16" else 4
+    if measured := model.measured(stage.layers):
+        return max(1, sum(one.cache for one in measured) * size // 4)
     return 2 * len(stage.layers) * heads * model.head_size * size
 
 
 def input_width(model: ModelConfig, stage: StageSpec, kept: Mapping[int, int]) -> int:
     """Return W before a stage. `kept`: layer -> channels that go on after it, where `transform` replaces the others."""
-    return kept.get(stage.first_layer - 1, model.hidden_size)
+    return kept.get(stage.first_layer - 1, model.boundary_width)

@@ -10,7 +10,7 @@ import numpy as np
 from sharding.engine.engine import StageEngine
 from sharding.generation.batch import Batch, Computed
 from sharding.generation.decoder import StageDecoder
-from sharding.generation.weights import DecoderWeights
+from sharding.generation.generic_layers import StageWeights, weights_class
 from sharding.model.initial_values import InitialValues
 
 
@@ -31,9 +31,9 @@ class CommitCopies:
         self._computed = replace(spec.model, dtype=compute_type)
         self._computes = engine.ranks.data_rank == 0
         self._decoder = StageDecoder(spec.model, spec.stage, compute_type, self._group, engine.device, kept)
-        self._copies: dict[int, DecoderWeights | None] = {}
+        self._copies: dict[int, StageWeights | None] = {}
         """By version; None on a rank that does not compute."""
-        self._frozen: DecoderWeights | None = None
+        self._frozen: StageWeights | None = None
 
     def keep(self, versions: Sequence[int]) -> None:
         """Keep exactly these versions. One that is new is that of the engine's last commit."""
@@ -45,10 +45,12 @@ class CommitCopies:
                     if weights is not None:
                         weights.load(name, whole)
 
-    def _new_weights(self) -> DecoderWeights:
+    def _new_weights(self) -> StageWeights:
         spec = self._engine.spec
         lent = {name: one.frozen for name, one in self._engine.frozen_layers.items() if one.frozen is not None}
-        weights = DecoderWeights(self._computed, spec.stage, self._group, self._engine.device, self._frozen, lent)
+        weights = weights_class(spec.model)(
+            self._computed, spec.stage, self._group, self._engine.device, self._frozen, lent
+        )
         if spec.model.lora_rank and self._frozen is None:  # from their files, as ZeRO 3 has them in pieces
             weights.load_frozen(InitialValues(spec.model, spec.seed))
             self._frozen = weights

@@ -17,6 +17,7 @@ from sharding.codecs.shared_memory import on_device
 from sharding.config import ModelConfig
 from sharding.dtypes import DTYPES
 from sharding.generation.batch import Batch, Computed, NewSequence, input_width
+from sharding.generation.generic_layers import ModuleLayers
 from sharding.generation.last_stage import LastStage
 from sharding.generation.layers import CachedLayers, Span
 from sharding.generation.own_layers import OwnLayers
@@ -74,7 +75,6 @@ class StageDecoder:
         group: the ranks.
         device: that computes.
         kept: layer -> channels that go on after it, where `transform` has replaced the others in training.
-        layers: those of a model that is not Tessera's own decoder.
     """
 
     def __init__(
@@ -85,11 +85,12 @@ class StageDecoder:
         group: TensorParallelGroup,
         device: str,
         kept: Mapping[int, int],
-        layers: CachedLayers | None = None,
     ) -> None:
         self._model, self._device, self._width = model, device, input_width(model, stage, kept)
         self._dtype = getattr(torch, DTYPES[compute_type].torch_name)
-        self._layers = layers or OwnLayers(model, stage, self._dtype, group, device, kept)
+        self._layers: CachedLayers = (
+            ModuleLayers() if model.generic else OwnLayers(model, stage, self._dtype, group, device, kept)
+        )
         self._last = LastStage(self._layers, model.vocab_size, device) if stage.head else None
         self.sequences: dict[int, CachedSequence] = {}
         """By slot."""

@@ -18,9 +18,9 @@ from sharding.engine.engine import EngineSpec
 from sharding.generation.batch import Batch, BatchResult, Computed, NewSequence, can_roll_back, common_prefix
 from sharding.generation.decoder import CachedSequence, follow
 from sharding.generation.engine import ServingEngine
+from sharding.inspection.settings import pretrained_settings
 from sharding.local_config import LocalConfig
 from sharding.plan.partition import whole_stage
-from sharding.pretrained.families import model_settings
 from sharding.pretrained.files import commit_of
 
 log = logging.getLogger("tessera.generation")
@@ -43,7 +43,7 @@ def load_draft_model(source: str, local: LocalConfig) -> ServingEngine | None:
         if local.world_size > 1:
             raise ValueError("a participant with several devices does not draft.")
         revision = commit_of(source, "")
-        model = ModelConfig(pretrained=source, revision=revision, **model_settings(source, revision))
+        model = ModelConfig(pretrained=source, revision=revision, **pretrained_settings(source, revision))
         if not can_roll_back(model):
             raise ValueError("its cache cannot forget a wrong draft.")
         return ServingEngine(EngineSpec(model=model, stage=whole_stage(model), local=local), {})

@@ -19,7 +19,7 @@ from sharding.engine.parameter_hash import ParameterHash
 from sharding.engine.process_group import join_group
 from sharding.generation.batch import Batch, Computed
 from sharding.generation.decoder import StageDecoder
-from sharding.generation.weights import DecoderWeights
+from sharding.generation.generic_layers import weights_class
 from sharding.measurement.device import peak_memory
 from sharding.measurement.stopwatch import Stopwatch
 from sharding.model.initial_values import InitialValues
@@ -56,7 +56,7 @@ class ServingEngine:
         computed, values = replace(model, dtype=compute_type), InitialValues(model, spec.seed)
         layers = layers_to_freeze(build_stage(computed, spec.stage, 0, "meta", group), model, self.device)
         matrices = {name: load_frozen(name, one, computed, self.device, values) for name, one in layers.items()}
-        self._weights = DecoderWeights(computed, spec.stage, group, self.device, matrices=matrices)
+        self._weights = weights_class(spec.model)(computed, spec.stage, group, self.device, matrices=matrices)
         self._decoder = StageDecoder(model, spec.stage, compute_type, group, self.device, kept)
         self._exact: dict[str, Tensor] | None = {} if (model.dtype, compute_type) == ("fp32", "bf16") else None
         """The slices in the machine's memory, if those that compute are rounded more than the state."""

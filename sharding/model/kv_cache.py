@@ -12,6 +12,8 @@ import torch
 from torch import Tensor
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
+from sharding.generic.cache import StageCache
+
 FIRST_CAPACITY = 64
 
 
@@ -52,3 +54,5 @@ class KVCache:
     def __init__(self) -> None:
         self.layers: defaultdict[str, LayerCache] = defaultdict(LayerCache)
         """By the number that a layer has in the whole model."""
+        self.stages: dict[range, StageCache] = {}
+        """What the stages of transformers' modules keep instead, by their layers."""

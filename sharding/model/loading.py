@@ -48,9 +48,7 @@ def fill_stage(stage: nn.Module, model: ModelConfig, device: str, values: Values
     """
     home = "cpu" if offloaded else device
     for name, layer in layers_to_freeze(stage, model, device).items():
-        layer.frozen, dtype = load_frozen(name, layer, model, home, values), layer.weight.dtype
-        del layer.weight
-        vars(layer)["weight"] = torch.empty(0, dtype=dtype, device=device)  # some models ask it for type and device
+        freeze(layer, load_frozen(name, layer, model, home, values), device)
     for name, held in parameter_slices(stage).items():
         if (parameter := stage.get_parameter(name)).is_meta:
             owner, _, attribute = name.rpartition(".")
@@ -58,6 +56,14 @@ def fill_stage(stage: nn.Module, model: ModelConfig, device: str, values: Values
             parameter = nn.Parameter(memory, parameter.requires_grad)
             setattr(stage.get_submodule(owner), attribute, parameter)
         load_slice(parameter.detach(), name, held, values)
+
+
+def freeze(layer: nn.Module, matrix: FrozenMatrix, device: str) -> None:
+    """Put a frozen matrix in the place of a layer's weight."""
+    assert isinstance(layer, Freezable)
+    layer.frozen, dtype = matrix, layer.weight.dtype
+    del layer.weight
+    vars(layer)["weight"] = torch.empty(0, dtype=dtype, device=device)  # some models ask it for type and device
 
 
 def load_slice(target: Tensor, name: str, held: ParameterSlice, values: Values) -> None:

@@ -15,6 +15,7 @@ from torch.utils.checkpoint import checkpoint
 from sharding.config import ModelConfig
 from sharding.dtypes import DTYPES
 from sharding.model.blocks import Block, RMSNorm
+from sharding.model.generic_stage import GenericStage
 from sharding.model.head import Head
 from sharding.model.initial_values import InitialValues
 from sharding.model.initial_values import initial_value as initial_value
@@ -77,6 +78,15 @@ class Stage(StageModule):
         return parallel_cross_entropy(logits_BTV, labels_BT, self._tokens, self._group)
 
 
+def empty_stage(model: ModelConfig, spec: StageSpec, device: str, group: TensorParallelGroup = ALONE) -> StageModule:
+    """Return the model's kind of stage with its parameters on the meta device. It will compute on `device`."""
+    dtype = getattr(torch, DTYPES[model.dtype].torch_name)
+    if model.generic:
+        return GenericStage(model, spec, device).to(dtype)
+    with torch.device("meta"):
+        return Stage(model, spec, group).to(dtype)
+
+
 def build_stage(
     model: ModelConfig,
     spec: StageSpec,
@@ -86,7 +96,7 @@ def build_stage(
     values: Callable[[str, Sequence[int]], Tensor] | None = None,
     *,
     offloaded: bool = False,
-) -> Stage:
+) -> StageModule:
     """Build one stage, without allocating any other, with the initial values of the whole model.
 
     `values` returns a whole parameter from its name and shape; by default `InitialValues`. So a stage is bit for bit
@@ -97,8 +107,7 @@ def build_stage(
     check_model(model)
     check_tensor_parallel(model, group.size)
     dtype = getattr(torch, DTYPES[model.dtype].torch_name)
-    with torch.device("meta"):
-        stage = Stage(model, spec, group).to(dtype)
+    stage = empty_stage(model, spec, device, group)
     if device == "meta":
         return stage
     for layer in spec.layers if model.block else ():  # for their buffers, which no checkpoint has, and tied weights
@@ -107,6 +116,6 @@ def build_stage(
     return stage
 
 
-def whole_model(model: ModelConfig, seed: int, device: str = "cpu") -> Stage:
+def whole_model(model: ModelConfig, seed: int, device: str = "cpu") -> StageModule:
     """Build the whole model in one process, for the single-process reference and tests."""
     return build_stage(model, whole_stage(model), seed, device)

@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from sharding.config import ModelConfig
 from sharding.plan.partition import StageSpec
-from sharding.plan.presets import adapter_parameters, block_matrices, block_parameters, matrix_parameters
+from sharding.plan.presets import (
+    adapter_parameters,
+    block_matrices,
+    block_parameters,
+    layer_adapters,
+    matrix_parameters,
+)
 
 BACKWARD_COST = 2
 """A backward pass computes two products for each one of the forward pass: the gradients of input and weight."""
@@ -19,6 +25,9 @@ def forward_flops(model: ModelConfig, stage: StageSpec, tokens: int) -> int:
     so is what activation checkpointing computes again: the usual definition of model FLOPs (Chowdhery et al., PaLM,
     arXiv 2204.02311, appendix B), but with the causal half of the attention only.
     """
+    if measured := model.measured(stage.layers):
+        others = _adapters(model, stage) + stage.head * model.vocab_size * model.hidden_size
+        return tokens * (sum(one.flops + tokens * one.pair_flops for one in measured) + 2 * others)
     if model.block_sizes:
         return tokens * (len(stage.layers) * model.block_flops + 2 * stage.head * model.vocab_size * model.hidden_size)
     weights = _matrices(model, stage) + len(stage.layers) * adapter_parameters(model)
@@ -36,14 +45,28 @@ def backward_cost(model: ModelConfig, stage: StageSpec, tokens: int) -> float:
 def muon_flops(model: ModelConfig, stage: StageSpec) -> int:
     """Return the FLOPs of Muon's orthogonalisations in one update. A user's own block counts as square matrices."""
     if model.lora_rank:
-        products = 2 * model.lora_rank * adapter_parameters(model)
-    elif model.block_sizes:
+        return 4 * MUON_ITERATIONS * model.lora_rank * _adapters(model, stage)
+    if model.generic:
+        matrices = (one for layer in stage.layers for one in model.generic.kind(layer).matrices)
+        return 2 * MUON_ITERATIONS * sum(max(1, one.experts) * _muon_products(one.shape) for one in matrices)
+    if model.block_sizes:
         products = 3 * model.hidden_size * block_parameters(model)
     else:
-        shapes = map(sorted, block_matrices(model).values())
-        products = sum(small * small * (2 * large + small) for small, large in shapes)
+        products = sum(map(_muon_products, block_matrices(model).values()))
     return 2 * MUON_ITERATIONS * len(stage.layers) * products
 
 
+def _muon_products(shape: tuple[int, ...]) -> int:
+    small, large = sorted(shape)
+    return small * small * (2 * large + small)
+
+
+def _adapters(model: ModelConfig, stage: StageSpec) -> int:
+    return sum(layer_adapters(model)[stage.first_layer : stage.last_layer])
+
+
 def _matrices(model: ModelConfig, stage: StageSpec) -> int:
-    return len(stage.layers) * matrix_parameters(model) + stage.head * model.vocab_size * model.hidden_size
+    measured = sum(one.matrix_flops for one in model.measured(stage.layers)) // 2
+    return (
+        measured or len(stage.layers) * matrix_parameters(model)
+    ) + stage.head * model.vocab_size * model.hidden_size

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from sharding.config import LayoutConfig, ModelConfig
 from sharding.plan.partition import StageSpec, is_within, partition
-from sharding.plan.presets import block_parameters, embedding_parameters, head_parameters, parameter_count
+from sharding.plan.presets import embedding_parameters, head_parameters, layer_parameters, parameter_count
 
 
 def stage_layers(stage: StageSpec) -> range:
@@ -32,7 +32,7 @@ class LayerShares:
     @staticmethod
     def of(model: ModelConfig, layout: LayoutConfig) -> LayerShares:
         """Return those of a run. Raises ValueError like `partition`."""
-        sizes = (embedding_parameters(model), *[block_parameters(model)] * model.num_layers, head_parameters(model))
+        sizes = (embedding_parameters(model), *layer_parameters(model), head_parameters(model))
         stages, total = partition(model, layout.stages, layout.layers_per_stage), parameter_count(model)
         shares = tuple(size / total for size in sizes)
         return LayerShares(shares, tuple(map(stage_layers, stages)), layout.max_model_share)

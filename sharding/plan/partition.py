@@ -11,17 +11,20 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from itertools import accumulate, pairwise, product
 from typing import Final
 
 from sharding.config import ModelConfig
 from sharding.plan.presets import (
-    adapter_parameters,
     block_parameters,
     check_model,
     embedding_parameters,
     head_parameters,
+    layer_adapters,
+    layer_parameters,
     parameter_count,
+    table_width,
 )
 
 UNASSIGNED: Final = -1
@@ -82,9 +85,17 @@ def partition(model: ModelConfig, stages: int, layers_per_stage: Sequence[int] =
             f"layout.stages = {stages}, but a model of {model.num_layers} layers can be cut into 1 to "
             f"{model.num_layers} stages: choose fewer stages or more layers."
         )
+    least = first_stage_layers(model)
+    if least > 1 and least > (layers_per_stage[0] if layers_per_stage else model.num_layers - stages + 1):
+        raise ValueError(
+            f"The first {least} layers of this model must be on the first stage, because they read the token ids: "
+            "change layout.layers_per_stage, or choose fewer stages."
+        )
     if layers_per_stage:
         _check_layers(model, stages, layers_per_stage)
         return _stages(layers_per_stage)
+    if model.generic:
+        return _stages(_unlike_layers(model, stages))
     embedding, block, head = embedding_parameters(model), block_parameters(model), head_parameters(model)
 
     def cost(blocks: list[int]) -> tuple[int, int, list[int]]:
@@ -95,6 +106,48 @@ def partition(model: ModelConfig, stages: int, layers_per_stage: Sequence[int] =
 
     best = min(_candidates(model.num_layers, stages), key=cost)
     return _stages(best)
+
+
+def first_stage_layers(model: ModelConfig) -> int:
+    """Return how many layers the first stage has at least."""
+    return max(1, model.generic.id_layers if model.generic else 0)
+
+
+def layer_kinds(model: ModelConfig, spec: StageSpec) -> tuple[int, ...]:
+    """Return the kinds of a stage's layers, sorted; none if all are alike. Stages of equal kinds cost the same."""
+    return tuple(sorted(model.generic.layers[spec.first_layer : spec.last_layer])) if model.generic else ()
+
+
+def _unlike_layers(model: ModelConfig, stages: int) -> tuple[int, ...]:
+    sizes, least = layer_parameters(model), first_stage_layers(model)
+    sizes[0] += embedding_parameters(model)
+    sizes[-1] += head_parameters(model)
+    first, *others = _even_ranges((sum(sizes[:least]), *sizes[least:]), stages)
+    return (first + least - 1, *others)
+
+
+@lru_cache(maxsize=256)
+def _even_ranges(sizes: tuple[int, ...], count: int) -> tuple[int, ...]:
+    """Return the lengths of `count` ranges whose largest sum is the least, by dynamic programming.
+
+    Between equally good beginnings, the sum of the squares decides.
+    """
+    sums = list(accumulate(sizes, initial=0))
+    best: dict[int, tuple[int, int, tuple[int, ...]]] = {0: (0, 0, ())}
+    for done in range(1, count + 1):
+        best = {
+            end: min(
+                (
+                    max(largest, sums[end] - sums[start]),
+                    squares + (sums[end] - sums[start]) ** 2,
+                    (*lengths, end - start),
+                )
+                for start, (largest, squares, lengths) in best.items()
+                if start < end
+            )
+            for end in range(done, len(sizes) - count + done + 1)
+        }
+    return best[len(sizes)][2]
 
 
 def _stages(blocks: Sequence[int]) -> tuple[StageSpec, ...]:
@@ -117,7 +170,7 @@ def _check_layers(model: ModelConfig, stages: int, layers_per_stage: Sequence[in
         )
 
 
-def balanced_layers(layers: int, stages: int, rate: Callable[[StageSpec], float]) -> tuple[int, ...]:
+def balanced_layers(layers: int, stages: int, rate: Callable[[StageSpec], float], first: int = 1) -> tuple[int, ...]:
     """Return the number of blocks of each stage with which the slowest stage is as fast as possible.
 
     Every stage begins with one block. The next one always goes to the stage that is the fastest with it.
@@ -127,15 +180,18 @@ def balanced_layers(layers: int, stages: int, rate: Callable[[StageSpec], float]
         stages: number of stages.
         rate: returns the speed at which the participants of a stage train it, in tokens/s; 0 if it does not fit into
             their memory. More blocks must not make it higher.
+        first: the first stage gets at least so many blocks, if the others still have one each.
     """
-    blocks = [1] * stages
+    blocks = [min(first, layers - stages + 1), *[1] * (stages - 1)]
 
     def with_another(stage: int) -> tuple[float, int]:
-        return -rate(StageSpec(stage, stages, 0, blocks[stage] + 1, stage == 0, stage == stages - 1)), stage
+        count = blocks[stage] + 1
+        start = max(0, layers - count) * stage // max(1, stages - 1)  # about where it will be, for layers that differ
+        return -rate(StageSpec(stage, stages, start, start + count, stage == 0, stage == stages - 1)), stage
 
     waiting = [with_another(stage) for stage in range(stages)]
     heapq.heapify(waiting)
-    for _ in range(layers - stages):
+    for _ in range(layers - sum(blocks)):
         stage = waiting[0][1]
         blocks[stage] += 1
         heapq.heapreplace(waiting, with_another(stage))
@@ -164,8 +220,8 @@ def trained_parameters(model: ModelConfig, spec: StageSpec) -> int:
     """Return how many of them have gradients and optimizer state, and are averaged and saved."""
     if not model.lora_rank:
         return stage_parameters(model, spec)
-    rows = (spec.embedding + spec.head) * len(model.trained_tokens) * model.hidden_size
-    return len(spec.layers) * adapter_parameters(model) + rows
+    rows = (spec.embedding + spec.head) * len(model.trained_tokens) * table_width(model)
+    return sum(layer_adapters(model)[spec.first_layer : spec.last_layer]) + rows
 
 
 def is_within(held: float, limit: float) -> bool:
@@ -187,4 +243,4 @@ def _parameters(model: ModelConfig, spec: StageSpec) -> int:
 
 def _compute(model: ModelConfig, spec: StageSpec) -> int:
     """Return the number of parameters in matrix products. Training costs about 6 FLOPs for each of them and a token."""
-    return len(spec.layers) * block_parameters(model) + spec.head * head_parameters(model)
+    return sum(layer_parameters(model)[spec.first_layer : spec.last_layer]) + spec.head * head_parameters(model)

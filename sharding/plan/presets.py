@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from typing import Final
 
+from sharding.architecture import Architecture, LayerCosts, TensorSpec
 from sharding.config import ModelConfig, PresetName
 from sharding.dtypes import DTYPES
 
@@ -48,6 +50,9 @@ that of its own. 1b, 3b and 8b have the shapes of Llama 3 (arXiv 2407.21783) wit
 
 def check_model(model: ModelConfig) -> None:
     """Raise ValueError, with a sentence that says what to change, when no model can be built from `model`."""
+    if model.generic:
+        _check_generic(model, model.generic)
+        return
     for name in ("hidden_size", "num_layers", "num_heads", "num_kv_heads", "intermediate_size"):
         if getattr(model, name) < 1:
             raise ValueError(f"model.{name} is {getattr(model, name)}; set it to 1 or more.")
@@ -91,8 +96,23 @@ def check_model(model: ModelConfig) -> None:
         raise ValueError(f"model.lora_targets = {model.lora_targets} must name some of {', '.join(known)}.")
 
 
+def _check_generic(model: ModelConfig, architecture: Architecture) -> None:
+    costs = len(architecture.kinds) * len(LayerCosts._fields)
+    if len(architecture.layers) != model.num_layers or len(model.layer_costs) not in (0, costs):
+        raise ValueError("model.architecture does not describe this model. Leave it out.")
+    if model.added_tokens and architecture.last[-1].alias == "head.bias":
+        raise ValueError("The head of this model has a bias, so no tokens can be added to it: use its own tokenizer.")
+    if model.block:
+        raise ValueError(f"model.block = {model.block} starts from random values, without model.pretrained and LoRA.")
+    if model.lora_rank and not (model.lora_targets and all(architecture.targets([one]) for one in model.lora_targets)):
+        known = [*dict.fromkeys(one.rpartition(".")[2] for one in architecture.targets()), ALL_LINEAR]
+        raise ValueError(f"model.lora_targets = {model.lora_targets} must name some of {', '.join(known)}.")
+
+
 def embedding_parameters(model: ModelConfig) -> int:
-    """Return the number of parameters of the token embedding, V x D."""
+    """Return the number of parameters of the token embedding, V x D, with whatever else comes before the layers."""
+    if model.generic:
+        return sum(one.size for one in model.generic.first) + _added_rows(model, model.generic.tables[0])
     return model.vocab_size * model.hidden_size
 
 
@@ -114,6 +134,8 @@ def block_matrices(model: ModelConfig) -> dict[str, tuple[int, int]]:
 def adapted_matrices(model: ModelConfig) -> list[str]:
     """Return the names of those that have an adapter."""
     wanted = set(model.lora_targets) if model.lora_rank else set()
+    if model.generic:
+        return model.generic.targets(wanted)
     return [name for name in block_matrices(model) if wanted & {name, ALL_LINEAR}]
 
 
@@ -135,12 +157,46 @@ def block_parameters(model: ModelConfig) -> int:
     return matrix_parameters(model) + adapter_parameters(model) + 2 * model.hidden_size + vectors
 
 
+def layer_adapters(model: ModelConfig) -> list[int]:
+    """Return the number of parameters of the adapters of each layer."""
+    if not model.generic:
+        return [adapter_parameters(model)] * model.num_layers
+    adapted = ([one for one in kind.matrices if one.is_target(model.lora_targets)] for kind in model.generic.kinds)
+    sizes = [model.lora_rank * sum(sum(one.shape) for one in matrices) for matrices in adapted]
+    return [sizes[kind] for kind in model.generic.layers]
+
+
+def layer_parameters(model: ModelConfig) -> list[int]:
+    """Return the number of parameters of each layer, with its adapters. The layers of one model may differ."""
+    if not (generic := model.generic):
+        return [block_parameters(model)] * model.num_layers
+    return [generic.kind(layer).size + adapters for layer, adapters in enumerate(layer_adapters(model))]
+
+
+def largest_matrix(model: ModelConfig) -> int:
+    """Return the number of values of the largest parameter of any layer."""
+    if model.generic:
+        return max(math.prod(one.shape) for kind in model.generic.kinds for one in kind.tensors)
+    return model.hidden_size * model.intermediate_size
+
+
+def table_width(model: ModelConfig) -> int:
+    """Return the size of a token's vector in the embedding and in the head."""
+    return model.generic.tables[0].shape[1] if model.generic else model.hidden_size
+
+
+def _added_rows(model: ModelConfig, table: TensorSpec) -> int:
+    return (model.vocab_size - table.shape[0]) * table.shape[1]
+
+
 def head_parameters(model: ModelConfig) -> int:
     """Return the number of parameters of the final norm and the untied head, D + V x D."""
+    if model.generic:
+        return sum(one.size for one in model.generic.last) + _added_rows(model, model.generic.tables[1])
     return model.hidden_size + model.vocab_size * model.hidden_size
 
 
 def parameter_count(model: ModelConfig) -> int:
     """Return the number of parameters of the whole model. Raises ValueError like `check_model`."""
     check_model(model)
-    return embedding_parameters(model) + model.num_layers * block_parameters(model) + head_parameters(model)
+    return embedding_parameters(model) + sum(layer_parameters(model)) + head_parameters(model)

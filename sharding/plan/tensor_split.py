@@ -32,6 +32,8 @@ def check_tensor_parallel(model: ModelConfig, ranks: int) -> None:
     """Raise ValueError, with a sentence that says what to change, when a rank would be left without work."""
     if model.block and ranks > 1:
         raise ValueError(f"the block {model.block!r} cannot be split over ranks: use data_parallel, or more stages.")
+    if model.generic and ranks > 1:
+        raise ValueError("the layers of transformers cannot be split over ranks: use data_parallel, or more stages.")
     limits = {
         "num_heads": (model.num_heads, "query heads"),
         "intermediate_size": (model.intermediate_size, "feed-forward columns"),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from sharding.architecture import Architecture
 from sharding.config import ModelConfig
 from sharding.pretrained.families import CLASSES, SIZES
 
@@ -17,6 +18,8 @@ def config_of(model: ModelConfig, dtype: str, original: Mapping[str, Any]) -> di
         dtype: torch's name of the weights' type.
         original: config.json of the pretrained model; may be empty. Only it says which of Qwen's layers have a window.
     """
+    if model.generic:
+        return _described_config(model, model.generic, dtype)
     config: dict[str, Any] = {
         "architectures": [CLASSES[model.family]],
         "model_type": model.family,
@@ -41,6 +44,14 @@ def config_of(model: ModelConfig, dtype: str, original: Mapping[str, Any]) -> di
             config["max_window_layers"] = original.get("max_window_layers", 28 if original else 0)
             config |= {"layer_types": original["layer_types"]} if original.get("layer_types") else {}
     return config
+
+
+def _described_config(model: ModelConfig, architecture: Architecture, dtype: str) -> dict[str, Any]:
+    """Return the model's own config.json, with what a training may have changed."""
+    changed = {"tie_word_embeddings": model.tie_embeddings, "dtype": dtype, "torch_dtype": dtype}
+    config, of_text = architecture.config | changed, changed | {"vocab_size": model.vocab_size}
+    config["transformers_version"] = f"{model.transformers_version}.0"
+    return config | ({"text_config": config["text_config"] | of_text} if config.get("text_config") else of_text)
 
 
 def _rope_scaling(model: ModelConfig) -> dict[str, Any] | None:

@@ -48,13 +48,22 @@ FIXED = {
 """Settings of a config and of its rotary positions that may only be missing or have these values."""
 
 
-def model_settings(source: str, revision: str) -> dict[str, Any]:
-    """Return the values of `ModelConfig` that a pretrained model decides. Raises PretrainedError."""
+class OtherArchitectureError(ValueError):
+    """The own decoder does not compute a model. transformers' modules may."""
+
+
+def model_config(source: str, revision: str) -> dict[str, Any]:
+    """Return the content of a model's config.json. Raises PretrainedError."""
     if (path := model_file(source, revision, CONFIG, required=True)) is None:
         if model_file(source, revision, "adapter_config.json"):
             raise PretrainedError(f"{source} is a LoRA adapter: merge it into its model, and name the result.")
         raise PretrainedError(f"{source} has no {CONFIG}, so it is no model in the format of transformers.")
-    config = read_json(path, source)
+    return read_json(path, source)
+
+
+def model_settings(source: str, revision: str) -> dict[str, Any]:
+    """Return the values of `ModelConfig` for a pretrained model in the own decoder. Raises PretrainedError."""
+    config = model_config(source, revision)
     try:
         return settings_of(config)
     except ValueError as error:
@@ -65,7 +74,7 @@ def settings_of(config: Mapping[str, Any]) -> dict[str, Any]:
     """Return the values of `ModelConfig` for the content of a config.json. Raises ValueError with the reason."""
     family = config.get("model_type")
     if not isinstance(family, str) or family not in CLASSES:
-        raise ValueError(f"its type is {family!r:.60}, and Tessera has {KNOWN}")
+        raise OtherArchitectureError(f"its type is {family!r:.60}, and Tessera's own decoder has {KNOWN}")
     config = {**DEFAULTS[family], **config}
     _check_is_plain(config, family)
     found: dict[str, Any] = {ours: _whole(config, theirs) for ours, theirs in SIZES.items()}
@@ -92,7 +101,7 @@ def _check_is_plain(config: Mapping[str, Any], family: str) -> None:
         raise ValueError(f"it is a {classes!s:.80}, and no {CLASSES[family]}")
     for name, value in {**config, **_rotary(config)}.items():
         if name in FIXED and value is not None and value not in FIXED[name]:
-            raise ValueError(f"its {name} is {value!r:.60}, which Tessera does not compute")
+            raise OtherArchitectureError(f"its {name} is {value!r:.60}, which Tessera does not compute")
 
 
 def _rotary(config: Mapping[str, Any]) -> dict[str, Any]:
@@ -107,7 +116,7 @@ def _rotary_settings(config: Mapping[str, Any]) -> dict[str, Any]:
     rotary = _rotary(config)
     kind = rotary.get("rope_type") or rotary.get("type") or "default"
     if kind not in ("default", "linear", "llama3", "yarn"):
-        raise ValueError(f"its rope scaling is {kind!r:.60}, and Tessera has linear, llama3 and yarn")
+        raise OtherArchitectureError(f"its rope scaling is {kind!r:.60}, and Tessera has linear, llama3 and yarn")
     found: dict[str, Any] = {"rope_theta": _number(rotary, "rope_theta", 10_000.0)}
     if kind != "default":
         found |= {"rope_scaling": kind, "rope_factor": _number(rotary, "factor")}

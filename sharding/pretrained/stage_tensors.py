@@ -7,8 +7,10 @@ import itertools
 import json
 import math
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 
+from sharding.architecture import Architecture, Role, Stored, TensorSpec
 from sharding.config import ModelConfig
 from sharding.plan.partition import StageSpec
 from sharding.plan.presets import adapted_matrices, block_matrices
@@ -27,7 +29,9 @@ TYPE_BYTES = {"F32": 4, "BF16": 2, "F16": 2}
 
 
 def parameter_shapes(model: ModelConfig, stage: StageSpec) -> dict[str, tuple[int, ...]]:
-    """Return the parameters of `Stage`, by our names."""
+    """Return the parameters of a stage, by our names."""
+    if model.generic:
+        return _described_shapes(model, model.generic, stage)
     width, matrices = model.hidden_size, block_matrices(model)
     block: dict[str, tuple[int, ...]] = {}
     for ours, theirs in IN_BLOCK.items():
@@ -51,14 +55,47 @@ def parameter_shapes(model: ModelConfig, stage: StageSpec) -> dict[str, tuple[in
     return shapes
 
 
+def _described_shapes(model: ModelConfig, architecture: Architecture, stage: StageSpec) -> dict[str, tuple[int, ...]]:
+    def of_end(tensors: Sequence[TensorSpec]) -> dict[str, tuple[int, ...]]:
+        tables = {one.alias: (model.vocab_size, one.shape[1]) for one in architecture.tables}
+        return {one.alias: tables.get(one.alias, one.held_shape) for one in tensors}
+
+    kinds = [list(kind.shapes(model.lora_rank, model.lora_targets)) for kind in architecture.kinds]
+    layers = {
+        f"layers.{layer}.{name}": one for layer in stage.layers for name, one in kinds[architecture.layers[layer]]
+    }
+    return of_end(architecture.first * stage.embedding) | layers | of_end(architecture.last * stage.head)
+
+
+def stored_place(model: ModelConfig, name: str, shape: Sequence[int]) -> Stored:
+    """Return where the files of a model have a parameter, or where the file of an adapter has one of its matrices."""
+    if not model.generic:
+        return Stored(hub_name(name), tuple(shape))
+    if is_adapter(name):
+        return Stored(f"base_model.model.{model.generic.layers_path}{name.removeprefix('layers')}", tuple(shape))
+    tensor, place = model.generic.find(name)
+    return replace(place, shape=tuple(shape)) if tensor.role is Role.PLAIN else place
+
+
+def stage_places(model: ModelConfig, stage: StageSpec) -> dict[str, Stored]:
+    """Return the places of the parameters that a stage takes from a pretrained model."""
+    shapes = parameter_shapes(model, stage)
+    return {name: stored_place(model, name, one) for name, one in shapes.items() if not is_adapter(name)}
+
+
+def table_names(model: ModelConfig) -> tuple[str, ...]:
+    """Return the names of the embedding and of the head in the model's files."""
+    return tuple(one.stored for one in model.generic.tables) if model.generic else (EMBEDDING, HEAD)
+
+
 def stage_shapes(model: ModelConfig, stage: StageSpec) -> dict[str, tuple[int, ...]]:
     """Return the tensors that a stage takes from a pretrained model, by their names in the model's files."""
-    return {hub_name(name): one for name, one in parameter_shapes(model, stage).items() if not is_adapter(name)}
+    return {one.name: one.shape for one in stage_places(model, stage).values()}
 
 
 def stored_names(model: ModelConfig, name: str) -> tuple[str, ...]:
     """Return the names under which a tensor is looked for. Of tied embeddings, a file has one or both."""
-    return (name, EMBEDDING, HEAD) if model.tie_embeddings and name in (EMBEDDING, HEAD) else (name,)
+    return (name, *table_names(model)) if model.tie_embeddings and name in table_names(model) else (name,)
 
 
 def stage_files(model: ModelConfig, stage: StageSpec, files: WeightFiles) -> list[str]:
@@ -111,7 +148,7 @@ def quantized_type(model: ModelConfig) -> str:
 
 def held_types(model: ModelConfig) -> set[str]:
     """Return the types that the pretrained tensors of a run may have."""
-    return {*PLAIN, quantized_type(model)} - {""}
+    return {*PLAIN, quantized_type(model), "I64" if model.generic else ""} - {""}  # some routers have a table of ids
 
 
 def held_form(tensor: TensorSource, model: ModelConfig, *, quantizes: bool) -> TensorSource:
@@ -123,9 +160,16 @@ def held_form(tensor: TensorSource, model: ModelConfig, *, quantizes: bool) -> T
 def held_tensors(model: ModelConfig, stage: StageSpec, paths: Sequence[Path]) -> Iterator[TensorSource]:
     """Yield the tensors of `stage_shapes` from these files, quantised as the run says. Raises PretrainedError."""
     stored = {name: found for path in paths for name, found in stored_tensors(path).items()}
+    matrices = {one.name for name, one in stage_places(model, stage).items() if _is_held_matrix(model, name, one)}
     for name, shape in stage_shapes(model, stage).items():
-        is_matrix = len(shape) == 2 and name not in (EMBEDDING, HEAD)
-        yield held_form(required_tensor(model, stored.get, name, shape), model, quantizes=is_matrix)
+        yield held_form(required_tensor(model, stored.get, name, shape), model, quantizes=name in matrices)
+
+
+def _is_held_matrix(model: ModelConfig, name: str, place: Stored) -> bool:
+    """Whether a tensor of the files is the weight of a linear layer as it is. A shard quantises the others itself."""
+    if not name.startswith("layers.") or len(place.shape) != 2 or place.transposed:
+        return False
+    return not model.generic or model.generic.find(name)[0].role in (Role.LINEAR, Role.EXPERTS)
 
 
 class StageBytes:

@@ -20,7 +20,7 @@ BLOCK = 64
 _FOUR_BITS = np.dtype([("codes", "u1", BLOCK // 2), ("scale", "<f4")])
 PLAIN: dict[str, np.dtype[Any]] = {"F32": np.dtype("<f4"), "BF16": np.dtype("<u2"), "F16": np.dtype("<f2")}
 QUANTIZED = {"NF4": _FOUR_BITS, "FP4": _FOUR_BITS, "INT8": np.dtype([("codes", "i1", BLOCK), ("scale", "<f4")])}
-ITEM_TYPES: dict[str, np.dtype[Any]] = {**PLAIN, **QUANTIZED, "U8": np.dtype("u1")}
+ITEM_TYPES: dict[str, np.dtype[Any]] = {**PLAIN, **QUANTIZED, "U8": np.dtype("u1"), "I64": np.dtype("<i8")}
 """The plain types have the names that safetensors gives them."""
 LEVELS = {
     "NF4": np.array(

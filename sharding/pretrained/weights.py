@@ -7,10 +7,11 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import Tensor
 
+from sharding.architecture import Stored
+from sharding.pretrained.hub import PretrainedError
 from sharding.pretrained.model_tensors import ModelTensors
-from sharding.pretrained.names import hub_name
-from sharding.pretrained.stage_tensors import required_tensor
-from sharding.pretrained.stored import MemoryTensor, TensorSource
+from sharding.pretrained.stage_tensors import required_tensor, stored_place
+from sharding.pretrained.stored import MemoryTensor, StoredTensor, TensorSource
 from sharding.pretrained.value_types import PLAIN, to_floats
 
 TORCH_TYPES = {"F32": torch.float32, "BF16": torch.bfloat16, "F16": torch.float16}
@@ -21,12 +22,29 @@ class PretrainedWeights(ModelTensors):
     """The weights of `model.pretrained`, by our names for them. All methods raise PretrainedError."""
 
     def stored(self, name: str, shape: Sequence[int]) -> TensorSource:
-        """Return a parameter without reading its values."""
-        return required_tensor(self._model, self.find, hub_name(name), shape)
+        """Return a parameter without reading its values, unless the files have them in another order."""
+        place = stored_place(self._model, name, shape)
+        tensor = required_tensor(self._model, self.find, place.name, place.shape)
+        if place.expert is not None:
+            if not isinstance(tensor, StoredTensor):
+                raise PretrainedError(f"{place.name} has all experts in 4 bits: use the model that it was made from.")
+            tensor = tensor.at(place.expert)
+        return in_memory(held_value(read_whole(tensor), place)) if place.transposed or place.terms else tensor
 
     def read(self, name: str, shape: Sequence[int]) -> Tensor:
         """Return a whole parameter in the type that its file has."""
         return read_whole(self.stored(name, shape))
+
+
+def held_value(stored: Tensor, place: Stored) -> Tensor:
+    """Return the parameter for a tensor of the files. Of one with all experts, `stored` is a single matrix."""
+    if not place.terms:
+        return stored.T.contiguous() if place.transposed else stored
+    rest, terms = stored.flatten().float(), []
+    for _ in range(place.terms - 1):
+        terms.append(rest.bfloat16().float())
+        rest = rest - terms[-1]
+    return torch.cat([*terms, rest])
 
 
 def tensor_rows(source: TensorSource) -> Iterator[tuple[range, Tensor]]:

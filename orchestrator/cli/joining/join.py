@@ -40,6 +40,7 @@ from orchestrator.cli.joining.background import (
     start_again,
     start_in_background,
 )
+from orchestrator.cli.joining.packages import install_needed
 from orchestrator.compat.setting_names import NEW_NAMES
 from orchestrator.config.given import from_argument, verbatim
 from orchestrator.config.loading import load
@@ -188,6 +189,7 @@ def joining_config(ticket: Ticket, folder: Path, settings: Sequence[str]) -> Run
     given = [f"telemetry.output={REPORTS}/{ticket.name}", f"mesh.advertise={NOWHERE}", *settings]
     given += [f"mesh.invitation_dir={folder}", "mesh.joins=true", f"mesh.trusted_decision='{ticket.decision}'"]
     site = {"has_ticket": True, "participants": [ticket.name], "contacts": [one for _, one in ticket.addresses]}
+    install_needed(ticket.settings)
     config = load(None, given, layers=[shared, verbatim({"mesh": site})])
     known = ticket.data
     config = dataclasses.replace(

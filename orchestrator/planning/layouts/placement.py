@@ -10,13 +10,14 @@ import heapq
 import random
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import combinations
+from itertools import accumulate, combinations, pairwise
 
 import numpy as np
 import numpy.typing as npt
 
 from orchestrator.planning.machines.participant import PlannedParticipant
-from sharding.plan.partition import StageSpec, balanced_layers
+from sharding.config import ModelConfig
+from sharding.plan.partition import StageSpec, balanced_layers, first_stage_layers, layer_kinds
 
 Floats = npt.NDArray[np.float64]
 Groups = tuple[tuple[int, ...], ...]
@@ -74,19 +75,25 @@ class PlacementSearch:
     Args:
         participants: all that may take part. Those that are left over are spare.
         layers: decoder blocks of the model.
-        cost: returns the cost of a stage; it may depend on the number of blocks, but not on their position.
+        cost: returns the cost of a stage; it may depend on the number and the kinds of its blocks.
+        model: says which blocks differ. By default none does.
     """
 
     def __init__(
-        self, participants: Sequence[PlannedParticipant], layers: int, cost: Callable[[StageSpec], StageCost]
+        self,
+        participants: Sequence[PlannedParticipant],
+        layers: int,
+        cost: Callable[[StageSpec], StageCost],
+        model: ModelConfig | None = None,
     ) -> None:
-        self._layers, self._cost = layers, cost
+        self._layers, self._cost, self._model = layers, cost, model or ModelConfig()
+        self._first = first_stage_layers(self._model)
         self._flops = np.array([one.flops for one in participants])
         self._memory = np.array([one.memory for one in participants])
         self._on_gpu = np.array([one.on_gpu for one in participants])
         self._up = np.array([one.connection.up for one in participants])
         self._down = np.array([one.connection.down for one in participants])
-        self._known: dict[tuple[int, int, bool, bool], Floats] = {}
+        self._known: dict[tuple[int, ...], Floats] = {}
 
     def search(self, stages: int, replicas: int, *, trials: int = 0) -> Placement:
         """Return a good placement.
@@ -127,7 +134,7 @@ class PlacementSearch:
         def rate(stage: StageSpec) -> float:
             return float(self._rates(stage)[rows[stage.index]].sum())
 
-        return self._placement(balanced_layers(self._layers, len(groups), rate), groups)
+        return self._placement(balanced_layers(self._layers, len(groups), rate, self._first), groups)
 
     def _placement(self, layers: Sequence[int], groups: Groups) -> Placement:
         rates = (self._rates(stage)[list(groups[stage.index])].sum() for stage in stages_of(layers))
@@ -135,7 +142,7 @@ class PlacementSearch:
 
     def _rates(self, stage: StageSpec) -> Floats:
         """Return the tokens/s of every participant in a stage."""
-        key = (stage.stages, len(stage.layers), stage.embedding, stage.head)
+        key = (stage.stages, len(stage.layers), stage.embedding, stage.head, *layer_kinds(self._model, stage))
         if key not in self._known:
             cost = self._cost(stage)
             rates = self._flops / cost.flops
@@ -143,6 +150,7 @@ class PlacementSearch:
                 if nbytes:
                     rates = np.minimum(rates, rate / nbytes)
             fits = (self._memory >= np.where(self._on_gpu, cost.gpu_memory, cost.memory)) & np.isfinite(cost.memory)
+            fits &= not stage.embedding or len(stage.layers) >= self._first
             self._known[key] = np.where(fits, rates, TOO_LARGE)
         return self._known[key]
 
@@ -177,9 +185,9 @@ class PlacementSearch:
 
 
 def stages_of(layers: Sequence[int]) -> list[StageSpec]:
-    """Return stages with so many blocks; their position does not matter here."""
-    last = len(layers) - 1
-    return [StageSpec(stage, last + 1, 0, blocks, stage == 0, stage == last) for stage, blocks in enumerate(layers)]
+    """Return stages with so many blocks."""
+    last, ranges = len(layers) - 1, pairwise(accumulate(layers, initial=0))
+    return [StageSpec(stage, last + 1, *ends, stage == 0, stage == last) for stage, ends in enumerate(ranges)]
 
 
 def _shuffled(groups: Groups, everybody: Sequence[int], chance: random.Random) -> Groups:

@@ -78,7 +78,7 @@ def best_estimates(configs: Sequence[RunConfig], participants: Sequence[PlannedP
 def _placements(config: RunConfig, forecasts: LayoutForecasts) -> Iterator[Placement]:
     """Yield a placement for all numbers of stages and replicas. If few are left over, another one has them, too."""
     layers, count = config.model.num_layers, len(forecasts.participants)
-    search = PlacementSearch(forecasts.participants, layers, forecasts.costs.of)
+    search = PlacementSearch(forecasts.participants, layers, forecasts.costs.of, config.model)
     fewest = 1 if config.layout.max_model_share >= 1 else 2
     for stages in _spread(fewest, min(layers, count), 1.25):
         for replicas in _spread(1, count // stages, 1.5):

@@ -25,7 +25,14 @@ from sharding.codecs.gradient_layout import gradient_layout
 from sharding.codecs.learning_steps import collecting_share
 from sharding.config import CodecConfig, ModelConfig
 from sharding.plan.flops import backward_cost, forward_flops, muon_flops
-from sharding.plan.partition import StageSpec, is_within, partition, share, trained_parameters
+from sharding.plan.partition import (
+    StageSpec,
+    is_within,
+    layer_kinds,
+    partition,
+    share,
+    trained_parameters,
+)
 from sharding.plan.presets import PRESETS
 from sharding.sections import Sections
 from sharding.train_config import TrainConfig
@@ -103,7 +110,7 @@ class StageCosts:
         self.round_steps = mean_round_steps(config)
         self._sums_a_round = min(1.0, self.round_steps * collecting_share(config.averaging, config.train.steps))
         """Steps from one average to the next."""
-        self._known: dict[tuple[int, int, bool, bool, int], StageCost] = {}
+        self._known: dict[tuple[int, ...], StageCost] = {}
 
     def of(self, stage: StageSpec) -> StageCost:
         """Return the cost of a stage, with the least memory that any microbatches take.
@@ -116,6 +123,7 @@ class StageCosts:
             stage.embedding,
             stage.head,
             stage.index if self._codec.overrides else 0,
+            *layer_kinds(self.model, stage),
         )
         if kind not in self._known:
             self._known[kind] = self._cost(stage)
@@ -189,7 +197,7 @@ class StageCosts:
     def _flops(self, stage: StageSpec) -> float:
         length = self._train.seq_len
         passes = 1 + backward_cost(self.model, stage, length) + self._recomputes
-        coded = 2 * ((not stage.embedding) + (not stage.head)) * self.model.hidden_size  # values, there and back
+        coded = 2 * ((not stage.embedding) + (not stage.head)) * self.model.boundary_width  # values, there and back
         products = sum(TRANSFORM_PRODUCTS * 2.0 * kept**2 for kept in self._channels(stage))
         for codec, way in self._codecs(stage):
             if isinstance(one := message_format(codec, self.model, way), AllChannelsFormat):

@@ -28,6 +28,11 @@ def measured_flops(model: ModelConfig, seq_len: int, participants: int) -> float
 
     threads = torch.get_num_threads()
     model = dataclasses.replace(model, pretrained="", lora_rank=0, trained_tokens=[], **NO_OWN_BLOCK)  # as many FLOP/s
+    if model.generic:
+        heads = max(1, model.hidden_size // 64)
+        model = ModelConfig(
+            vocab_size=1, hidden_size=64 * heads, intermediate_size=192 * heads, num_heads=heads, num_kv_heads=heads
+        )
     if model.hidden_size > MAX_WIDTH:
         model = dataclasses.replace(model, hidden_size=MAX_WIDTH, num_heads=16, num_kv_heads=8, intermediate_size=2816)
     spec = StageSpec(1, 3, 0, 1, False, False)

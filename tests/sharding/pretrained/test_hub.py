@@ -156,12 +156,10 @@ def test_a_missing_network_and_a_full_disk_are_named(hub, monkeypatch):
 @pytest.mark.parametrize(
     ("changes", "sentence"),
     [
-        ({"model_type": "gpt2"}, "its type is 'gpt2', and Tessera has Llama"),
+        ({"model_type": "novel"}, "does not know its type 'novel'"),
         ({"architectures": ["LlamaForSequenceClassification"]}, "no LlamaForCausalLM"),
         ({"quantization_config": {"bits": 4}}, "its weights are quantised"),
-        ({"attention_bias": True}, "its attention_bias is True"),
-        ({"hidden_act": "gelu"}, "its hidden_act is 'gelu'"),
-        ({"rope_scaling": {"type": "dynamic", "factor": 2}}, "its rope scaling is 'dynamic'"),
+        ({"attention_bias": True}, "its files have no tensor model.layers.0.self_attn.q_proj.bias"),
         ({"hidden_size": "wide"}, "no number above 0 for hidden_size"),
         ({"model_type": "mistral", "architectures": None, "sliding_window": 64}, "train.seq_len=128 to at most 64"),
     ],

@@ -1,0 +1,1 @@
+"""Current architectures in stages, beside the same models in transformers."""

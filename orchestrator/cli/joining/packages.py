@@ -1,0 +1,37 @@
+"""The optional packages that a run needs of a machine that joins it."""
+
+from __future__ import annotations
+
+import importlib
+import os
+import subprocess
+from collections.abc import Mapping
+from typing import Any
+
+from orchestrator.config.run_config import ConfigError
+from sharding.generic.version import installed_version, requirement
+from sharding.pretrained.published import has_bitsandbytes
+
+INSTALLER = "TESSERA_INSTALLER"
+"""`scripts/join` owns its environment, and sets this variable to the program that installs packages there."""
+INSTALL_TIMEOUT_S = 3600
+
+
+def install_needed(settings: Mapping[str, Any]) -> None:
+    """Install what the settings of a ticket need, if this machine has named an installer. Raises ConfigError.
+
+    A ticket chooses only among these packages, and can name neither another one nor a place to get it from.
+    """
+    if not (installer := os.environ.get(INSTALLER)):
+        return
+    version = str(settings.get("model.transformers_version", ""))
+    needed = ["bitsandbytes"] if settings.get("model.frozen") == "nf4" and not has_bitsandbytes() else []
+    try:
+        needed += [] if version in ("", installed_version()) else [requirement(version)]
+        if needed:
+            subprocess.run([installer, *needed], check=True, timeout=INSTALL_TIMEOUT_S)
+    except ValueError as error:
+        raise ConfigError(str(error)) from None
+    except (OSError, subprocess.SubprocessError):
+        raise ConfigError(f"This run needs {' and '.join(needed)}, and the installation has failed.") from None
+    importlib.invalidate_caches()

@@ -1,0 +1,36 @@
+"""What a plan and the start of a run say about a model that is computed with transformers' modules."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+
+from orchestrator.telemetry.format.text import count
+from sharding.architecture import Role
+from sharding.config import ModelConfig
+
+
+def architecture_lines(model: ModelConfig) -> Iterator[str]:
+    """Yield whole sentences; none for a model in the own decoder."""
+    if (found := model.generic) is None:
+        return
+    yield (
+        f"The architecture {found.model_type} works: a tiny copy of it, cut after every layer, equals the whole model. "
+        f"Every machine needs transformers {model.transformers_version}."
+    )
+    layers = Counter(
+        (found.kinds[kind].label.replace("_", " "), count(found.kinds[kind].size)) for kind in found.layers
+    )
+    yield f"Its layers: {', '.join(f'{n} × {label} of {size} parameters' for (label, size), n in layers.items())}."
+    if found.has_towers:
+        yield "Only its text part is trained and served. An export copies the other parts from the pretrained model."
+    if found.has_router:
+        is_fused = any(one.role is Role.EXPERTS for kind in found.kinds for one in kind.tensors)
+        adapters = " The routed experts get no adapters." if model.lora_rank and is_fused else ""
+        yield f"The router of its experts is frozen, and there is no load-balancing loss.{adapters}"
+    if found.width != model.hidden_size:
+        yield f"{found.width:,} values of each token travel between stages, for a hidden size of {model.hidden_size:,}."
+    if found.id_layers > 1:
+        yield f"Its first {found.id_layers} layers must be on the first stage, because they read the token ids."
+    if not found.can_pack:
+        yield "Its layers cannot keep several texts in one row apart, so conversations are not packed."

@@ -1,0 +1,272 @@
+"""The description of a model that is computed with transformers' modules. Does not import torch.
+
+`sharding.inspection` writes it when a run starts, and it travels as the text `model.architecture`. With it, planners,
+participants and exports know every tensor of every layer without transformers, and without the model's files.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+from enum import StrEnum
+from functools import cached_property, lru_cache
+from typing import Annotated, Any, NamedTuple
+
+from annotated_types import Interval
+
+Size = Annotated[int, Interval(ge=1, le=10**10)]
+Count = Annotated[int, Interval(ge=0, le=4096)]
+ALL_LINEAR = "all-linear"
+LAYER, EXPERT = "<layer>", "<expert>"
+"""These stand for the number of the layer and of the expert in the name that a tensor has in the model's files."""
+EXACT_TERMS = 3
+"""Every fp32 value is the sum of so many bf16 values."""
+
+
+class Role(StrEnum):
+    """What a stage makes of a tensor.
+
+    Routers and buffers are never changed, but a full fine-tuning must have them in its state, because a joiner gets
+    nothing else. So they are parameters without a gradient, and flat, because vectors have no weight decay.
+    """
+
+    PLAIN = "plain"
+    """A parameter that transformers' module uses as it is."""
+    LINEAR = "linear"
+    """The weight of a linear layer, which can be quantised and can have an adapter."""
+    EXPERTS = "experts"
+    """One such weight for each expert. It can be quantised, and has no adapter."""
+    PART = "part"
+    """Some rows of a parameter that the files have in several tensors."""
+    ROUTER = "router"
+    BUFFER = "buffer"
+    """It is kept as EXACT_TERMS terms, so that a stage that computes in bf16 does not round it."""
+
+
+@dataclass(frozen=True)
+class Stored:
+    """Where the model's files have the values of a parameter."""
+
+    name: str
+    shape: tuple[int, ...]
+    expert: int | None = None
+    """The parameter's index in the first dimension, if the tensor holds all experts."""
+    transposed: bool = False
+    terms: int = 0
+    """If not 0, the parameter is flat, and consists of so many terms whose sum is the tensor."""
+
+
+@dataclass(frozen=True)
+class TensorSpec:
+    """One tensor of a layer or of an end of the model, or one of each expert."""
+
+    path: str
+    """Its name in transformers' layer; outside the layers, that in the whole model."""
+    shape: tuple[Size, ...]
+    """That of a linear layer is (outputs, inputs)."""
+    stored: str
+    """Its name in the model's files."""
+    role: Role = Role.PLAIN
+    transposed: bool = False
+    """Whether the files have a matrix as (inputs, outputs)."""
+    experts: Count = 0
+    part: Count = 0
+    """Counts the tensors of the files that transformers joins into one."""
+    alias: str = ""
+    """Outside the layers, its name in a stage."""
+    is_integer: bool = False
+
+    @property
+    def terms(self) -> int:
+        """See `Stored.terms`."""
+        return {Role.ROUTER: 1, Role.BUFFER: EXACT_TERMS}.get(self.role, 0)
+
+    @property
+    def held_shape(self) -> tuple[int, ...]:
+        """The shape of the stage's parameter."""
+        return (self.terms * math.prod(self.shape),) if self.terms else self.shape
+
+    @property
+    def size(self) -> int:
+        """The number of values that a stage holds, those of all experts together."""
+        return math.prod(self.held_shape) * max(1, self.experts)
+
+    @property
+    def module(self) -> str:
+        """The path of the module that has it."""
+        return self.path.rpartition(".")[0]
+
+    def name(self, expert: int = 0) -> str:
+        """Return the name of the stage's parameter, without `layers.N.`."""
+        if self.role is Role.EXPERTS:
+            return f"{self.path}_{self.part}.{expert}.weight"
+        suffix = "_fixed" if self.terms else f"_{self.part}" if self.role is Role.PART else ""
+        return self.alias or self.path + suffix
+
+    def is_target(self, targets: Collection[str]) -> bool:
+        """Whether it gets an adapter. As in peft, a target is the end of a module's path."""
+        return self.role is Role.LINEAR and any(
+            one == ALL_LINEAR or f".{self.module}".endswith(f".{one}") for one in targets
+        )
+
+    def place(self, layer: int, expert: int) -> Stored:
+        """Return where the files have it."""
+        name = self.stored.replace(LAYER, str(layer)).replace(EXPERT, str(expert))
+        shape = self.shape[::-1] if self.transposed else self.shape
+        if self.experts and EXPERT not in self.stored:
+            return Stored(name, (self.experts, *shape), expert, self.transposed)
+        return Stored(name, shape, None, self.transposed, self.terms)
+
+
+@dataclass(frozen=True)
+class LayerKind:
+    """What the layers of one kind have in common."""
+
+    label: str
+    """transformers' word for it, such as `sliding_attention`."""
+    tensors: tuple[TensorSpec, ...]
+    """They are in the order of the stage's parameters."""
+
+    @cached_property
+    def by_name(self) -> dict[str, tuple[TensorSpec, int]]:
+        """The tensor and the expert of each parameter."""
+        return {one.name(expert): (one, expert) for one in self.tensors for expert in range(max(1, one.experts))}
+
+    @cached_property
+    def size(self) -> int:
+        """The number of its parameters, without adapters."""
+        return sum(one.size for one in self.tensors)
+
+    @cached_property
+    def matrices(self) -> list[TensorSpec]:
+        """The weights that can be quantised."""
+        return [one for one in self.tensors if one.role in (Role.LINEAR, Role.EXPERTS)]
+
+    def shapes(self, rank: int, targets: Collection[str]) -> Iterator[tuple[str, tuple[int, ...]]]:
+        """Yield the name and shape of each parameter in the stage's order, with adapters of this rank."""
+        adapted = {one.module: one.shape for one in self.tensors if rank and one.is_target(targets)}
+        last = {one.module: name for name, (one, _) in self.by_name.items()}
+        for name, (one, _) in self.by_name.items():
+            yield name, one.held_shape
+            if one.module in adapted and last[one.module] == name:
+                yield f"{one.module}.lora_A.weight", (rank, adapted[one.module][1])
+                yield f"{one.module}.lora_B.weight", (adapted[one.module][0], rank)
+
+
+class LayerCosts(NamedTuple):
+    """What was measured of a kind of layer in fp32, without adapters. A pair is two tokens of one sequence."""
+
+    flops: int
+    """The FLOPs of a forward pass for each token, and below for each pair."""
+    pair_flops: int
+    matrix_flops: int
+    """The part of `flops` that is products with weights."""
+    activations: int
+    """The bytes that are kept for the backward pass for each token, and below for each pair."""
+    pair_activations: int
+    cache: int
+    """The bytes of the cache for each token."""
+    state: int
+    """The bytes of the cache for each sequence, such as a recurrent state."""
+    bf16_activations: int = 0
+    """These are more than half of those in fp32, because norms and recurrent layers compute in fp32."""
+    bf16_pair_activations: int = 0
+
+    def kept(self, tokens: int, *, is_bf16: bool) -> int:
+        """Return the bytes that are kept of each token of a sequence of this length."""
+        if is_bf16:
+            return self.bf16_activations + tokens * self.bf16_pair_activations
+        return self.activations + tokens * self.pair_activations
+
+
+@dataclass(frozen=True)
+class Architecture:
+    """A model's config, its tensors, and how it behaves."""
+
+    config: dict[str, Any]
+    """The content of config.json."""
+    layers_path: str
+    """The name of the list of layers in transformers' model."""
+    kinds: tuple[LayerKind, ...]
+    layers: tuple[Count, ...]
+    """The kind of each layer."""
+    first: tuple[TensorSpec, ...]
+    """The tensors that are used before the first layer, beginning with the embedding."""
+    last: tuple[TensorSpec, ...]
+    """Those that are used after the last layer, ending with the head."""
+    width: Size
+    """The values of a token that go from one layer to the next."""
+    returns: Count = 0
+    """The length of the tuple that a layer returns; 0 if it returns a tensor."""
+    logit_scale: float = 1.0
+    logit_cap: float = 0.0
+    """If not 0, the scaled logits z become cap * tanh(z / cap)."""
+    has_towers: bool = False
+    """Whether the model has parts that text does not pass, such as an encoder of images."""
+    id_layers: Count = 0
+    """So many of the first layers must be on the first stage, because some of them read the token ids."""
+    can_pack: bool = False
+    """Whether texts in one row stay apart if their positions restart."""
+    can_roll_back: bool = False
+    """Whether the last tokens can be removed from a cache."""
+    takes_pieces: bool = True
+    """Whether several tokens at once can follow those in a cache."""
+
+    @property
+    def model_type(self) -> str:
+        """transformers' name of the architecture."""
+        return str(self.config.get("model_type"))
+
+    @property
+    def has_router(self) -> bool:
+        """Whether it is a mixture of experts."""
+        return any(one.role is Role.ROUTER for kind in self.kinds for one in kind.tensors)
+
+    @cached_property
+    def tables(self) -> tuple[TensorSpec, TensorSpec]:
+        """The weights of the embedding and of the head."""
+        return self.find("embedding.weight")[0], self.find("head.weight")[0]
+
+    def kind(self, layer: int) -> LayerKind:
+        """Return the kind of a layer."""
+        return self.kinds[self.layers[layer]]
+
+    def targets(self, wanted: Collection[str] = (ALL_LINEAR,)) -> list[str]:
+        """Return the paths, inside their layers, of the linear layers that these LoRA targets name."""
+        return list(dict.fromkeys(one.module for kind in self.kinds for one in kind.tensors if one.is_target(wanted)))
+
+    def find(self, name: str) -> tuple[TensorSpec, Stored]:
+        """Return the tensor of a stage's parameter that is no adapter, and its place in the files. Raises KeyError."""
+        if not name.startswith("layers."):
+            found = {one.alias: one for one in (*self.first, *self.last)}[name]
+            return found, found.place(0, 0)
+        _, layer, inner = name.split(".", 2)
+        found, expert = self.kind(int(layer)).by_name[inner]
+        return found, found.place(int(layer), expert)
+
+    def text(self) -> str:
+        """Return it as JSON, in which nothing looks like a path or like a reference to another setting."""
+        text: str = _adapter().dump_json(self, exclude_defaults=True).decode()
+        return text.replace("/", "\\u002f").replace("$", "\\u0024")
+
+
+@lru_cache(maxsize=16)
+def parse_architecture(text: str) -> Architecture:
+    """Return the description of which `Architecture.text` has made a text. Raises ValueError."""
+    try:
+        found: Architecture = _adapter().validate_json(text)
+        if max(found.layers) < len(found.kinds) and all(len(one.shape) == 2 for one in found.tables):
+            return found
+    except (ValueError, KeyError):
+        pass
+    raise ValueError(
+        "model.architecture is written by Tessera when a run starts, and this one is damaged. Leave it out."
+    )
+
+
+@lru_cache(maxsize=1)
+def _adapter() -> Any:
+    from pydantic import TypeAdapter  # processes of runs with the own decoder do without it
+
+    return TypeAdapter(Architecture)

@@ -1,0 +1,109 @@
+"""Generation with a stage of transformers' modules. Each sequence has its own cache, and its own pass.
+
+Legend: R rows, W channels at a boundary, D hidden size.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Mapping, Sequence
+
+import torch
+from torch import Tensor, nn
+
+from sharding.config import ModelConfig
+from sharding.engine.host_copies import copy_values
+from sharding.generation.layers import Span
+from sharding.generation.weights import DecoderWeights
+from sharding.model.kv_cache import KVCache, growing_attention
+from sharding.model.loading import Values, freeze, load_slice
+from sharding.model.stage import empty_stage
+from sharding.parallel.frozen import FrozenMatrix
+from sharding.parallel.group import TensorParallelGroup
+from sharding.parallel.slices import parameter_slices
+from sharding.plan.partition import StageSpec
+
+
+class ModuleWeights:
+    """One version of a stage's weights, held by a module. It has the arguments and methods of `DecoderWeights`."""
+
+    def __init__(
+        self,
+        model: ModelConfig,
+        stage: StageSpec,
+        group: TensorParallelGroup,
+        device: str,
+        frozen: ModuleWeights | None = None,
+        matrices: Mapping[str, FrozenMatrix] | None = None,
+    ) -> None:
+        self._settings, self._matrices = (model, stage, group, device), matrices or {}
+        self.module = empty_stage(model, stage, device, group)
+        self.slices = parameter_slices(self.module)
+        self.trained = [name for name, one in self.module.named_parameters() if one.requires_grad]
+        for name, matrix in self._matrices.items():
+            freeze(self.module.get_submodule(name.removesuffix(".weight")), matrix, device)
+        self.tensors: dict[str, Tensor] = {}
+        for name, empty in list(self.module.named_parameters()):
+            if frozen is None or empty.requires_grad:
+                self.tensors[name] = torch.zeros(empty.shape, dtype=empty.dtype, device=device)
+            else:
+                self.tensors[name] = frozen.tensors[name]
+            owner, _, attribute = name.rpartition(".")
+            setattr(self.module.get_submodule(owner), attribute, nn.Parameter(self.tensors[name], requires_grad=False))
+        self._base: ModuleWeights | None = None
+
+    def load(self, name: str, whole: Tensor) -> None:
+        """Take the values of a parameter."""
+        copy_values(self.tensors[name], whole)
+
+    def load_frozen(self, value: Values) -> None:
+        """Load the parameters that training does not change."""
+        for name in sorted(self.tensors.keys() - set(self.trained)):
+            load_slice(self.tensors[name], name, self.slices[name], value)
+
+    def base(self) -> ModuleWeights:
+        """Return the pretrained model of a run with LoRA: the same frozen weights, with adapters of zeros."""
+        if not self._settings[0].lora_rank:
+            return self
+        with torch.inference_mode(False):
+            self._base = self._base or ModuleWeights(*self._settings, self, self._matrices)
+        return self._base
+
+
+StageWeights = DecoderWeights | ModuleWeights
+
+
+def weights_class(model: ModelConfig) -> Callable[..., StageWeights]:
+    """Return what holds the weights of a model's stage for generation."""
+    return ModuleWeights if model.generic else DecoderWeights
+
+
+class ModuleLayers:
+    """The `CachedLayers` for `ModuleWeights`."""
+
+    def __init__(self) -> None:
+        self._caches: dict[int, KVCache] = {}
+
+    def forward(self, weights: ModuleWeights, spans: Sequence[Span], ids_R: Tensor, x_RW: Tensor | None) -> Tensor:
+        """Return the rows for the next stage, or for the head."""
+        given, outputs = ids_R if x_RW is None else x_RW, []
+        with growing_attention():
+            for span in spans:
+                cache = self._caches.setdefault(span.slot, KVCache())
+                for held in cache.stages.values():
+                    held.crop(span.first)
+                outputs.append(weights.module.hidden(given[None, span.rows], cache)[0])
+        return torch.cat(outputs)
+
+    def logits(self, weights: ModuleWeights, x_RD: Tensor) -> Tensor:
+        """Return the logits of some of these rows, in fp32."""
+        assert weights.module.head is not None
+        return weights.module.head.forward(x_RD).float()
+
+    def copy(self, source: int, slot: int, tokens: int) -> None:
+        """Give a new slot a copy of another slot's cache."""
+        self._caches[slot] = copy.deepcopy(self._caches[source])
+
+    def free(self, slot: int) -> None:
+        """Drop the cache of a slot, if it has one."""
+        self._caches.pop(slot, None)

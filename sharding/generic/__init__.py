@@ -1,0 +1,1 @@
+"""Cuts a model of transformers into stages, without code for any one family."""

@@ -1,0 +1,70 @@
+"""Computes transformers' fused experts with one linear layer for each expert.
+
+So an expert's matrices are read, quantised and updated like all others, and only those in use are ever dequantised.
+
+Legend: N tokens, K experts of each token, R rows (N x K), D hidden size.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+MATRICES = ("gate_up_proj", "up_proj", "down_proj")
+
+
+def is_fused(module: nn.Module) -> bool:
+    """Whether a module has the matrices of all experts in tensors of three dimensions, in a form that is known here."""
+    return hasattr(module, "has_gate") or _takes_sorted_rows(module)
+
+
+def is_transposed(module: Any) -> bool:
+    """Whether each of its matrices is (inputs, outputs)."""
+    return _takes_sorted_rows(module) or bool(module.is_transposed)
+
+
+def _takes_sorted_rows(module: nn.Module) -> bool:
+    """Llama 4 has the one kind of fused experts that does not follow transformers' interface for them."""
+    return type(module).__name__ == "Llama4TextExperts"
+
+
+def experts_forward(module: Any, hidden_states: Tensor, *routing: Tensor, **named: Tensor) -> Tensor:
+    """Take the place of the module's `forward`: return the weighted sum of each token's experts, [N, D]."""
+    count = len(module.down_proj_0)
+    if _takes_sorted_rows(module):
+        return _by_expert(module, hidden_states, [len(hidden_states) // count] * count)
+    chosen_NK, weights_NK = sorted((*routing, *named.values()), key=torch.is_floating_point)
+    experts_R, order_R = chosen_NK.flatten().sort(stable=True)
+    # Costs are measured without values, and do not depend on which experts are chosen.
+    rows = [len(order_R)] if order_R.is_meta else torch.bincount(experts_R, minlength=count).tolist()
+    y_RD = _by_expert(module, hidden_states[order_R // chosen_NK.shape[-1]], rows)
+    if module.has_post_expert_norm:
+        y_RD = module._apply_post_expert_norm(y_RD, experts_R)
+    y_NKD = y_RD[order_R.argsort()].view(*chosen_NK.shape, -1)
+    return (y_NKD * weights_NK[..., None]).sum(-2).to(hidden_states.dtype)
+
+
+def _by_expert(module: Any, x_RD: Tensor, rows: Sequence[int]) -> Tensor:
+    """Return the outputs for rows that are sorted by expert."""
+    if _takes_sorted_rows(module):
+        gate, up = _project(module, "gate_up_proj", x_RD, rows).chunk(2, -1)
+        inner = module.act_fn(gate) * up
+    elif module.has_gate:
+        inner = module._apply_gate(_project(module, "gate_up_proj", x_RD, rows))
+    else:
+        inner = module.act_fn(_project(module, "up_proj", x_RD, rows))
+    return _project(module, "down_proj", inner, rows)
+
+
+def _project(module: Any, matrix: str, x: Tensor, rows: Sequence[int]) -> Tensor:
+    parts = [one for name, one in module.named_children() if name.rpartition("_")[0] == matrix]
+    # Data parallel ranks add each gradient together, so in training an expert without tokens needs one, too.
+    needs_all = torch.is_grad_enabled() and any(one.requires_grad for one in parts[0][0].parameters())
+    used = [(expert, own) for expert, own in enumerate(torch.split(x, list(rows))) if len(own) or needs_all]
+    outputs = [torch.cat([part[expert](own) for expert, own in used]) for part in parts]
+    y = outputs[0] if len(outputs) == 1 else torch.cat(outputs, -1)
+    bias = getattr(module, f"{matrix}_bias", None)
+    return y if bias is None else y + torch.cat([bias[expert].expand(len(own), -1) for expert, own in used])

@@ -1,0 +1,183 @@
+"""Compares the stages of a tiny copy with transformers' whole model, so that no run is wrong without saying so.
+
+The copy is cut after every layer. So the result holds for each layout, also for one that a run takes at a resume.
+
+Legend: B batch, T tokens.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils._pytree import tree_leaves
+
+from sharding.architecture import Role
+from sharding.config import ModelConfig
+from sharding.generic.cache import StageCache, has_only_attention
+from sharding.generic.library import UnfitModelError
+from sharding.inspection.description import Inspected
+from sharding.inspection.tensors import saved_tensors
+from sharding.inspection.tiny_copy import TinyCopy, first_line
+from sharding.model.generic_stage import GenericStage
+from sharding.model.interface import PassContext
+from sharding.model.stage import build_stage
+from sharding.parallel.weight_gradients import WeightGradients
+from sharding.plan.partition import partition
+from sharding.pretrained.weights import held_value
+
+TOKENS, PROMPT = 9, 5
+TOLERANCE = 1e-4
+"""The largest error of logits, relative to the largest logit. Gradients may have ten times as much."""
+
+
+class Comparison:
+    """The tiny copy as a whole, and as a chain of single layers."""
+
+    def __init__(self, copy: TinyCopy) -> None:
+        self._whole, files = copy.model, saved_tensors(copy.model)
+        inspected = Inspected(copy.config, files, copy.returns)
+        self._architecture = replace(inspected.architecture, can_roll_back=has_only_attention(copy.model.config))
+        model = ModelConfig(**inspected.sizes(), architecture=self._architecture.text())
+        self.has_router = self._architecture.has_router
+        cuts = [1, model.num_layers - 2, 1] if model.num_layers > 2 else [1] * model.num_layers
+        self._stages: list[GenericStage] = []
+        for spec in partition(model, len(cuts), cuts):
+            stage = build_stage(model, spec, 0, values=lambda name, _: self._value(files, name))
+            assert isinstance(stage, GenericStage)
+            self._stages.append(stage)
+        self._chain = [(one, range(int(layer), int(layer) + 1)) for one in self._stages for layer in one.layers]
+        self._generator = torch.Generator().manual_seed(0)
+        self._ids_BT = torch.randint(min(64, model.vocab_size), (2, TOKENS), generator=self._generator)
+
+    def behaviour(self) -> dict[str, Any]:
+        """Return the fields of `Architecture` that say what the stages can do. Raises UnfitModelError."""
+        ids_BT = self._ids_BT
+        theirs = _counted_inputs(self._whole.get_submodule(self._architecture.layers_path))
+        ours = _counted_inputs(layer for stage in self._stages for layer in stage.layers.values())
+        with torch.enable_grad(), theirs as in_whole, ours as in_stages:
+            wanted = self._whole(input_ids=ids_BT, use_cache=False).logits
+            self._check_training(wanted)
+        if in_whole != in_stages:  # such as the tokens that sparse attention has chosen, which only long texts show
+            raise UnfitModelError("its layers pass on more than one tensor, and only one travels between stages")
+        with torch.no_grad():
+            if not _gives(lambda: self._logits(ids_BT[:, :PROMPT]), wanted[:, :PROMPT]):
+                raise UnfitModelError("its tokens depend on later ones, so it is no causal language model")
+            takes_pieces = self._decodes([PROMPT, TOKENS - PROMPT - 1, 1], wanted)
+            if not takes_pieces and not self._decodes([PROMPT, *[1] * (TOKENS - PROMPT)], wanted):
+                raise UnfitModelError("with a cache, its stages do not compute what the whole model does")
+            if self._architecture.can_roll_back and not _gives(self._rolled_back, wanted[:, 2:3]):
+                raise UnfitModelError("it keeps something of earlier tokens outside of its cache")
+            packed = PassContext(positions=torch.arange(TOKENS).repeat(1, len(ids_BT)))
+            return {
+                "id_layers": self._id_layers(),
+                "can_pack": _gives(lambda: self._logits(ids_BT.view(1, -1), context=packed).view_as(wanted), wanted),
+                "can_roll_back": self._architecture.can_roll_back,
+                "takes_pieces": takes_pieces,
+            }
+
+    def _value(self, files: Mapping[str, Tensor], name: str) -> Tensor:
+        place = self._architecture.find(name)[1]
+        return held_value(files[place.name] if place.expert is None else files[place.name][place.expert], place)
+
+    def _logits(self, ids_BT: Tensor, caches: Sequence[StageCache] = (), context: PassContext | None = None) -> Tensor:
+        x, context = ids_BT, replace(context or PassContext(), ids=ids_BT)
+        for stage, layers in self._chain:
+            x = stage.through(layers, x, caches[layers.start] if caches else None, context)
+        return self._head(x)
+
+    def _head(self, x: Tensor) -> Tensor:
+        assert self._stages[-1].head is not None
+        logits: Tensor = self._stages[-1].head(x)
+        return logits
+
+    def _check_training(self, wanted: Tensor) -> None:
+        """Compare logits and gradients. The stages get the gradients of their linear layers as the engine does."""
+        gradients: dict[str, Tensor] = {}
+
+        def add(name: str, gradient: Tensor) -> None:
+            gradients[name] = gradients.get(name, 0) + gradient
+
+        recorders = [WeightGradients(stage, add, at_once=True) for stage in self._stages]
+        try:
+            found = self._logits(self._ids_BT)
+        except Exception as error:
+            reason = f"its layers fail when they are on different stages ({first_line(error)})"
+            raise UnfitModelError(f"{reason}, as layers do that share keys and values") from error
+        if not _is_near(found, wanted):
+            raise UnfitModelError("its layers pass on more than one tensor: cut into stages, it gives other logits")
+        direction = torch.randn(wanted.shape, generator=self._generator)
+        with ExitStack() as stack:
+            for recorder in recorders:
+                stack.enter_context(recorder.recording((0, 0)))
+            torch.autograd.backward(((found + wanted) * direction).sum())
+        for stage, recorder in zip(self._stages, recorders, strict=True):
+            others = ((name, one.grad) for name, one in stage.named_parameters() if name not in recorder)
+            gradients |= {name: gradient for name, gradient in others if gradient is not None}
+        expected = dict(self._whole_gradients())
+        floor = 1e-3 * max(float(one.abs().max()) for one in expected.values())  # some are zero but for rounding
+        for name, one in expected.items():
+            if not _is_near(gradients.get(name, 0 * one), one, 10 * TOLERANCE, floor):
+                raise UnfitModelError(f"cut into stages, it gives another gradient of {name}")
+
+    def _whole_gradients(self) -> Iterator[tuple[str, Tensor]]:
+        own = {name: one.grad for name, one in self._whole.named_parameters() if one.grad is not None}
+        files = saved_tensors(self._whole, own)
+        for name, _ in (pair for stage in self._stages for pair in stage.named_parameters()):
+            tensor, place = self._architecture.find(name)
+            if tensor.role not in (Role.ROUTER, Role.BUFFER) and place.name in files:
+                yield name, self._value(files, name)
+
+    def _caches(self) -> list[StageCache]:
+        return [stage.new_cache(layers) for stage, layers in self._chain]
+
+    def _decodes(self, sizes: list[int], wanted: Tensor) -> bool:
+        def decoded() -> Tensor:
+            caches = self._caches()
+            return torch.cat([self._logits(piece, caches) for piece in torch.split(self._ids_BT, sizes, 1)], 1)
+
+        return _gives(decoded, wanted)
+
+    def _rolled_back(self) -> Tensor:
+        caches = self._caches()
+        self._logits(self._ids_BT, caches)
+        for cache in caches:
+            cache.crop(2)
+        return self._logits(self._ids_BT[:, 2:3], caches)
+
+    def _id_layers(self) -> int:
+        """Return the number of layers up to the last one that computes something else without the token ids."""
+        x, count = self._ids_BT, 0
+        for stage, layers in self._chain:
+            without, x = stage.through(layers, x), stage.through(layers, x, None, PassContext(ids=self._ids_BT))
+            count = count if torch.equal(without, x) else layers.stop
+        return count
+
+
+@contextmanager
+def _counted_inputs(layers: Iterable[nn.Module]) -> Iterator[list[int]]:
+    """Count the tensors that each call of these layers gets meanwhile."""
+    counts: list[int] = []
+
+    def count(_: nn.Module, *given: Any) -> None:
+        counts.append(sum(isinstance(one, Tensor) for one in tree_leaves(given)))
+
+    with ExitStack() as stack:
+        for layer in layers:
+            stack.enter_context(layer.register_forward_pre_hook(count, with_kwargs=True))
+        yield counts
+
+
+def _is_near(found: Tensor, wanted: Tensor, tolerance: float = TOLERANCE, floor: float = 0.0) -> bool:
+    return bool((found - wanted).abs().max() <= tolerance * wanted.abs().max().clamp_min(floor))
+
+
+def _gives(compute: Callable[[], Tensor], wanted: Tensor) -> bool:
+    try:
+        return _is_near(compute(), wanted)
+    except Exception:  # a model that cannot do something fails in its own way
+        return False

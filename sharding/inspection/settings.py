@@ -1,0 +1,63 @@
+"""Chooses what computes a pretrained model. Imports torch only for a model that the own decoder does not have."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+from sharding.config import ModelConfig
+from sharding.generic.version import MissingLibraryError, check_transformers, installed_version
+from sharding.pretrained.families import OtherArchitectureError, model_config, settings_of
+from sharding.pretrained.files import SINGLE, WeightFiles
+from sharding.pretrained.hub import PretrainedError, explained, model_file, needs_download
+from sharding.pretrained.published import COMPANIONS, quantization_settings
+from sharding.pretrained.stored import stored_tensors
+
+
+def pretrained_settings(source: str, revision: str, implementation: str = "auto") -> dict[str, Any]:
+    """Return the values of `ModelConfig` that a model decides. No weights are read. Raises PretrainedError."""
+    config = model_config(source, revision)
+    try:
+        if implementation == "auto":
+            with suppress(OtherArchitectureError):
+                return settings_of(config)
+        quantization = quantization_settings(config)
+        check_transformers()
+        from sharding.inspection.inspection import inspect_model
+
+        names = [name for name in _tensor_names(source, revision) if not name.endswith(COMPANIONS)]
+        return inspect_model(config, names) | quantization
+    except (PretrainedError, MissingLibraryError) as error:
+        raise PretrainedError(str(error)) from None
+    except ValueError as error:
+        raise PretrainedError(f"The model {source} cannot be used: {error}.") from None
+
+
+def with_installed_transformers(model: ModelConfig) -> ModelConfig:
+    """Return the settings of a saved model for this machine's version of transformers. Raises ValueError.
+
+    If the model was trained with another version, its stages are compared with the whole model again.
+    """
+    if model.generic is None or model.transformers_version == installed_version():
+        return model
+    check_transformers()
+    from sharding.inspection.inspection import checked_again
+
+    checked = checked_again(model.generic, model.transformers_version)
+    return replace(model, architecture=checked.text(), transformers_version=installed_version())
+
+
+def _tensor_names(source: str, revision: str) -> Collection[str]:
+    """Return none for a folder that has only a config, which is enough for a plan."""
+    files = WeightFiles.of(source, revision)
+    if files.index:
+        return files.index
+    if needs_download(source, revision, SINGLE) and files.states_hash(SINGLE, ""):
+        with explained(source, revision):
+            remote = files.hub_file(SINGLE)
+            remote.fetch_header()
+        return stored_tensors(remote.path)
+    path = model_file(source, revision, SINGLE)
+    return () if path is None else stored_tensors(path)

@@ -1,0 +1,152 @@
+"""A pipeline stage made of transformers' modules, for the architectures that the own decoder does not have.
+
+Legend: B batch, T tokens, W channels at a boundary.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Self
+
+import torch
+from torch import Tensor, nn
+from torch.utils.checkpoint import checkpoint
+
+from sharding.architecture import Architecture, TensorSpec
+from sharding.config import ModelConfig
+from sharding.dtypes import DTYPES
+from sharding.generic.cache import StageCache
+from sharding.generic.conversion import convert_layer, empty_parameter, read_parameter, read_type, redirect
+from sharding.generic.library import empty_model
+from sharding.generic.shell import LayerCall, Shell, end_pass
+from sharding.generic.version import requirement
+from sharding.model.capped_head import CappedHead
+from sharding.model.head import Head
+from sharding.model.interface import NO_CONTEXT, PassContext, StageModule
+from sharding.model.kv_cache import KVCache
+from sharding.model.loss import mean_cross_entropy
+from sharding.parallel.group import ALONE
+from sharding.parallel.layers import SlicedLinear, VocabParallelEmbedding
+from sharding.plan.partition import StageSpec
+from sharding.pretrained.names import is_adapter
+
+
+class GenericStage(StageModule):
+    """Its parameters are on the meta device until `build_stage` fills them. `device` is where it will compute.
+
+    Raises ValueError if this machine's transformers does not build the layers that `model.architecture` describes.
+    """
+
+    def __init__(self, model: ModelConfig, spec: StageSpec, device: str) -> None:
+        super().__init__()
+        assert model.generic is not None
+        self._architecture = architecture = model.generic
+        self._own, self._dtype = spec.layers, getattr(torch, DTYPES[model.dtype].torch_name)
+        whole = empty_model(architecture.config, self._dtype)
+        self._shell = Shell(whole, architecture.layers_path, architecture.returns, device)
+        with torch.device("meta"):
+            rows, width = model.vocab_size, architecture.first[0].shape[1]
+            self.embedding = VocabParallelEmbedding(rows, width, ALONE, model.pad_token_id) if spec.embedding else None
+            self.layers = nn.ModuleDict({str(layer): self._converted(model, layer) for layer in spec.layers})
+            self.norm = nn.Module() if spec.head else None
+            self.head = _head(model, architecture) if spec.head else None
+        if self.embedding is not None:
+            self.embedding.train_rows(model.trained_tokens)
+            self._hold(self.embedding, architecture.first[1:])
+        if self.norm is not None:
+            self._hold(self.norm, [one for one in architecture.last if one.alias.startswith("norm.")])
+        for name, parameter in self.named_parameters():
+            parameter.requires_grad_(is_adapter(name) or not model.lora_rank)
+
+    def _converted(self, model: ModelConfig, number: int) -> nn.Module:
+        layer, tensors = self._shell.layers[number], self._architecture.kind(number).tensors
+        if set(layer.state_dict()) != {one.path for one in tensors}:
+            raise ValueError(
+                f"This machine's transformers builds layer {number} with other tensors than the run has: run "
+                f"`pip install '{requirement(model.transformers_version)}'`."
+            )
+        convert_layer(layer, tensors, self._shell.in_fp32)
+        for one in tensors:
+            if model.lora_rank and one.is_target(model.lora_targets):
+                linear = layer.get_submodule(one.module)
+                assert isinstance(linear, SlicedLinear)
+                linear.add_adapter(model.lora_rank, model.lora_alpha)
+        return layer
+
+    def _hold(self, holder: nn.Module, tensors: Sequence[TensorSpec]) -> None:
+        """Keep tensors from outside the layers in one of the stage's modules, and let the model read them there."""
+        for one in tensors:
+            name, attribute = one.alias.partition(".")[2], one.path.rpartition(".")[2]
+            holder.register_parameter(name, empty_parameter(one))
+            module = self._shell.model.get_submodule(one.module)
+            dtype = read_type(one, getattr(module, attribute).dtype, self._shell.in_fp32)
+            redirect(module, attribute, partial(_read_from, holder, one, name, dtype))
+
+    def train(self, mode: bool = True) -> Self:
+        """Leave the model's own dropout off: a microbatch that is computed again must give the same result."""
+        self.training = mode
+        return self
+
+    def new_cache(self, layers: range | None = None) -> StageCache:
+        """Return an empty cache for the stage's layers, or for some of them."""
+        return StageCache(self._shell.model.config, layers or self._own, keeps_all=self._architecture.can_roll_back)
+
+    def hidden(self, x: Tensor, cache: KVCache | None = None, context: PassContext = NO_CONTEXT) -> Tensor:
+        """Compute all but the head: return x_BTW for the next stage, or the head's input on the last stage."""
+        if cache is None:
+            return self.through(self._own, x, None, context)
+        if self._own not in cache.stages:
+            cache.stages[self._own] = self.new_cache()
+        own = cache.stages[self._own]
+        if self._architecture.takes_pieces or not own.tokens:
+            return self.through(self._own, x, own, context)
+        return torch.cat([self.through(self._own, one, own) for one in torch.split(x, 1, 1)], 1)
+
+    def through(
+        self, layers: range, x: Tensor, cache: StageCache | None = None, context: PassContext = NO_CONTEXT
+    ) -> Tensor:
+        """Compute what a stage would that had only these of this stage's layers."""
+
+        def compute(call: LayerCall) -> Tensor:
+            if call.layer < layers.start:
+                return call.x
+            if call.layer == layers.stop:
+                return end_pass(call.x)
+            given = x.reshape(call.x.shape).to(call.x.dtype) if 0 < call.layer == layers.start else call.x
+            block = partial(self.layers[str(call.layer)], **call.kwargs)
+            if self.activation_checkpointing and torch.is_grad_enabled():
+                block = partial(checkpoint, block, use_reentrant=False, preserve_rng_state=False)
+            y = block(given, *call.args)
+            return y if isinstance(y, Tensor) else y[0]
+
+        ids_BT = context.ids if layers.start else x
+        y = self._shell.run(
+            x.new_zeros(x.shape[:2], dtype=torch.int64) if ids_BT is None else ids_BT,
+            compute,
+            look_up=None if layers.start else self.embedding,
+            cache=None if cache is None else cache.inner,
+            positions_BT=context.positions,
+        )
+        if cache is not None:
+            cache.advance(x.shape[1])
+        if layers.stop == len(self._architecture.layers) and self._architecture.logit_scale != 1:
+            y = y * self._architecture.logit_scale  # the head's input is far smaller than the logits
+        return y.flatten(2).to(self._dtype)
+
+    def mean_loss(self, logits_BTV: Tensor, labels_BT: Tensor) -> Tensor:
+        """Return the mean cross-entropy of the last stage's output in nats."""
+        return mean_cross_entropy(logits_BTV, labels_BT)
+
+
+def _head(model: ModelConfig, architecture: Architecture) -> Head:
+    model = replace(model, hidden_size=architecture.tables[1].shape[1])
+    has_bias = architecture.last[-1].alias == "head.bias"
+    if has_bias or architecture.logit_cap:
+        return CappedHead(model, architecture.logit_cap, bias=has_bias)
+    return Head(model, ALONE)
+
+
+def _read_from(holder: nn.Module, tensor: TensorSpec, name: str, dtype: torch.dtype, _: nn.Module) -> Tensor:
+    return read_parameter(tensor, name, dtype, holder)
