@@ -13,6 +13,7 @@ from annotated_types import Interval
 from sharding.architecture import Architecture, LayerCosts, parse_architecture
 from sharding.overrides import apply_overrides
 
+FrozenType = Literal["model", "bf16", "int8", "nf4"]
 PresetName = Literal["tiny-1.5m", "small-6m", "10m", "50m", "125m", "350m", "1b", "3b", "8b"]
 
 
@@ -55,7 +56,7 @@ class ModelConfig:
     """The matrices of each block that get an adapter, as in peft: of q_proj, k_proj, v_proj, o_proj, gate_proj, up_proj
     and down_proj, or `all-linear` for all of them. Other architectures have other names; for one without q_proj
     and v_proj, the default is `all-linear`."""
-    frozen: Literal["model", "bf16", "int8", "nf4"] = "model"
+    frozen: FrozenType = "model"
     """How LoRA's frozen weights are held. `model`: in the type that a shard computes with. `bf16` takes 2 bytes a
     parameter, `int8` 1.06, and `nf4` 0.56 (QLoRA; it needs the extra `nf4`). Embedding and head are not quantised."""
     published_4bit: Literal["", "nf4", "fp4"] = ""

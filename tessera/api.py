@@ -103,7 +103,7 @@ def export(
     *,
     commit: int | None = None,
     adapter: bool = False,
-    dtype: Literal["auto", "fp32", "bf16", "fp16"] = "auto",
+    dtype: Literal["auto", "original", "fp32", "bf16", "fp16"] = "auto",
     overwrite: bool = False,
     base: Place = "",
 ) -> Path:

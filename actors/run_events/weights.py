@@ -15,12 +15,27 @@ class WeightsDownloading(RunEvent):
     files: int
     """That hold tensors of its stage."""
     size_bytes: int = 0
-    """So far."""
+    """So many bytes of its stage are here."""
+    total_bytes: int = 0
 
     @property
     def sentence(self) -> str:
-        so_far = f": {self.size_bytes / 1e6:,.0f} MB so far" if self.size_bytes else ""
+        total = f" of {self.total_bytes / 1e6:,.0f}" if self.total_bytes else ""
+        so_far = f": {self.size_bytes / 1e6:,.0f}{total} MB so far" if self.size_bytes else ""
         return f"{self.participant} downloads {self.file}, file {self.number} of {self.files} for its stage{so_far}"
+
+
+@event("weights-progress")
+class WeightsProgress(RunEvent):
+    """Moves the progress bar of a participant that prepares its weights."""
+
+    participant: str
+    work: str
+    """This is `downloads` or `quantises`."""
+    done_bytes: int
+    total_bytes: int
+    remaining_s: float
+    template = "{participant} {work} the weights of its stage: {done_bytes:,} of {total_bytes:,} bytes"
 
 
 @event("weights", Severity.INFO)

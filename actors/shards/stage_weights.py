@@ -8,21 +8,22 @@ import dataclasses
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from actors.interface.spec import ParticipantSpec
 from actors.run_events.base import RunEvent
-from actors.run_events.weights import SourceUnusable, WeightsDiskFailed, WeightsDownloading
+from actors.run_events.weights import SourceUnusable, WeightsDiskFailed
+from actors.shards.source_weights import SourceWeights
 from actors.shards.storage.frozen_weights import KeptWeights, WeightChunks
 from actors.steps.core import effects, events
-from sharding.pretrained.files import WeightFiles
-from sharding.pretrained.hub import PretrainedError, downloaded_bytes, needs_download
-from sharding.pretrained.stage_tensors import stage_files, stage_shapes
+from sharding.pretrained.hub import PretrainedError
+from sharding.pretrained.stage_tensors import stage_shapes
 
 RETRY_S, MAX_RETRY_S = 60.0, 900.0
 """Time without any chunk from replicas after which the source is tried again. It doubles each time."""
 PROGRESS_S = 20.0
-"""Between two lines about a download."""
+"""Deprecated: only programs of earlier releases read this."""
 NO_SOURCE = "This machine does not have the model."
 
 
@@ -118,32 +119,17 @@ class StageWeights:
     # The source
 
     async def _from_source(self) -> Prepared:
-        """Get the files of the stage, and compare them with their hashes. Raises PretrainedError."""
+        """Get the tensors of the stage, verified and quantised. Raises PretrainedError."""
         model = self._spec.model
         if not model.pretrained:
             raise PretrainedError(NO_SOURCE)
-        files = await asyncio.to_thread(WeightFiles.of, model.pretrained, model.revision)
-        names, paths = stage_files(model, self._spec.stage, files), []
-        for number, name in enumerate(names, 1):
-            if self._closed:
-                raise PretrainedError("It serves another stage.")
-            is_remote = await asyncio.to_thread(needs_download, model.pretrained, model.revision, name)
-            line = WeightsDownloading(self._spec.name, name, number, len(names))
-            progress = asyncio.ensure_future(self._tell_progress(line)) if is_remote else None
-            try:
-                paths.append(await asyncio.to_thread(files.verified, name, model.pretrained_hash))
-            finally:
-                if progress is not None:
-                    progress.cancel()
-        self._paths, self._chunks = paths, None
+        add_event, is_awaited = partial(asyncio.get_running_loop().call_soon_threadsafe, self._add_event), True
+        source = SourceWeights(self._spec, add_event, lambda: is_awaited and not self._closed)
+        try:
+            self._paths, self._chunks = await asyncio.to_thread(source.prepare), None
+        finally:
+            is_awaited = False  # a thread cannot be cancelled, and would download for hours
         return Prepared(self._with(model.pretrained, ""))
-
-    async def _tell_progress(self, line: WeightsDownloading) -> None:
-        while True:
-            self._add_event(line)
-            await asyncio.sleep(PROGRESS_S)
-            size = await asyncio.to_thread(downloaded_bytes, self._spec.model.pretrained)
-            line = dataclasses.replace(line, size_bytes=max(size, line.size_bytes))
 
     # Effects of the protocol
 

@@ -422,6 +422,7 @@ def _replace_cuda(gpu: PretendedGpu) -> None:
         setattr(torch.cuda, name, lambda *args, _answer=answer, **kwargs: _answer())
     streams = ("Stream", "Event", "stream", "current_stream", "default_stream")
     vars(torch.cuda).update(dict.fromkeys(streams, Finished), set_device=select)
+    vars(torch._C).setdefault("_cuda_getCurrentRawStream", lambda device: 0)  # bitsandbytes looks it up on import
     vars(torch.cuda.nvtx).update(dict.fromkeys(("range_push", "range_pop"), lambda *args: 0))
 
 

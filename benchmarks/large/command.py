@@ -7,7 +7,14 @@ import importlib
 import tempfile
 from pathlib import Path
 
-PARTS: dict[str, tuple[str, ...]] = {}
+PARTS: dict[str, tuple[str, ...]] = {
+    "run_8b": ("peak_memory_gb_8b",),
+    "frozen_bytes": ("frozen_bytes_per_parameter",),
+    "frozen_speed": ("speed_vs_peft_nf4",),
+    "frozen_losses": ("loss_error_vs_peft_nf4", *(f"validation_loss_{name}" for name in ("bf16", "int8", "nf4"))),
+    "gpu_memory": ("memory_estimate_error",),
+    "downloads": ("download_ratio",),
+}
 """The figures of each module of this folder. It has `measure(folder, options)`, and is imported only if it is run."""
 
 

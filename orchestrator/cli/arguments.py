@@ -537,9 +537,9 @@ def _add_export(commands: Subcommands) -> None:
     lora.add_argument("--adapter", action="store_true", help="LoRA: write only the adapter, for peft")
     export.add_argument(
         "--dtype",
-        choices=("auto", "fp32", "bf16", "fp16"),
+        choices=("auto", "original", "fp32", "bf16", "fp16"),
         default="auto",
-        help="type of the weights (default: that of the pretrained model if it loses nothing, else fp32)",
+        help="type of the weights; original is the base model's (default: original if it loses nothing, else fp32)",
     )
     export.add_argument(
         "--shard-gb", type=_above_zero(float), default=2.0, metavar="GB", help="size of a file at most (default: 2)"
@@ -633,6 +633,9 @@ def _add_generate(commands: Subcommands) -> None:
     generate.add_argument("--before", action="store_true", help="use the pretrained model that the run started from")
     generate.add_argument("--device", default="cpu", help="torch's name, such as cuda (default: cpu)")
     generate.add_argument("--dtype", choices=("fp32", "bf16"), default="fp32", help="bf16 needs half the memory")
+    generate.add_argument(
+        "--frozen", choices=("model", "bf16", "int8", "nf4"), help="hold the weights so (default: as in the training)"
+    )
 
 
 def _add_grant(actions: Subcommands) -> None:

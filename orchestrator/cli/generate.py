@@ -68,15 +68,15 @@ def _say(line: str) -> None:
 
 
 def _load(options: argparse.Namespace) -> TextModel:
-    source = options.checkpoints
+    source, frozen = options.checkpoints, getattr(options, "frozen", None)
     if is_model(source):
         if options.commit is not None or options.base or options.before:
             raise ValueError(
                 f"{source} is a model, and no folder of checkpoints. Leave --commit, --base, --before out."
             )
-        return load_pretrained(source, device=options.device, dtype=options.dtype)
+        return load_pretrained(source, device=options.device, dtype=options.dtype, frozen=frozen)
 
     def load(saved: SavedModel) -> TextModel:
-        return load_model(saved, trained=not options.before, device=options.device, dtype=options.dtype)
+        return load_model(saved, trained=not options.before, device=options.device, dtype=options.dtype, frozen=frozen)
 
     return with_saved_model(source, options.commit, options.base, load, _say)

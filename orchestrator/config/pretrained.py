@@ -55,6 +55,8 @@ def with_pretrained(config: RunConfig, given: Given) -> RunConfig:
     if tokenizer and given.get("data.tokenizer", model.pretrained) == model.pretrained:
         given = {"data.tokenizer_revision": revision} | given | {"data.tokenizer": tokenizer}
     chosen = defaults | decided | given | {"model.revision": revision}
+    if config.serve.only and chosen.get("model.frozen", "model") != "model" and not model.lora_rank:
+        chosen["model.lora_rank"] = 1  # only LoRA has frozen weights, and an untrained adapter adds exactly zero
     return validated(chosen)
 
 

@@ -26,14 +26,14 @@ from orchestrator.export.new_folder import ExportError, check_folder, new_folder
 from orchestrator.export.safetensors_files import write_shards, write_weights
 from orchestrator.export.saved_model import SavedModel
 from orchestrator.export.token_rows import with_row_adapters
-from orchestrator.export.weights import adapter_weights, model_weights, modules_with_rows
+from orchestrator.export.weights import ORIGINAL, adapter_weights, model_weights, modules_with_rows
 from sharding.config import ModelConfig
 from sharding.plan.presets import adapted_matrices
 from sharding.pretrained.config_file import config_of
 from sharding.pretrained.families import settings_of
 from sharding.pretrained.hub import CONFIG
 
-DTYPES = {"auto": "", "fp32": "float32", "bf16": "bfloat16", "fp16": "float16"}
+DTYPES = {"auto": "", ORIGINAL: ORIGINAL, "fp32": "float32", "bf16": "bfloat16", "fp16": "float16"}
 SHARD_BYTES = 2_000_000_000
 SAMPLING = ("temperature", "top_p", "top_k", "min_p", "typical_p")
 """transformers refuses to save these generation settings without `do_sample`, where they have no effect."""
@@ -71,6 +71,7 @@ def export_model(
         folder: new or empty.
         adapter: write only LoRA's matrices. Otherwise they are merged.
         dtype: a key of DTYPES. `auto`: that of the pretrained model if it loses nothing, and else fp32.
+            `original`: that of the pretrained model in any case.
         overwrite: replace the model in a folder that is not empty.
         shard_bytes: of a file of weights at most, unless one tensor is larger.
         progress: gets the bytes that are written, and those of all weights.
@@ -87,7 +88,8 @@ def export_model(
     if adapter:
         rows = list(modules_with_rows(saved.model).values()), len(saved.model.trained_tokens)
         configs = {"adapter_config.json": with_row_adapters(_adapter_config(saved), *rows)}
-        weights = [dataclasses.replace(one, dtype=DTYPES[dtype] or one.dtype) for one in adapter_weights(saved)]
+        chosen = "" if dtype == ORIGINAL else DTYPES[dtype]  # the pretrained model has no adapter
+        weights = [dataclasses.replace(one, dtype=chosen or one.dtype) for one in adapter_weights(saved)]
     else:
         weights, is_tied = model_weights(saved, DTYPES[dtype])
         configs = _model_configs(saved, weights[0].dtype, is_tied)

@@ -28,23 +28,22 @@ from orchestrator.export.base_model import end_ids
 from orchestrator.export.saved_model import SavedModel, open_saved_model
 from orchestrator.export.text_stream import text_pieces
 from orchestrator.export.weights import saved_tensor
+from orchestrator.saved.whole_download import download_model
 from orchestrator.telemetry.format.text import size
 from sharding.codecs.coefficients.filling import filling
-from sharding.config import ModelConfig
+from sharding.config import FrozenType, ModelConfig
 from sharding.generation.batch import NOT_FINITE, SamplingRule, Score, seed_of
 from sharding.generation.scores import read_score, score_table
 from sharding.generation.token_choice import choose_tokens
 from sharding.inspection.settings import pretrained_settings, with_installed_transformers
-from sharding.model.initial_values import InitialValues
 from sharding.model.interface import StageModule
 from sharding.model.kv_cache import KVCache, growing_attention
 from sharding.model.sampling import Sampling
 from sharding.model.stage import build_stage
+from sharding.plan.frozen_sizes import weight_bytes
 from sharding.plan.partition import whole_stage
-from sharding.plan.presets import parameter_count
 from sharding.pretrained.adapters import Adapter, is_adapter_source
 from sharding.pretrained.files import commit_of
-from sharding.pretrained.names import is_adapter
 
 DEFAULT_TOKENS = 256
 PROMPT_PIECE = 256
@@ -171,7 +170,12 @@ def _replace_channels(kept: int, ids: Tensor, _block: nn.Module, _inputs: object
 
 
 def load_model(
-    source: str | SavedModel, *, trained: bool = True, device: str = "cpu", dtype: str = "fp32"
+    source: str | SavedModel,
+    *,
+    trained: bool = True,
+    device: str = "cpu",
+    dtype: str = "fp32",
+    frozen: FrozenType | None = None,
 ) -> TextModel:
     """Load the model of a checkpoint. Raises ValueError.
 
@@ -180,6 +184,7 @@ def load_model(
         trained: False for the pretrained model that the run has started from, with the run's tokenizer and template.
         device: torch's name.
         dtype: fp32 or bf16.
+        frozen: how the weights are held, as `model.frozen` says it. None: as in the training.
     """
     saved = open_saved_model(source) if isinstance(source, str) else source
     context = max(saved.model.max_positions, saved.seq_len)
@@ -188,44 +193,58 @@ def load_model(
         kept = {layer: one.kept for layer, one in saved.boundaries.items() if one.kept < one.width}
     else:
         config, kept = dataclasses.replace(saved.required_base(), lora_rank=0, trained_tokens=[]), {}
-    module = _build(config, saved if trained else None, device, dtype)
+    module = _build(config, saved if trained else None, device, dtype, frozen)
     return TextModel(module, config, saved.tokenizer, saved.end_ids, saved.is_chat, context, kept)
 
 
-def load_pretrained(source: str, *, device: str = "cpu", dtype: str = "fp32") -> TextModel:
+def load_pretrained(
+    source: str, *, device: str = "cpu", dtype: str = "fp32", frozen: FrozenType | None = None
+) -> TextModel:
     """Load a model in the format of transformers, from a folder or from the Hub. Raises ValueError."""
     if is_adapter_source(source):
         settings = load(layers=[{"model": {"pretrained": source}, "layout": {"stages": 1, "max_model_share": 1}}])
         Adapter(source).check_fits(settings.model)
-        return _pretrained(settings.model, ChatTokenizer(chosen_tokenizer(settings.data).parse()), device, dtype)
+        return _pretrained(
+            settings.model, ChatTokenizer(chosen_tokenizer(settings.data).parse()), device, dtype, frozen
+        )
     revision = commit_of(source, "")
     config = ModelConfig(pretrained=source, revision=revision, **pretrained_settings(source, revision))
-    return _pretrained(config, ChatTokenizer(read_tokenizer(source, revision).parse()), device, dtype)
+    return _pretrained(config, ChatTokenizer(read_tokenizer(source, revision).parse()), device, dtype, frozen)
 
 
-def _pretrained(config: ModelConfig, tokenizer: ChatTokenizer, device: str, dtype: str) -> TextModel:
+def _pretrained(
+    config: ModelConfig, tokenizer: ChatTokenizer, device: str, dtype: str, frozen: FrozenType | None
+) -> TextModel:
     if config.adapter and (added := tokenizer.tokenizer.vocab_size - config.vocab_size) > 0:
         config = dataclasses.replace(config, vocab_size=config.vocab_size + added, added_tokens=added)
-    ends, module = end_ids(config, tokenizer.stop_ids), _build(config, None, device, dtype)
+    ends, module = end_ids(config, tokenizer.stop_ids), _build(config, None, device, dtype, frozen)
     return TextModel(module, config, tokenizer, ends, tokenizer.has_own_template, config.max_positions)
 
 
-def _build(config: ModelConfig, saved: SavedModel | None, device: str, dtype: str) -> StageModule:
+def _build(
+    config: ModelConfig, saved: SavedModel | None, device: str, dtype: str, frozen: FrozenType | None
+) -> StageModule:
     """Build the whole model from a checkpoint, and what that lacks from the pretrained model."""
     config = dataclasses.replace(config, dtype="bf16" if dtype == "bf16" else "fp32", block_hash="")  # as it is now
+    if frozen and not config.published_4bit:
+        config = dataclasses.replace(config, frozen=frozen)
     _check_device(config, device)
     config = with_installed_transformers(config)
-    pretrained = InitialValues(config, 0) if saved is None or config.lora_rank else None
 
     def value(name: str, shape: Sequence[int]) -> Tensor:
-        if pretrained is not None and (saved is None or not is_adapter(name)):
-            return pretrained(name, shape)
         assert saved is not None
         pieces = [*saved_tensor(saved, f"model.{name}", tuple(shape))]
         return torch.from_numpy(np.concatenate(pieces, axis=None).reshape(shape))
 
     try:
-        return build_stage(config, whole_stage(config), 0, device, values=value).requires_grad_(False)
+        if saved is not None and not config.lora_rank:
+            return build_stage(config, whole_stage(config), 0, device, values=value).requires_grad_(False)
+        download_model(config)
+        module = build_stage(config, whole_stage(config), 0, device)
+        for name, parameter in module.named_parameters():
+            if saved is not None and parameter.requires_grad:
+                parameter.detach().copy_(value(name, parameter.shape))
+        return module.requires_grad_(False)
     except torch.OutOfMemoryError:
         raise ValueError(f"The model does not fit into the memory of {device}.") from None
 
@@ -235,7 +254,10 @@ def _check_device(config: ModelConfig, device: str) -> None:
         torch.zeros(1, device=device).item()
     except (RuntimeError, AssertionError, ImportError):
         raise ValueError(f"This machine's torch has no device {device!r}. Use cpu, or cuda with a GPU.") from None
-    needed, free = parameter_count(config) * (2 if config.dtype == "bf16" else 4), psutil.virtual_memory().available
+    needed = weight_bytes(config, whole_stage(config), 2 if config.dtype == "bf16" else 4, on_gpu=False).total
+    free = psutil.virtual_memory().available
     if device == "cpu" and needed > free:
-        advice = "use a larger machine" if config.dtype == "bf16" else "--dtype bf16 needs half of it"
+        advice = "use a larger machine" if config.frozen == "nf4" else "--frozen nf4 needs less"
+        if (config.dtype, config.frozen) == ("fp32", "model"):
+            advice = f"--dtype bf16 needs half of it, and {advice}"
         raise ValueError(f"The model needs {size(needed)} of memory, and {size(free)} are free: {advice}.")

@@ -40,6 +40,8 @@ def model_card(saved: SavedModel, parameters: int, dtype: str, *, adapter: bool)
             f"LoRA: rank {model.lora_rank}, alpha {model.lora_alpha:g}, on {', '.join(adapted_matrices(model))}"
             + ("" if adapter else "; merged")
         )
+    if model.frozen in ("int8", "nf4"):
+        facts.append(f"Base weights during the training: quantised to {model.published_4bit or model.frozen}")
     if manifest.loss is not None:
         facts.append(f"Training loss: {manifest.loss:.4f} nats a token")
     parts = [

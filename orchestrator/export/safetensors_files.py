@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -18,6 +18,9 @@ import numpy.typing as npt
 from checkpoint.format.slices import DTYPE_BYTES
 from checkpoint.storage.atomic_file import fsync_handle
 from sharding.pretrained.files import INDEX, SINGLE
+from sharding.pretrained.published import COMPANIONS, published_tensor
+from sharding.pretrained.stored import StoredTensor, TensorSource, stored_tensors
+from sharding.pretrained.value_types import LEVELS
 
 Floats = npt.NDArray[np.float32]
 TYPES = {"float32": "F32", "bfloat16": "BF16", "float16": "F16", "int64": "I64"}
@@ -67,26 +70,18 @@ def widened(values: npt.NDArray[Any]) -> Floats:
 
 def read_weights(path: Path) -> dict[str, Weight]:
     """Return the tensors of a file that have one of TYPES. The caller has compared the file with its hash."""
-    with path.open("rb") as file:
-        size = int.from_bytes(file.read(8), "little")
-        header = json.loads(file.read(size))
-    names = {theirs: ours for ours, theirs in TYPES.items()}
+    return weights_of(stored_tensors(path))
 
-    def weight(name: str, dtype: str, shape: list[int], start: int) -> Weight:
-        def pieces() -> Iterator[Floats]:
-            with path.open("rb") as file:
-                file.seek(start)
-                for rows in row_ranges(shape):
-                    data = file.read(len(rows) * math.prod(shape[1:]) * DTYPE_BYTES[dtype])
-                    yield widened(np.frombuffer(data, dtype.replace("bfloat", "uint"))).reshape(len(rows), *shape[1:])
 
-        return Weight(name, tuple(shape), dtype, pieces)
+def weights_of(stored: Mapping[str, StoredTensor]) -> dict[str, Weight]:
+    """Return the tensors that have one of TYPES. A matrix in bitsandbytes' 4 bits is widened, and counts as bf16."""
+    types = {theirs: ours for ours, theirs in TYPES.items()} | dict.fromkeys(LEVELS, "bfloat16")
 
-    return {
-        name: weight(name, names[one["dtype"]], one["shape"], 8 + size + one["data_offsets"][0])
-        for name, one in header.items()
-        if name != "__metadata__" and one["dtype"] in names
-    }
+    def weight(name: str, one: TensorSource) -> Weight:
+        return Weight(name, one.shape, types[one.dtype], lambda: map(one.floats, row_ranges(one.shape or (1,))))
+
+    found = {name: published_tensor(stored.get, name) for name in stored if not name.endswith(COMPANIONS)}
+    return {name: weight(name, one) for name, one in found.items() if one is not None and one.dtype in types}
 
 
 def write_weights(path: Path, weights: Sequence[Weight], advance: Callable[[int], None]) -> None:

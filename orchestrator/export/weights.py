@@ -9,10 +9,18 @@ import numpy as np
 
 from checkpoint.format.errors import DivergedError
 from checkpoint.format.slices import TensorSlice
-from orchestrator.export.safetensors_files import Floats, Weight, narrowed, read_weights, row_ranges, widened
+from orchestrator.export.safetensors_files import (
+    Floats,
+    Weight,
+    narrowed,
+    row_ranges,
+    weights_of,
+    widened,
+)
 from orchestrator.export.saved_model import SavedModel
 from orchestrator.export.stored_forms import as_stored, buffer_types
 from orchestrator.export.token_rows import row_adapter, with_changed_rows
+from orchestrator.saved.whole_download import download_model
 from sharding.architecture import Stored
 from sharding.config import ModelConfig
 from sharding.plan.partition import whole_stage
@@ -28,6 +36,10 @@ from sharding.pretrained.stage_tensors import (
     stored_place,
     table_names,
 )
+from sharding.pretrained.stored import stored_tensors
+
+ORIGINAL = "original"
+"""In the place of a type, this gives each tensor the type that it has in the pretrained model."""
 
 
 def saved_tensor(saved: SavedModel, name: str, shape: tuple[int, ...]) -> Iterator[Floats]:
@@ -104,6 +116,7 @@ def model_weights(saved: SavedModel, dtype: str) -> tuple[list[Weight], bool]:
 def _original(saved: SavedModel) -> dict[str, Weight]:
     """Return the tensors of the pretrained model, if the export needs them or this machine has them anyway."""
     if saved.model.lora_rank or (saved.model.generic and saved.model.generic.has_towers):
+        download_model(saved.required_base())
         original = _base_weights(saved.required_base())
         return original | _with_added_rows(saved.required_base(), original)
     return _base_weights(saved.base) if saved.base is not None and _is_here(saved.base) else {}
@@ -111,6 +124,12 @@ def _original(saved: SavedModel) -> dict[str, Weight]:
 
 def _in_type(saved: SavedModel, weights: list[Weight], dtype: str, original: dict[str, Weight]) -> list[Weight]:
     model = saved.model
+    if dtype == ORIGINAL:
+        if not model.is_pretrained:
+            raise PretrainedError("This model has not started from a pretrained one. Leave --dtype original out.")
+        original = original or _base_weights(saved.required_base())
+        usual = max(original.values(), key=lambda one: one.nbytes)  # for a head that was tied
+        return [dataclasses.replace(one, dtype=original.get(one.name, usual).dtype) for one in weights]
     if dtype:
         return _typed(weights, dtype)
     candidates = [_typed(weights, one) for one in ("bfloat16", "float16") if model.pretrained_hash]
@@ -145,7 +164,8 @@ def _is_here(base: ModelConfig) -> bool:
 def _base_weights(base: ModelConfig) -> dict[str, Weight]:
     files = WeightFiles.of(base.pretrained, base.revision)
     pin = "" if is_folder(base.pretrained) else base.pretrained_hash  # `locate_base` has compared a folder
-    return {name: one for file in files.names for name, one in read_weights(files.verified(file, pin)).items()}
+    paths = [files.verified(file, pin) for file in files.names]
+    return weights_of({name: one for path in paths for name, one in stored_tensors(path).items()})
 
 
 def _with_added_rows(base: ModelConfig, original: dict[str, Weight]) -> dict[str, Weight]:

@@ -78,7 +78,7 @@ from orchestrator.run.participants.report import (
 )
 from orchestrator.run.participants.specs import churn_schedule, fault_schedule, initial_participants, participants_here
 from orchestrator.run.participants.voter_removal import removal_by_setting, removal_without_driver
-from orchestrator.run.pretrained_start import fetch_weights
+from orchestrator.run.pretrained_start import check_libraries, fetch_weights
 from orchestrator.run.resolve import resolve_config
 from orchestrator.run.scheduled_churn import ScheduledChurn
 from orchestrator.run.stopping import last_checkpoint_limit_s, wait_for_stop
@@ -114,8 +114,10 @@ def run(config: RunConfig, command_line: str, *, local: bool, console: Console, 
     config = with_store(resolve_config(config, console, news.append), say)
     start = resolve_checkpoint(config, news.append, say=say)
     config = dataclasses.replace(config, codec=start.codec)  # with the steps that calibrate, for the run's length
+    if local:
+        check_libraries(config)
     if local and config.site.starts_all and (config.model.lora_rank or start.checkpoint.resumed is None):
-        fetch_weights(config)
+        fetch_weights(config, console)
     folder = report_folder(config)
     driver: Driver | None = None
     earlier = earlier_runs(start)

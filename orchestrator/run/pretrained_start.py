@@ -5,11 +5,15 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterator
 
+from rich.console import Console
+
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.saved.pretrained_folders import remember_folder
+from orchestrator.saved.whole_download import download_model
 from orchestrator.telemetry.format.architecture import architecture_lines
 from orchestrator.telemetry.format.text import count
 from sharding.config import ModelConfig
+from sharding.plan.frozen_sizes import BYTES_PER_PARAMETER
 from sharding.plan.presets import (
     adapted_matrices,
     layer_adapters,
@@ -18,6 +22,14 @@ from sharding.plan.presets import (
 from sharding.pretrained.adapters import Adapter
 from sharding.pretrained.files import WeightFiles
 from sharding.pretrained.hub import PretrainedError
+from sharding.pretrained.published import NO_BITSANDBYTES, has_bitsandbytes
+
+LOSS_COSTS = {
+    "bf16": "That costs no loss if the model is published in bf16, as most are.",
+    "int8": "On SmolLM2-360M, that changed the validation loss by less than 0.5 %.",
+    "nf4": "On SmolLM2-360M, that raised the validation loss by about 4 %; int8 costs next to nothing.",
+}
+"""`scripts/bench large --only frozen_losses` measures them."""
 
 
 def pinned(config: RunConfig) -> RunConfig:
@@ -42,14 +54,18 @@ def pinned(config: RunConfig) -> RunConfig:
     return dataclasses.replace(config, model=model)
 
 
-def fetch_weights(config: RunConfig) -> None:
+def check_libraries(config: RunConfig) -> None:
+    """Raise ConfigError if this machine could not compute with the run's frozen weights."""
+    if config.model.frozen == "nf4" and not has_bitsandbytes():
+        raise ConfigError(NO_BITSANDBYTES)
+
+
+def fetch_weights(config: RunConfig, console: Console | None = None) -> None:
     """Download all weights with a progress bar, for a run whose stages are all on this machine. Raises ConfigError."""
     model = config.model
     if model.pretrained:
         try:
-            files = WeightFiles.of(model.pretrained, model.revision)
-            for name in files.names:
-                files.path(name)
+            download_model(model, console)
         except PretrainedError as error:
             raise ConfigError(f"model.pretrained: {error}") from None
 
@@ -64,6 +80,15 @@ def _check_adapter(model: ModelConfig) -> None:
     if adapter is None or adapter.hash != model.adapter_hash:
         raise ConfigError("This run continues an adapter. Get its folder from the owner, and name it in model.adapter.")
     adapter.check_fits(model)
+
+
+def frozen_lines(model: ModelConfig) -> Iterator[str]:
+    """Yield what the choice of `model.frozen` saves, and what it costs in loss."""
+    if model.published_4bit:
+        yield f"Its weights are published in 4 bits ({model.published_4bit}). They are not rounded again."
+    elif model.frozen != "model":
+        size = BYTES_PER_PARAMETER[model.frozen]
+        yield f"The frozen weights are held in {model.frozen}, {size:.2f} bytes each. {LOSS_COSTS[model.frozen]}"
 
 
 def start_lines(config: RunConfig) -> Iterator[str]:
@@ -83,6 +108,7 @@ def start_lines(config: RunConfig) -> Iterator[str]:
     if model.adapter:
         yield f"It continues the adapter {model.adapter}, with its rank, targets and alpha={model.lora_alpha:g}."
     yield from architecture_lines(model)
+    yield from frozen_lines(model)
     if model.tie_embeddings and not adapters:
         yield (
             "Its embedding and its head are tied. They are untied and trained apart, so the result has "

@@ -26,7 +26,7 @@ from orchestrator.run.new_tokens import with_new_tokens
 from orchestrator.run.participants.invitations import RunData, read_invitation, read_invited_data
 from orchestrator.run.participants.names import participant_names, run_name
 from orchestrator.run.participants.specs import check_overrides, churn_schedule, fault_schedule
-from orchestrator.run.pretrained_start import pinned, start_lines
+from orchestrator.run.pretrained_start import frozen_lines, pinned, start_lines
 from orchestrator.run.round_notes import round_notes
 from orchestrator.saved.format_1 import has_fingerprint
 from orchestrator.scenarios.churn import ChurnAction
@@ -83,10 +83,10 @@ def resolve_data(
     source = "the sources of data.mix" if config.data.mix else config.data.source
     on_build = cache(lambda: say(f"Tokenising {source}, once on this machine ..."))
     config = with_data_sizes(config, on_build)
+    for line in start_lines(config) if config.site.trains else frozen_lines(config.model):
+        say(line)
     if not config.site.trains:
         return _with_data(config, invited or _without_corpus(config))
-    for line in start_lines(config):
-        say(line)
     if config.data.source == NO_CORPUS:
         if invited is None:
             raise ConfigError("data.source=none needs mesh.invitation_dir: another site must have the corpus.")

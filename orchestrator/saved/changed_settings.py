@@ -58,6 +58,7 @@ MEANINGS = {
     ("model", "rope_low_freq_factor"): POSITIONS,
     ("model", "rope_high_freq_factor"): POSITIONS,
     ("model", "pretrained_hash"): "all weights come from the checkpoint, and none from the files of model.pretrained",
+    ("model", "frozen"): "the adapters go on with frozen weights that are rounded otherwise, so the loss may change",
     ("model", "dtype"): "the parameters are converted",
     ("optimizer", "name"): "the optimizer begins without its averages",
     ("optimizer", "lr"): SCHEDULE,

@@ -239,9 +239,8 @@ class StageEngine(FormerMembers):
         with self.stopwatch.during(Activity.CODEC):
             sent = self._codecs.after.using(coding).forward.encode(self._passes.leaving(y_BTD, False), given.known)
         if keep:
-            self._work.in_flight[key] = Microbatch(
-                given.x, y_BTD, given.known, given.message, sent, given.context, given.id
-            )
+            microbatch = Microbatch(given.x, y_BTD, given.known, given.message, sent, given.context, given.id)
+            self._work.in_flight[key] = self._passes.put_aside(microbatch)
         return sent
 
     def backward(self, key: Key, gradient: Arrays) -> Arrays | None:
@@ -254,6 +253,7 @@ class StageEngine(FormerMembers):
             self._work.in_flight.pop(key),
             self._codecs.after.using(self.spec.codec_steps.coding(key[0])),
         )
+        self._passes.bring_back(microbatch)
         if not microbatch.y.requires_grad:  # an inner step has changed the weights since its forward pass
             microbatch = replace(microbatch, y=self._passes.output(microbatch, keep=True))
         with self.stopwatch.during(Activity.CODEC):

@@ -1,14 +1,19 @@
-"""Activations of microbatches in flight, which move to the machine's memory when the GPU is nearly full."""
+"""Activations of microbatches in flight, which wait in the machine's memory instead of the GPU's.
+
+With activation checkpointing they always do: only the input of each block is copied. Without it, a block keeps about
+twenty times as much, so they move only when the GPU is nearly full.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from sharding.devices import may_pin
 from sharding.measurement.device import free_memory_share
 
 MIN_FREE = 0.2
@@ -28,10 +33,29 @@ class HostStash:
     def __init__(self, module: nn.Module, device: str, free: Callable[[str], float] = free_memory_share) -> None:
         self._module, self._device, self._free = module, device, free
 
+    @property
+    def _always(self) -> bool:
+        return self._device != "cpu" and bool(getattr(self._module, "activation_checkpointing", False))
+
+    def put_aside(self, *tensors: Tensor) -> tuple[Tensor, ...]:
+        """Free the device's memory of a stage's input and output, and return their values for `bring_back`.
+
+        The tensors themselves have to stay, because the backward pass begins and ends at them.
+        """
+        values = tuple(_to_host(one.detach()) for one in tensors if self._always)
+        for one in tensors if values else ():
+            one.data = one.new_empty(()).expand(one.shape)
+        return values
+
+    def bring_back(self, values: Sequence[Tensor], *tensors: Tensor) -> None:
+        """Undo `put_aside`."""
+        for kept, one in zip(values, tensors, strict=False):
+            one.data = kept.to(one.device, non_blocking=True)
+
     @contextmanager
     def during_forward(self) -> Iterator[None]:
-        """Move what the forward pass inside this context keeps, if the device is nearly full."""
-        if self._free(self._device) >= MIN_FREE:
+        """Move what the forward pass inside this context keeps, unless it may stay on the device."""
+        if not self._always and self._free(self._device) >= MIN_FREE:
             yield
             return
         parameters = {one.untyped_storage().data_ptr() for one in self._module.parameters()}
@@ -39,15 +63,20 @@ class HostStash:
         def pack(tensor: Tensor) -> Any:
             if isinstance(tensor, nn.Parameter) or tensor.untyped_storage().data_ptr() in parameters:
                 return tensor
-            return tensor.device, tensor.cpu()
+            return tensor.device, _to_host(tensor.detach()) if self._always else tensor.cpu()
 
         with torch.autograd.graph.saved_tensors_hooks(pack, _unpack):
             yield
+
+
+def _to_host(tensor: Tensor) -> Tensor:
+    """The host need not wait for the copy: only a later copy in the same stream reads it."""
+    return tensor.to("cpu", non_blocking=may_pin())
 
 
 def _unpack(packed: Any) -> Tensor:
     if isinstance(packed, Tensor):
         return packed
     device, values = packed
-    moved: Tensor = values.to(device)
+    moved: Tensor = values.to(device, non_blocking=True)
     return moved

@@ -6,7 +6,7 @@ Legend: B batch, T tokens, D channels at a boundary.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 import torch
@@ -51,6 +51,8 @@ class Microbatch:
     """The message with `y`."""
     context: PassContext = NO_CONTEXT
     id: PassId | None = None
+    on_host: tuple[Tensor, ...] = ()
+    """The values of `x` and `y`, while these wait outside the GPU."""
 
 
 class StagePasses:
@@ -97,6 +99,14 @@ class StagePasses:
         """Return the activation for the next stage. With `keep`, a backward pass can follow."""
         with self._stash.during_forward() if keep else torch.no_grad():
             return self._call(given)
+
+    def put_aside(self, microbatch: Microbatch) -> Microbatch:
+        """Return a microbatch in the form in which it waits for its gradient; see `HostStash`."""
+        return replace(microbatch, on_host=self._stash.put_aside(microbatch.x, microbatch.y))
+
+    def bring_back(self, microbatch: Microbatch) -> None:
+        """Make a microbatch that has waited ready for its backward pass."""
+        self._stash.bring_back(microbatch.on_host, microbatch.x, microbatch.y)
 
     def loss(self, given: StageInput, labels_BT: Array) -> Tensor:
         """Return the mean loss over this rank's tokens, or over its pairs, on the last stage."""

@@ -12,9 +12,9 @@ from sharding.model.initial_values import InitialValues
 from sharding.parallel.frozen import DenseMatrix, FrozenMatrix, QuantizedMatrix
 from sharding.parallel.layers import SlicedLinear, VocabParallelEmbedding
 from sharding.parallel.slices import ParameterSlice, parameter_slices
-from sharding.pretrained.stage_tensors import held_form
-from sharding.pretrained.stored import TensorSource
-from sharding.pretrained.value_types import QUANTIZED
+from sharding.pretrained.stage_tensors import quantized_type
+from sharding.pretrained.stored import MemoryTensor, TensorSource
+from sharding.pretrained.value_types import QUANTIZED, quantize
 from sharding.pretrained.weights import TORCH_TYPES, in_memory, tensor_rows
 
 Values = Callable[[str, Sequence[int]], Tensor]
@@ -81,7 +81,10 @@ def load_frozen(name: str, layer: Freezable, model: ModelConfig, device: str, va
     source, rounded = None, "bf16" in (model.dtype, model.frozen)
     if isinstance(values, InitialValues):
         source, rounded = values.source(name, held.shape, quantizes=quantizes), rounded or values.rounds_to_bf16
-    source = source or held_form(in_memory(values(name, held.shape)), model, quantizes=quantizes)
+    if source is None:  # these may be trained weights, which must not stay behind in the cache
+        source = in_memory(values(name, held.shape))
+        if quantizes and (kind := quantized_type(model)):
+            source = MemoryTensor(kind, held.shape, quantize(source.floats(range(held.shape[0])).ravel(), kind))
     if is_linear and source.dtype in QUANTIZED:
         return QuantizedMatrix(source.dtype, source.pieces(), held, device)
     dtype = torch.bfloat16 if rounded else TORCH_TYPES.get(source.dtype, torch.float32)

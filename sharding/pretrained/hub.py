@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from sharding.pretrained.retries import RATE_LIMITED, retried
+from sharding.pretrained.retries import RATE_LIMITED, response_of, retried
 
 CONFIG = "config.json"
 HUB_NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?", re.ASCII)
@@ -44,8 +44,8 @@ def model_file(source: str, revision: str, name: str, *, required: bool = False)
         source: a folder, or a name on the Hub.
         revision: branch, tag or commit on the Hub; empty for `main`. A folder has none.
         name: of the file.
-        required: if False, a file that is not in the cache counts as missing under HF_HUB_OFFLINE. Otherwise a file is
-            missing only if the Hub has said so, now or earlier.
+        required: if False, a file that is not in the cache counts as missing under HF_HUB_OFFLINE, and without a
+            network if the model's weights were downloaded. Otherwise it is missing only if the Hub has said so.
 
     Raises PretrainedError.
     """
@@ -67,7 +67,9 @@ def model_file(source: str, revision: str, name: str, *, required: bool = False)
             answer = error.__cause__  # a mirror's 404 lacks the code by which the Hub tells files from models
             if is_cached and isinstance(answer, errors.HfHubHTTPError) and answer.response.status_code == 404:
                 return None
-            if required or not (known_missing or (constants.HF_HUB_OFFLINE and is_cached)):
+            has_weights = any(repository_folder(source).glob("*/*/*.safetensors"))
+            is_offline = constants.HF_HUB_OFFLINE or (response_of(error) is None and has_weights)
+            if required or not (known_missing or (is_offline and is_cached)):
                 raise
         except errors.EntryNotFoundError:
             pass

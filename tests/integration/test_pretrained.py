@@ -47,9 +47,9 @@ def engines(monkeypatch):
 class World(RuntimeWorld):
     """A run from a model in fp16, with stages of 12 chunks. Those named in `without` do not have it."""
 
-    def __init__(self, folder, layout, lora_rank=2, without=(), rebalance=False, **train):
+    def __init__(self, folder, layout, lora_rank=2, without=(), rebalance=False, frozen="model", **train):
         run = spec(len(layout), min(layout), **train)
-        model = replace(run.model, intermediate_size=125_000, lora_rank=lora_rank)
+        model = replace(run.model, intermediate_size=125_000, lora_rank=lora_rank, frozen=frozen)
         rng, shapes = np.random.default_rng(0), stage_shapes(model, whole_stage(model))
         self.tensors = {name: rng.random(shape, np.float32).astype(np.float16) for name, shape in shapes.items()}
         save_file(self.tensors, folder / SINGLE)
@@ -114,6 +114,18 @@ def test_a_guest_fetches_its_stage_while_a_provider_dies_and_keeps_it_until_it_i
             world.until(is_back, 200, "the guest's parameters")
             assert (len(senders) > sent) == bool(damage)
         world.assert_kept(guest)
+        world.settle(900)
+        assert_trained(world)
+
+
+def test_a_guest_fetches_the_quantised_weights_and_not_the_original_ones(tmp_path):
+    with World(tmp_path, [2, 2], frozen="nf4", steps=12) as world:
+        committed(world, 2)
+        guest = world.arrive("guest")
+        world.joins()
+        (path,) = guest.folder.glob("states/frozen/*/*")
+        original = sum(world.tensors[name].nbytes for name in stage_shapes(world.spec.model, guest.runtime.spec.stage))
+        assert path.stat().st_size < 0.29 * original
         world.settle(900)
         assert_trained(world)
 

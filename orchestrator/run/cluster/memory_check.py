@@ -6,11 +6,12 @@ import dataclasses
 import math
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, get_args
 
 from actors.interface.spec import ParticipantSpec
 from actors.shards.memory_fit import FreeMemory, participant_memory, shortage
 from orchestrator.config.run_config import ConfigError
+from sharding.config import FrozenType
 from sharding.plan.partition import partition, stage_parameters
 
 GIB = 1 << 30
@@ -58,6 +59,8 @@ def _advice(group: Group, free: FreeMemory, *, joins: bool) -> str:
     useful = [setting for setting, changed in _changes(group) if shortage(changed, free) is None]
     stages = next((setting for setting, changed in _more_stages(group) if shortage(changed, free) is None), None)
     useful += [stages] if stages and not joins else []
+    frozen = next((setting for setting, changed in _fewer_bits(group) if shortage(changed, free) is None), None)
+    useful += [frozen] if frozen and not joins else []
     if not useful and joins:
         return "End other programs, or join with a larger machine."
     if not useful:
@@ -75,6 +78,13 @@ def _changes(group: Group) -> Iterator[tuple[str, Group]]:
     }
     for setting, values in changes.items():
         yield setting, [dataclasses.replace(one, local=dataclasses.replace(one.local, **values)) for one in group]
+
+
+def _fewer_bits(group: Group) -> Iterator[tuple[str, Group]]:
+    """Yield the types of frozen weights, beginning with the one that costs the least in loss."""
+    for frozen in get_args(FrozenType) if group[0].model.lora_rank else ():
+        model = dataclasses.replace(group[0].model, frozen=frozen)
+        yield f"model.frozen={frozen}", [dataclasses.replace(one, model=model) for one in group]
 
 
 def _more_stages(group: Group) -> Iterator[tuple[str, Group]]:

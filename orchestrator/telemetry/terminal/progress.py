@@ -22,6 +22,7 @@ from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.sinks.base import Sink
 from orchestrator.telemetry.terminal.mesh_map import stage_map
 from orchestrator.telemetry.terminal.progress_stats import ProgressStats
+from orchestrator.telemetry.terminal.weight_bars import WeightBars
 
 SYMBOLS = {Severity.INFO: "·", Severity.WARNING: "!", Severity.ERROR: "✗"}
 """Before a line. They alone distinguish the severities."""
@@ -162,6 +163,7 @@ class LiveProgress:
         self._clock, self._began = clock, clock()
         self._error: Exception | None = None
         self._closed = False
+        self._weights = WeightBars()
         self._live = Live(
             console=console,
             refresh_per_second=4,
@@ -197,6 +199,7 @@ class LiveProgress:
         """Print an event above the display if the user wants details."""
         self._check()
         self._stats.add_event(event)
+        self._weights.take(event)
         if self._verbose:
             self._live.console.print(Text(f"  {event_line(event)}", "dim"))
 
@@ -235,8 +238,10 @@ class LiveProgress:
         if status is not None and status.phase == RunPhase.SERVING:
             title = Text(f"tessera {shorten(self._run_id, 26)}", "bold")
             title.append(f"  serving commit {status.commit}  {duration(self._clock() - self._began)}", "not bold")
-            return Group(title, *[Text(shorten(needed, 300), "cyan")] * bool(needed), stage_map(status))
-        lines: list[RenderableType] = [self._bar()]
+            return Group(
+                title, *[Text(shorten(needed, 300), "cyan")] * bool(needed), *self._weights.lines(), stage_map(status)
+            )
+        lines: list[RenderableType] = [self._bar(), *self._weights.lines()]
         last = self._stats.last
         if last is None and not self._stats.uncommitted:
             waited = Text(f"{duration(self._clock() - self._began)}  ", "dim", no_wrap=True, overflow="ellipsis")

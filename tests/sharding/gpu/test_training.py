@@ -34,13 +34,15 @@ WORDS = {
     "tensor": {"tensor_parallel": 2},
     "sequence": {"tensor_parallel": 2, "sequence_parallel": True},
 }
-"""A case is a line of words: these, a codec, an optimizer, `stash`, `local` steps, `lora` and `calibrated`."""
+"""A case is a line of words: these, a codec, an optimizer, `stash`, `local` steps, `lora`, `nf4` and `calibrated`."""
 COMBINED = [
     "zero0 dense sgd stash",
     "zero2 bf16 cpu channels muon recompute",
     "zero1 disk lora calibrated",
     "data zero3 cpu int4 muon",
     "sequence zero2 bf16 local",
+    "tensor lora nf4 recompute local",
+    "zero3 cpu lora nf4 recompute",
 ]
 GRID = [
     " ".join(filter(None, (ranks, zero, offload, *others)))
@@ -76,6 +78,8 @@ def setting_of(case, request):
     if "lora" in words:
         codec = CODECS["channels"] if setting.codec.name == "transform" else setting.codec
         setting = replace(setting, model=request.getfixturevalue("pretrained"), codec=codec)
+    if "nf4" in words:
+        setting = replace(setting, model=replace(setting.model, frozen="nf4"))
     if "calibrated" in words:
         setting = replace(setting, codec=CodecConfig(name="transform", ratio=8), codec_steps=CodecSteps((0,)))
     return setting

@@ -97,5 +97,5 @@ def _update(engine, step):
             engine.apply_round(engine.export_round(first, interval), first, interval)
         return engine.parameter_hash()
     calibrates = engine.spec.codec_steps.calibrates(step)
-    engine.apply(engine.export_calibration() if calibrates else engine.export_gradient(), 1.0, step)
+    engine.apply(engine.calibration.export_calibration() if calibrates else engine.export_gradient(), 1.0, step)
     return engine.parameter_hash()

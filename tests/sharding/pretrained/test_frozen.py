@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import dataclasses
 import os
+import sys
+import types
 
 import numpy as np
 import pytest
 import torch
 
+from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.generation.copies import CommitCopies
 from sharding.model.initial_values import InitialValues
 from sharding.model.loading import frozen_layers
 from sharding.model.stage import build_stage, whole_model
@@ -20,6 +24,7 @@ from sharding.pretrained import quantized_cache, stored
 from sharding.pretrained.names import hub_name
 from sharding.pretrained.value_types import quantize
 from sharding.pretrained.weights import in_memory
+from tests.sharding.generation.pipeline import CPU, answers, plain_answers
 from tests.sharding.pretrained.models import model_config, save_model, their_model, trainable
 
 pytestmark = pytest.mark.slow
@@ -114,3 +119,27 @@ def test_weights_are_quantised_once_and_again_if_the_cache_is_damaged(folder, tm
     os.utime(written[0], (0, 0))
     quantized_cache.delete_unused()
     assert [one.exists() for one in written[:2]] == [False, True]
+
+
+def test_bitsandbytes_cannot_import_the_package_that_downloads_kernels(monkeypatch):
+    tried, installed = [], types.ModuleType("kernels")
+
+    def import_module(name):
+        with pytest.raises(ImportError):
+            __import__("kernels")
+        tried.append(name)
+
+    monkeypatch.setitem(sys.modules, "kernels", installed)
+    monkeypatch.setattr("sharding.parallel.frozen.importlib", types.SimpleNamespace(import_module=import_module))
+    bitsandbytes_operators.__wrapped__()
+    assert tried == ["bitsandbytes"] and sys.modules["kernels"] is installed
+
+
+@pytest.mark.usefixtures("one_rank")
+def test_a_shard_that_trains_answers_with_its_own_matrices(folder, monkeypatch):
+    model, prompts = model_config(folder, frozen="nf4", **LORA), IDS.tolist()
+    expected = plain_answers(model, prompts, 4)
+    copies = CommitCopies(StageEngine(EngineSpec(model=model, stage=whole_stage(model), local=CPU)), {})
+    monkeypatch.setattr(QuantizedMatrix, "__init__", None)
+    copies.keep([0])
+    assert answers([copies], prompts, 4) == expected

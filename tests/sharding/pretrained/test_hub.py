@@ -5,17 +5,15 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import errno
-import hashlib
 import json
 import shutil
-import threading
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
 from huggingface_hub import constants, file_download
 
 from actors.shards.stage_weights import StageWeights
+from benchmarks.testbed.hub import COMMIT
 from orchestrator.config.loading import config_hash, load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.pretrained_start import fetch_weights, pinned, start_lines
@@ -27,7 +25,6 @@ from sharding.pretrained.ranges import HubFile
 from tests.sharding.pretrained.models import model_config, save_model
 
 pytestmark = pytest.mark.slow
-COMMIT = "c0" * 20
 LAYOUT = ["layout.stages=2", "layout.max_model_share=1"]
 
 
@@ -42,42 +39,9 @@ def folder(saved, tmp_path):
 
 
 @pytest.fixture
-def hub(saved, tmp_path, monkeypatch):
-    """Serves the model as owner/tiny and refuses owner/gated. It is the list of the files that were downloaded."""
-    downloads = []
-
-    class Handler(BaseHTTPRequestHandler):
-        def do_HEAD(self):
-            _, _, model, _, revision, name = [*self.path.split("/", 5), *[""] * 5][:6]
-            error = {"tiny": "", "gated": "GatedRepo"}.get(model, "RepoNotFound")
-            error = error or ("" if revision in ("main", COMMIT) else "RevisionNotFound")
-            error = error or ("" if (saved / name).is_file() else "EntryNotFound")
-            data = b"" if error else (saved / name).read_bytes()
-            self.send_response({"": 200, "GatedRepo": 401}.get(error, 404))
-            headers = {"X-Error-Code": error} if error else {"ETag": f'"{hashlib.sha256(data).hexdigest()}"'}
-            for key, value in (headers | {"X-Repo-Commit": COMMIT, "Content-Length": str(len(data))}).items():
-                self.send_header(key, value)
-            self.end_headers()
-            return name, data
-
-        def do_GET(self):
-            name, data = self.do_HEAD()
-            downloads.append(name)
-            self.wfile.write(data)
-
-        def log_message(self, *_):
-            pass
-
-    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
-        url = f"http://127.0.0.1:{server.server_port}"
-        monkeypatch.setattr(constants, "ENDPOINT", url)
-        monkeypatch.setattr(constants, "HUGGINGFACE_CO_URL_TEMPLATE", url + "/{repo_id}/resolve/{revision}/{filename}")
-        monkeypatch.setattr(constants, "HF_HUB_CACHE", str(tmp_path / "cache"))
-        monkeypatch.setattr(constants, "HF_HUB_OFFLINE", False)
-        monkeypatch.setattr(constants, "HF_HUB_DISABLE_IMPLICIT_TOKEN", True)
-        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
-        yield downloads
-        server.shutdown()
+def hub(server):
+    """The list of the files that were downloaded."""
+    return server.downloads
 
 
 def start(source, *settings):
@@ -126,6 +90,7 @@ def test_a_file_that_differs_from_that_of_the_run_is_refused(folder):
         (["owner/tiny", "model.hidden_size=64"], "model.hidden_size=64, but the model owner/tiny has 32"),
         (["owner/tiny", "model.preset=1b"], "Leave model.preset=1b out"),
         (["owner/tiny", "model.lora_rank=2", "model.lora_targets=lm_head"], "must name some of q_proj"),
+        (["owner/tiny", "model.frozen=int8"], "without LoRA, nothing is frozen"),
         (["", "model.lora_rank=2"], "model.lora_rank needs model.pretrained"),
     ],
 )
@@ -160,6 +125,9 @@ def test_a_missing_network_and_a_full_disk_are_named(hub, monkeypatch):
         ({"architectures": ["LlamaForSequenceClassification"]}, "no LlamaForCausalLM"),
         ({"quantization_config": {"bits": 4}}, "its weights are quantised"),
         ({"attention_bias": True}, "its files have no tensor model.layers.0.self_attn.q_proj.bias"),
+        ({"quantization_config": {"quant_method": "awq"}}, "quantised with awq"),
+        ({"quantization_config": {"load_in_8bit": True}}, "quantised with bitsandbytes' LLM.int8"),
+        ({"quantization_config": {"load_in_4bit": True}}, "only adapters can be trained"),
         ({"hidden_size": "wide"}, "no number above 0 for hidden_size"),
         ({"model_type": "mistral", "architectures": None, "sliding_window": 64}, "train.seq_len=128 to at most 64"),
     ],
@@ -203,6 +171,6 @@ def test_a_participant_says_which_files_it_downloads_and_nothing_if_it_has_them(
     spec, told = dataclasses.replace(base_spec(2, 1), model=model, folder=str(tmp_path)).serving(1), []
     for _ in range(2):
         assert not asyncio.run(StageWeights(spec, pytest.fail, told.append).frozen()).fetched
-        assert [event.file for event in told] == [name for name in hub if name.endswith(".safetensors")]
+        assert [event.file for event in told] == sorted({name for name in hub if name.endswith(".safetensors")})
     assert 0 < len(told) < len(list(saved.glob("*.safetensors")))
-    assert told[0].sentence.endswith(f"file 1 of {len(told)} for its stage")
+    assert f"file 1 of {len(told)} for its stage" in told[0].sentence
