@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import math
-import re
 import subprocess
 import sys
 import time
@@ -17,7 +16,8 @@ from benchmarks.testbed.cluster import step_durations
 from sharding.pretrained.stored import stored_tensors
 
 SHORT = ("data.tokenizer=bytes", "layout.stages=3", "train.steps=2", "train.num_microbatches=2", "train.seq_len=32")
-TIME_OUT = re.compile("overdue|time.?out|timedout|stall|deadline", re.IGNORECASE)
+TIME_OUTS = ("overdue", "slow", "dead")
+"""These kinds of events say that a wait has expired."""
 
 
 def measure(folder: Path, options: argparse.Namespace, **sizes: int) -> dict[str, float]:
@@ -30,10 +30,10 @@ def measure(folder: Path, options: argparse.Namespace, **sizes: int) -> dict[str
         subprocess.run(export, check=True)
         with served(cluster, "served", store, "layout.stages=3") as run:
             answer = run.complete(list(b"Hello"), 2)
-        events = report["events"] + cluster.read_report("served")["events"]
-    warnings = [one for one in events if one["severity"] in ("warning", "error")]
-    time_outs = [one for one in events if TIME_OUT.search(f"{one['kind']} {one['name']}")]
-    sys.stderr.writelines(f"{one['participant']}: {one['detail']}\n" for one in warnings + time_outs)
+        reports = report, cluster.read_report("served")
+    warnings = [one["sentence"] for each in reports for one in each["incidents"] if one["severity"] != "info"]
+    time_outs = [one["detail"] for each in reports for one in each["events"] if one["kind"] in TIME_OUTS]
+    sys.stderr.writelines(f"{line}\n" for line in warnings + time_outs)
     adapter = stored_tensors(folder / "adapter" / "adapter_model.safetensors")
     return {
         "peak_memory_gb_8b": usage.peak_bytes / 1e9,

@@ -1,7 +1,8 @@
 """How much memory a shard needs at most, from the model and the settings. Does not import torch.
 
 The factors for working memory and activations were measured on CPUs, as the peak of a process's own memory, in the
-layouts of `tests/sharding/plan/test_memory.py`. `scripts/bench local` checks them with another model.
+layouts of `tests/sharding/plan/test_memory.py`. `scripts/bench local` checks them with another model. Those for
+GPUs come from the pretended one, and `scripts/bench large --only gpu_memory` checks them.
 
 Legend: D hidden size, F intermediate size, V vocabulary.
 """
@@ -13,7 +14,7 @@ from dataclasses import dataclass
 
 from sharding.config import AveragingConfig, ModelConfig, OptimizerConfig
 from sharding.local_config import LocalConfig
-from sharding.plan.frozen_sizes import tile_bytes, weight_bytes
+from sharding.plan.frozen_sizes import GPU_TILE, tile_bytes, weight_bytes
 from sharding.plan.loss_chunks import chunk_tokens
 from sharding.plan.partition import StageSpec, trained_parameters
 from sharding.plan.presets import adapted_matrices
@@ -46,6 +47,10 @@ PASS_OVERHEAD = 0.2
 """Temporary tensors and gaps between tensors during the passes, as a share of the activations."""
 BACKWARD_SHARE, RECORDED_SHARE = 0.25, 0.5
 """What a backward pass takes, and keeps for weight gradients that wait, as shares of its microbatch's activations."""
+BLOCK_GRADIENTS = 0.35
+"""On a GPU, the gradients inside one block take this share of what the block has kept."""
+ALLOCATOR_GAPS = 0.05
+"""This share of the activations is left for the gaps in CUDA's allocator. It was not measured on a card."""
 CHECKPOINT_SHARE = 0.35
 """Of a block's activations, which a CPU's heap keeps in spite of activation checkpointing."""
 LOGIT_COPIES = 3
@@ -154,12 +159,14 @@ def estimate_memory(
         + (local.world_size > 1) * (2 * largest + 2 * matrices // local.world_size)
         + bool(matrices) * MUON_COPIES * min(trained, model.hidden_size * model.intermediate_size)
     )
-    one = _activations(
-        model, stage, local, dataclasses.replace(work, in_flight=1), share, is_bf16=is_bf16, on_gpu=on_gpu
-    )
-    backward = BACKWARD_SHARE + RECORDED_SHARE * work.weights_apart
-    passes = PASS_OVERHEAD * activations + backward * one + size * largest * share  # and a parameter's gradient
-    passes += tile_bytes(model, size, on_gpu=on_gpu)
+    if on_gpu:
+        passes = ALLOCATOR_GAPS * activations + _gpu_temporaries(model, stage, local, work, share, size)
+    else:
+        single = dataclasses.replace(work, in_flight=1)
+        one = _activations(model, stage, local, single, share, is_bf16=is_bf16, on_gpu=False)
+        backward = BACKWARD_SHARE + RECORDED_SHARE * work.weights_apart
+        passes = PASS_OVERHEAD * activations + backward * one + tile_bytes(model, size, on_gpu=False)
+    passes += size * largest * share  # a parameter's gradient
     computing = MemoryParts(
         parameters=size * min(held, MAX_GATHERED) if zero == 3 else size * held + frozen,
         optimizer_state=FP32 * matrices // local.world_size,
@@ -176,7 +183,8 @@ def estimate_memory(
         computing = _sum(computing, partitions, state)
     if on_gpu:
         machine = _sum(machine, MemoryParts(working=STAGING))
-        computing = _sum(computing, MemoryParts(imports=GPU_CONTEXT, working=0 if offloads else STAGING))
+        staged = 0 if offloads else min(STAGING, FP32 * values)
+        computing = _sum(computing, MemoryParts(imports=GPU_CONTEXT, working=staged))
     else:
         gaps = round(GATHER_GAPS * size * min(held, MAX_GATHERED)) if zero == 3 and ranks > 1 else 0
         libraries = MemoryParts(working=CPU_KERNELS + GLOO_BUFFERS * (local.world_size > 1) + gaps)
@@ -213,6 +221,41 @@ def _waiting_on_host(model: ModelConfig, stage: StageSpec, local: LocalConfig, w
     return work.in_flight * tokens * (len(stage.layers) + 2) * size * model.hidden_size
 
 
+def _gpu_temporaries(
+    model: ModelConfig, stage: StageSpec, local: LocalConfig, work: Microbatches, share: float, size: int
+) -> float:
+    """Return what a pass takes besides the activations. The loss has ended when the blocks' backward passes begin."""
+    tokens = -(-work.sequences // local.data_parallel) * work.tokens
+    block = tokens * _block_bytes(model, local, share, size, on_gpu=True)
+    records = work.weights_apart and not (model.lora_rank or local.activation_checkpointing)
+    backward = block * (BLOCK_GRADIENTS + records * RECORDED_SHARE * len(stage.layers))
+    backward += tile_bytes(model, size, on_gpu=True)
+    if not stage.head:
+        return backward
+    logits = chunk_tokens(tokens, model.vocab_size, model.hidden_size) * model.vocab_size * share
+    is_fetched = local.zero_stage == 3 and local.offload != "none"
+    has_tiles = model.frozen != "model" and (size == FP32 or is_fetched)
+    tile = has_tiles * size * min(GPU_TILE, model.vocab_size * model.hidden_size)
+    loss = max(logits * (2 * FP32 + (size < FP32) * size), logits * size + tile)
+    return max(backward, loss - block * local.activation_checkpointing)
+
+
+def _block_bytes(model: ModelConfig, local: LocalConfig, share: float, size: int, *, on_gpu: bool) -> int:
+    """Return what a block keeps of one token for its backward pass, if its values have `size` bytes."""
+    # The two norms keep input and output; with sequence parallelism, the inputs of this rank's tokens only.
+    norms = (2 + 2 / local.tensor_parallel if local.sequence_parallel else 4) * model.hidden_size
+    # Attention keeps queries, keys, values and output. Without flash attention, a GPU repeats keys and values.
+    kv_heads = model.num_heads if on_gpu and size == FP32 else model.num_kv_heads
+    heads = (3 if model.family == "qwen3" else 2) * (model.num_heads + kv_heads)
+    columns = round(model.intermediate_size * share)
+    values = norms + heads * model.head_size * share + 4 * columns
+    if model.lora_rank:  # a frozen matrix keeps its input only for an adapter
+        adapted = set(adapted_matrices(model))
+        unused = sum(adapted.isdisjoint(one) for one in (("q_proj", "k_proj", "v_proj"), ("gate_proj", "up_proj")))
+        values += len(adapted) * model.lora_rank - unused * model.hidden_size - ("down_proj" not in adapted) * columns
+    return model.block_activations or round(size * values)
+
+
 def _activations(
     model: ModelConfig,
     stage: StageSpec,
@@ -227,28 +270,17 @@ def _activations(
     others may wait for their weight gradients there."""
     tokens = -(-work.sequences // local.data_parallel) * work.tokens
     flying = 1 if stage.head else work.in_flight
-    # The two norms keep input and output; with sequence parallelism, the inputs of this rank's tokens only.
-    norms = (2 + 2 / local.tensor_parallel if local.sequence_parallel else 4) * model.hidden_size
-    # Attention keeps queries, keys, values and output. Without flash attention, a GPU repeats keys and values.
-    kv_heads = model.num_heads if on_gpu and not is_bf16 else model.num_kv_heads
-    heads = (3 if model.family == "qwen3" else 2) * (model.num_heads + kv_heads)
-    columns = round(model.intermediate_size * share)
-    size, values = 2 if is_bf16 else FP32, norms + heads * model.head_size * share + 4 * columns
-    if model.lora_rank:  # a frozen matrix keeps its input only for an adapter
-        adapted = set(adapted_matrices(model))
-        unused = sum(adapted.isdisjoint(one) for one in (("q_proj", "k_proj", "v_proj"), ("gate_proj", "up_proj")))
-        values += len(adapted) * model.lora_rank - unused * model.hidden_size - ("down_proj" not in adapted) * columns
-    block = round(size * values)
-    block, layers = model.block_activations or block, len(stage.layers)
+    size, layers, columns = 2 if is_bf16 else FP32, len(stage.layers), round(model.intermediate_size * share)
+    block = _block_bytes(model, local, share, size, on_gpu=on_gpu)
     if local.activation_checkpointing and on_gpu:  # the inputs of the blocks wait on the host, except on the last stage
-        kept = (3 + stage.head * layers) * size * model.hidden_size + block
+        kept = (layers + 1 if stage.head else 3) * size * model.hidden_size + block
     elif local.activation_checkpointing:  # inputs of the blocks; one block is computed again, and has gradients
         kept = flying * layers * round(CHECKPOINT_SHARE * block) + 2 * block
     else:
         # Inputs and output gradients of the linear layers keep 8 values of D for a token, and 5 of F.
         recorded = FP32 * (8 * model.hidden_size + 5 * columns) if work.weights_apart and not model.lora_rank else 0
         kept = layers * (flying * block + (work.in_flight - flying) * recorded)
-    logits = LOGIT_COPIES * FP32 * round(model.vocab_size * share) if stage.head else 0
+    logits = LOGIT_COPIES * FP32 * round(model.vocab_size * share) if stage.head and not on_gpu else 0
     return tokens * kept + chunk_tokens(tokens, model.vocab_size, model.hidden_size) * logits
 
 
