@@ -95,10 +95,13 @@ class PagedCache:
     def _attend(self, pool: Tensor, call: AttentionCall, q_RNH: Tensor) -> Tensor:
         (rows, _, size), heads = q_RNH.shape, pool.shape[1] // 2
         if isinstance(call.stored, slice):
-            stored = pool[call.stored]
+            stored, first, length = pool, call.stored.start, call.stored.stop - call.stored.start
         else:
             stored = pool.view(self.blocks, -1).index_select(0, call.stored)
-        k_BKSH, v_BKSH = stored.view(call.sequences, -1, 2, heads, size).permute(2, 0, 3, 1, 4).unbind()
+            first, length = 0, call.stored.shape[0] * BLOCK // call.sequences
+        token = 2 * heads * size
+        layout = (call.sequences, heads, length, size), (length * token, size, token, 1)
+        k_BKSH, v_BKSH = (stored.as_strided(*layout, first * token + half) for half in (0, token // 2))
         q_RKGH = q_RNH.view(rows, heads, -1, size)
         if rows == call.sequences:  # the query heads that share a key/value head take the place of tokens
             return scaled_dot_product_attention(q_RKGH, k_BKSH, v_BKSH, call.mask).reshape(rows, -1)

@@ -21,16 +21,26 @@ _ONEDNN = getattr(torch.ops.mkldnn, "_linear_pointwise", None)
 """This operator is private, so a later torch may lack it."""
 
 
-def product(x_RI: Tensor, weight_OI: Tensor) -> Tensor:
-    """Return `x @ W.T` as a new, contiguous tensor."""
-    rows, (outputs, inputs) = x_RI.shape[0], weight_OI.shape
-    if rows > ONEDNN_ROWS or not (_HAS_MKL and x_RI.is_cpu and x_RI.dtype is torch.float32):
-        return functional.linear(x_RI, weight_OI)
-    if rows <= SMALL_BLOCK_ROWS and not outputs % SMALL_BLOCK:
-        blocks = outputs // SMALL_BLOCK
-        y_BRO = torch.bmm(x_RI.expand(blocks, rows, inputs), weight_OI.view(blocks, SMALL_BLOCK, inputs).mT)
-        return y_BRO.view(1, outputs) if rows == 1 else y_BRO.transpose(0, 1).reshape(rows, outputs)
-    if _ONEDNN is None:
-        return functional.linear(x_RI, weight_OI)
-    y_OR: Tensor = _ONEDNN(weight_OI, x_RI.contiguous(), None, "none", [], "")  # it reorders only its second factor
-    return y_OR.T.contiguous()
+class Product:
+    """Multiplies by one matrix. Its views are prepared once, since each call of torch counts."""
+
+    def __init__(self, weight_OI: Tensor) -> None:
+        self._weight, (outputs, inputs) = weight_OI, weight_OI.shape
+        self._is_special = _HAS_MKL and weight_OI.is_cpu and weight_OI.dtype is torch.float32
+        self._blocks = outputs // SMALL_BLOCK if self._is_special and not outputs % SMALL_BLOCK else 0
+        self._by_block = weight_OI.view(self._blocks, SMALL_BLOCK, inputs).mT if self._blocks else weight_OI
+        self._threads = next(count for count in range(torch.get_num_threads(), 0, -1) if not outputs % count)
+        self._by_thread = weight_OI.view(self._threads, -1, inputs).mT
+
+    def __call__(self, x_RI: Tensor) -> Tensor:
+        """Return `x @ W.T` as a new, contiguous tensor."""
+        rows = x_RI.shape[0]
+        if rows == 1 and self._is_special:
+            return torch.bmm(x_RI.expand(self._threads, -1, -1), self._by_thread).view(1, -1)
+        if self._blocks and rows <= SMALL_BLOCK_ROWS:
+            y_BRO = torch.bmm(x_RI.expand(self._blocks, -1, -1), self._by_block)
+            return y_BRO.transpose(0, 1).reshape(rows, -1)
+        if not self._is_special or rows > ONEDNN_ROWS or _ONEDNN is None:
+            return functional.linear(x_RI, self._weight)
+        y_OR: Tensor = _ONEDNN(self._weight, x_RI.contiguous(), None, "none", [], "")  # it reorders only the rows
+        return y_OR.T.contiguous()

@@ -8,6 +8,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 
 import torch
 from torch import Tensor
@@ -16,7 +17,7 @@ from torch.nn import functional
 from sharding.config import ModelConfig
 from sharding.dtypes import DTYPES
 from sharding.engine.host_copies import copy_values
-from sharding.generation.products import product
+from sharding.generation.products import Product
 from sharding.model.loading import load_slice
 from sharding.model.stage import build_stage
 from sharding.parallel.frozen import DenseMatrix, FrozenMatrix
@@ -40,12 +41,15 @@ class Projection:
     """Outputs, A and B of each layer that LoRA adapts."""
     scale: float = 0.0
 
+    @cached_property
+    def _product(self) -> Callable[[Tensor], Tensor]:
+        if isinstance(matrices := self.weight, Tensor):
+            return Product(matrices)
+        return lambda x_RI: torch.cat([one.product(x_RI) for one in matrices], 1)
+
     def __call__(self, x_RI: Tensor) -> Tensor:
         """Return y_RO."""
-        if isinstance(self.weight, Tensor):
-            y_RO = product(x_RI, self.weight)
-        else:
-            y_RO = torch.cat([one.product(x_RI) for one in self.weight], 1)
+        y_RO = self._product(x_RI)
         y_RO = y_RO if self.bias is None else y_RO.add_(self.bias)
         for outputs, a, b in self.adapters:
             y_RO[:, outputs].addmm_(functional.linear(x_RI, a), b.T, alpha=self.scale)

@@ -12,7 +12,7 @@ from transformers.generation import logits_process
 from actors.serving.requests import Reason, Request
 from sharding.generation.batch import NOT_FINITE, Batch, NewSequence, SamplingRule
 from sharding.generation.drafting import Drafting
-from sharding.generation.products import product
+from sharding.generation.products import Product
 from sharding.generation.row_codec import decode_rows, encode_rows
 from sharding.generation.token_choice import choose_tokens, chosen_together, penalize
 from sharding.local_config import LocalConfig
@@ -95,7 +95,7 @@ def test_the_repetition_penalty_counts_the_prompt_and_the_other_two_only_the_ans
 @pytest.mark.parametrize("outputs", [32, 37])
 def test_each_way_to_multiply_gives_the_product(rows, outputs):
     x, weight = torch.randn(rows, 48)[:, :24], torch.randn(outputs, 24)
-    torch.testing.assert_close(product(x, weight), x @ weight.T)
+    torch.testing.assert_close(Product(weight)(x), x @ weight.T)
 
 
 @pytest.mark.parametrize("bits", [8, 4])
