@@ -74,8 +74,7 @@ class _Replica:
         norm = float(get_total_norm(gradients)) * scale
         factor = scale * stage_clip_factor(norm, self._config.max_grad_norm, stages)
         for name, one in self._masters.by_name.items():
-            assert one.grad is not None
-            one.grad *= factor
+            one.grad = torch.zeros_like(one) if one.grad is None else one.grad * factor  # a frozen router has none
             if "exp_avg_sq" in state_kinds(self._config, name, one.shape):
                 state = self._updates.state[one]
                 if not state:

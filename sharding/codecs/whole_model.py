@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -13,7 +14,7 @@ from sharding.codecs.boundary import Boundary
 from sharding.codecs.coefficients.calibration import Calibration
 from sharding.codecs.coefficients.prediction import Prediction
 from sharding.codecs.formats import Direction
-from sharding.model.stage import Stage
+from sharding.model.interface import StageModule
 from sharding.plan.codec_steps import Coding
 from sharding.plan.partition import StageSpec
 
@@ -74,15 +75,13 @@ class Crossings:
         boundaries: between these stages.
     """
 
-    def __init__(self, whole: Stage, stages: Sequence[StageSpec], boundaries: Sequence[Boundary]) -> None:
+    def __init__(self, whole: StageModule, stages: Sequence[StageSpec], boundaries: Sequence[Boundary]) -> None:
         self._known, self._labels_BT = NOTHING, torch.empty(0)
         self._crossings = [Crossing(boundary) for boundary in boundaries]
         assert whole.embedding is not None
         self._hooks = [whole.embedding.register_forward_pre_hook(self._remember)]
         for stage, crossing in zip(stages[:-1], self._crossings, strict=True):
-            hook = whole.layers[str(stage.last_layer - 1)].register_forward_hook(
-                lambda _block, _inputs, x_BTD, crossing=crossing: crossing(x_BTD, self._known)
-            )
+            hook = whole.layers[str(stage.last_layer - 1)].register_forward_hook(partial(self._cross, crossing))
             self._hooks.append(hook)
 
     def remove(self) -> None:
@@ -110,6 +109,11 @@ class Crossings:
     def calibrations(self) -> list[Calibration]:
         """Of the boundaries that have one."""
         return [one.boundary.calibration for one in self._crossings if one.boundary.calibration is not None]
+
+    def _cross(self, crossing: Crossing, _block: nn.Module, _inputs: object, output: Any) -> Tensor:
+        """A layer of transformers may return a tuple, and may have several residual streams."""
+        y = output if isinstance(output, Tensor) else output[0]
+        return crossing(y.flatten(2), self._known).view(y.shape)
 
     def _remember(self, _embedding: nn.Module, inputs: tuple[Tensor, ...]) -> None:
         self._known = Known.of(self._labels_BT) if self._labels_BT.numel() else Known(inputs[0][:, 1:])

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 
 from sharding.model.head import Head
 from sharding.model.kv_cache import KVCache
+from sharding.parallel.layers import VocabParallelEmbedding
 
 
 @dataclass(frozen=True)
@@ -36,6 +37,7 @@ class StageModule(nn.Module, ABC):
     that are trained require gradients.
     """
 
+    embedding: VocabParallelEmbedding | None
     layers: nn.ModuleDict
     """The blocks, by the number that each has in the whole model."""
     head: Head | None

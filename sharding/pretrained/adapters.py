@@ -23,8 +23,8 @@ from sharding.pretrained.hub import (
     model_file,
     read_json,
 )
-from sharding.pretrained.names import TOKEN_ROWS, hub_name, is_adapter
-from sharding.pretrained.stage_tensors import parameter_shapes
+from sharding.pretrained.names import TOKEN_ROWS, is_adapter
+from sharding.pretrained.stage_tensors import parameter_shapes, stored_place
 from sharding.pretrained.stored import stored_tensors
 from sharding.pretrained.value_types import PLAIN, Floats
 
@@ -105,7 +105,7 @@ class Adapter:
     def check_fits(self, model: ModelConfig) -> None:
         """Check that the model has a place for each of its tensors."""
         shapes = parameter_shapes(model, whole_stage(model))
-        known = {hub_name(name): one for name, one in shapes.items() if is_adapter(name)}
+        known = {stored_place(model, name, one).name: one for name, one in shapes.items() if is_adapter(name)}
         rows = (self._embedding, self._head) if self._head else ()
         for name, tensor in self._tensors.items():
             if not name.startswith(rows) and (known.get(name) != tensor.shape or tensor.dtype not in PLAIN):
@@ -116,7 +116,7 @@ class Adapter:
     def value(self, model: ModelConfig, name: str, shape: Sequence[int]) -> Floats | None:
         """Return one of our parameters, or None if the adapter does not have it, as for a layer that it leaves out."""
         if name not in TOKEN_ROWS:
-            stored = hub_name(name)
+            stored = stored_place(model, name, shape).name
             return self._read(stored) if stored in self._tensors else None
         rows = np.zeros(shape, np.float32)
         if tokens := self._tokens():

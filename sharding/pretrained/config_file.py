@@ -50,7 +50,6 @@ def _described_config(model: ModelConfig, architecture: Architecture, dtype: str
     """Return the model's own config.json, with what a training may have changed."""
     changed = {"tie_word_embeddings": model.tie_embeddings, "dtype": dtype, "torch_dtype": dtype}
     config, of_text = architecture.config | changed, changed | {"vocab_size": model.vocab_size}
-    config["transformers_version"] = f"{model.transformers_version}.0"
     return config | ({"text_config": config["text_config"] | of_text} if config.get("text_config") else of_text)
 
 
