@@ -13,6 +13,9 @@ from actors.serving.context import ServingContext
 from actors.serving.messages import MAX_DRAFTS, MAX_PARKED, OpenRoute
 from sharding.generation.batch import BLOCK, blocks_for
 
+MAX_PARKED_STATES = 8
+"""Fewer caches with recurrent layers are parked, because their states are large however few tokens they have."""
+
 
 @dataclass(frozen=True)
 class ParkedCache:
@@ -81,7 +84,7 @@ class CacheRoom:
             return
         nbytes = min(route.nbytes, self._bytes(route.stage, route.given + MAX_DRAFTS))
         self.parked[key] = ParkedCache(opened, route.stage, route.slot, route.given, nbytes, context.ticks)
-        for oldest in list(self.parked)[:-MAX_PARKED]:
+        for oldest in list(self.parked)[: -(MAX_PARKED if context.setup.rolls_back else MAX_PARKED_STATES)]:
             self._drop(oldest)
 
     def expire(self, versions: Collection[int]) -> None:

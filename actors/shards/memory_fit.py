@@ -10,6 +10,7 @@ from dataclasses import dataclass
 
 from actors.interface.serving_setup import max_context
 from actors.interface.spec import ParticipantSpec, step_setup
+from actors.serving.cache_room import MAX_PARKED_STATES
 from actors.serving.messages import MAX_VERSIONS
 from actors.steps.pipeline.schedules import schedule_of
 from sharding.devices import BF16_CAPABILITY
@@ -65,7 +66,8 @@ def participant_memory(spec: ParticipantSpec) -> MemoryEstimate:
         return training
     per_token = cache_bytes_per_token(spec.model, spec.stage, spec.local)
     caches = min(serve.cache_mb << 20, serve.max_requests * max_context(spec) * per_token)
-    caches += serve.max_requests * sum(one.state for one in spec.model.measured(spec.stage.layers))
+    state = sum(one.state for one in spec.model.measured(spec.stage.layers))
+    caches += (serve.max_requests + MAX_PARKED_STATES) * state
     return serving_memory(spec, spec.stage, caches, on_gpu=on_gpu, training=training, copies=MAX_VERSIONS)
 
 

@@ -49,8 +49,9 @@ def fill_stage(stage: nn.Module, model: ModelConfig, device: str, values: Values
     home = "cpu" if offloaded else device
     for name, layer in layers_to_freeze(stage, model, device).items():
         freeze(layer, load_frozen(name, layer, model, home, values), device)
+    parameters = dict(stage.named_parameters())
     for name, held in parameter_slices(stage).items():
-        if (parameter := stage.get_parameter(name)).is_meta:
+        if (parameter := parameters[name]).is_meta:
             owner, _, attribute = name.rpartition(".")
             memory = torch.empty(parameter.shape, dtype=parameter.dtype, device=home)
             parameter = nn.Parameter(memory, parameter.requires_grad)

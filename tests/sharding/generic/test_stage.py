@@ -1,4 +1,4 @@
-"""Stages of transformers' modules compute what transformers does, with all that a training and a service ask of them."""
+"""Stages of transformers' modules compute what transformers does, in training and in serving."""
 
 from __future__ import annotations
 
