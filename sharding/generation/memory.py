@@ -16,6 +16,7 @@ from sharding.plan.memory import (
     MemoryParts,
 )
 from sharding.plan.partition import StageSpec, trained_parameters
+from sharding.plan.presets import largest_matrix
 from sharding.sections import Sections
 
 LOADING_COPIES = 2
@@ -47,7 +48,7 @@ def serving_memory(
     more = held.frozen + tile_bytes(model, size, on_gpu=on_gpu) if training is None else size * (copies - 1) * trained
     weights = round((held.parameters + more) * share)
     if training is None:
-        largest = model.hidden_size * max(model.intermediate_size, model.vocab_size * (stage.embedding or stage.head))
+        largest = max(largest_matrix(model), model.hidden_size * model.vocab_size * (stage.embedding or stage.head))
         machine = MemoryParts(
             imports=IMPORTS + CONTROL_PROCESS // local.world_size,
             parameters=round(held.embedding * share),

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from sharding.config import ModelConfig
 from sharding.plan.partition import StageSpec, stage_parameters, trained_parameters
-from sharding.plan.presets import embedding_parameters
+from sharding.plan.presets import largest_matrix, table_width
 
 BYTES_PER_PARAMETER = {"bf16": 2.0, "int8": 1 + 4 / 64, "nf4": 0.5 + 4 / 64}
 """A quantised matrix has one fp32 scale for each 64 values."""
@@ -33,18 +33,21 @@ class WeightBytes:
 
 def weight_bytes(model: ModelConfig, stage: StageSpec, size: int, *, on_gpu: bool) -> WeightBytes:
     """Return what the weights of a stage take if it computes with values of `size` bytes."""
-    count, table = stage_parameters(model, stage), embedding_parameters(model)
+    count, table = stage_parameters(model, stage), model.vocab_size * table_width(model)
     if model.frozen == "model":
         on_host = table if model.lora_rank and stage.embedding and on_gpu else 0
         return WeightBytes(size * (count - on_host), embedding=size * on_host)
     trained = trained_parameters(model, stage) if model.lora_rank else 0
     blocks = count - trained - (stage.embedding + stage.head) * table  # norms and biases are too few to matter
+    if model.generic:  # routers and the projections of Mamba are not
+        blocks = sum(one.size for layer in stage.layers for one in model.generic.kind(layer).matrices)
+    others = count - blocks - (stage.embedding + stage.head) * table
     frozen = round(BYTES_PER_PARAMETER[model.frozen] * blocks) + 2 * table * stage.head
-    return WeightBytes(size * trained, frozen, 2 * table * stage.embedding)
+    return WeightBytes(size * others, frozen, 2 * table * stage.embedding)
 
 
 def tile_bytes(model: ModelConfig, size: int, *, on_gpu: bool) -> int:
     """Return the memory of the part of a frozen matrix that is widened for a product."""
     if model.frozen == "model" or BYTES_PER_PARAMETER[model.frozen] == size:
         return 0
-    return size * min(GPU_TILE if on_gpu else CPU_TILE, model.hidden_size * model.intermediate_size)
+    return size * min(GPU_TILE if on_gpu else CPU_TILE, largest_matrix(model))

@@ -17,7 +17,7 @@ from sharding.local_config import LocalConfig
 from sharding.plan.frozen_sizes import GPU_TILE, tile_bytes, weight_bytes
 from sharding.plan.loss_chunks import chunk_tokens
 from sharding.plan.partition import StageSpec, trained_parameters
-from sharding.plan.presets import adapted_matrices
+from sharding.plan.presets import adapted_matrices, largest_matrix
 
 FP32 = 4
 """Bytes of a value."""
@@ -153,11 +153,11 @@ def estimate_memory(
     )
     partitions = MemoryParts(parameters=size * held // ranks + frozen if zero == 3 else 0)
     activations = _activations(model, stage, local, work, share, is_bf16=is_bf16, on_gpu=on_gpu)
-    largest = min(trained, model.hidden_size * max(model.intermediate_size, model.vocab_size if ends else 0))
+    largest = min(trained, max(largest_matrix(model), model.hidden_size * model.vocab_size if ends else 0))
     update = FP32 * (
         (local.tensor_parallel > 1) * trained // local.world_size  # the slices, put together
         + (local.world_size > 1) * (2 * largest + 2 * matrices // local.world_size)
-        + bool(matrices) * MUON_COPIES * min(trained, model.hidden_size * model.intermediate_size)
+        + bool(matrices) * MUON_COPIES * min(trained, largest_matrix(model))
     )
     if on_gpu:
         passes = ALLOCATOR_GAPS * activations + _gpu_temporaries(model, stage, local, work, share, size)
@@ -218,7 +218,7 @@ def _waiting_on_host(model: ModelConfig, stage: StageSpec, local: LocalConfig, w
     if stage.head or not local.activation_checkpointing:
         return 0
     tokens = -(-work.sequences // local.data_parallel) * work.tokens
-    return work.in_flight * tokens * (len(stage.layers) + 2) * size * model.hidden_size
+    return work.in_flight * tokens * (len(stage.layers) + 2) * size * model.boundary_width
 
 
 def _gpu_temporaries(
@@ -226,7 +226,7 @@ def _gpu_temporaries(
 ) -> float:
     """Return what a pass takes besides the activations. The loss has ended when the blocks' backward passes begin."""
     tokens = -(-work.sequences // local.data_parallel) * work.tokens
-    block = tokens * _block_bytes(model, local, share, size, on_gpu=True)
+    block = tokens * max(_blocks_bytes(model, stage, local, work, share, size, on_gpu=True), default=0)
     records = work.weights_apart and not (model.lora_rank or local.activation_checkpointing)
     backward = block * (BLOCK_GRADIENTS + records * RECORDED_SHARE * len(stage.layers))
     backward += tile_bytes(model, size, on_gpu=True)
@@ -238,6 +238,21 @@ def _gpu_temporaries(
     tile = has_tiles * size * min(GPU_TILE, model.vocab_size * model.hidden_size)
     loss = max(logits * (2 * FP32 + (size < FP32) * size), logits * size + tile)
     return max(backward, loss - block * local.activation_checkpointing)
+
+
+def _blocks_bytes(
+    model: ModelConfig,
+    stage: StageSpec,
+    local: LocalConfig,
+    work: Microbatches,
+    share: float,
+    size: int,
+    *,
+    on_gpu: bool,
+) -> list[int]:
+    """Return what each block of a stage keeps of one token: as it was measured, or by the own decoder's formula."""
+    measured = [one.kept(work.tokens, is_bf16=size < FP32) for one in model.measured(stage.layers)]
+    return measured or [_block_bytes(model, local, share, size, on_gpu=on_gpu)] * len(stage.layers)
 
 
 def _block_bytes(model: ModelConfig, local: LocalConfig, share: float, size: int, *, on_gpu: bool) -> int:
@@ -271,15 +286,17 @@ def _activations(
     tokens = -(-work.sequences // local.data_parallel) * work.tokens
     flying = 1 if stage.head else work.in_flight
     size, layers, columns = 2 if is_bf16 else FP32, len(stage.layers), round(model.intermediate_size * share)
-    block = _block_bytes(model, local, share, size, on_gpu=on_gpu)
+    blocks = _blocks_bytes(model, stage, local, work, share, size, on_gpu=on_gpu)
+    block = max(blocks, default=0)
     if local.activation_checkpointing and on_gpu:  # the inputs of the blocks wait on the host, except on the last stage
-        kept = (layers + 1 if stage.head else 3) * size * model.hidden_size + block
+        kept = (layers + 1 if stage.head else 3) * size * model.boundary_width + block
     elif local.activation_checkpointing:  # inputs of the blocks; one block is computed again, and has gradients
-        kept = flying * layers * round(CHECKPOINT_SHARE * block) + 2 * block
+        kept = flying * sum(round(CHECKPOINT_SHARE * one) for one in blocks) + 2 * block
     else:
         # Inputs and output gradients of the linear layers keep 8 values of D for a token, and 5 of F.
         recorded = FP32 * (8 * model.hidden_size + 5 * columns) if work.weights_apart and not model.lora_rank else 0
-        kept = layers * (flying * block + (work.in_flight - flying) * recorded)
+        recorded = block if recorded and model.generic else recorded
+        kept = flying * sum(blocks) + layers * (work.in_flight - flying) * recorded
     logits = LOGIT_COPIES * FP32 * round(model.vocab_size * share) if stage.head and not on_gpu else 0
     return tokens * kept + chunk_tokens(tokens, model.vocab_size, model.hidden_size) * logits
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import random
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
@@ -17,7 +18,7 @@ from actors.shards.group import BuiltStage, JobResult, ShardLostError, ShardTime
 from actors.shards.operations import WRITES, Answer, Operation
 from actors.shards.recompute import cost_of
 from actors.shards.shard import Shard
-from actors.shards.storage.part_saver import describe, encode
+from actors.shards.storage.part_saver import checkpoint_state, describe, encode
 from actors.steps.core import effects, events
 from actors.steps.core.shard_jobs import Job, JobKind
 from actors.steps.pipeline.schedules import schedule_of
@@ -228,9 +229,11 @@ class NumpyShardGroup:
     # --- parts of checkpoints: the product writes them in a thread, and a world has none -----------------------------
 
     def _drawn(self, operation: effects.SavePart) -> tuple[Any, Any]:
-        inventory = self.engine.state_inventory()
+        """The real engine's tensors share its memory, and the next update may come before they are written."""
+        state = checkpoint_state(self.engine)
+        inventory = state.state_inventory()
         names = {piece.name for piece in part_of(inventory, operation.part, operation.parts)}
-        return inventory, iter(list(self.engine.named_state(names)))
+        return inventory, iter([(one, copy.deepcopy(values)) for one, values in state.named_state(names)])
 
     async def _save_part(self, operation: effects.SavePart, drawn: Awaitable[tuple[Any, Any]]) -> Answer:
         timeline, commit, part = operation.timeline, operation.commit, operation.part
