@@ -19,6 +19,7 @@ from tests.system.runs import EXACT, good
 
 pytestmark = [pytest.mark.system, pytest.mark.long]
 SETTINGS = [*EXACT, "layout.stages=2", "layout.replicas=1", "layout.max_model_share=0.6", "train.validate_every=0"]
+SHARED_MACHINE = "ray.cpus_per_shard=0.1"  # otherwise the first guests reserve all processors of the cluster
 KILL = """
 import ray, sys
 ray.init(address=sys.argv[1], namespace="tessera", log_to_driver=False, logging_level="ERROR")
@@ -88,7 +89,7 @@ def test_guests_outlive_founders_and_driver_and_roll_back_a_lost_stage_without_a
 
     def join(who, ticket):
         here = [f"telemetry.output={tmp_path / who}", "telemetry.wandb=disabled", f"ray.address={cluster.address}"]
-        return start(who, "join", ticket, *here, *PACED)
+        return start(who, "join", ticket, *here, *PACED, SHARED_MACHINE)
 
     def writers():
         return {part.writer.rpartition("-")[0] for stage in newest_good(store)[0].stages for part in stage.parts}
@@ -98,7 +99,12 @@ def test_guests_outlive_founders_and_driver_and_roll_back_a_lost_stage_without_a
     for name in ("ada", "cy"):
         start(name, "trustee", "run", str(tmp_path / name), url, "--owner", owner_key)
     sealed = [f"checkpoint.url={url}", "checkpoint.interval=10", f"checkpoint.trustees=[{','.join(keys.values())}]"]
-    sealed += ["train.on_stage_lost=rollback", "train.local_snapshot_interval=0", "layout.rebalance=false"]
+    sealed += [
+        "train.on_stage_lost=rollback",
+        "train.local_snapshot_interval=0",
+        "layout.rebalance=false",
+        SHARED_MACHINE,
+    ]
     driver = cluster.start("simulate", *SETTINGS, *sealed, *PACED, "train.steps=100000", run_id="outlived")
     wait_for(lambda: committed(cluster.output, "outlived") > 0, "the first step", of=driver)
     founders, tickets = list(members()), [of_run("ticket").split()[2] for _ in range(3)]
