@@ -16,20 +16,44 @@ import numpy.typing as npt
 from actors.interface.token_source import Int32, PairSource, TokenSource
 from actors.steps.core.setup import TrainConfig
 from actors.steps.core.shard_jobs import Purpose
+from sharding.packed_rows import ID_BITS
 from sharding.plan.codec_steps import CodecSteps
 from sharding.plan.pairs import PairPlan, PassId
 
 Array = npt.NDArray[Any]
+TRIMMING_LEVEL = 11
+TRIMMED_TO = 8
+"""A trimmed microbatch has a multiple of so many tokens, which kernels and the planes of codecs prefer."""
 
 
 def plain_ids(tokens: Array) -> Array:
     """Return the ids of tokens, whether they count or not."""
-    return np.where(tokens < 0, ~tokens, tokens)
+    return np.where(tokens < 0, ~tokens & ID_BITS if tokens.dtype.itemsize >= 4 else ~tokens, tokens)
 
 
 def positions(train: TrainConfig, purpose: Purpose) -> int:
     """Return the number of labels of a step, or of a validation."""
     return _microbatches(train, purpose) * train.microbatch_size * train.seq_len
+
+
+def loss_scale(train: TrainConfig, purpose: Purpose, labels_BT: Array, counted: int | None) -> float:
+    """Return the factor for a microbatch's mean loss over its own positions, which trimming may have made fewer."""
+    return 1.0 if counted is None else positions(train, purpose) / counted * (len(labels_BT[0]) / train.seq_len)
+
+
+def trimmed_length(labels_BT: Array) -> int:
+    """Return how many positions a microbatch needs. Attention is causal, so none after the last counted one matters."""
+    needed = 1 + int(np.flatnonzero((labels_BT >= 0).any(0)).max(initial=0))
+    return min(len(labels_BT[0]), -(-needed // TRIMMED_TO) * TRIMMED_TO)
+
+
+def trimmed(tensors: tuple[Array, ...]) -> tuple[Array, ...]:
+    """Return what the first stage gets, without the positions that it does not need."""
+    (ids_BT,), labels_BT, counted = split_labels(tensors)
+    if counted is None:
+        return tensors
+    length = trimmed_length(labels_BT)
+    return ids_BT[:, :length].copy(), labels_BT[:, :length].copy(), tensors[-1]
 
 
 def _microbatches(train: TrainConfig, purpose: Purpose) -> int:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from actors.interface.counted_tokens import plain_ids, positions, split_labels
+from actors.interface.counted_tokens import TRIMMED_TO, plain_ids, positions, split_labels
 from actors.interface.spec import ParticipantSpec
 from actors.messaging.serving_admission import ServingAdmission
 from actors.serving.messages import ServingMessage
@@ -121,10 +121,11 @@ class TensorAdmission:
             scores = TensorSpec("float32", (self._spec.train.microbatch_size,))
             return self._index(message.index, Purpose.TRAIN) or _difference(specs, (scores,))
         if isinstance(message, Backward):
-            expected = self._boundary(message.boundary, message)
+            expected = self._boundary(message.boundary, message, self._length(specs[:1]))
             return self._index(message.index, Purpose.TRAIN) or _difference(specs, expected)
-        tokens = self._token_ids()
-        inputs = (tokens,) if message.stage == 0 else self._boundary(message.boundary, message)
+        length = self._length(specs[-2:-1] if specs and len(specs[-1].shape) == 1 else ())
+        tokens = self._token_ids(length)
+        inputs = (tokens,) if message.stage == 0 else self._boundary(message.boundary, message, length)
         expected = (*inputs, tokens)  # the labels come last
         if len(specs) == len(expected) + 1 and specs[-1] == TensorSpec("int32", tokens.shape[:1]):
             expected = (*inputs, TensorSpec("int32", tokens.shape), specs[-1])  # see `split_labels`
@@ -195,11 +196,17 @@ class TensorAdmission:
         count = train.num_microbatches * self._spec.averaging.interval if purpose is Purpose.TRAIN else validations
         return None if 0 <= index < count else f"there is no {purpose} microbatch {index}"
 
-    def _token_ids(self) -> TensorSpec:
-        train = self._spec.train
-        return TensorSpec(token_dtype(self._spec.model.vocab_size), (train.microbatch_size, train.seq_len))
+    def _length(self, by_token: tuple[TensorSpec, ...]) -> int:
+        """Return the tokens in a tensor's rows if a microbatch can be trimmed to them, and else the full length."""
+        full = self._spec.train.seq_len
+        length = by_token[0].shape[1] if by_token and len(by_token[0].shape) > 1 else full
+        return length if 0 < length < full and length % TRIMMED_TO == 0 else full
 
-    def _boundary(self, boundary: int, message: Forward | Backward) -> tuple[TensorSpec, ...]:
+    def _token_ids(self, length: int) -> TensorSpec:
+        train = self._spec.train
+        return TensorSpec(token_dtype(self._spec.model.vocab_size), (train.microbatch_size, length))
+
+    def _boundary(self, boundary: int, message: Forward | Backward, length: int) -> tuple[TensorSpec, ...]:
         spec, train = self._spec, self._spec.train
         validates = isinstance(message, Forward) and message.purpose is Purpose.VALIDATE
         coding = spec.codec_steps.coding(step_of(message.step_id), message.index if validates else -1)
@@ -207,7 +214,7 @@ class TensorAdmission:
             codec_for(coding, spec.codec.at(boundary)),
             spec.model,
             Direction.FORWARD if isinstance(message, Forward) else Direction.BACKWARD,
-        ).arrays((train.microbatch_size, train.seq_len, spec.model.boundary_width))
+        ).arrays((train.microbatch_size, length, spec.model.boundary_width))
         return tuple(TensorSpec(array.dtype, array.shape) for array in arrays)
 
 

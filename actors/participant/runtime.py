@@ -279,6 +279,7 @@ class ParticipantRuntime:
         )
         checkpoints = RunCheckpoints(spec, protocol, self.handle, self.log.add, self.log.records)
         context, report = protocol.context, self.log.add
+        self.shards.level = lambda: context.decision.level
         if self.log.history is not None:
             context.history = self.log.history.since
         if spec.checkpoint.keepers:

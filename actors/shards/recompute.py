@@ -13,13 +13,13 @@ from typing import Any, Protocol
 import numpy as np
 import numpy.typing as npt
 
-from actors.interface.counted_tokens import positions, split_labels
+from actors.interface.counted_tokens import loss_scale, split_labels
 from actors.interface.spec import ParticipantSpec
 from actors.steps.checks.records import tensors_digest
 from actors.steps.core.arrays import PROJECTIONS
 from actors.steps.core.effects import Recompute
 from actors.steps.core.events import Recomputed
-from actors.steps.core.shard_jobs import Purpose
+from actors.steps.core.shard_jobs import Purpose, answers_tokens
 from sharding.plan.tensor_split import proportional_ranges
 
 Array = npt.NDArray[Any]
@@ -84,10 +84,11 @@ def recompute(engine: TwinEngine, spec: ParticipantSpec, rank: int, request: Rec
     keeps_labels = not sent or (
         sent[-1].ndim == given[-1].ndim and all(map(np.array_equal, request.sent[labels], request.given[labels]))
     )
+    keeps_labels &= all(answers_tokens(one, labels_BT.shape[1]) for one in (gradient, returned))
     backward: tuple[Arrays, Arrays] | float | None = (y, gradient) if returned and keeps_labels else None
     if spec.stage.head:
         train = spec.train
-        scale = 1.0 if counted is None or train.has_pairs else positions(train, Purpose.TRAIN) / counted
+        scale = 1.0 if train.has_pairs else loss_scale(train, Purpose.TRAIN, labels_BT, counted)
         backward = len(labels_BT) / train.microbatch_size / train.num_microbatches * scale
     seed = int.from_bytes(request.seed)
     noise = np.random.default_rng([seed, data_rank, *spec.name.encode()])  # or two twins would be unlucky together

@@ -13,7 +13,7 @@ from typing import Any, Protocol, cast
 import numpy as np
 import numpy.typing as npt
 
-from actors.interface.counted_tokens import positions, split_labels
+from actors.interface.counted_tokens import loss_scale, split_labels
 from actors.interface.fault_schedule import Lie
 from actors.interface.seal_terms import seal_terms
 from actors.interface.spec import ParticipantSpec
@@ -294,7 +294,7 @@ class Shard:
         if job.kind is JobKind.FORWARD:
             return (*engine.forward(key, x, job.purpose is Purpose.TRAIN, labels), *tensors[len(x) :]), 0.0
         train = self._spec.train
-        scale = 1.0 if counted is None else positions(train, job.purpose) / counted
+        scale = loss_scale(train, job.purpose, labels, counted)
         if job.kind is JobKind.EVALUATE:
             return (), engine.evaluate(x, labels, job.index) * scale
         weight = len(labels) / train.microbatch_size / train.num_microbatches

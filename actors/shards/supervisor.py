@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any, cast
 
-from actors.interface.counted_tokens import StepSamples
+from actors.interface.counted_tokens import TRIMMING_LEVEL, StepSamples, trimmed
 from actors.interface.errors import innermost_cause, reason
 from actors.interface.spec import ParticipantSpec
 from actors.run_events.base import RunEvent
@@ -31,6 +31,7 @@ from actors.shards.storage.state_saver import snapshot_folder
 from actors.shards.token_reader import TokenReader
 from actors.steps.core import effects, events
 from actors.steps.core.shard_jobs import ChunkOf, Job, Payload, TokensOf
+from actors.transport.wire.levels import FIRST_LEVEL
 from actors.transport.wire.values import Array
 from checkpoint.states.shared_state import ProvidedState
 from checkpoint.states.snapshot_folder import SnapshotFolder
@@ -96,6 +97,8 @@ class ShardSupervisor:
         """Of the next group."""
         self._group: ShardGroup | None = None
         self._samples: StepSamples | None = None
+        self.level: Callable[[], int] = lambda: FIRST_LEVEL
+        """Returns the level of the protocol that the run has decided."""
         self._reader: TokenReader | None = None
         """For a corpus whose reads may wait."""
         self._data_ok = self._opened = False
@@ -411,7 +414,8 @@ class ShardSupervisor:
         `ChunkOf` is read from its source.
         """
         if isinstance(payload, TokensOf):
-            return self._reader.tensors(payload) if self._reader else self._tensors(payload)
+            tensors = self._reader.tensors(payload) if self._reader else self._tensors(payload)
+            return trimmed(tensors) if self.level() >= TRIMMING_LEVEL else tensors
         if isinstance(payload, ChunkOf):
             return (payload.source.read(payload.chunk),)
         return payload

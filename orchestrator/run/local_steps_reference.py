@@ -24,6 +24,7 @@ from sharding.codecs.learning_steps import collects_sums
 from sharding.codecs.whole_model import Crossing
 from sharding.config import OptimizerConfig
 from sharding.model.dropout import AdapterDropout
+from sharding.model.interface import PassContext
 from sharding.model.stage import Stage, build_stage
 from sharding.optimizers.builder import build_whole_optimizer, set_learning_rate, state_kinds
 from sharding.optimizers.master_weights import MasterWeights
@@ -140,11 +141,11 @@ class ReplicatedModel:
         """Run a microbatch along its route."""
         trains = index is not None and not self._codec_steps.calibrates(self._step)
         route = self._routes[index or 0] if trains else self._round.routes[0][0]
-        x, known = inputs, Known.of(labels)
+        x, known, context = inputs, Known.of(labels), PassContext.of(labels.numpy())
         for stage, name, crossing in zip(self._stages, route, (*self._crossings, None), strict=True):
             replica, id = stage.replica(name), None if index is None else PassId(self._step, index)
             replica.dropout = replica.dropout or self._new_dropout(replica.stage)
-            x = replica.dropout.run(partial(replica.stage, x), id, range(len(x)), x.shape[1])
+            x = replica.dropout.run(partial(replica.stage, x, context=context), id, range(len(x)), x.shape[1])
             if crossing is not None:
                 crossing.coding, crossing.collects = coding, collects_sums(self._averaging, self._step)
                 x = crossing(x, known)

@@ -14,7 +14,7 @@ from typing import Protocol
 
 import torch
 
-from actors.interface.counted_tokens import StepSamples, plain_ids
+from actors.interface.counted_tokens import StepSamples, loss_scale, plain_ids, trimmed_length
 from actors.interface.token_source import TokenSource
 from actors.run_events.codec import CodecChecked, codec_checked
 from actors.steps.core.setup import TrainConfig
@@ -25,6 +25,7 @@ from sharding.codecs.preparation import codec_steps
 from sharding.codecs.whole_model import Crossings
 from sharding.config import DENSE, AveragingConfig, CodecConfig, ModelConfig, OptimizerConfig
 from sharding.model.dropout import AdapterDropout
+from sharding.model.interface import PassContext
 from sharding.model.loss import mean_cross_entropy
 from sharding.model.preference import PreferenceLoss, leads
 from sharding.model.stage import Stage, whole_model
@@ -164,7 +165,8 @@ class WholeModel:
         """Run a forward pass."""
         self._expect(labels, coding)
         id = None if index is None else PassId(self._step, index)
-        return self._dropout.run(lambda: self._whole(inputs), id, range(len(inputs)), inputs.shape[1])
+        context = PassContext.of(labels.numpy())
+        return self._dropout.run(lambda: self._whole(inputs, context=context), id, range(len(inputs)), inputs.shape[1])
 
     def update(self, lr: float | None) -> float:
         """End the step."""
@@ -217,13 +219,15 @@ def train_steps(
         trains = purpose is Purpose.TRAIN
         for index in range(count):
             sample = samples.sample(step, index, purpose)
+            sample = sample[:, : trimmed_length(sample[:, 1:]) + 1]  # `transform` has bits only for what is sent
             inputs, labels = (torch.from_numpy(ids).long() for ids in (plain_ids(sample[:, :-1]), sample[:, 1:]))
             coding = steps.coding(step, -1 if trains else index)
             logits = learner.logits(inputs, labels, coding, index if trains and not steps.scores(step) else None)
             if train.has_pairs and (trains or not steps.scores(step)):
                 yield pairs.loss(PassId(step, index, trains), logits, labels)
             else:
-                yield mean_cross_entropy(logits, labels) * samples.scale(step, purpose)
+                scale = loss_scale(train, purpose, sample[:, 1:], samples.counted(step, purpose))
+                yield mean_cross_entropy(logits, labels) * scale
 
     for step in range(first, last + 1):
         began = time.perf_counter()

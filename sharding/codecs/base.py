@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from sharding.codecs.formats import ArraySpec, Format
+from sharding.packed_rows import ID_BITS
 
 Array = np.ndarray[Any, np.dtype[Any]]
 Arrays = tuple[Array, ...]
@@ -29,7 +30,9 @@ class Known:
     def of(cls, labels_BT: Tensor) -> Known:
         """Return what follows from the int64 labels. A negative one, `~id`, does not count in the loss."""
         counts_BT, places_T = labels_BT >= 0, torch.arange(1, labels_BT.shape[1] + 1, device=labels_BT.device)
-        return cls(labels_BT.where(counts_BT, ~labels_BT)[:, :-1], tuple((counts_BT * places_T).amax(1).tolist()))
+        return cls(
+            labels_BT.where(counts_BT, ~labels_BT & ID_BITS)[:, :-1], tuple((counts_BT * places_T).amax(1).tolist())
+        )
 
 
 NOTHING = Known()

@@ -93,7 +93,7 @@ class StagePasses:
             with self.stopwatch.during(Activity.CODEC):
                 x_in = codec.decode(message, self.device, known).requires_grad_(True)
         self.arriving(x_in, codec, False)
-        return StageInput(x_in, message, known, id=id)
+        return StageInput(x_in, message, known, PassContext.of(labels_BT, self.device), id)
 
     def output(self, given: StageInput | Microbatch, *, keep: bool) -> Tensor:
         """Return the activation for the next stage. With `keep`, a backward pass can follow."""

@@ -13,6 +13,7 @@ import torch.nn.functional as functional
 from torch import Tensor, nn
 
 from sharding.config import ModelConfig
+from sharding.model.interface import NO_CONTEXT, PassContext
 from sharding.model.kernels import causal_attention, rms_norm
 from sharding.model.kv_cache import LayerCache, capacity_for
 from sharding.model.rotary import Scaling, rotary_tables, rotate
@@ -78,21 +79,27 @@ class Attention(nn.Module):
             model.hidden_size, all_heads * self.head_size, outputs, bias=model.family == "qwen2"
         )
 
-    def forward(self, x_BTD: Tensor, cache: LayerCache | None = None) -> Tensor:
+    def forward(self, x_BTD: Tensor, cache: LayerCache | None = None, context: PassContext = NO_CONTEXT) -> Tensor:
         """Return the attention's output, which the block adds to the residual stream, x_BTD -> [B, T, D].
 
-        The tokens follow those in `cache`, and are added to it.
+        The tokens follow those in `cache`, and are added to it. In a packed row, each text sees only itself.
         """
         x_BTD = enter_layer(x_BTD, self._group)
         batch, tokens, _ = x_BTD.shape
         first = 0 if cache is None else cache.tokens
-        positions = tokens if cache is None else capacity_for(first + tokens)  # so that few tables are made
+        positions = capacity_for(first + tokens)  # so that few tables are made
         cos_TH, sin_TH = rotary_tables(positions, self.head_size, self.theta, x_BTD.device, self._scaling)
-        if cache is not None:
-            cos_TH, sin_TH = cos_TH[first : first + tokens], sin_TH[first : first + tokens]
-        q_BNTH = rotate(self._split(self.q(x_BTD), self.num_heads, self.q_norm), cos_TH, sin_TH)
-        k_BKTH = rotate(self._split(self.k(x_BTD), self.num_kv_heads, self.k_norm), cos_TH, sin_TH)
-        v_BKTH = self._split(self.v(x_BTD), self.num_kv_heads)
+        cos_TH, sin_TH = cos_TH[first : first + tokens], sin_TH[first : first + tokens]
+        q, k, v, texts = self.q(x_BTD), self.k(x_BTD), self.v(x_BTD), list[int]()
+        if context.positions is not None:  # all rows become one, which is then split into its texts
+            spare = tokens - context.positions.shape[1]  # sequence parallelism pads the rows
+            texts = [length for row in context.lengths for length in (*row, spare) if length]
+            places = functional.pad(context.positions, (0, spare)).flatten()
+            cos_TH, sin_TH = cos_TH[places], sin_TH[places]
+            q, k, v = (one.reshape(1, batch * tokens, -1) for one in (q, k, v))
+        q_BNTH = rotate(self._split(q, self.num_heads, self.q_norm), cos_TH, sin_TH)
+        k_BKTH = rotate(self._split(k, self.num_kv_heads, self.k_norm), cos_TH, sin_TH)
+        v_BKTH = self._split(v, self.num_kv_heads)
         if cache is not None:
             k_BKTH, v_BKTH = cache.extend(k_BKTH, v_BKTH)
         if self._kv_head_of is not None:
@@ -103,6 +110,9 @@ class Attention(nn.Module):
         if first:
             grouped = k_BKTH.shape[1] != self.num_heads
             mixed_BNTH = functional.scaled_dot_product_attention(q_BNTH, k_BKTH, v_BKTH, visible, enable_gqa=grouped)
+        elif texts:
+            apart = (one.split(texts, 2) for one in (q_BNTH, k_BKTH, v_BKTH))
+            mixed_BNTH = torch.cat(list(map(causal_attention, *apart)), 2)
         else:
             mixed_BNTH = causal_attention(q_BNTH, k_BKTH, v_BKTH)
         y_BTD: Tensor = self.out(mixed_BNTH.transpose(1, 2).reshape(batch, tokens, -1))
@@ -166,9 +176,9 @@ class Block(nn.Module):
         for name in adapted_matrices(model):
             layers[name].add_adapter(model.lora_rank, model.lora_alpha)
 
-    def forward(self, x_BTD: Tensor, cache: LayerCache | None = None) -> Tensor:
+    def forward(self, x_BTD: Tensor, cache: LayerCache | None = None, context: PassContext = NO_CONTEXT) -> Tensor:
         """Return the residual stream after attention and feed-forward."""
-        attended: Tensor = self.attention(self.attention_norm(x_BTD), cache)
+        attended: Tensor = self.attention(self.attention_norm(x_BTD), cache, context)
         x_BTD = x_BTD + attended
         added: Tensor = self.ffn(self.ffn_norm(x_BTD))
         return x_BTD + added

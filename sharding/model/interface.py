@@ -8,11 +8,15 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Any
 
+import numpy.typing as npt
+import torch
 from torch import Tensor, nn
 
 from sharding.model.head import Head
 from sharding.model.kv_cache import KVCache
+from sharding.packed_rows import TextLengths, text_lengths, text_positions
 from sharding.parallel.layers import VocabParallelEmbedding
 
 
@@ -24,6 +28,14 @@ class PassContext:
     """The token ids [B, T]. A few architectures read them in their layers."""
     positions: Tensor | None = None
     """The position of each token in its own text, [B, T]. None means that each row is a single text."""
+    lengths: TextLengths = ()
+    """The same as the lengths of each row's texts, which attention needs without waiting for the device."""
+
+    @classmethod
+    def of(cls, labels_BT: npt.NDArray[Any] | None, device: str = "cpu") -> PassContext:
+        """Return what a microbatch's labels say about its texts."""
+        lengths = () if labels_BT is None else text_lengths(labels_BT)
+        return cls(positions=torch.from_numpy(text_positions(lengths)).to(device) if lengths else None, lengths=lengths)
 
 
 NO_CONTEXT = PassContext()

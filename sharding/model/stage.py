@@ -60,7 +60,7 @@ class Stage(StageModule):
         tokens, x_BTD = x.shape[1], x if self.embedding is None else self.embedding(x)
         x_BTD = own_tokens(x_BTD, self._group)
         for layer, module in self.layers.items():
-            block = partial(own_forward, module) if self._has_own_blocks else module
+            block = partial(own_forward, module) if self._has_own_blocks else partial(module, context=context)
             if cache is not None:
                 x_BTD = block(x_BTD, cache.layers[layer])
             elif self.activation_checkpointing and torch.is_grad_enabled():

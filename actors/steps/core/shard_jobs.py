@@ -80,3 +80,13 @@ class Job:
     payload: Payload
     number: int = 0
     """Differs from that of all other jobs of this participant."""
+
+
+def tokens_sent(forward: Tensors) -> int:
+    """Return the tokens in each row of an activation, by the labels that travel with it; 0 if none do."""
+    return next((one.shape[1] for one in reversed(forward[1:]) if one.ndim == 2), 0)
+
+
+def answers_tokens(gradient: Tensors, tokens: int) -> bool:
+    """Whether a gradient can belong to rows of this length. Microbatches are trimmed, so their lengths differ."""
+    return not (tokens and gradient) or gradient[0].shape[1:2] in ((), (tokens,))

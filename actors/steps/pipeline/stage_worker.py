@@ -27,7 +27,7 @@ from actors.steps.core.effects import Discard
 from actors.steps.core.events import Computed
 from actors.steps.core.hooks import DecisionChange
 from actors.steps.core.part import Part, on_event, on_message, on_timer
-from actors.steps.core.shard_jobs import COUNTED, JobKind, Payload, Purpose, Tensors
+from actors.steps.core.shard_jobs import COUNTED, JobKind, Payload, Purpose, Tensors, answers_tokens, tokens_sent
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.timers import Backoff
 from actors.steps.pipeline.messages import Backward, Forward, MicrobatchDone, MicrobatchLate, PipelineDone
@@ -94,6 +94,8 @@ class _Entry:
     job: int = 0
     """Number of its last job."""
     loss: float = 0.0
+    tokens: int = 0
+    """In each row of the activation that was sent on."""
 
 
 class StageWorker(Part):
@@ -219,6 +221,9 @@ class StageWorker(Part):
         if entry is None or entry.message.route != message.route or not context.timeouts.is_running(("hop", *key)):
             context.ignore("a late gradient")
             return
+        if not answers_tokens(tensors, entry.tokens):
+            context.ignore("a gradient of another length than its activation")
+            return
         if not self.watch.admits(message, tensors):
             context.ignore("a gradient that its sender has not signed")
             return
@@ -313,6 +318,7 @@ class StageWorker(Part):
             following = message.route.replicas[stage + 1]
             context.send(following, replace(message, stage=stage + 1, signed=signed), event.tensors)
             if message.purpose is Purpose.TRAIN:
+                self._entries[key].tokens = tokens_sent(event.tensors)
                 self._await_gradient(message, following)
                 return
         elif stage == 0 or event.job.kind is JobKind.EVALUATE:

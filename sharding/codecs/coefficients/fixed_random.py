@@ -10,15 +10,28 @@ import torch
 from torch import Tensor
 
 
-@lru_cache(maxsize=16)
 def fixed_signs(rows: int, columns: int, device: torch.device) -> Tensor:
     """Return values of 1 and -1, fp32 [rows, columns]."""
+    return _signs(_table_rows(rows), columns, device)[:rows]
+
+
+def _table_rows(rows: int) -> int:
+    """The first rows of a table do not depend on its length, so trimmed microbatches can share a few tables."""
+    return 1 << (rows - 1).bit_length()
+
+
+@lru_cache(maxsize=16)
+def _signs(rows: int, columns: int, device: torch.device) -> Tensor:
     return _uniform(b"signs", rows, columns).sign().to(device, torch.float32)
 
 
-@lru_cache(maxsize=4)
 def fixed_dither(rows: int, columns: int, device: torch.device) -> Tensor:
     """Return uniform values between -0.5 and 0.5, fp32 [rows, columns]."""
+    return _dither(_table_rows(rows), columns, device)[:rows]
+
+
+@lru_cache(maxsize=8)
+def _dither(rows: int, columns: int, device: torch.device) -> Tensor:
     return (_uniform(b"dither", rows, columns) / 256).to(device, torch.float32)
 
 

@@ -1,0 +1,29 @@
+"""How a row says where its texts begin, if it has several. No torch.
+
+A token that does not count in the loss is stored as `~id`. The first token of every text but the row's first is stored
+as `~(id | TEXT_START)`. Labels travel to all stages anyway, so packing needs no further tensor.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+TEXT_START = 1 << 30
+ID_BITS = TEXT_START - 1
+TextLengths = tuple[tuple[int, ...], ...]
+"""For each row of a microbatch, the tokens of each of its texts. Padding belongs to the last one."""
+
+
+def text_lengths(labels_BT: npt.NDArray[Any]) -> TextLengths:
+    """Return the lengths of the texts in the inputs that have these labels; nothing if each row is a single text."""
+    if labels_BT.dtype.kind == "u" or not (starts_BT := labels_BT[:, :-1] < -TEXT_START).any():
+        return ()
+    return tuple(tuple(np.diff([0, *np.flatnonzero(row) + 1, labels_BT.shape[1]]).tolist()) for row in starts_BT)
+
+
+def text_positions(lengths: TextLengths) -> npt.NDArray[np.int64]:
+    """Return the position of each token in its own text, [B, T]."""
+    return np.stack([np.concatenate([np.arange(length) for length in row]) for row in lengths])
