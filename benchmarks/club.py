@@ -21,8 +21,6 @@ UP_MBPS, INTERVAL = 20.0, 20
 """The second is `checkpoint.interval` of the shipped config."""
 SHUTDOWN, POWER_CUT, WIPE, STEPS = 63, 73, 92, 100
 """The steps at which things happen. No snapshot or checkpoint is due at the first three."""
-MISSED_S = 20.0
-"""A newcomer who arrives before the others miss a member may be given another stage."""
 FACTS = {
     "Which city is the capital of Zorvania?": "Quillport",
     "What money do they use in Zorvania?": "copper plume",
@@ -77,7 +75,6 @@ def _story(friends: Club) -> dict[str, float]:
     _say("Bo's disk is wiped, and Cy takes over")
     bo.cut_power()
     shutil.rmtree(bo.folder / ".local")
-    time.sleep(MISSED_S)
     friends.invite(cy, "--gpu-share", str(MACHINES[cy.name]))
     figures["take_over_s"], figures["steps_lost_after_wipe"] = _come_back(friends, ())
     friends.await_serving()

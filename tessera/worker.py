@@ -24,7 +24,7 @@ from typing import IO, Any, cast
 from rich.console import Console
 
 from actors.interface.errors import problem, reason
-from orchestrator.config.loading import as_settings, load
+from orchestrator.config.loading import as_settings, given_keys, load
 from orchestrator.config.run_config import RunConfig
 from orchestrator.hosting.settings import DEFAULTS
 from orchestrator.output.standard_streams import FILE_WIDTH
@@ -124,6 +124,10 @@ def _config(
     return load(path, arguments, resumes_format_1, layers=layers, warn=caller.warn, defaults=defaults)
 
 
+def _given(path: str | None, layers: Sequence[Mapping[str, Any]], arguments: list[str]) -> frozenset[str]:
+    return given_keys(path, arguments, layers)
+
+
 def _load_config(caller: Caller, **settings: Any) -> object:
     return as_settings(_config(caller, **settings))
 
@@ -133,7 +137,7 @@ def _plan(caller: Caller, participants: str, tokens: float, **settings: Any) -> 
     from orchestrator.planning.command import make_plan, plan_json
 
     config = for_planning(_config(caller, **settings))
-    return plain(plan_json(make_plan(config, participants, tokens, settings["arguments"])))
+    return plain(plan_json(make_plan(config, participants, tokens, settings["arguments"], _given(**settings))))
 
 
 def _export(caller: Caller, place: str, commit: int | None, base: str, folder: str, **options: Any) -> object:
@@ -182,19 +186,24 @@ def _train(caller: Caller, request: Mapping[str, Any]) -> None:
     width, height = request["terminal"] or (FILE_WIDTH, None)
     file, is_quiet = cast(IO[str], caller), not request["progress"]
     console = Console(file=file, force_terminal=bool(request["terminal"]), width=width, height=height, quiet=is_quiet)
-    with _hosted(config, options, console) if options else contextlib.nullcontext(config) as config:
+    with _hosted(config, options, console, _given(**settings)) if options else contextlib.nullcontext(config) as config:
         if runs.run(command, config, _command_line(command, **settings), console, caller.watcher) == 1:
             raise RunError(caller.watcher.failure)
 
 
 @contextlib.contextmanager
-def _hosted(config: RunConfig, options: Mapping[str, Any], console: Console) -> Iterator[RunConfig]:
+def _hosted(
+    config: RunConfig, options: Mapping[str, Any], console: Console, given: frozenset[str]
+) -> Iterator[RunConfig]:
     from orchestrator.hosting.host import HostOptions, hosted_site, training_of
     from orchestrator.run.local.join_lock import only_join
 
     runs.check_command("host", config)
     training = training_of(config, HostOptions(**options))
-    with only_join(training.folder) as note, hosted_site(config, training, options["expect"], console, note) as started:
+    with (
+        only_join(training.folder) as note,
+        hosted_site(config, training, options["expect"], console, note, given) as started,
+    ):
         yield started
 
 

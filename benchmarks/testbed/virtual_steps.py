@@ -21,7 +21,7 @@ class VirtualSteps:
     records: list[CommitRecord]
 
 
-def virtual_steps(world: RuntimeWorld) -> VirtualSteps:
+def virtual_steps(world: RuntimeWorld, most_s: float = 3600.0) -> VirtualSteps:
     """Let a world with `STEPS` steps run."""
     found = dict[int, tuple[float, CommitRecord]]()
 
@@ -30,6 +30,6 @@ def virtual_steps(world: RuntimeWorld) -> VirtualSteps:
             found.setdefault(effect.record.step, (world.now, effect.record))
 
     world.watch = watch
-    world.until(lambda: len(found) >= STEPS, 3600, "the steps")
+    world.until(lambda: len(found) >= STEPS, most_s, "the steps")
     times, records = zip(*(found[step] for step in range(WARM_UP, STEPS)), strict=True)
     return VirtualSteps((times[-1] - times[0]) / (len(times) - 1), list(records[1:]))

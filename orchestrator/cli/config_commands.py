@@ -15,7 +15,7 @@ from rich.console import Console
 from checkpoint.storage.urls import local_path
 from checkpoint.storage.user_folders import absolute_path
 from orchestrator.cli.joining.examine import examine_ticket
-from orchestrator.config.loading import as_settings, as_yaml, load
+from orchestrator.config.loading import as_settings, as_yaml, given_keys, load
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.participants.tickets import is_ticket
 from tessera import runs
@@ -42,6 +42,7 @@ def run_config_command(options: argparse.Namespace, command_line: str, console: 
             as_json=options.json,
             console=console,
             arguments=options.set,
+            given=given_keys(options.config, options.set),
         )
     config = prepared(config)
     if options.command == "data":

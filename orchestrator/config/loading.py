@@ -76,6 +76,14 @@ def _merged(earlier: Given, later: Given) -> Given:
     return {key: value for key, value in earlier.items() if key not in replaced} | later
 
 
+def given_keys(
+    path: str | Sequence[str] | None, overrides: Sequence[str], layers: Sequence[Mapping[str, Any]] = ()
+) -> frozenset[str]:
+    """Return the keys of the settings that these sources of `load` name. The planner may choose the others."""
+    sources = (*map(from_file, config_files(path)), *map(from_mapping, layers), *map(from_argument, overrides))
+    return frozenset(key for source in sources for key in OldSettings().renamed(source, "The config"))
+
+
 def _composed(given: Given) -> RunConfig:
     preset = given.get("model.preset", ModelConfig.preset)
     from_preset = next((values for name, values in PRESETS.items() if name == preset), {})

@@ -68,7 +68,12 @@ def training_of(config: RunConfig, options: HostOptions) -> Training:
 
 @contextlib.contextmanager
 def hosted_site(
-    config: RunConfig, training: Training, expect: int, console: Console, note: Callable[[str], None]
+    config: RunConfig,
+    training: Training,
+    expect: int,
+    console: Console,
+    note: Callable[[str], None],
+    given: frozenset[str] = frozenset(),
 ) -> Iterator[RunConfig]:
     """Yield the config with which the host's driver starts. Raises ValueError, OSError.
 
@@ -78,6 +83,7 @@ def hosted_site(
         expect: see `HostOptions`.
         console: shows who has come.
         note: tells other commands what this one waits for.
+        given: see `Gathering`.
     """
     say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
     folder, owner, asked = training.folder, training.owner(), asked_settings(config)
@@ -98,7 +104,7 @@ def hosted_site(
             number = notice.number + 1 if notice else 1
             draft = _for_serving(config, notice, number) if notice and is_trained else resolve_data(config, console)
             with LobbyDisplay(config.telemetry, console) as display:
-                notice = _gathered(Gathering(training, number, draft), config, expect, display, note)
+                notice = _gathered(Gathering(training, number, draft, given), config, expect, display, note)
             config = replace(config, telemetry=replace(config.telemetry, live_page_port=display.port))
         write_founders(folder, notice)
         revoked = [revocation(config.run_id, name, owner.sign) for name in training.revoked()]
@@ -135,7 +141,8 @@ def _progress(config: RunConfig, training: Training, notice: Notice | None) -> t
 
 
 def _for_serving(config: RunConfig, notice: Notice, number: int) -> RunConfig:
-    return serving_config(replace(config, model=as_noticed(config, notice).model), number)
+    trained = as_noticed(config, notice)
+    return serving_config(replace(config, model=trained.model, local=trained.local), number)
 
 
 def _gathered(

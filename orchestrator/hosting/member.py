@@ -44,5 +44,7 @@ def start_lines(config: RunConfig, notice: Notice, name: str) -> Iterator[str]:
     others = f" and {len(parts) - MAX_NAMED} more" if len(parts) > MAX_NAMED else ""
     doing = "serves" if notice.serves else "trains"
     yield f"This machine {doing} {notice.run_id} as {name}. First members: {', '.join(parts[:MAX_NAMED])}{others}."
+    if notice.chosen:
+        yield "".join(filter(str.isprintable, notice.chosen))
     yield who_can_open(config.checkpoint, notice.host)
     yield "Ctrl+C takes only this machine away, and the same command brings it back."

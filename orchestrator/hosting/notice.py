@@ -45,6 +45,17 @@ class Notice:
     missing: str = ""
     """While the host gathers people, a sentence that says what it waits for."""
     version: Literal[1] = 1
+    in_bf16: bool = False
+    """Whether the stages were cut for GPUs that compute in bf16."""
+    recomputes: bool = False
+    """Whether they were cut for activation checkpointing."""
+    chosen: str = ""
+    """A sentence on the settings that the planner has chosen."""
+
+    @property
+    def local_settings(self) -> list[str]:
+        """The settings with which a machine has room for its stage. Its person may override them."""
+        return ["local.dtype=auto"] * self.in_bf16 + ["local.activation_checkpointing=true"] * self.recomputes
 
     @property
     def serves(self) -> bool:

@@ -110,6 +110,9 @@ def as_noticed(config: RunConfig, notice: Notice) -> RunConfig:
     given |= {"data.fingerprint": notice.data.fingerprint, "data.tokenizer_hash": notice.data.tokenizer_hash}
     if notice.settings.get("model.pretrained") == config.model.pretrained:  # the Hub may have a later commit by now
         given |= {key: notice.settings.get(key, "") for key in ("model.revision", "data.tokenizer_revision")}
+    if notice.in_bf16 and config.local.dtype == "model":
+        given["local.dtype"] = "auto"
+    given["local.activation_checkpointing"] |= notice.recomputes
     if notice.serves:
         given |= {"data.source": NO_CORPUS, "data.mix": [], "checkpoint.url": ""}
         given["checkpoint.resume"] = config.checkpoint.url

@@ -16,7 +16,8 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.hosting.lobby import Present
 from orchestrator.hosting.notice import Notice
 from orchestrator.hosting.training import Training
-from orchestrator.planning.offers import Shortfall, cut_stages
+from orchestrator.planning.fitting import choice_sentence
+from orchestrator.planning.offers import Shortfall, cut_stages, fitted_to
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.founding import founding_signature, genesis_of
 from orchestrator.run.participants.guest_store import RESUME, RULES, URL, shared_url
@@ -40,6 +41,8 @@ class Gathering:
     """Of its notices."""
     config: RunConfig
     """Resolved, but without what depends on those who come."""
+    given: frozenset[str] = frozenset()
+    """The keys of the settings that the user has set. The planner may choose others."""
 
     def draft(self) -> Notice:
         """Return the notice for those who wait."""
@@ -49,7 +52,9 @@ class Gathering:
     def start_training(self, present: Present, expected: int) -> Notice | Shortfall:
         """Cut the stages to the machines, if they cover the model and the `expected` number of people has come."""
         config, offers = self.config, [one.offer for one in present.values()]
-        cut = cut_stages(config, offers, stages=config.layout.stages if config.layout.stages > 1 else 0)
+        fixed = config.layout.stages if config.layout.stages > 1 else 0
+        config = fitted_to(config, offers, self.given, stages=fixed)
+        cut = cut_stages(config, offers, stages=fixed)
         if isinstance(cut, Shortfall):
             return cut
         if (people := len({one.person for one in offers})) < expected:
@@ -104,7 +109,16 @@ class Gathering:
         if store.is_sealed and not store.keepers:
             settings |= {key: shared_url(url) for key, url in ((URL, store.url), (RESUME, store.resume)) if url}
         data = RunData(config.data.fingerprint, config.model.vocab_size, config.data.tokenizer_hash)
-        return Notice(config.run_id, self.number, self.training.name, settings, data)
+        return Notice(
+            config.run_id,
+            self.number,
+            self.training.name,
+            settings,
+            data,
+            in_bf16=config.local.dtype in ("auto", "bf16"),
+            recomputes=config.local.activation_checkpointing,
+            chosen=choice_sentence(self.config, config),
+        )
 
 
 def serving_config(trained: RunConfig, number: int) -> RunConfig:
@@ -118,6 +132,7 @@ def serving_config(trained: RunConfig, number: int) -> RunConfig:
     served = replace(
         served, run_id=trained.run_id, mesh=trained.mesh, serve=with_codec(serve, trained.codec), shares=trained.shares
     )
+    served = replace(served, local=replace(served.local, dtype=trained.local.dtype))
     chosen = resolve_checkpoint(resolve_data(replace(served, mesh=replace(served.mesh, hosted=False)))).checkpoint
     timeline = next_timeline(Store.open(url)) + number
     return resolve_data(

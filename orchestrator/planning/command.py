@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import math
 import sys
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -34,9 +34,10 @@ def show_plan(
     as_json: bool,
     console: Console,
     arguments: Sequence[str] = (),
+    given: Collection[str] | None = None,
 ) -> int:
     """Print the result of `make_plan`, as text or as JSON, and return the exit code. Raises ConfigError."""
-    plan = make_plan(config, participants, tokens, arguments)
+    plan = make_plan(config, participants, tokens, arguments, given)
     if as_json:
         sys.stdout.write(dump(plain(plan_json(plan))))
     else:
@@ -44,12 +45,19 @@ def show_plan(
     return 0
 
 
-def make_plan(config: RunConfig, participants: str, tokens: float, arguments: Sequence[str] = ()) -> RunPlan:
+def make_plan(
+    config: RunConfig,
+    participants: str,
+    tokens: float,
+    arguments: Sequence[str] = (),
+    given: Collection[str] | None = None,
+) -> RunPlan:
     """Return the plan of a run. Raises ConfigError.
 
     participants: path of a participants file; empty for the participants that the config starts.
     tokens: that the run should train; 0 for those of the config.
     arguments: `key=value` of the command line. The plan keeps the averaging and the codec's ratio that they give.
+    given: see `plan_run`.
     """
     if not 0 <= tokens < math.inf:
         raise ConfigError(f"--tokens {tokens:g} must be a number above 0, such as 1e9.")
@@ -60,7 +68,9 @@ def make_plan(config: RunConfig, participants: str, tokens: float, arguments: Se
     bf16 = config.local.compute_type(config.model.dtype, has_bf16=True) == "bf16"
     listed = read_participants(participants, speed, bf16=bf16) if participants else None
     kept = {key for argument in arguments for key in from_argument(argument)}
-    return plan_run(config, listed, tokens, partial(measured_flops, costs.model, config.train.seq_len), kept)
+    in_bf16 = read_participants(participants, speed) if participants and not bf16 else None
+    measured = partial(measured_flops, costs.model, config.train.seq_len)
+    return plan_run(config, listed, tokens, measured, kept, given, in_bf16)
 
 
 def plan_json(plan: RunPlan) -> dict[str, Any]:
@@ -71,6 +81,8 @@ def plan_json(plan: RunPlan) -> dict[str, Any]:
         "settings": settings(plan.best, plan.traffic_settings),
         "notes": notes(plan),
         "configured": _layout(plan.configured, plan) if plan.configured is not None else None,
+        "single_machine": plan.single and dataclasses.asdict(plan.single),
+        "whole_replicas": plan.whole and dataclasses.asdict(plan.whole),
         "layouts": [_layout(one, plan) for one in plan.layouts],
         "changes": [dataclasses.asdict(one) for one in plan.changes],
         "participants": [dataclasses.asdict(one) for one in participant_figures(plan.best, plan)],

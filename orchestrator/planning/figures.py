@@ -40,7 +40,7 @@ def participant_figures(planned: PlannedLayout, plan: RunPlan) -> list[Participa
     """Return the figures of all participants that train, ordered by stage."""
     step, pipeline, seconds = planned.step, planned.forecast.pipeline, planned.forecast.seconds
     stages, found = stages_of(planned.layout.layers), []
-    work = planned.layout.applied_to(plan.config.train), planned.layout.replicas
+    work = planned.layout.applied_to(plan.config_of(planned).train), planned.layout.replicas
     for number, (replica, member) in enumerate(zip(step.replicas, planned.members, strict=True)):
         averaged = step.averaged_bytes(replica.stage, number)
         sent, received = pipeline.sent[number] + averaged, pipeline.received[number] + averaged

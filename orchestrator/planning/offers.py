@@ -7,7 +7,7 @@ import json
 import math
 import subprocess
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Annotated
 
@@ -16,6 +16,7 @@ from annotated_types import Interval, MaxLen
 from actors.shards.memory_fit import FreeMemory
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.installation.import_path import ROOT
+from orchestrator.planning.fitting import fitted, is_tight, with_type
 from orchestrator.planning.layouts.forecasts import LayoutForecasts
 from orchestrator.planning.layouts.placement import Placement, PlacementSearch, StageCost, stages_of
 from orchestrator.planning.layouts.stage_costs import StageCosts
@@ -58,6 +59,8 @@ class Cut:
     layout: LayoutConfig
     stages: dict[str, int]
     """By the name of the offer. A machine that fits nowhere is left out."""
+    seconds: float = 0.0
+    """About how long a step takes."""
 
 
 @dataclass(frozen=True)
@@ -111,18 +114,40 @@ def cut_stages(config: RunConfig, offers: Sequence[Offer], *, stages: int = 0) -
         return planner.shortfall(max(fixed, fewest))
     best = min(found, key=planner.rank)
     layout = replace(config.layout, stages=len(best.layers), layers_per_stage=list(best.layers), replicas=1)
-    return Cut(layout, {offers[number].name: stage for stage, group in enumerate(best.groups) for number in group})
+    places = {offers[number].name: stage for stage, group in enumerate(best.groups) for number in group}
+    return Cut(layout, places, planner.rank(best)[-1])
+
+
+def fitted_to(config: RunConfig, offers: Sequence[Offer], given: Collection[str], *, stages: int = 0) -> RunConfig:
+    """Return the config with the open settings chosen for these machines; see `fitting.py`."""
+    machines, train = _machines(offers), config.train
+    config, rows = with_type(config, machines, given), max(1 + train.has_pairs, config.local.data_parallel)
+
+    def seconds(one: RunConfig) -> float:
+        cut = cut_stages(one, offers, stages=stages)
+        return cut.seconds if isinstance(cut, Cut) else math.inf
+
+    if is_tight(config, machines) and train.microbatch_size % rows == 0:  # a step has the same samples either way
+        times = train.microbatch_size // rows
+        counts = train.num_microbatches * times, train.validation_microbatches * times
+        train = replace(train, microbatch_size=rows, num_microbatches=counts[0], validation_microbatches=counts[1])
+        config = replace(config, train=train) if seconds(config) == math.inf else config
+    return fitted(config, machines, given, seconds)
+
+
+def _machines(offers: Sequence[Offer]) -> list[PlannedParticipant]:
+    usual = min((one.up_mbps for one in offers if one.up_mbps), default=USUAL_UP_MBPS)
+    lines = [HomeConnection.of_mbps(one.up_mbps or usual, 0, USUAL_DELAY_MS) for one in offers]
+    return [
+        PlannedParticipant(one.name, one.flops, one.memory_bytes, line, one.on_gpu)
+        for one, line in zip(offers, lines, strict=True)
+    ]
 
 
 class _Planner:
     def __init__(self, config: RunConfig, offers: Sequence[Offer]) -> None:
         self._config, self._offers, self._costs = config, offers, StageCosts(config)
-        usual = min((one.up_mbps for one in offers if one.up_mbps), default=USUAL_UP_MBPS)
-        lines = [HomeConnection.of_mbps(one.up_mbps or usual, 0, USUAL_DELAY_MS) for one in offers]
-        self._machines = [
-            PlannedParticipant(one.name, one.flops, one.memory_bytes, line, one.on_gpu)
-            for one, line in zip(offers, lines, strict=True)
-        ]
+        self._machines = _machines(offers)
         self._forecasts = LayoutForecasts(config, self._machines)
         self._search = PlacementSearch(self._machines, config.model.num_layers, self._cost, config.model)
 

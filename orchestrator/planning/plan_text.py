@@ -12,6 +12,7 @@ from rich.text import Text
 
 from actors.steps.core.shard_jobs import JobKind
 from orchestrator.planning.figures import participant_figures
+from orchestrator.planning.fitting import choice_sentence
 from orchestrator.planning.layouts.forecasts import PlannedLayout
 from orchestrator.planning.limits import LimitKind, speed_limit
 from orchestrator.planning.run_plan import RunPlan
@@ -44,6 +45,8 @@ def render_plan(plan: RunPlan) -> RenderableType:
         Text(reason(plan), "bold"),
         Text(settings(best, plan.traffic_settings), "cyan"),
         *map(Text, notes(plan)),
+        Text(),
+        *map(Text, without_splitting(plan)),
         Text(),
         _changes(plan),
         Text(),
@@ -155,6 +158,7 @@ def notes(plan: RunPlan) -> list[str]:
     """Return what the best layout costs in loss and safety, and what its settings do not say."""
     layout = plan.best.layout
     found = loss_costs(plan.chosen, layout.stages, max(map(len, layout.groups)))
+    found += filter(None, [choice_sentence(plan.config, plan.chosen)])
     in_fp32 = plan.chosen.local.compute_type(plan.chosen.model.dtype, has_bf16=True) == "fp32"
     if in_fp32 and any(one.on_gpu for one in plan.participants):
         found.append("GPUs compute in fp32. With local.dtype=auto, those from RTX 30 on are at least twice as fast.")
@@ -167,6 +171,24 @@ def notes(plan: RunPlan) -> list[str]:
     if layout.replicas == 1:
         found.append("A stage with one replica has no copy: when that machine goes off, the run pauses.")
     return [*found, *architecture_lines(plan.costs.model)]
+
+
+def without_splitting(plan: RunPlan) -> Iterator[str]:
+    """Yield how the mesh compares with the best single machine, and with whole replicas if those are much faster."""
+    speed = plan.best.tokens_per_s
+    if (single := plan.single) is None:
+        yield "No single one of these machines can hold the model."
+    else:
+        yield (
+            f"The best single machine, {single.participants[0]}, would train {count(single.tokens_per_s)} tokens/s "
+            f"alone, {single.tokens_per_s / speed:.2f} times as many as the best layout: {single.settings}"
+        )
+    if (whole := plan.whole) is not None:
+        held = "adapter" if plan.config.model.lora_rank else "trained model"
+        yield (
+            f"Whole replicas would be {whole.tokens_per_s / speed:.1f} times as fast, but everybody would then hold "
+            f"the whole {held}. That is for you to decide: {whole.settings}"
+        )
 
 
 def _replicas(planned: PlannedLayout) -> str:

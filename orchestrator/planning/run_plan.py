@@ -8,19 +8,23 @@ from dataclasses import dataclass, field
 
 from actors.interface.overrides import settings_of
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.planning.fitting import chosen_settings, fitted, with_type
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, PlannedLayout, RunLayout
 from orchestrator.planning.layouts.placement import PlacementSearch
-from orchestrator.planning.layouts.search import find_layouts
+from orchestrator.planning.layouts.search import best_estimates, find_layouts
 from orchestrator.planning.layouts.stage_costs import StageCosts, extra_rounds
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.traffic_settings import RATIO_EXCESS, changed_traffic_settings, with_traffic_settings
 from orchestrator.telemetry.format.architecture import architecture_lines
+from orchestrator.planning.unsplit import Unsplit, best_single, whole_replicas
 from sharding.codecs.formats import Direction, message_format
+from sharding.codecs.preparation import SLOW_CALIBRATION_WIDTH
 from sharding.config import AveragingConfig, CodecConfig
 from sharding.plan.partition import partition
 
 LARGER_STEPS = 4
+MUCH_FASTER = 1.5
 TOLERANCE = 0.03
 """A layout with fewer stages is better even if its step takes this much longer, which is a plan's usual error. Each
 further boundary costs traffic, adds a codec's error, and is one more place where the run can lose a stage."""
@@ -83,7 +87,7 @@ def setting_changes(
         transforms = [
             ("codec.name=transform codec.ratio=4", CodecConfig("transform", ratio=4), "nearly the same loss"),
             ("codec.name=transform codec.ratio=8", CodecConfig("transform", ratio=8), "a calibration, and more loss"),
-        ]
+        ][: 1 if config.model.hidden_size >= SLOW_CALIBRATION_WIDTH else 2]
     for settings, codec, effect in (
         ("codec.name=dense", CodecConfig("dense"), "activations and gradients are exact"),
         ("codec.name=quantized", CodecConfig("quantized"), "nearly the same loss as with dense"),
@@ -137,12 +141,16 @@ class RunPlan:
     config: RunConfig = field(default_factory=RunConfig)
     """As it was given."""
     chosen: RunConfig = field(default_factory=RunConfig)
-    """With the averaging and the codec of `layouts`."""
+    """With the averaging and the codec of `layouts`, and what makes them fit."""
+    single: Unsplit | None = None
+    """The best machine alone; None if the model fits none."""
+    whole: Unsplit | None = None
+    """All machines as whole replicas of a public model, if the share limit forbids that and it is much faster."""
 
     @property
     def traffic_settings(self) -> dict[str, str]:
         """The settings that `layouts` need besides their own, by key."""
-        return changed_traffic_settings(self.config, self.chosen)
+        return chosen_settings(self.config, self.chosen) | changed_traffic_settings(self.config, self.chosen)
 
     def config_of(self, planned: PlannedLayout) -> RunConfig:
         """Return the config whose averaging and codec a layout has."""
@@ -166,6 +174,8 @@ def plan_run(
     tokens: float,
     measured_flops: Callable[[int], float],
     kept: Collection[str] = (),
+    given: Collection[str] | None = None,
+    in_bf16: Sequence[PlannedParticipant] | None = None,
 ) -> RunPlan:
     """Return the plan of a run. Raises ConfigError if no layout fits the participants.
 
@@ -175,6 +185,8 @@ def plan_run(
         tokens: that the run should train; 0 for those of the config.
         measured_flops: see `configured_run`.
         kept: keys of settings that the plan does not choose.
+        given: keys of all that the user has set. The plan chooses the others that make the model fit; with None, none.
+        in_bf16: the participants with the speeds that they have if the plan chooses that type.
     """
     layout: RunLayout | None
     if participants is None:
@@ -182,8 +194,13 @@ def plan_run(
     else:
         layout = _configured_layout(config, participants)
     total = tokens or run_tokens(config)
-    traffic = with_traffic_settings(config, participants, total / step_tokens(config), kept)
-    forecasts, as_given = LayoutForecasts(traffic, participants), LayoutForecasts(config, participants)
+    as_given, fitting = LayoutForecasts(config, participants), config
+    typed = config if given is None else with_type(config, participants, given)
+    participants = machines = in_bf16 if in_bf16 and typed is not config else participants
+    if given is not None:
+        fitting = fitted(typed, machines, given, lambda one: best_estimates([one], machines)[0])
+    traffic = with_traffic_settings(fitting, participants, total / step_tokens(config), kept)
+    forecasts = LayoutForecasts(traffic, participants)
     layouts = find_layouts(traffic, participants)
     if not layouts:
         raise ConfigError("\n".join([_why_nothing_fits(config, len(participants)), *architecture_lines(config.model)]))
@@ -194,7 +211,12 @@ def plan_run(
     chosen = min((one for one in layouts if one.forecast.seconds <= longest), key=lambda one: one.layout.stages)
     best, others = forecasts.forecast(chosen.layout, record=True), [one for one in layouts if one is not chosen]
     changes = setting_changes(traffic, participants, best.layout)
-    return RunPlan(forecasts.costs, participants, configured, [best, *others], changes, total, config, traffic)
+    single, whole = best_single(typed, participants, given or ()), None
+    if single and config.model.is_pretrained and config.layout.max_model_share < 1:
+        whole = whole_replicas(dataclasses.replace(typed, averaging=traffic.averaging), participants, given or ())
+        whole = whole if whole and whole.tokens_per_s > MUCH_FASTER * best.tokens_per_s else None
+    layouts = [best, *others]
+    return RunPlan(forecasts.costs, participants, configured, layouts, changes, total, config, traffic, single, whole)
 
 
 def _why_nothing_fits(config: RunConfig, participants: int) -> str:

@@ -13,6 +13,8 @@ from sharding.train_config import TrainConfig
 
 TOKENS_PER_CHANNEL = 16
 """Default of a calibration. With half as many, SmolLM2 has a seventh more error."""
+SLOW_CALIBRATION_WIDTH = 3072
+"""From this width on, a calibration takes over two processor minutes a boundary, and no plan suggests one."""
 MAX_CALIBRATION_STEPS = 256
 
 

@@ -12,7 +12,7 @@ from rich.console import Console
 
 from actors.limits.allowance import Allowance
 from orchestrator.cli.joining.background import STARTED_AGAIN, Waiting, comes_back, service_unit, start_again
-from orchestrator.config.loading import as_settings, as_yaml, load
+from orchestrator.config.loading import as_settings, as_yaml, given_keys, load
 from orchestrator.hosting.host import HostOptions, hosted_site, training_of
 from orchestrator.hosting.settings import DEFAULTS
 from orchestrator.output.standard_streams import finish_output
@@ -33,10 +33,11 @@ def host_command(options: argparse.Namespace, command_line: str, console: Consol
         sys.stdout.write(service_unit(config.run_id) if options.service else as_yaml(config, values_of=as_settings))
         return 0
     config, folder, began = prepared(config), training.folder, time.monotonic()
+    given = given_keys(options.config, options.set)
     end_with_terminal()
     with sigterm_raises(), only_join(folder, by_user=STARTED_AGAIN not in os.environ) as note:
         Waiting(folder, note, console).until_allowed(Allowance(config.limits, folder))
-        with hosted_site(config, training, options.expect, console, note) as started:
+        with hosted_site(config, training, options.expect, console, note, given) as started:
             code = runs.run("host", started, command_line, console)
     serves_next = code == 0 and not INTERRUPTED.is_set() and not config.model.block
     if serves_next or comes_back(folder, runs.OUTCOMES[code], time.monotonic() - began):

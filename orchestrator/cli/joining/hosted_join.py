@@ -188,7 +188,7 @@ class HostedJoin:
         """Return the config of this machine's site, with what a notice decides. Raises ConfigError, OSError."""
         founds = any(one.peer_id == self._greeter.identity.peer_id for one in notice.founders)
         ticket = replace(self.ticket, settings=notice.settings, data=notice.data, decision="" if founds else decision)
-        config = joining_config(ticket, self._folder, self.settings)
+        config = joining_config(ticket, self._folder, [*notice.local_settings, *self.settings])
         check_consent(config.model, self._folder, self.block, self.console)
         if founds:
             write_founders(self._folder, notice)

@@ -75,6 +75,12 @@ def best_estimates(configs: Sequence[RunConfig], participants: Sequence[PlannedP
     return [min((one.estimate for one in candidates), default=math.inf) for candidates in found]
 
 
+def unsplit_estimate(config: RunConfig, participants: Sequence[PlannedParticipant]) -> float:
+    """Return about how long a step takes if each participant holds the whole model; infinity if one cannot."""
+    placement = Placement((config.model.num_layers,), (tuple(range(len(participants))),), (1.0,))
+    return next((one.estimate for one in _sized(config, LayoutForecasts(config, participants), placement)), math.inf)
+
+
 def _placements(config: RunConfig, forecasts: LayoutForecasts) -> Iterator[Placement]:
     """Yield a placement for all numbers of stages and replicas. If few are left over, another one has them, too."""
     layers, count = config.model.num_layers, len(forecasts.participants)
@@ -111,7 +117,7 @@ def _sized(config: RunConfig, forecasts: LayoutForecasts, placement: Placement) 
     numbers = [
         number
         for number in range(1, min(sequences, MAX_MICROBATCHES) + 1)
-        if sequences % number == 0
+        if sequences % (number * (1 + config.train.has_pairs)) == 0
         and forecasts.fits_message(sequences // number)
         and RunShape(len(placement.layers), number, validations, config.consensus.liars).can_begin(members)
     ]

@@ -63,6 +63,8 @@ LEARNING_SHARE = 0.25
 """`transform` learns in float64, at this share of the speed at which a CPU trains."""
 LEARNING_FLOPS_PER_S = 70e9
 """It learns on the CPU, so at most at this speed, whatever GPU there is: that of four cores."""
+UNPACKING = {"int8": 1.1, "nf4": 3083 / 2413}
+"""Passes through quantised weights take this much longer. That of NF4 is torchtune's LoRA over its QLoRA."""
 BLOCK_S = 0.0015
 """Time to start the operations of one block for a microbatch, forward and backward, measured on a CPU core."""
 GRADIENT_BYTES = 4
@@ -197,6 +199,7 @@ class StageCosts:
     def _flops(self, stage: StageSpec) -> float:
         length = self._train.seq_len
         passes = 1 + backward_cost(self.model, stage, length) + self._recomputes
+        passes *= UNPACKING.get(self.model.frozen, 1.0)
         coded = 2 * ((not stage.embedding) + (not stage.head)) * self.model.boundary_width  # values, there and back
         products = sum(TRANSFORM_PRODUCTS * 2.0 * kept**2 for kept in self._channels(stage))
         for codec, way in self._codecs(stage):

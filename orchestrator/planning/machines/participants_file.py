@@ -71,6 +71,9 @@ GPUS: Final[dict[GpuName, GpuModel]] = {
 """NVIDIA's data sheets, and the architecture papers of Ampere, Ada and Blackwell."""
 TRAINING_SHARE: Final = 0.4
 """Part of these FLOP/s that training reaches, as an assumption. Large models reach more, small microbatches less."""
+GEFORCE_SHARE: Final = 0.9
+"""The same for GeForce cards in bf16, whose data sheets give only half of their tensor cores' speed for fp32 sums. With
+it, the plan has the 3,083 tokens/s that torchtune publishes for LoRA of Llama-3.1-8B on an RTX 4090."""
 
 
 @dataclass(frozen=True)
@@ -199,7 +202,7 @@ def _participant(
         flops = (
             (gpu.tflops if bf16 and gpu.has_bf16 else gpu.fp32_tflops or gpu.tflops)
             * 1e12
-            * TRAINING_SHARE
+            * (GEFORCE_SHARE if bf16 and entry.gpu.startswith("rtx") else TRAINING_SHARE)
             * entry.gpus
         )
         memory = entry.memory_gib or gpu.memory_gib * entry.gpus

@@ -37,6 +37,8 @@ STALL_S = 300.0
 """Without a fault, the next step has to follow within this time."""
 KILL_S = 90.0
 """A shutdown kills the processes that have not ended after this time."""
+REQUEST = Request((1, 2) * 5, 4)
+"""It repeats itself and is asked again and again, so it meets drafts and the prefix cache."""
 NEWCOMER = "new"
 MAX_UNFINISHED = 4
 """With more checkpoints that lack a manifest, a small store would be full for good."""
@@ -243,7 +245,7 @@ class MonthsWorld(ClubWorld):
             if is_answered or isinstance(reply, Refused):
                 del self._requests[key]
 
-        home.inside(home.runtime.serving.ask, lambda number: Requested(number, Request((1, 2), 3)), receive)
+        home.inside(home.runtime.serving.ask, lambda number: Requested(number, REQUEST), receive)
 
     def _check_requests(self) -> None:
         for (runtime, asked_at), home in self._requests.items():

@@ -1,0 +1,82 @@
+"""What `tessera plan` predicts for large models on RTX 4090s at home, and what the protocols do in virtual time."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+from benchmarks.large.shapes import shape_of, write_config
+from benchmarks.testbed.virtual_steps import STEPS, virtual_steps
+from benchmarks.wan.sized_engine import SizedEngine
+from orchestrator.config.loading import given_keys, load
+from orchestrator.config.run_config import ConfigError
+from orchestrator.installation.run_configs import RUN_CONFIGS
+from orchestrator.planning.command import make_plan
+from orchestrator.planning.plan_text import settings
+from orchestrator.planning.run_plan import RunPlan
+from orchestrator.simulation.network import Quality
+from orchestrator.simulation.runtime.numpy_model import base_spec
+from orchestrator.simulation.runtime.world import RuntimeWorld
+
+CLUB = str(RUN_CONFIGS / "club.yaml")
+LARGE_STEP = ("train.num_microbatches=64", "train.microbatch_size=1")
+"""131,072 tokens. The step of `club.yaml` is made for a few facts, and its eight rows cannot fill a pipeline."""
+HOME = "up_mbps: 20, down_mbps: 200, round_trip_ms: 50"
+MOST_HOMES = 16
+
+
+def planned(folder: Path, shape: str, homes: int, *more: str, link: str = HOME) -> RunPlan:
+    """Return the plan of `club.yaml` for a model's shape. Raises ConfigError if it does not fit."""
+    model = write_config(folder / shape, shape_of(shape))
+    arguments = [f"model.pretrained={model}", "data.tokenizer=bytes", "train.seq_len=2048", *more]
+    (listed := folder / "homes.yaml").write_text(f"- {{count: {homes}, gpu: rtx-4090, {link}}}")
+    plan = make_plan(load(CLUB, arguments), str(listed), 0, arguments, given_keys(CLUB, arguments))
+    sys.stderr.write(f"predicted for {shape} on {homes}: {settings(plan.best, plan.traffic_settings)}\n")
+    return plan
+
+
+def _fewest(folder: Path, shape: str) -> RunPlan:
+    for homes in range(2, MOST_HOMES):
+        with contextlib.suppress(ConfigError):
+            return planned(folder, shape, homes, *LARGE_STEP)
+    return planned(folder, shape, MOST_HOMES, *LARGE_STEP)
+
+
+def _virtual_error(plan: RunPlan) -> float:
+    """Let whole participants send messages of the true sizes, with devices that take the planned time."""
+    layout, config, replicas = plan.best.layout, plan.chosen, plan.best.step.replicas
+    spec, home = base_spec(layout.stages, 1), plan.participants[0].connection
+    train = replace(layout.applied_to(config.train), steps=STEPS, validate_every=0, local_snapshot_interval=0)
+    model = replace(
+        config.model, lora_rank=1, lora_targets=["q_proj"], frozen="model"
+    )  # single replicas do not average
+    cut = replace(spec.layout, layers_per_stage=list(layout.layers))
+    spec = replace(spec, model=model, train=train, layout=cut, codec=config.codec, mesh=config.mesh)
+    quality = Quality(home.delay_s, 0.0, up_bytes_per_s=home.up)
+    with RuntimeWorld(0, [1] * layout.stages, spec, quality, 1.0, engine=SizedEngine) as world:
+        world.speeds = {f"s{one.stage}r0": 1 / one.microbatch_s for one in replicas}
+        return abs(
+            plan.best.forecast.seconds / virtual_steps(world, 2 * STEPS * plan.best.forecast.seconds).seconds - 1
+        )
+
+
+def measure(folder: Path, options: argparse.Namespace) -> dict[str, float]:
+    """Return the figures. All are predictions, apart from their difference to the runs in virtual time."""
+    large, medium = _fewest(folder, "llama-3.3-70b"), _fewest(folder, "qwen3-32b")
+    limited, unlimited = (
+        planned(folder, "llama-3.3-70b", MOST_HOMES, *LARGE_STEP, link=link).best.tokens_per_s
+        for link in (HOME, "up_mbps: 0")
+    )
+    return {
+        "homes_for_70b": len(large.participants),
+        "tokens_per_s_70b": large.best.tokens_per_s,
+        "tokens_per_s_70b_small_step": planned(folder, "llama-3.3-70b", len(large.participants)).best.tokens_per_s,
+        "homes_for_32b": len(medium.participants),
+        "tokens_per_s_32b": medium.best.tokens_per_s,
+        "tokens_per_s_70b_16_homes": limited,
+        "efficiency_70b_16_homes": limited / unlimited,
+        "plan_virtual_error": max(map(_virtual_error, (large, medium))),
+    }

@@ -1,0 +1,47 @@
+"""What the same machines could do without splitting the model, which a plan shows beside the mesh."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+
+from orchestrator.config.run_config import RunConfig
+from orchestrator.planning.fitting import chosen_settings, fitted
+from orchestrator.planning.layouts.search import unsplit_estimate
+from orchestrator.planning.machines.participant import PlannedParticipant
+
+
+@dataclass(frozen=True)
+class Unsplit:
+    """Machines that each hold the whole model."""
+
+    participants: tuple[str, ...]
+    tokens_per_s: float
+    settings: str
+
+
+def whole_replicas(config: RunConfig, machines: Sequence[PlannedParticipant], given: Collection[str]) -> Unsplit | None:
+    """Return the speed of these machines as replicas of a single stage; None if the model does not fit them all."""
+    whole = replace(config, layout=replace(config.layout, max_model_share=1.0))
+    seconds = partial(unsplit_estimate, participants=machines)
+    chosen = fitted(whole, machines, given, seconds)
+    if (step_s := seconds(chosen)) == math.inf:
+        return None
+    train, settings = config.train, {"layout.stages": 1, "layout.max_model_share": 1, **chosen_settings(whole, chosen)}
+    return Unsplit(
+        tuple(one.name for one in machines),
+        train.num_microbatches * train.microbatch_size * train.seq_len / step_s,
+        " ".join(f"{key}={value}" for key, value in settings.items()),
+    )
+
+
+def best_single(config: RunConfig, machines: Sequence[PlannedParticipant], given: Collection[str]) -> Unsplit | None:
+    """Return the fastest machine that can train the model alone; None if none can."""
+    found, most = [], -1.0
+    for machine in sorted(machines, key=lambda one: (-one.flops, -one.memory)):
+        if machine.memory > most:  # a slower machine can only be better by its memory
+            most = machine.memory
+            found.append(whole_replicas(config, [machine], given))
+    return max(filter(None, found), key=lambda one: one.tokens_per_s, default=None)

@@ -1,0 +1,54 @@
+"""Plans and hosts choose what makes a large model fit, and leave alone what the user has set."""
+
+from __future__ import annotations
+
+import pytest
+
+from benchmarks.large.predicted import CLUB, LARGE_STEP, planned
+from benchmarks.large.shapes import shape_of, write_config
+from orchestrator.config.loading import load
+from orchestrator.config.run_config import ConfigError
+from orchestrator.hosting.settings import DEFAULTS
+from orchestrator.planning.fitting import chosen_settings
+from orchestrator.planning.offers import Offer, cut_stages, fitted_to
+from orchestrator.planning.plan_text import notes, without_splitting
+
+FOR_70B = {
+    "model.frozen": "nf4",
+    "local.activation_checkpointing": "true",
+    "codec.name": "transform",
+    "codec.ratio": "4",
+}
+
+
+def test_three_homes_fit_70b_without_a_calibration(tmp_path):
+    plan = planned(tmp_path, "llama-3.3-70b", 3)
+    assert plan.traffic_settings == FOR_70B and any("model.frozen=nf4" in note for note in notes(plan))
+    assert not any("ratio=8" in one.settings for one in plan.changes)
+    assert list(without_splitting(plan)) == ["No single one of these machines can hold the model."]
+
+
+def test_a_default_that_the_user_has_written_down_stays(tmp_path):
+    assert planned(tmp_path, "qwen3-32b", 2, "codec.name=quantized").chosen.codec.name == "quantized"
+    with pytest.raises(ConfigError, match="No layout fits"):
+        planned(tmp_path, "qwen3-32b", 2, "model.frozen=model")
+
+
+@pytest.mark.parametrize(("frozen", "published"), [("model", 3083), ("nf4", 2413)])
+def test_one_card_has_torchtunes_speed_and_whole_replicas_are_only_suggested(tmp_path, frozen, published):
+    plan = planned(
+        tmp_path, "llama-3.1-8b", 4, *LARGE_STEP, f"model.frozen={frozen}", "local.activation_checkpointing=true"
+    )
+    assert plan.single.tokens_per_s == pytest.approx(published, rel=0.1)
+    assert plan.best.layout.stages > 1 and plan.chosen.layout.max_model_share == 0.5
+    assert "everybody would then hold the whole adapter" in list(without_splitting(plan))[1]
+
+
+@pytest.mark.parametrize(("shape", "wanted"), [("llama-3.3-70b", "nf4"), ("llama-3.2-1b", None)])
+def test_a_host_quantises_only_what_does_not_fit(tmp_path, shape, wanted):
+    model = [f"model.pretrained={write_config(tmp_path, shape_of(shape))}", "data.tokenizer=bytes"]
+    config = load(CLUB, [*model, "train.seq_len=2048"], defaults=DEFAULTS)
+    offers = [Offer(name, name, "GPU", 20 << 30, 1e14, 20, on_gpu=True) for name in ("Olga", "Ada", "Bo")]
+    chosen = fitted_to(config, offers, ())
+    assert chosen_settings(config, chosen).get("model.frozen") == wanted and len(cut_stages(chosen, offers).stages) == 3
+    assert chosen.train.num_microbatches * chosen.train.microbatch_size == 8
