@@ -12,7 +12,7 @@ from typing import TypeVar
 from actors.interface.clock import SYSTEM_CLOCK, Clock
 from actors.interface.status import Event, PollAnswer, RunPhase
 from actors.participant.decision_archive import DecisionArchive
-from actors.participant.storage.decision_history import DecisionHistory
+from actors.participant.decision_history import DecisionHistory
 from actors.run_events.base import RunEvent
 from actors.run_events.membership import MemberJoined
 from actors.run_events.run_end import ParticipantLeft, RunFailed, RunFinished, RunStopped

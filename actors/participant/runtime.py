@@ -44,7 +44,7 @@ from actors.participant.sealed_store import SealedStore
 from actors.participant.serving_driver import ServingDriver, ServingParts
 from actors.participant.status_snapshot import describe_run
 from actors.participant.step_driver import StepDriver
-from actors.participant.storage.decision_history import DecisionHistory
+from actors.participant.decision_history import DecisionHistory
 from actors.participant.storage.stable_storage import StableStorage
 from actors.run_events.participant import ProcessRestarted, StageRequested, StageServed, StateInDoubt
 from actors.serving.messages import ServingMessage

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from actors.participant.storage.decision_history import DecisionHistory
+from actors.participant.decision_history import DecisionHistory
 from actors.steps.core.effects import DecisionTaken
 from orchestrator.trustee.stored_runs import StoredRuns
 from tests.integration.sealed_world import Training
