@@ -36,6 +36,7 @@ from actors.messaging.tensor_admission import TensorAdmission
 from actors.participant.accounts_driver import AccountsDriver
 from actors.participant.checkpoints import RunCheckpoints
 from actors.participant.decision_archive import DecisionArchive
+from actors.participant.decision_history import DecisionHistory
 from actors.participant.effect_executor import EffectExecutor
 from actors.participant.event_log import EventLog
 from actors.participant.keeping_driver import KeepingDriver
@@ -44,7 +45,6 @@ from actors.participant.sealed_store import SealedStore
 from actors.participant.serving_driver import ServingDriver, ServingParts
 from actors.participant.status_snapshot import describe_run
 from actors.participant.step_driver import StepDriver
-from actors.participant.decision_history import DecisionHistory
 from actors.participant.storage.stable_storage import StableStorage
 from actors.run_events.participant import ProcessRestarted, StageRequested, StageServed, StateInDoubt
 from actors.serving.messages import ServingMessage

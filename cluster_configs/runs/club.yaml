@@ -10,6 +10,7 @@ model:
   lora_targets: [all-linear]
 data:
   source: example:facts  # name your own conversations; only the host needs them
+  packing: true  # several short conversations share a row, so that no padding is computed or sent
 local:
   dtype: auto
 mesh:

@@ -9,6 +9,7 @@ model:
   lora_targets: [all-linear]
 data:
   source: example:facts  # a copy is beside this file; name facts.jsonl, or your own conversations
+  packing: true  # several short conversations share a row, so that no padding is computed or sent
 layout:
   stages: 3
   replicas: 1

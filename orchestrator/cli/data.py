@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 import sys
+from dataclasses import replace
 from itertools import groupby
 
 import numpy as np
@@ -28,7 +29,7 @@ def data_command(config: RunConfig, options: argparse.Namespace, console: Consol
     if config.data.source == NO_CORPUS:
         raise ConfigError("data.source=none has no samples to show. Name the data.")
     config = resolve_data(config, Console(stderr=True) if options.json else console)
-    source = OpenTokens(config.data, config.train)()
+    source = OpenTokens(replace(config.data, packing=False), config.train)()  # packed ones do not see each other
     found, tokenizer = source.description, ChatTokenizer(source.tokenizer)
     sample, count = source.train_sample, 2 * config.train.pairs if found.has_pairs else found.train_windows
     if options.validation:

@@ -89,6 +89,9 @@ class DataConfig:
     chat_template: str = ""
     """Use another chat template than that of the tokenizer: a file with Jinja, a model that has one, or the name of one
     of the tokenizer's templates. The export has it, too."""
+    packing: bool = False
+    """Put several conversations into each training sample, in place of padding. Each sees only itself. A step then has
+    more of them. Pairs are never packed, nor the data of a resumed run that has begun without it."""
 
     def sources(self) -> list[tuple[DataConfig, float]]:
         """Return the settings of each source as if it were the only one, with its weight."""

@@ -50,6 +50,11 @@ def has_same_tokens(one: str, other: str) -> bool:
     return one[_DOCUMENTS:_TOKENS] == other[_DOCUMENTS:_TOKENS]
 
 
+def with_packing(unpacked: str) -> str:
+    """Return the fingerprint of the same conversations in packed rows."""
+    return unpacked[:_TOKENS] + digest(unpacked[_TOKENS:], "packed")[:8]
+
+
 def with_validation(trained: str, held_out: str) -> str:
     """Return the fingerprint of data that are validated on a source of its own."""
     return trained[:_TOKENS] + digest(trained[_TOKENS:], held_out[_DOCUMENTS:])[:8]

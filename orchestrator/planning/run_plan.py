@@ -16,8 +16,8 @@ from orchestrator.planning.layouts.stage_costs import StageCosts, extra_rounds
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.steps.connections import HomeConnection
 from orchestrator.planning.traffic_settings import RATIO_EXCESS, changed_traffic_settings, with_traffic_settings
-from orchestrator.telemetry.format.architecture import architecture_lines
 from orchestrator.planning.unsplit import Unsplit, best_single, whole_replicas
+from orchestrator.telemetry.format.architecture import architecture_lines
 from sharding.codecs.formats import Direction, message_format
 from sharding.codecs.preparation import SLOW_CALIBRATION_WIDTH
 from sharding.config import AveragingConfig, CodecConfig

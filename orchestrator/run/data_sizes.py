@@ -31,6 +31,10 @@ USUAL_LENGTH, MAX_LENGTH, TEXT_LENGTH = 2048, 8192, 512
 def with_data_sizes(config: RunConfig, on_build: Callable[[], None] = lambda: None) -> RunConfig:
     """Return the config with these sizes. Tickets and invitations have them already. Raises ValueError."""
     train, site = config.train, config.site
+    if config.data.packing:
+        unpacked = replace(config, data=replace(config.data, packing=False))
+        if train.has_pairs or not config.model.can_pack or (site.trains and _resumed_length(unpacked)):
+            config = unpacked
     if not (train.auto_seq_len or train.epochs or train.has_pairs):
         return config
     if site.trains and site.is_invited:
@@ -76,7 +80,7 @@ def _resumed_length(config: RunConfig) -> int:
 
 
 def _counted(train: TrainConfig, found: DataDescription) -> TrainConfig:
-    samples = min(found.train_windows, 2 * train.pairs) if train.has_pairs and train.pairs else found.train_windows
+    samples = min(found.train_windows, 2 * train.pairs) if train.has_pairs and train.pairs else found.samples
     if train.epochs:
         steps = math.ceil(round(train.epochs * samples / (train.num_microbatches * train.microbatch_size), 9))
         train = replace(train, steps=max(1, steps))

@@ -79,8 +79,10 @@ def reading_lines(notes: Notes, source: str, tokens: int) -> list[str]:
 
 
 def _source_lines(found: DataDescription, source: str, samples: float, config: RunConfig) -> list[str]:
-    train, passes = config.train, samples / found.train_windows
+    train, passes = config.train, samples / found.samples
     lines = [f"{_size_line(found, train.seq_len)} The run makes {_passes(passes)} over them."]
+    if found.packed_rows:
+        lines.append(f"They are packed into {_many(found.packed_rows, 'sample')} of {train.seq_len:,} tokens.")
     lines += _taken_and_left(found.notes, source.rpartition("/")[2])
     lines += _copies(found.copies, "conversation" if found.conversations else "document")
     lines += [*_lacks(found), *_fit(found.notes, found.tokens)]

@@ -20,7 +20,9 @@ from benchmarks.cheating import checked_run
 from orchestrator.config.loading import load
 from orchestrator.data.samples.conversations import plan_conversations
 from orchestrator.data.samples.packing import PackedSamples, best_fit
+from orchestrator.data.samples.source import OpenTokens
 from orchestrator.run.reference import run_reference
+from orchestrator.run.resolve import resolve_data
 from sharding.config import CodecConfig
 from sharding.model.interface import PassContext
 from sharding.model.stage import whole_model
@@ -98,6 +100,22 @@ def test_a_mesh_that_checks_all_work_sends_no_padding_and_has_the_losses_of_padd
     run_reference(spec.model, spec.optimizer, spec.train, ShortRows(spec), steps.append, 1, 3, codec=spec.codec)
     losses = [run.invariants.steps[step].loss for step in range(3)]
     assert losses == pytest.approx([one.loss for one in steps[:3]], rel=error)
+
+
+def test_an_epoch_of_packed_rows_has_the_same_counted_tokens_in_fewer_steps(tmp_path):
+    rows = (f'{{"prompt": "{number}?", "completion": "{"ab" * (1 + number**2 % 37)}"}}' for number in range(40))
+    (tmp_path / "rows.jsonl").write_text("\n".join(rows))
+    settings = [f"data.source={tmp_path}/rows.jsonl", f"data.cache={tmp_path}", "train.epochs=1", "train.seq_len=256"]
+    settings += ["train.microbatch_size=1", "train.num_microbatches=1", "layout.replicas=1"]
+    padded, packed = (resolve_data(load(None, [*settings, f"data.packing={one}"])) for one in (False, True))
+
+    def counted(config):
+        tokens = OpenTokens(config.data, config.train)()
+        ids = np.concatenate([tokens.microbatch(step, 0) for step in range(config.train.steps)])
+        return sorted(ids[ids >= 0])
+
+    assert counted(packed) == counted(padded) and packed.data.fingerprint != padded.data.fingerprint
+    assert padded.train.steps == 38 > 3 * packed.train.steps
 
 
 def test_a_gradient_needs_the_length_of_its_activation():

@@ -17,7 +17,7 @@ from actors.steps.core.setup import TrainConfig
 from orchestrator.data.config import NO_CORPUS, DataConfig
 from orchestrator.data.corpus.pairs import PAIR_FIELD, no_pair
 from orchestrator.data.errors import DataError
-from orchestrator.data.fingerprint import data_fingerprint, mixed_fingerprint, with_validation
+from orchestrator.data.fingerprint import data_fingerprint, mixed_fingerprint, with_packing, with_validation
 from orchestrator.data.notes import Notes
 from orchestrator.data.row_lines import row_lines
 from orchestrator.data.samples.conversations import ConversationCounts, ConversationSamples, plan_conversations
@@ -26,6 +26,7 @@ from orchestrator.data.samples.leaks import Samples, is_enough, without_leaks
 from orchestrator.data.samples.microbatches import FirstSample as FirstSample
 from orchestrator.data.samples.microbatches import Microbatches
 from orchestrator.data.samples.mix import shares_of, turn
+from orchestrator.data.samples.packing import PackedSamples
 from orchestrator.data.samples.pairs import PairSamples, plan_pairs
 from orchestrator.data.samples.permutation import Permutation
 from orchestrator.data.samples.windows import plan_windows
@@ -96,6 +97,13 @@ class DataDescription:
     """That of `data.validation`, all of whose samples count as `train_windows`."""
     shared: int = 0
     """Its conversations that the training data have, too."""
+    packed_rows: int = 0
+    """The samples that `data.packing` has made of `train_windows` conversations; 0 without it."""
+
+    @property
+    def samples(self) -> int:
+        """The rows of one epoch."""
+        return self.packed_rows or self.train_windows
 
 
 class CorpusTokens(Microbatches):
@@ -122,6 +130,7 @@ class CorpusTokens(Microbatches):
     ) -> None:
         super().__init__(train, begin, is_remote=corpus.is_remote)
         self._corpus, self._planned = corpus, windows
+        self._packed: PackedSamples | None = None
         self.validated_on: CorpusTokens | None = None
         """The samples of `data.validation`."""
         self._data, self._copies = data or DataConfig(), copies or Copies()
@@ -132,6 +141,12 @@ class CorpusTokens(Microbatches):
         if description is not None:  # then nothing is left to find out
             self.description, self.fingerprint = description, description.fingerprint
             self._clean = windows
+
+    def pack(self) -> None:
+        """Put several conversations into each training sample, if any two fit into one."""
+        planned = self._planned
+        if isinstance(planned, ConversationSamples) and (packed := PackedSamples(planned)).train < planned.train:
+            self._packed, self.fingerprint = packed, with_packing(self.fingerprint)
 
     @property
     def corpus(self) -> CorpusIds:
@@ -168,6 +183,7 @@ class CorpusTokens(Microbatches):
             vocab_size=record.vocab_size,
             tokens=record.tokens,
             train_windows=windows.train,
+            packed_rows=self._packed.train if self._packed else 0,
             validation_windows=windows.validation,
             documents=record.documents,
             bytes=record.bytes,
@@ -195,9 +211,10 @@ class CorpusTokens(Microbatches):
 
     def train_sample(self, number: int) -> Tokens:
         """Return a sample of the infinite sequence of epochs, shape [T + 1]."""
-        epoch, position = divmod(number, self._planned.train)
-        order = Permutation(self._planned.train, f"train {self._train.seed} {epoch}")
-        return self._planned.train_sample(self._corpus.ids, order(position))
+        rows = self._packed or self._planned
+        epoch, position = divmod(number, rows.train)
+        order = Permutation(rows.train, f"train {self._train.seed} {epoch}")
+        return rows.train_sample(self._corpus.ids, order(position))
 
     def validation_sample(self, number: int) -> Tokens:
         """Return a held-out sample, shape [T + 1].
@@ -299,6 +316,7 @@ class MixedTokens(Microbatches):
             fingerprint=self.fingerprint,
             tokens=sum(one.tokens for one in found),
             train_windows=sum(one.train_windows for one in found),
+            packed_rows=sum(one.samples for one in found) * any(one.packed_rows for one in found),
             validation_windows=sum(one.validation_windows for one in found),
             documents=sum(one.documents for one in found),
             bytes=sum(one.bytes for one in found),
@@ -417,7 +435,10 @@ class OpenTokens:
                 planned, corpus, copies = self._planned(once, data), once, replace(copies, left_out=True)
         if begin.held_out:
             planned = with_held_out(planned, begin.held_out, corpus.record.tokens)
-        return CorpusTokens(corpus, planned, self.train, begin, data=data, copies=copies)
+        tokens = CorpusTokens(corpus, planned, self.train, begin, data=data, copies=copies)
+        if data.packing:
+            tokens.pack()
+        return tokens
 
     def _planned(self, corpus: CorpusIds, data: DataConfig) -> Samples:
         if corpus.index is None:
