@@ -63,9 +63,9 @@ def variants(
         frozen = [one for one in FROZEN_WORTH if not (one == "bf16" and in_bf16)]
     if tight and not local.activation_checkpointing and "local.activation_checkpointing" not in given:
         recomputes.append(True)
-    has_codec = config.codec != CodecConfig() or any(key.startswith("codec.") for key in given)
+    has_codec = config.codec.name != CodecConfig.name or any(key.startswith("codec.") for key in given)
     if model.is_pretrained and model.hidden_size >= TRANSFORM_WIDTH and len(machines) > 1 and not has_codec:
-        codecs.append(CodecConfig("transform", ratio=float(UNCALIBRATED_RATIO)))
+        codecs.append(replace(config.codec, name="transform", ratio=float(UNCALIBRATED_RATIO)))
     for kind, again, codec in product(frozen, recomputes, codecs):
         sections = replace(model, frozen=kind), replace(local, activation_checkpointing=again)
         worth = FROZEN_WORTH[kind] * OTHER_WORTH**again * TRANSFORM_WORTH ** (codec is not config.codec)

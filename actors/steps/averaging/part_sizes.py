@@ -201,7 +201,9 @@ class PartSizes:
 
     def _differs_absurdly(self, part: PartSize) -> bool:
         known = [self.own, *self._history]
-        return self._is_absurd(part, known) and (part.norm < self.own.norm or self._knows_whole_rounds(known))
+        # A slow replica may know only a microbatch or two, whose gradients can be small by chance.
+        knows_enough = sum(one.count for one in known) > MIN_KNOWN and self._knows_whole_rounds(known)
+        return self._is_absurd(part, known) and (part.norm < self.own.norm or knows_enough)
 
     def _stands_out(self, peer: str) -> bool:
         part = self._parts[peer]

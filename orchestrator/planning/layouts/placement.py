@@ -9,7 +9,7 @@ from __future__ import annotations
 import heapq
 import random
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import accumulate, combinations, pairwise
 
 import numpy as np
@@ -94,6 +94,10 @@ class PlacementSearch:
         self._up = np.array([one.connection.up for one in participants])
         self._down = np.array([one.connection.down for one in participants])
         self._known: dict[tuple[int, ...], Floats] = {}
+        kinds: dict[PlannedParticipant, int] = {}
+        self._kinds = [kinds.setdefault(replace(one, name=""), len(kinds)) for one in participants]
+        self._cuts: dict[Groups, Sequence[int]] = {}
+        """The best layers by the kinds of machines in each stage. Most trials only exchange equal ones."""
 
     def search(self, stages: int, replicas: int, *, trials: int = 0) -> Placement:
         """Return a good placement.
@@ -134,7 +138,10 @@ class PlacementSearch:
         def rate(stage: StageSpec) -> float:
             return float(self._rates(stage)[rows[stage.index]].sum())
 
-        return self._placement(balanced_layers(self._layers, len(groups), rate, self._first), groups)
+        kinds = tuple(tuple(sorted(self._kinds[one] for one in group)) for group in groups)
+        if kinds not in self._cuts:
+            self._cuts[kinds] = balanced_layers(self._layers, len(groups), rate, self._first)
+        return self._placement(self._cuts[kinds], groups)
 
     def _placement(self, layers: Sequence[int], groups: Groups) -> Placement:
         rates = (self._rates(stage)[list(groups[stage.index])].sum() for stage in stages_of(layers))
@@ -174,7 +181,7 @@ class PlacementSearch:
         chance, current = random.Random(0), best
         everybody = range(len(self._flops))
         neighbours = _neighbours(best.groups, everybody)
-        for _ in range(trials):
+        for _ in range(trials if any(self._kinds) else 0):
             groups = next(neighbours, None)
             found = self.cut(_shuffled(best.groups, everybody, chance) if groups is None else groups)
             if groups is None or found.is_better(current):
