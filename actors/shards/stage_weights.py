@@ -8,7 +8,6 @@ import dataclasses
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 
 from actors.interface.spec import ParticipantSpec
@@ -123,7 +122,11 @@ class StageWeights:
         model = self._spec.model
         if not model.pretrained:
             raise PretrainedError(NO_SOURCE)
-        add_event, is_awaited = partial(asyncio.get_running_loop().call_soon_threadsafe, self._add_event), True
+        loop, is_awaited = asyncio.get_running_loop(), True
+
+        def add_event(event: RunEvent) -> None:
+            loop.call_soon_threadsafe(self._add_event, event)
+
         source = SourceWeights(self._spec, add_event, lambda: is_awaited and not self._closed)
         try:
             self._paths, self._chunks = await asyncio.to_thread(source.prepare), None

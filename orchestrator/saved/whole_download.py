@@ -23,7 +23,7 @@ def download_model(model: ModelConfig, console: Console | None = None) -> None:
 
     def show(now: Download) -> None:
         if not bar.tasks:
-            bar.add_task(f"Downloading {model.pretrained}", total=now.total_bytes, completed=now.here_bytes)
+            bar.add_task("Downloading the model", total=now.total_bytes, completed=now.here_bytes)
             bar.start()
         bar.update(bar.task_ids[0], completed=now.here_bytes)
 

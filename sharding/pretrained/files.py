@@ -6,6 +6,8 @@ import hashlib
 from dataclasses import dataclass
 from pathlib import Path, PurePosixPath
 
+from blake3 import blake3
+
 from sharding.pretrained.folders import check_is_model, other_weights
 from sharding.pretrained.hub import (
     COMMIT,
@@ -18,12 +20,15 @@ from sharding.pretrained.hub import (
     needs_download,
     read_json,
 )
+from sharding.pretrained.quantized_cache import noted_hash
 from sharding.pretrained.ranges import SHA256, HubFile
 
 SINGLE = "model.safetensors"
 INDEX = "model.safetensors.index.json"
 DIGITS = 32
 """Of a file's SHA-256 that a run keeps: 128 bits, since a ticket carries those of all files."""
+NOTED_FROM = 1 << 29
+"""The hashes of files with so many bytes are noted."""
 SEPARATOR = "-"
 
 
@@ -123,10 +128,20 @@ def commit_of(source: str, revision: str) -> str:
 
 
 def file_hash(path: Path) -> str:
-    """Return the beginning of a file's SHA-256, the hash that the Hub has. Raises PretrainedError."""
+    """Return the beginning of a file's SHA-256, the hash that the Hub has. Raises PretrainedError.
+
+    That takes minutes for a large model. So it is noted under the file's BLAKE3, which is many times as fast.
+    """
     try:
         with path.open("rb") as file:
-            return hashlib.file_digest(file, "sha256").hexdigest()[:DIGITS]
+            note = None
+            if path.stat().st_size >= NOTED_FROM:
+                quick = blake3()
+                while data := file.read(1 << 18):
+                    quick.update(data)
+                note = quick.hexdigest(16)
+                file.seek(0)
+            return noted_hash(note, lambda: hashlib.file_digest(file, "sha256").digest())
     except OSError as error:
         raise PretrainedError(f"{path} cannot be read: {error.strerror}.") from None
 

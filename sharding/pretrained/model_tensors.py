@@ -69,6 +69,7 @@ class ModelTensors:
         wanted = wanted | {file: [(0, self._remote[file].stated.size)] for file in whole}
         missing = {file: span_bytes(self._remote[file].missing(spans)) for file, spans in wanted.items()}
         total = sum(map(span_bytes, wanted.values()))
+        state: Download
 
         def advance(count: int) -> None:
             nonlocal state

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 from blake3 import blake3
@@ -47,7 +48,7 @@ def quantized(original: TensorSource, dtype: str) -> TensorSource:
     folder = cache_folder()
     try:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        name = _original_name(original, folder)
+        name = _original_name(original)
         entry = StoredTensor(dtype, original.shape, folder / f"{name}.{dtype.lower()}", 0)
         with FileLock(folder / f"{name[:2]}.lock", timeout=LOCK_TIMEOUT_S):
             if not _is_whole(entry):
@@ -70,19 +71,28 @@ def delete_unused() -> None:
                 path.unlink()
 
 
-def _original_name(original: TensorSource, folder: Path) -> str:
+def noted_hash(note: str | None, compute: Callable[[], bytes]) -> str:
+    """Return the first 128 bits of a hash. With the name of a note, it is computed only if that note is missing."""
+    if note is None:
+        return compute()[:16].hex()
+    path = cache_folder() / f"{note}.note"
+    with contextlib.suppress(OSError):
+        if len(known := path.read_bytes()) == 20 and blake3(known[:16]).digest(4) == known[16:]:
+            return known[:16].hex()
+    digest = compute()[:16]
+    with contextlib.suppress(OSError):  # a note only saves time
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        path.write_bytes(digest + blake3(digest).digest(4))
+    return digest.hex()
+
+
+def _original_name(original: TensorSource) -> str:
     """Return a hash of the original. A note saves reading it again for as long as its file does not change."""
     note = None
     if isinstance(original, StoredTensor) and (status := original.path.stat()).st_ctime < time.time() - SETTLED_S:
         place = repr((original, status.st_ino, status.st_mtime_ns, status.st_ctime_ns))
-        note = folder / f"{blake3(place.encode()).hexdigest(16)}.note"
-        with contextlib.suppress(FileNotFoundError):
-            if len(known := note.read_bytes()) == 20 and blake3(known[:16]).digest(4) == known[16:]:
-                return known[:16].hex()
-    digest = blake3(original.dtype.encode() + content_hash(original)).digest(16)
-    if note is not None:
-        note.write_bytes(digest + blake3(digest).digest(4))
-    return digest.hex()
+        note = blake3(place.encode()).hexdigest(16)
+    return noted_hash(note, lambda: blake3(original.dtype.encode() + content_hash(original)).digest())
 
 
 def _is_whole(entry: StoredTensor) -> bool:

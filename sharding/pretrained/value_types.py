@@ -69,7 +69,8 @@ def _nf4_codes(shares: Floats) -> Items:
     for bound in (levels[:-1] + levels[1:]) / np.float32(2):
         codes += (shares > bound).view(np.uint8)
     pairs = codes.view("<u2")
-    return (pairs << 4 | pairs >> 8).astype(np.uint8)
+    packed: Items = (pairs << 4 | pairs >> 8).astype(np.uint8)
+    return packed
 
 
 def to_floats(items: Items, dtype: str) -> Floats:

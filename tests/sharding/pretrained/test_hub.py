@@ -71,8 +71,10 @@ def test_a_folder_and_the_hub_are_the_same_model_and_a_cached_one_needs_no_netwo
     whole_model(from_hub.model, 0)
 
 
-def test_a_file_that_differs_from_that_of_the_run_is_refused(folder):
+def test_a_file_that_differs_from_that_of_the_run_is_refused(folder, monkeypatch):
     model = start(folder).model
+    monkeypatch.setattr("sharding.pretrained.files.NOTED_FROM", 0)  # as with large files
+    assert [start(folder).model for _ in range(2)] == [model, model]
     path = sorted(folder.glob("*.safetensors"))[-1]
     path.write_bytes(path.read_bytes()[:-1] + b"\x3e")
     with pytest.raises(PretrainedError, match=f"{path.name} of the model .* is not the file that the run has started"):
