@@ -35,7 +35,7 @@ class ScheduleName(StrEnum):
 
 @dataclass(frozen=True)
 class TrainConfig:
-    """Size and number of the steps."""
+    """Size and number of the steps. With `seq_len=auto` and `epochs`, the data decide them."""
 
     steps: Annotated[int, Interval(ge=0, le=1_000_000_000)] = 100
     """Optimizer updates of the whole model."""
@@ -44,8 +44,7 @@ class TrainConfig:
     microbatch_size: Annotated[int, Interval(ge=1, le=100_000)] = 8
     """Sequences of one microbatch, B."""
     seq_len: Annotated[int, Interval(ge=2, le=10_000_000), Unit("tokens")] = 128
-    """Tokens of one sequence, T. `auto` takes the length of the longest conversation, up to 2,048 tokens, or up to
-    8,192 if more than a hundredth are longer."""
+    """Tokens of one sequence, T."""
     seed: Annotated[int, Interval(ge=-(10**18), le=10**18)] = 0
     """Seeds the initial values and the order of the data."""
     max_in_flight: Annotated[int, Interval(ge=0, le=100_000)] = 0

@@ -21,7 +21,7 @@ def first_slip(text: str) -> str:
     """Return the line and the kind of the first slip at a known setting or section, or nothing."""
     known = {*sections(), *settings(), *(key.rpartition(".")[2] for key in settings())}
     section, depth, inside, top = "", None, False, None
-    for number, line in enumerate(text.splitlines(), start=1):
+    for number, line in enumerate(text.splitlines() if re.search("[:=\uff1a]", text) else (), start=1):
         if not (found := _LINE.match(line)) or found[2] not in known:
             continue
         indent, name, rest = len(found[1]), found[2], found[3]

@@ -41,7 +41,7 @@ def test_other_places_stay(place):
     assert load(None, [f"checkpoint.url={place}"]).checkpoint.url == place
 
 
-@pytest.mark.parametrize("reference", ["${telemetry.prompts.N}", "${.N}", "${oc.select:telemetry.prompts[N]}"])
+@pytest.mark.parametrize("reference", ["${telemetry.prompts.N}", "${.N}", "${oc.select:telemetry.prompts.N}"])
 def test_references_that_multiply_are_refused(reference):
     def prompts(levels):
         texts = ["x", *(reference.replace("N", str(number)) * 9 for number in range(levels))]

@@ -24,6 +24,7 @@ VARIANTS = {
     "qwen2": {"family": "qwen2", "rope_scaling": "yarn", "rope_factor": 4.0, "rope_original_positions": 32},
     "qwen3": {"family": "qwen3", "head_dim": 16, "num_kv_heads": 1},
     "lora": {"lora_rank": 2, "lora_targets": ["q_proj", "v_proj", "up_proj", "down_proj"]},
+    "trained rows": {"lora_rank": 2, "trained_tokens": list(range(0, 96, 3))},
 }
 
 

@@ -19,6 +19,7 @@ from sharding.plan.partition import whole_stage
 from tests.effort import by_effort
 from tests.sharding.support.engines import TINY
 from tests.sharding.support.moves import Place, read, receive, write
+from tests.sharding.support.pairs import SPLIT, loss_errors
 from tests.sharding.support.pipeline import STEPS, Pipeline, optimizer, reference
 from tests.sharding.support.ranks import end_rank
 from tests.sharding.support.replicas import Replicas, inner
@@ -74,10 +75,12 @@ def main(rank: int, world_size: int, meeting: str, folder: Path) -> None:
     out["two to two"] = [read(zero, zero, "fp32", "adamw", place, folder / "two-adamw") for zero in MOVED]
     out["one to two"] = [read(*pair, "bf16", "adamw", place, folder / "one-bf16") for pair in CROSSED]
     out["received"] = [receive(zero, place, folder / "donated") for zero in MOVED]
+    out["pairs"] = loss_errors(place, zero_stage=3)
     out["local steps"] = [
         local_steps(Replicas(inner("adamw"), place=place, zero_stage=3)),
         local_steps(Replicas(inner("muon"), place=place, data_parallel=1, tensor_parallel=2)),
     ]
+    out["pairs"] += loss_errors(place, **SPLIT)  # DeepSpeed remembers tensor parallelism, so it comes last
     end_rank(out)
 
 
