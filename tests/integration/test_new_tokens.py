@@ -67,11 +67,12 @@ def test_rows_are_trained_only_where_the_model_lacks_them():
 
 @pytest.mark.filterwarnings("ignore::UserWarning")
 @pytest.mark.parametrize("family", ["smollm2", "llama 3"], ids=["tied", "untied"])
-def test_both_forms_of_the_export_have_the_trained_rows(family, monkeypatch):
+@pytest.mark.parametrize("implementation", ["auto", "transformers"])
+def test_both_forms_of_the_export_have_the_trained_rows(family, implementation, monkeypatch):
     monkeypatch.setattr(loss_chunks, "FEW_LOGITS", 0)
     new = add_token(family)
     forget_end_token()
-    config = resolved(*LORA, "checkpoint.url=kept", "optimizer.lr=0.02")
+    config = resolved(*LORA, "checkpoint.url=kept", "optimizer.lr=0.02", f"model.implementation={implementation}")
     assert (config.model.trained_tokens, config.model.vocab_size) == ([END, new], new + 1)
     steps = trained(config)
     assert losses(steps) == pytest.approx(losses(in_one_process(config)), abs=1e-4)

@@ -97,9 +97,10 @@ def test_a_longer_run_keeps_the_scored_pairs_and_other_pairs_get_the_checkpoint_
     [
         (("model.lora_dropout=0.3", "layout.replicas=3", "consensus.check_share=1"), 1e-5),
         (("model.frozen=int8", "model.trained_tokens=[4]"), 1e-5),
+        (("model.implementation=transformers", "model.lora_dropout=0.3", "model.trained_tokens=[4]"), 1e-5),
         (("codec.name=transform", "codec.ratio=5", "train.steps=2"), 0.05),
     ],
-    ids=["dropout and checks", "frozen weights", "calibration"],
+    ids=["dropout and checks", "frozen weights", "generic stage", "calibration"],
 )
 def test_the_mesh_computes_what_one_process_does(settings, error):
     config = resolved(DPO, *LORA, *settings)

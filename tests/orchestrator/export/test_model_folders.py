@@ -60,12 +60,16 @@ def test_an_adapter_is_continued(folder, settings):
         pinned(load(layers=[shared_settings(as_yaml(run.config))]))
 
 
-def test_an_exported_adapter_is_continued_with_its_trained_rows():
+@pytest.mark.parametrize("how", ["model.frozen=int8", "model.implementation=auto", "model.implementation=transformers"])
+def test_an_exported_adapter_is_continued_with_its_trained_rows(how):
     first = train(
-        f"model.pretrained={base_model('smollm2')}", "model.lora_rank=2", f"model.trained_tokens=[{int(IDS[0, 3])}]"
+        f"model.pretrained={base_model('smollm2')}",
+        "model.lora_rank=2",
+        f"model.trained_tokens=[{int(IDS[0, 3])}]",
+        how,
     )
     assert main(["export", "kept", "adapter", "--adapter"]) == 0
-    assert torch.equal(train("model.pretrained=adapter", steps=0, url="again").logits(), first.logits())
+    assert torch.equal(train("model.pretrained=adapter", how, steps=0, url="again").logits(), first.logits())
 
 
 def test_an_adapter_of_another_kind_is_named():

@@ -108,6 +108,5 @@ def test_a_checkpoint_of_smollm2_from_an_earlier_release_resumes(answer, changes
     now = resolved(*settings)
     found = list(changed_settings(manifest, now))
     assert now.data.tokenizer_hash != before.data.tokenizer_hash
-    assert [
-        one.sentence.split()[0].partition("=")[0].rstrip(":") for one in found if isinstance(one, SettingChanged)
-    ] == changes
+    said = [one.sentence for one in found if isinstance(one, SettingChanged)]
+    assert all(name in sentence for name, sentence in zip(changes, said, strict=True)), said

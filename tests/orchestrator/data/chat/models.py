@@ -65,7 +65,7 @@ def smollm() -> str:
 
 
 def reference(source: str):
-    """Return the tokenizer of transformers."""
-    from transformers import AutoTokenizer
+    """Return the tokenizer of transformers. For SmolLM2, its class would drop the file's rule that splits digits."""
+    from transformers import AutoTokenizer, PreTrainedTokenizerFast
 
-    return AutoTokenizer.from_pretrained(source)
+    return (PreTrainedTokenizerFast if "SmolLM2" in source else AutoTokenizer).from_pretrained(source)
