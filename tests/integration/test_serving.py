@@ -46,7 +46,9 @@ def test_answers_equal_the_plain_models_among_others_and_when_a_replica_dies():
 
 @pytest.mark.parametrize(("codec", "temperature"), [("dense", 0.0), ("int8", 0.01)])
 def test_a_cache_drafts_and_a_death_change_no_token_of_a_second_turn(codec, temperature):
-    with ServingWorld(4, [2, 2, 2], replace(SERVING, serve=replace(SERVING.serve, codec=codec))) as world:
+    with ServingWorld(
+        4, [2, 2, 2], replace(SERVING, serve=ServeConfig(only=True, max_context=400, codec=codec))
+    ) as world:
         world.until_ready()
         request = Request(tuple(prompts_for(MODEL, 70)[0]), 40, temperature=temperature, seed=1)
         world.until_answered(first := world.ask("s0r0", request))
