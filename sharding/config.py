@@ -56,11 +56,6 @@ class ModelConfig:
     """The matrices of each block that get an adapter, as in peft: of q_proj, k_proj, v_proj, o_proj, gate_proj, up_proj
     and down_proj, or `all-linear` for all of them. Other architectures have other names; for one without q_proj
     and v_proj, the default is `all-linear`."""
-    frozen: FrozenType = "model"
-    """How LoRA's frozen weights are held. `model`: in the type that a shard computes with. `bf16` takes 2 bytes a
-    parameter, `int8` 1.06, and `nf4` 0.56 (QLoRA; it needs the extra `nf4`). Embedding and head are not quantised."""
-    published_4bit: Literal["", "nf4", "fp4"] = ""
-    """From `pretrained`: its matrices are published in this format of bitsandbytes, and are used as they are."""
     family: Literal["llama", "mistral", "qwen2", "qwen3"] = "llama"
     """`qwen2` has biases of queries, keys and values. `qwen3` has norms of each head's queries and keys."""
     head_dim: Annotated[int, Interval(ge=0, le=100_000)] = 0
@@ -95,6 +90,11 @@ class ModelConfig:
     """Of its forward pass, for a token."""
     block_activations: Annotated[int, Interval(ge=0, le=10**12)] = 0
     """Bytes that it keeps of a token for the backward pass, in fp32."""
+    frozen: FrozenType = "model"
+    """How LoRA's frozen weights are held. `model`: in the type that a shard computes with. `bf16` takes 2 bytes a
+    parameter, `int8` 1.06, and `nf4` 0.56 (QLoRA; it needs the extra `nf4`). Embedding and head are not quantised."""
+    published_4bit: Literal["", "nf4", "fp4"] = ""
+    """From `pretrained`: its matrices are published in this format of bitsandbytes, and are used as they are."""
     lora_dropout: Annotated[float, Interval(ge=0, le=0.9)] = 0.0
     """The probability with which each input of an adapter is dropped in training, as in peft."""
     trained_tokens: list[Annotated[int, Interval(ge=0, le=10_000_000)]] = field(default_factory=list, hash=False)

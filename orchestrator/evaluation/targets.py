@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from actors.serving.grants import Grant
 from actors.serving.requests import MAX_END_IDS, RefusedError, Request, ServedModel
@@ -36,7 +37,7 @@ class Target:
     """The folder of its run's report."""
 
 
-def local_target(source: str, commit: int | None, base: str, **where: str) -> Target:
+def local_target(source: str, commit: int | None, base: str, **where: Any) -> Target:
     """Open a checkpoint, or a model in the format of transformers. `where` has `device` and `dtype`."""
     from orchestrator.export.generation import load_model, load_pretrained  # a run is evaluated without torch
 
@@ -76,7 +77,7 @@ def served_target(model: ServedModel, runner: asyncio.Runner, vocabulary: Vocabu
 
 
 @contextlib.contextmanager
-def run_target(run_id: str, address: str, grant: Grant | None, base: str, **where: str) -> Iterator[Target]:
+def run_target(run_id: str, address: str, grant: Grant | None, base: str, **where: Any) -> Iterator[Target]:
     """Open a run that answers requests. Unless its stages hold the base model, this process loads that."""
     with connect(run_id, address) as run, asyncio.Runner() as runner:
         from orchestrator.run.answering.asking import ready_vocabulary  # Ray is imported after its token is set
@@ -97,7 +98,7 @@ def run_target(run_id: str, address: str, grant: Grant | None, base: str, **wher
             runner.run(model.close())
 
 
-def _pretrained(source: str, tokenizer: ChatTokenizer, **where: str) -> Subject:
+def _pretrained(source: str, tokenizer: ChatTokenizer, **where: Any) -> Subject:
     from orchestrator.export.generation import load_pretrained
 
     if not source:
