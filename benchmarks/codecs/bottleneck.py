@@ -13,7 +13,7 @@ from torch.nn.functional import pad
 
 from benchmarks.codecs.training import STAGES, StatelessCodec, StudySize
 from sharding.config import ModelConfig
-from sharding.model.stage import Stage
+from sharding.model.interface import StageModule
 from sharding.plan.partition import partition
 
 INITIAL_STD = 0.01
@@ -39,7 +39,7 @@ class ResidualBottleneck(nn.Module):
         return received_BTD
 
 
-def insert_bottlenecks(whole: Stage, model: ModelConfig, size: StudySize, ratio: float) -> StatelessCodec:
+def insert_bottlenecks(whole: StageModule, model: ModelConfig, size: StudySize, ratio: float) -> StatelessCodec:
     """Add the widest bottlenecks that take `ratio` times fewer bytes than bf16. They need no token ids."""
     kept, generator = int(model.hidden_size / ratio), torch.Generator().manual_seed(0)
     for stage in partition(model, STAGES)[:-1]:

@@ -17,7 +17,7 @@ from sharding.codecs.boundary import build_boundaries
 from sharding.codecs.formats import Direction, boundary_bytes_per_token, token_dtype
 from sharding.codecs.whole_model import Crossings
 from sharding.config import DENSE, CodecConfig, ModelConfig
-from sharding.model.stage import Stage
+from sharding.model.interface import StageModule
 from sharding.plan.partition import partition
 
 DENSE_NAME = "dense"
@@ -30,7 +30,7 @@ CONTROLS = frozenset({BOTTLENECK, DENSE_WITH_IDS, SUBSPACE, SUBSPACE_QUANTIZED})
 class ConfiguredCodec:
     """A codec that runs can use, at every boundary of a model."""
 
-    def __init__(self, whole: Stage, model: ModelConfig, size: StudySize, codec: CodecConfig) -> None:
+    def __init__(self, whole: StageModule, model: ModelConfig, size: StudySize, codec: CodecConfig) -> None:
         ids, dense = np.dtype(token_dtype(model.vocab_size)).itemsize, 2 * 2 * model.hidden_size
         codec = dataclasses.replace(codec, ratio=dense / (dense / codec.ratio - ids))  # the ids count, too
         self._crossings = Crossings(whole, partition(model, STAGES), build_boundaries(codec, model, STAGES))

@@ -12,11 +12,11 @@ from benchmarks.codecs.training import STAGES, StatelessCodec, StudySize
 from sharding.codecs.coefficients.filling import filling
 from sharding.codecs.formats import token_dtype
 from sharding.config import ModelConfig
-from sharding.model.stage import Stage
+from sharding.model.interface import StageModule
 from sharding.plan.partition import partition
 
 
-def insert_ids(whole: Stage, model: ModelConfig, size: StudySize) -> StatelessCodec:
+def insert_ids(whole: StageModule, model: ModelConfig, size: StudySize) -> StatelessCodec:
     """Add to the activations at every boundary what `transform` fills its missing channels with."""
     current: dict[str, Tensor] = {}
 

@@ -25,7 +25,7 @@ from sharding.codecs.transform import TransformCodec
 from sharding.codecs.whole_model import Crossing
 from sharding.config import ModelConfig
 from sharding.model.blocks import Block
-from sharding.model.stage import Stage
+from sharding.model.interface import StageModule
 from sharding.plan.partition import partition
 
 
@@ -72,7 +72,9 @@ class SubspaceCodec(StatelessCodec):
         ratio: of the bytes.
     """
 
-    def __init__(self, whole: Stage, model: ModelConfig, size: StudySize, bits: float | None, ratio: float) -> None:
+    def __init__(
+        self, whole: StageModule, model: ModelConfig, size: StudySize, bits: float | None, ratio: float
+    ) -> None:
         budget, ids = 2 * 2 * model.hidden_size / ratio, np.dtype(token_dtype(model.vocab_size)).itemsize
         formats = {count: _format(count, bits) for count in range(1, model.hidden_size)}
         sizes = {

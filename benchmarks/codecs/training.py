@@ -19,7 +19,8 @@ from orchestrator.data.config import DataConfig
 from orchestrator.data.samples.source import CorpusTokens, OpenTokens
 from orchestrator.run.reference import ReferenceStep, train_whole_model
 from sharding.config import ModelConfig, OptimizerConfig
-from sharding.model.stage import Stage, whole_model
+from sharding.model.interface import StageModule
+from sharding.model.stage import whole_model
 from sharding.optimizers.builder import build_whole_optimizer
 from sharding.plan.presets import PRESETS
 
@@ -116,7 +117,7 @@ class StatelessCodec:
         """Nothing was learned."""
 
 
-Insert = Callable[[Stage, ModelConfig, StudySize], InsertedCodec]
+Insert = Callable[[StageModule, ModelConfig, StudySize], InsertedCodec]
 """Puts a codec at every boundary of a new model."""
 
 
@@ -170,7 +171,7 @@ class Progress:
     seconds: float = 0.0
     losses: list[tuple[int, float]] = field(default_factory=list)
 
-    def load(self, whole: Stage, updates: torch.optim.Optimizer, codec: InsertedCodec) -> None:
+    def load(self, whole: StageModule, updates: torch.optim.Optimizer, codec: InsertedCodec) -> None:
         """Continue an interrupted training, if there is one."""
         if self.path.exists():
             saved = torch.load(self.path, weights_only=True)
@@ -180,7 +181,7 @@ class Progress:
             codec.load(saved["codec"])
             self.step, self.seconds, self.losses = saved["step"], saved["seconds"], saved["losses"]
 
-    def save(self, whole: Stage, updates: torch.optim.Optimizer, codec: InsertedCodec) -> None:
+    def save(self, whole: StageModule, updates: torch.optim.Optimizer, codec: InsertedCodec) -> None:
         """Write the state in one piece."""
         partial = self.path.with_suffix(".new")
         saved = {

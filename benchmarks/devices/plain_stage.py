@@ -13,7 +13,7 @@ from benchmarks.devices.activations import encoded, random_activation
 from benchmarks.devices.rank_settings import RankSettings
 from orchestrator.config.loading import load
 from orchestrator.run.participants.specs import initial_specs
-from sharding.model.stage import Stage
+from sharding.model.interface import StageModule
 
 
 class ShardCalls:
@@ -53,7 +53,7 @@ class PlainStage:
         settings: size of the microbatches.
     """
 
-    def __init__(self, stage: Stage, settings: RankSettings) -> None:
+    def __init__(self, stage: StageModule, settings: RankSettings) -> None:
         self._stage = stage
         self._x = random_activation(settings).to(settings.local.device)
 

@@ -31,7 +31,8 @@ ANSWER_TOKENS = 16
 
 def measure(folder: Path, options: argparse.Namespace) -> dict[str, float]:
     """Return the differences to the same training by transformers and peft."""
-    figures, text = {}, write_prose(folder)
+    figures: dict[str, float] = {}
+    text = write_prose(folder)
     with bench_cluster() as cluster:
         for name, source in MODELS.items():
             settings = [*SETTINGS, f"model.pretrained={source}", f"data.source={text}"]

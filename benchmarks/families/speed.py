@@ -23,7 +23,7 @@ KINDS = {"lora": ("model.lora_rank=16", "model.lora_targets=all-linear"), "full"
 
 def measure(folder: Path, options: argparse.Namespace) -> dict[str, float]:
     """Return the own decoder's processor time over that of the generic stage, as medians of alternating steps."""
-    figures = {}
+    figures: dict[str, float] = {}
     for kind in KINDS:
         figures |= _of_kind(kind, options.repeats)
         gc.collect()

@@ -79,7 +79,7 @@ def tiny_config(family: str, **changes: Any) -> Any:
     kind = transformers.CONFIG_MAPPING[family.partition("/")[0]]
     has_tower = "vision_config" in kind.sub_configs
     text = type(kind().get_text_config()) if has_tower else kind
-    values = {text.attribute_map.get(name, name): value for name, value in COMMON.items()}
+    values = COMMON | {text.attribute_map.get(name, name): value for name, value in COMMON.items()}
     values = {name: value for name, value in values.items() if name in text.__dataclass_fields__}
     values |= FAMILIES.get(family, ("", {}))[1] | changes
     return kind(text_config=values, vision_config=dict(TOWER)) if has_tower else kind(**values)
@@ -98,7 +98,8 @@ def save_tiny_model(family: str, folder: Path, **changes: Any) -> Path:
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(0)
         model = auto_class(config).from_config(config)
-        for one in model.state_dict().values():
+        tables = {name for name, one in model.named_buffers() if len(one.unique()) > 1}  # such as a causal mask
+        for one in (one for name, one in model.state_dict().items() if name not in tables):
             one.copy_(one + 0.1 * torch.randn_like(one) if one.is_floating_point() else torch.randint_like(one, 4))
     model.save_pretrained(folder)
     return folder

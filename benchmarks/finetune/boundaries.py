@@ -37,8 +37,9 @@ from orchestrator.saved.saved_tokenizer import save_tokenizer
 from sharding.codecs.boundary import build_boundaries
 from sharding.codecs.preparation import calibration_length
 from sharding.codecs.whole_model import Crossings
+from sharding.model.interface import StageModule
 from sharding.model.loss import mean_cross_entropy
-from sharding.model.stage import Stage, build_stage, whole_model
+from sharding.model.stage import build_stage, whole_model
 from sharding.plan.codec_steps import Coding
 from sharding.plan.partition import partition
 
@@ -139,7 +140,7 @@ def _config(folder: Path, text: str, codec: str, *more: str) -> RunConfig:
     return resolve_data(load(None, [*COMMON, f"data.source={source}", *CODECS[codec], *more]))
 
 
-def _model(folder: Path, text: str, config: RunConfig) -> Stage:
+def _model(folder: Path, text: str, config: RunConfig) -> StageModule:
     """Return the model with the codecs at its boundaries, calibrated with the first samples as in a run."""
     whole, train = whole_model(config.model, 0), config.train
     crossings = Crossings(whole, partition(config.model, STAGES), build_boundaries(config.codec, config.model, STAGES))
@@ -165,7 +166,7 @@ def _model(folder: Path, text: str, config: RunConfig) -> Stage:
     return whole
 
 
-def _loss(whole: Stage, ids: Tensor) -> float:
+def _loss(whole: StageModule, ids: Tensor) -> float:
     """Return the loss of samples, and add their gradient if torch records one."""
     loss = mean_cross_entropy(whole(ids[:, :-1]), ids[:, 1:])
     if loss.requires_grad:
@@ -191,7 +192,7 @@ def _names(config: RunConfig, stage: int) -> list[str]:
     return [name for name, one in held.named_parameters() if one.requires_grad]
 
 
-def _save(whole: Stage, config: RunConfig, url: str) -> None:
+def _save(whole: StageModule, config: RunConfig, url: str) -> None:
     """Write the checkpoint that the stages of a run would write, without the optimizer's state."""
     store, id, receipts = Store.open(url), CheckpointId(0, config.train.steps), []
     for stage in range(STAGES):

@@ -26,8 +26,9 @@ from orchestrator.config.run_config import RunConfig
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.run.resolve import resolve_config
 from sharding.config import ModelConfig
+from sharding.model.interface import StageModule
 from sharding.model.loss import mean_cross_entropy
-from sharding.model.stage import Stage, build_stage
+from sharding.model.stage import build_stage
 from sharding.plan.lr_schedule import learning_rate
 from sharding.plan.partition import partition
 from sharding.pretrained.names import hub_name
@@ -36,7 +37,7 @@ from sharding.pretrained.names import hub_name
 class TransformersStage(nn.Module):
     """A stage of transformers' Llama layers, with the weights of one of ours."""
 
-    def __init__(self, model: ModelConfig, ours: Stage) -> None:
+    def __init__(self, model: ModelConfig, ours: StageModule) -> None:
         from transformers.models.llama import modeling_llama
 
         super().__init__()

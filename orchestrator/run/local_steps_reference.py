@@ -24,8 +24,8 @@ from sharding.codecs.learning_steps import collects_sums
 from sharding.codecs.whole_model import Crossing
 from sharding.config import OptimizerConfig
 from sharding.model.dropout import AdapterDropout
-from sharding.model.interface import PassContext
-from sharding.model.stage import Stage, build_stage
+from sharding.model.interface import PassContext, StageModule
+from sharding.model.stage import build_stage
 from sharding.optimizers.builder import build_whole_optimizer, set_learning_rate, state_kinds
 from sharding.optimizers.master_weights import MasterWeights
 from sharding.optimizers.outer import outer_step, second_moment_from
@@ -50,7 +50,7 @@ def run_local_steps(
 class _Replica:
     """A copy of a stage with its inner optimizer. Frozen weights are shared."""
 
-    def __init__(self, stage: Stage, optimizer: OptimizerConfig, weights: Tensor) -> None:
+    def __init__(self, stage: StageModule, optimizer: OptimizerConfig, weights: Tensor) -> None:
         self.stage = copy.deepcopy(stage, {id(one): one for one in stage.parameters() if not one.requires_grad})
         self._config, self._masters = optimizer, MasterWeights(self.stage.named_parameters())
         self._parameters = list(self._masters.by_name.values())
@@ -94,7 +94,7 @@ class _Replica:
 class _ReplicatedStage:
     """The replicas of a stage by name, and what they have in common. A new name is a replica that has joined."""
 
-    def __init__(self, stage: Stage, optimizer: OptimizerConfig) -> None:
+    def __init__(self, stage: StageModule, optimizer: OptimizerConfig) -> None:
         self._stage, self._optimizer = stage, optimizer
         trained = {name: one.detach() for name, one in stage.named_parameters() if one.requires_grad}
         self.shapes = {name: tuple(one.shape) for name, one in trained.items()}

@@ -25,10 +25,10 @@ from sharding.codecs.preparation import codec_steps
 from sharding.codecs.whole_model import Crossings
 from sharding.config import DENSE, AveragingConfig, CodecConfig, ModelConfig, OptimizerConfig
 from sharding.model.dropout import AdapterDropout
-from sharding.model.interface import PassContext
+from sharding.model.interface import PassContext, StageModule
 from sharding.model.loss import mean_cross_entropy
 from sharding.model.preference import PreferenceLoss, leads
-from sharding.model.stage import Stage, whole_model
+from sharding.model.stage import whole_model
 from sharding.optimizers.builder import build_whole_optimizer, set_learning_rate
 from sharding.optimizers.master_weights import MasterWeights
 from sharding.plan.codec_steps import CodecSteps, Coding
@@ -100,7 +100,7 @@ def run_reference(
 
 
 def train_whole_model(
-    whole: Stage,
+    whole: StageModule,
     optimizer: OptimizerConfig,
     train: TrainConfig,
     tokens: TokenSource,
@@ -142,7 +142,7 @@ class WholeModel:
 
     def __init__(
         self,
-        whole: Stage,
+        whole: StageModule,
         optimizer: OptimizerConfig,
         updates: torch.optim.Optimizer | None = None,
         begin_step: Callable[[int], None] = lambda step: None,

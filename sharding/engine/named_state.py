@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import cache
 from typing import Any, Protocol
 
 import torch
@@ -117,9 +118,10 @@ class NamedState:
 
         The values may share the engine's memory: do not write to them, and copy them before the next update.
         """
+        steps = cache(self._step_count)  # it looks at every parameter, and a mixture of experts has thousands
         for one, kind, name in self.entries():
             if names is None or one.name in names:
-                yield one, torch.tensor(self._step_count()) if kind == STEP else self.full_tensor(name, kind)
+                yield one, torch.tensor(steps()) if kind == STEP else self.full_tensor(name, kind)
 
     def full_tensor(self, name: str, kind: str = MODEL) -> Tensor:
         """Return one kind of state of a parameter in full, fp32 on the CPU. A collective call.

@@ -90,7 +90,14 @@ def _built(config: dict[str, Any], seed: int) -> TinyCopy:
     text = [model] if is_text_only else [model.get_submodule(path.rpartition(".")[0]), model.get_output_embeddings()]
     if sum(one.numel() for part in text for one in part.parameters()) > MAX_PARAMETERS:
         raise MemoryError("it stays too large")
+    stored = [(module, name) for module in model.modules() for name, _ in module.named_buffers(recurse=False)]
+    stored = [(module, name) for module, name in stored if name not in module._non_persistent_buffers_set]
+    for module, name in stored:
+        module._buffers[name] = torch.zeros_like(module._buffers[name], device="cpu")
     compute_buffers(model, "cpu")
+    for module, name in stored:  # a mask or a table of decays has to stay, while a constant is trained in a real model
+        if len(module._buffers[name].unique()) == 1:
+            module._buffers[name] = module._buffers[name].to("meta")
     needed = {module for part in text for module in part.modules()}
     for module in model.modules():
         for held in (module._parameters, module._buffers):

@@ -52,6 +52,7 @@ class StageModule(nn.Module, ABC):
     embedding: VocabParallelEmbedding | None
     layers: nn.ModuleDict
     """The blocks, by the number that each has in the whole model."""
+    norm: nn.Module | None
     head: Head | None
     activation_checkpointing = False
     """Whether blocks keep only their input, and run again in the backward pass."""
