@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import argparse
-import importlib
-import tempfile
-from pathlib import Path
+
+from benchmarks.parts import add_choice, measure_parts
 
 PARTS: dict[str, tuple[str, ...]] = {
     "run_8b": ("peak_memory_gb_8b",),
@@ -22,14 +21,9 @@ PARTS: dict[str, tuple[str, ...]] = {
 
 def options(command: argparse.ArgumentParser) -> None:
     """Add the options of `bench large`."""
-    names = [name for part, figures in PARTS.items() for name in (part, *figures)]
-    command.add_argument("--only", nargs="+", choices=names, default=names, metavar="FIGURE", help=", ".join(names))
+    add_choice(command, PARTS)
 
 
 def run(given: argparse.Namespace) -> dict[str, float]:
     """Return the figures of the parts that were asked for, by their own name or by that of a figure."""
-    figures: dict[str, float] = {}
-    for part in (part for part, names in PARTS.items() if {part, *names} & set(given.only)):
-        with tempfile.TemporaryDirectory(prefix="tessera-bench-") as folder:
-            figures |= importlib.import_module(f"benchmarks.large.{part}").measure(Path(folder), given)
-    return figures
+    return measure_parts("benchmarks.large", PARTS, given)

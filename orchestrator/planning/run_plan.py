@@ -87,7 +87,7 @@ def setting_changes(
         transforms = [
             ("codec.name=transform codec.ratio=4", CodecConfig("transform", ratio=4), "nearly the same loss"),
             ("codec.name=transform codec.ratio=8", CodecConfig("transform", ratio=8), "a calibration, and more loss"),
-        ][: 1 if config.model.hidden_size >= SLOW_CALIBRATION_WIDTH else 2]
+        ][: 1 if config.model.boundary_width >= SLOW_CALIBRATION_WIDTH else 2]
     for settings, codec, effect in (
         ("codec.name=dense", CodecConfig("dense"), "activations and gradients are exact"),
         ("codec.name=quantized", CodecConfig("quantized"), "nearly the same loss as with dense"),

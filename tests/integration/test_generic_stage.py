@@ -62,6 +62,14 @@ def test_a_boundary_of_four_residual_streams_is_calibrated_and_encoded():
     assert losses(trained(config)) == pytest.approx(losses(in_one_process(config)), abs=0.05)
 
 
+@pytest.mark.parametrize(("family", "packs"), [("gpt_oss", True), ("qwen3_5_moe", False)])
+def test_conversations_are_packed_where_the_layers_allow_it_and_else_trimmed(family, packs):
+    model_folder(write_model(family))
+    config = resolved(*FACTS, *LORA, "data.packing=true", "train.seq_len=256", "train.steps=1")
+    assert config.data.packing == packs
+    assert losses(trained(config)) == pytest.approx(losses(in_one_process(config)), abs=1e-5)
+
+
 def test_a_club_goes_on_from_its_sealed_checkpoint_after_a_power_cut():
     model_folder(write_model("gpt2"))
     kept = ("checkpoint.keep_model=true", "train.on_stage_lost=rollback", "train.local_snapshot_interval=0")
