@@ -111,7 +111,7 @@ class Attention(nn.Module):
             grouped = k_BKTH.shape[1] != self.num_heads
             mixed_BNTH = functional.scaled_dot_product_attention(q_BNTH, k_BKTH, v_BKTH, visible, enable_gqa=grouped)
         elif texts:
-            apart = (one.split(texts, 2) for one in (q_BNTH, k_BKTH, v_BKTH))
+            apart = (torch.split(one, texts, 2) for one in (q_BNTH, k_BKTH, v_BKTH))
             mixed_BNTH = torch.cat(list(map(causal_attention, *apart)), 2)
         else:
             mixed_BNTH = causal_attention(q_BNTH, k_BKTH, v_BKTH)

@@ -184,7 +184,7 @@ def _sent_planes(bits_RN: Tensor, planes: int) -> Tensor:
 def encode_rows(z_TK: Tensor, planes: int) -> tuple[Tensor, Tensor]:
     """Return the uint8 sizes of rows [T, G], and planes [P, W]. Rows of zeros take no plane."""
     z_TK = pad(z_TK, (0, -z_TK.shape[1] % ROW))
-    rows = (z_TK * fixed_signs(*z_TK.shape, z_TK.device)).view(-1, ROW)
+    rows = (z_TK * fixed_signs(len(z_TK), z_TK.shape[1], z_TK.device)).view(-1, ROW)
     sizes = to_logarithm(root_mean_square(rows, -1))
     sent_N, bits_N, places_P = _allocation(sizes, planes)
     relative_NM = rows[sent_N] @ hadamard(ROW, rows.device) / from_logarithm(sizes[sent_N])
@@ -204,7 +204,7 @@ def decode_rows(sizes_TG: Tensor, planes_PW: Tensor, width: int) -> Tensor:
         relative_NM = from_codes(unpack(all_planes.view(-1, 8, ROW // 8), ROW), bits_N)
         rows[sent_N] = relative_NM * from_logarithm(sizes[sent_N]) @ hadamard(ROW, device)
     z_TK = rows.view(len(sizes_TG), -1)
-    return (z_TK * fixed_signs(*z_TK.shape, device))[:, :width]
+    return (z_TK * fixed_signs(len(z_TK), z_TK.shape[1], device))[:, :width]
 
 
 def _allocation(sizes: Tensor, planes: int) -> tuple[Tensor, Tensor, Tensor]:
