@@ -139,9 +139,8 @@ class ShardActor:
             out, loss = self._shard.compute(job, tensors)
         with self._stopwatch.during(ACTIVITIES[job.kind]):  # by now, it has waited for the GPU
             self._pace(job, began + self._stopwatch.seconds[Activity.CODEC] - codec_s)
-        return JobResult(
-            out, loss, time.perf_counter() - began, self._times(), *self._shard.received, self._shard.tally
-        )
+        size, turn = self._shard.received
+        return JobResult(out, loss, time.perf_counter() - began, self._times(), size, turn, self._shard.tally)
 
     def generate(self, batch: Batch) -> Computed:
         """Compute a batch of generation."""

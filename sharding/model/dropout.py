@@ -43,9 +43,7 @@ class AdapterDropout:
             keys_BT = torch.stack([self._keys(f"{id.step} {id.index} {row}", tokens + SPARE_TOKENS) for row in rows])
         self._keys_BT = keys_BT
         result = forward()
-        if (
-            self._rate and result.requires_grad
-        ):  # with activation checkpointing, the backward pass runs the blocks again
+        if self._rate and result.requires_grad:  # activation checkpointing runs the blocks again
             result.register_hook(lambda _: setattr(self, "_keys_BT", keys_BT))  # type: ignore[no-untyped-call]
         return result
 

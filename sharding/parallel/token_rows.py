@@ -30,7 +30,7 @@ class TokenRows:
     def vectors(self, rows: Tensor, changes_KD: Tensor) -> Tensor:
         """Return what is added to these rows of the embedding's slice."""
         numbers, places = self._on(changes_KD.device)
-        return (rows.to(places.device)[..., None] == places).to(changes_KD.dtype) @ changes_KD[numbers]
+        return rows.to(places.device)[..., None].eq(places).to(changes_KD.dtype) @ changes_KD[numbers]
 
     def add_logits(self, logits: Tensor, x: Tensor, changes_KD: Tensor) -> Tensor:
         """Return the logits [..., V] of the inputs [..., D] with the changes. Without gradients, in place."""

@@ -11,10 +11,7 @@ from orchestrator.installation.run_configs import RUN_CONFIGS
 from tests.hub import real_model
 from tests.orchestrator.data.chat.models import smollm
 
-pytestmark = [
-    pytest.mark.system,
-    pytest.mark.long,
-]  # tests/integration/test_new_tokens.py has the same with a tiny model
+pytestmark = [pytest.mark.system, pytest.mark.long]
 
 
 def test_the_answers_of_the_export_end_by_themselves(tmp_path):

@@ -44,7 +44,7 @@ def _call(given: object) -> dict[str, Any]:
         raise ValueError("a call of a tool without a 'name'")
     if given.keys() == {"name"}:
         return dict(given)
-    arguments = next((function[key] for key in _ARGUMENTS if function.get(key) not in (None, "", "null")), {})
+    arguments: object = next((function[key] for key in _ARGUMENTS if function.get(key) not in (None, "", "null")), {})
     arguments = parsed(parsed(arguments, '{"'))  # some programs encode them twice
     if not isinstance(arguments, Mapping):
         raise ValueError("a call of a tool whose arguments are no JSON object")

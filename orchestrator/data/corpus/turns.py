@@ -80,7 +80,7 @@ def _turn(given: Mapping[str, Any], where: str, remarks: Remarks) -> list[Turn]:
     content, marks = turn.get("content", turn.get("value")), marks_in(turn)
     calls = [turn[key] for key in _CALLERS if not is_empty(turn.get(key))][:1]
     others = {key: one for key, one in turn.items() if key not in _READ_KEYS and one != []}
-    results = []
+    results: list[Turn] = []
     if _speaker(turn) in _CALLERS and not calls:
         content, calls = "", [content]
     elif role == "tool" and _is_data(content):

@@ -188,7 +188,8 @@ def _read_template(source: str) -> dict[str, str]:
         if source.endswith(TEMPLATE_ENDINGS) or (path is not None and os.path.isfile(path)):
             content = read_whole(source)
             config = _json_object(source, "the file", lambda _: content) if source.endswith(".json") else {}
-            found = _templates(source, config, {}.get if config else {"chat_template.jinja": content}.get)
+            files = {} if config else {"chat_template.jinja": content}
+            found = _templates(source, config, files.get)
         else:
             found = dict(read_tokenizer(source).templates)
         if "messages" in found.get("default", ""):
