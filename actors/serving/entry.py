@@ -33,6 +33,7 @@ from actors.serving.requests import (
 )
 from actors.serving.route_choice import DOUBLING_ROUTES, fastest_route
 from actors.steps.consensus.timeline import step_of
+from actors.steps.schema.digest import digest
 from sharding.generation.batch import BLOCK, NO_MATCH, NO_TOKEN, NOT_FINITE, Score
 
 GRACE_TICKS = 2
@@ -199,7 +200,8 @@ class Entry:
         """Open a route for an answer that has none, or let it wait, or refuse it."""
         context, replicas = self._context, self._replicas
         waited = context.ticks - answer.since
-        patience = TIMEOUT_TICKS if answer.ids or answer.lacks_tokenizer else PATIENCE_TICKS
+        is_queued = answer.queued_at is not None  # a link that breaks for a second must not empty the queue
+        patience = TIMEOUT_TICKS if answer.ids or is_queued or answer.lacks_tokenizer else PATIENCE_TICKS
         is_late = waited > patience or answer.attempts >= MAX_ROUTES
         is_unkept = context.setup.trains and answer.version not in self._asked_versions
         if not answer.round and (is_unkept or replicas.awaited(answer.version, replicas.round + 1)):
@@ -210,12 +212,18 @@ class Entry:
             self._enqueue(answer)
         elif is_late:
             self._refuse(answer, self._obstacle(answer) or self._no_route(answer))
+            if is_queued and replicas.missing_stage():  # those behind it have waited for that stage just as long
+                for other in self.answers.values():
+                    if other.is_waiting:
+                        other.is_waiting, other.queued_at, other.since = False, None, answer.since
+                        other.refusals.clear()
         elif route:
             if answer.ids or not awaited - replicas.unresponsive or waited >= GRACE_TICKS:
                 self._open(answer, route)
         elif not answer.ids:
             have_answered = not awaited or replicas.unserved_stage()
-            if have_answered and (obstacle := self._obstacle(answer)) is not None:
+            obstacle = self._obstacle(answer) if have_answered else None
+            if obstacle is not None and not (is_queued and obstacle.reason is Reason.STAGE_MISSING):
                 self._refuse(answer, obstacle)
             elif have_answered or waited >= GRACE_TICKS:
                 self._try_other_version(answer)
@@ -440,7 +448,9 @@ class Entry:
                 answer.suspects |= blamed
                 self._reroute(answer)
         self._place_all()
-        self._try_queue()
+        # Two entries that always tried together could each take the room at one hop, and be refused at the other.
+        if digest((context.me, context.ticks))[0] % 2:
+            self._try_queue()
 
     def _standing_still(self, answer: Answer, attempt: Attempt) -> set[str]:
         """Return the hops because of which a route should be replaced."""

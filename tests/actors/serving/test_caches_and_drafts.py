@@ -77,6 +77,22 @@ def test_requests_wait_for_room_in_their_order_and_growing_answers_all_end():
     assert world.streams[99].replies[0].state.max_context == 320
 
 
+def test_two_entries_that_want_the_same_room_at_the_same_time_both_get_it():
+    world = World([1, 1], cache_bytes=400)
+    world.finish(*(streams := [world.ask(name, CHAT) for name in world.nodes]), seconds=20)
+    assert [len(one.ids) for one in streams] == [10, 10]
+
+
+@pytest.mark.parametrize(("seconds", "reason"), [(3, None), (99, Reason.STAGE_MISSING)])
+def test_the_queue_waits_for_a_lost_stage_as_long_as_an_answer_does(seconds, reason):
+    world = World([1, 1], cache_bytes=400)
+    streams = [world.ask("s0r0", CHAT) for _ in range(4)]
+    world.run(9, lambda: streams[0].ids)
+    world.break_link("s0r0", "s1r0", seconds)
+    world.finish(*streams, seconds=30)
+    assert {one.refusal and one.refusal.reason for one in streams} == {reason}
+
+
 def test_the_queue_has_a_length_and_a_deadline(monkeypatch):
     monkeypatch.setattr(entry, "QUEUE_S", 2.0)
     world = World([1, 1], cache_bytes=500, max_requests=2)

@@ -188,6 +188,7 @@ def test_under_random_faults_each_answer_is_right_or_refused_and_nothing_is_left
         if asked and rng.random() < 0.5:  # the next turn of a chat, or an edited one
             name, before, stream = rng.choice(asked)
             request = Request((*before.prompt, *stream.ids, 7)[: rng.choice([100, 380])], rng.randint(1, 40))
+        name = name if world.nodes[name].is_running else "s0r0"  # a request at a dead entry shows nothing
         asked.append((name, request, world.ask(name, request, key)))
         if dice < 0.15:
             world.after(rng.random(), world.handle, name, Cancelled(key))
