@@ -19,6 +19,7 @@ from actors.participant.checkpoints import RunCheckpoints, check_store, commit_c
 from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import CheckpointCompleted, CheckpointsNotListed
 from actors.steps.core import effects, events
+from actors.steps.core.step_state import SavedStates
 from checkpoint.catalog import catalog
 from checkpoint.commit import commit, finalize_stage
 from checkpoint.config import CheckpointConfig
@@ -204,7 +205,8 @@ def opened(here: ParticipantSpec) -> Told:
     heard: list[events.Event] = []
     reported: list[RunEvent] = []
     decision, view = SimpleNamespace(slot=31, held_before=(), assignments={}), SimpleNamespace(number=4)
-    context = SimpleNamespace(decision=decision, view=view, setup=SimpleNamespace(layers=None))
+    step = {"step": 11, "step_id": 32, "saved": SavedStates(), "best": None}
+    context = SimpleNamespace(decision=decision, view=view, setup=SimpleNamespace(layers=None), **step)
     participant: Any = SimpleNamespace(context=context)
     return Told(RunCheckpoints(here, participant, heard.append, reported.append, RECORDS), heard, reported)
 
