@@ -180,7 +180,7 @@ RULES: dict[type[Message], Rule | None] = {
     membership.RequestDenied: None,
     membership.Abort: None,
     membership.RaiseLevel: None,
-    membership.GrantPardon: None,
+    membership.GrantPardon: check_error,
     membership.LevelNeeded: None,
     pipeline.Forward: _forward,
     pipeline.Backward: _backward,

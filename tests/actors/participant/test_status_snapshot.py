@@ -69,7 +69,7 @@ class Context:
     view: CommittedView
     proofs = proofs_of("p0")
     plan = SimpleNamespace(losses=())
-    step = 7
+    step = step_id = 7
     decision = SimpleNamespace(convicted=(), newest_checkpoint=(0, 4), assignments={}, level=10)
     setup = SimpleNamespace(hosted=False)
     peers = SimpleNamespace(reachable=())
