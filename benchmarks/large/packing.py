@@ -12,12 +12,14 @@ from statistics import median
 import numpy as np
 
 from actors.interface.counted_tokens import StepSamples, trimmed
+from actors.shards.shard import Shard
 from actors.steps.core.shard_jobs import Job, JobKind, Purpose
-from benchmarks.cheating.plain_run import new_shard
+from benchmarks.cheating.checked_run import settings_of
 from orchestrator.data.config import DataConfig
 from orchestrator.data.samples.source import OpenTokens
 from orchestrator.simulation.runtime.numpy_model import base_spec
 from sharding.config import ModelConfig
+from sharding.engine.engine import StageEngine
 from sharding.train_config import TrainConfig
 
 MODEL = ModelConfig(vocab_size=256, hidden_size=576, num_layers=2, num_heads=9, num_kv_heads=3, intermediate_size=1536)
@@ -41,7 +43,8 @@ def _epoch(data: DataConfig, *, trims: bool) -> _Epoch:
     found = OpenTokens(data, train)().description
     train = replace(train, num_microbatches=found.samples)
     spec = replace(base_spec(2, 1), model=MODEL, train=train)
-    samples, (first, last) = StepSamples(OpenTokens(data, train)(), train), (new_shard(spec, one) for one in range(2))
+    samples = StepSamples(OpenTokens(data, train)(), train)
+    first, last = (Shard(one, 0, StageEngine(settings_of(one))) for one in map(spec.serving, range(2)))
     loss, sent, began = 0.0, 0, time.process_time()
     for index in range(found.samples):
         job, tensors = (

@@ -7,7 +7,9 @@ import contextlib
 import sys
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 
+from actors.shards.stage_weights import Prepared, StageWeights
 from benchmarks.large.shapes import shape_of, write_config
 from benchmarks.testbed.virtual_steps import STEPS, virtual_steps
 from benchmarks.wan.sized_engine import SizedEngine
@@ -45,18 +47,23 @@ def _fewest(folder: Path, shape: str) -> RunPlan:
     return planned(folder, shape, MOST_HOMES, *LARGE_STEP)
 
 
+async def _no_weights(weights: StageWeights) -> Prepared:
+    return Prepared(weights._spec)
+
+
 def _virtual_error(plan: RunPlan) -> float:
     """Let whole participants send messages of the true sizes, with devices that take the planned time."""
     layout, config, replicas = plan.best.layout, plan.chosen, plan.best.step.replicas
     spec, home = base_spec(layout.stages, 1), plan.participants[0].connection
     train = replace(layout.applied_to(config.train), steps=STEPS, validate_every=0, local_snapshot_interval=0)
-    model = replace(
-        config.model, lora_rank=1, lora_targets=["q_proj"], frozen="model"
-    )  # single replicas do not average
+    model = replace(config.model, lora_rank=1, lora_targets=["q_proj"])  # single replicas do not average
     cut = replace(spec.layout, layers_per_stage=list(layout.layers))
     spec = replace(spec, model=model, train=train, layout=cut, codec=config.codec, mesh=config.mesh)
     quality = Quality(home.delay_s, 0.0, up_bytes_per_s=home.up)
-    with RuntimeWorld(0, [1] * layout.stages, spec, quality, 1.0, engine=SizedEngine) as world:
+    with (
+        patch.object(StageWeights, "frozen", _no_weights),
+        RuntimeWorld(0, [1] * layout.stages, spec, quality, 1.0, engine=SizedEngine) as world,
+    ):
         world.speeds = {f"s{one.stage}r0": 1 / one.microbatch_s for one in replicas}
         return abs(
             plan.best.forecast.seconds / virtual_steps(world, 2 * STEPS * plan.best.forecast.seconds).seconds - 1

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import os
 import stat
@@ -61,6 +62,7 @@ def survives_a_cut_at(write):
         def sync(handle):
             if stat.S_ISREG((found := os.fstat(handle)).st_mode) and next(writes) == write:
                 os.ftruncate(handle, max(0, found.st_size - 7))
+                world.invariants.not_saved(world.named(asyncio.get_running_loop().name).peer)  # it may be a vote
                 power_cut(world)
                 raise ProcessKilledError
 

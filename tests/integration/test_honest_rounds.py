@@ -12,8 +12,9 @@ from actors.steps.core.setup import ConsensusConfig
 from benchmarks.cheating import checked_run
 from benchmarks.cheating.full_rounds import EightSamples
 from sharding.config import AveragingConfig, CodecConfig
+from tests.sharding.support.engines import one_rank  # noqa: F401 (a fixture)
 
-pytestmark = [pytest.mark.slow, pytest.mark.long]
+pytestmark = [pytest.mark.slow, pytest.mark.long, pytest.mark.usefixtures("one_rank")]
 
 ROUNDS = AveragingConfig(32, 4, growth=0.0)
 

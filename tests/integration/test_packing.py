@@ -27,6 +27,7 @@ from sharding.config import CodecConfig
 from sharding.model.interface import PassContext
 from sharding.model.stage import whole_model
 from tests.sharding.pretrained.models import save_model
+from tests.sharding.support.engines import one_rank  # noqa: F401 (a fixture)
 
 
 def conversations(lengths, seq_len):
@@ -79,6 +80,7 @@ class ShortRows(checked_run.SourceCode):
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("one_rank")
 @pytest.mark.parametrize(("codec", "error"), [("dense", 1e-5), ("quantized", 1e-3), ("transform", 2e-2)])
 def test_a_mesh_that_checks_all_work_sends_no_padding_and_has_the_losses_of_padded_rows(codec, error, monkeypatch):
     monkeypatch.setattr(checked_run, "SourceCode", ShortRows)

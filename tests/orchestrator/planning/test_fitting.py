@@ -17,14 +17,13 @@ FOR_70B = {
     "model.frozen": "nf4",
     "local.activation_checkpointing": "true",
     "codec.name": "transform",
-    "codec.ratio": "4",
 }
 
 
 def test_three_homes_fit_70b_without_a_calibration(tmp_path):
     plan = planned(tmp_path, "llama-3.3-70b", 3)
     assert plan.traffic_settings == FOR_70B and any("model.frozen=nf4" in note for note in notes(plan))
-    assert not any("ratio=8" in one.settings for one in plan.changes)
+    assert plan.chosen.codec.ratio == 4 and not any("ratio=8" in one.settings for one in plan.changes)
     assert list(without_splitting(plan)) == ["No single one of these machines can hold the model."]
 
 
