@@ -22,6 +22,7 @@ from orchestrator.planning.run_plan import RunPlan
 from orchestrator.simulation.network import Quality
 from orchestrator.simulation.runtime.numpy_model import base_spec
 from orchestrator.simulation.runtime.world import RuntimeWorld
+from sharding.plan.codec_steps import CodecSteps
 
 CLUB = str(RUN_CONFIGS / "club.yaml")
 LARGE_STEP = ("train.num_microbatches=64", "train.microbatch_size=1")
@@ -62,6 +63,7 @@ def _virtual_error(plan: RunPlan) -> float:
     quality = Quality(home.delay_s, 0.0, up_bytes_per_s=home.up)
     with (
         patch.object(StageWeights, "frozen", _no_weights),
+        patch.object(CodecSteps, "checks", lambda steps, step: False),  # only the first step would
         RuntimeWorld(0, [1] * layout.stages, spec, quality, 1.0, engine=SizedEngine) as world,
     ):
         world.speeds = {f"s{one.stage}r0": 1 / one.microbatch_s for one in replicas}

@@ -75,6 +75,10 @@ class SizedEngine:
         values *= len(self.counted)  # as parts are judged by their size
         return values
 
+    def keep_gradient(self) -> float:
+        """Return a sum of squares. A single replica exports no gradient."""
+        return 1.0
+
     def export_round(self, step: int, length: int, out: Array | None = None) -> Array:
         """Return the same."""
         return self.export_gradient(out)
@@ -83,9 +87,9 @@ class SizedEngine:
         """Forget what was counted."""
         self.counted.clear()
 
-    def apply(self, average: Array, clip_factor: float, step: int) -> None:
+    def apply(self, average: Array | None, clip_factor: float, step: int) -> None:
         """Keep the average's hash."""
-        self._hash = digest(average).hex()
+        self._hash = str(step) if average is None else digest(average).hex()
         self.discard()
 
     def apply_round(self, average: Array, step: int, length: int, learn: bool = True) -> None:

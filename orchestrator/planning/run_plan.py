@@ -11,11 +11,16 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.planning.fitting import chosen_settings, fitted, with_type
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, PlannedLayout, RunLayout
 from orchestrator.planning.layouts.placement import PlacementSearch
-from orchestrator.planning.layouts.search import best_estimates, find_layouts
+from orchestrator.planning.layouts.search import find_layouts
 from orchestrator.planning.layouts.stage_costs import StageCosts, extra_rounds
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.steps.connections import HomeConnection
-from orchestrator.planning.traffic_settings import RATIO_EXCESS, changed_traffic_settings, with_traffic_settings
+from orchestrator.planning.traffic_settings import (
+    RATIO_EXCESS,
+    best_seconds,
+    changed_traffic_settings,
+    with_traffic_settings,
+)
 from orchestrator.planning.unsplit import Unsplit, best_single, whole_replicas
 from orchestrator.telemetry.format.architecture import architecture_lines
 from sharding.codecs.formats import Direction, message_format
@@ -198,7 +203,9 @@ def plan_run(
     typed = config if given is None else with_type(config, participants, given)
     participants = machines = in_bf16 if in_bf16 and typed is not config else participants
     if given is not None:
-        fitting = fitted(typed, machines, given, lambda one: best_estimates([one], machines)[0])
+        fitting = fitted(
+            typed, machines, given, lambda one: best_seconds(one, machines, total / step_tokens(config), kept)
+        )
     traffic = with_traffic_settings(fitting, participants, total / step_tokens(config), kept)
     forecasts = LayoutForecasts(traffic, participants)
     layouts = find_layouts(traffic, participants)

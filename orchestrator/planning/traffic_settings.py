@@ -42,6 +42,13 @@ def with_traffic_settings(
     return min(fast, key=lambda one: (one.averaging.interval, -one.averaging.bits, one.codec.ratio))
 
 
+def best_seconds(
+    config: RunConfig, participants: Sequence[PlannedParticipant], steps: float, kept: Collection[str] = ()
+) -> float:
+    """Return about how long a step takes with the best way to average; infinity if no layout fits."""
+    return min(best_estimates(list(_averagings(config, steps, kept)), participants))
+
+
 def _has_free_ratio(config: RunConfig) -> bool:
     """A pretrained model pays far more for a higher ratio, so its user decides."""
     return config.codec.name == "transform" and not config.model.is_pretrained
