@@ -116,7 +116,9 @@ def check_pretrained(config: RunConfig) -> None:
     if model.trained_tokens and not model.lora_rank:
         raise ConfigError("model.trained_tokens needs model.lora_rank: without LoRA, all rows are trained anyway.")
     if model.lora_dropout and not model.lora_rank:
-        raise ConfigError("model.lora_dropout needs model.lora_rank: only the inputs of adapters are dropped.")
+        raise ConfigError(
+            f"model.lora_dropout={config.model.lora_dropout} needs model.lora_rank: it acts only on adapters."
+        )
     if 0 < model.sliding_window < length and not config.train.auto_seq_len:
         raise ConfigError(
             f"The model attends only to the last {model.sliding_window} tokens, and the own decoder has no sliding "

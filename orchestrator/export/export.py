@@ -35,8 +35,8 @@ from sharding.pretrained.hub import CONFIG
 
 DTYPES = {"auto": "", ORIGINAL: ORIGINAL, "fp32": "float32", "bf16": "bfloat16", "fp16": "float16"}
 SHARD_BYTES = 2_000_000_000
-SAMPLING = ("temperature", "top_p", "top_k", "min_p", "typical_p")
-"""transformers refuses to save these generation settings without `do_sample`, where they have no effect."""
+KEPT_SAMPLING = ("do_sample", "temperature", "top_p", "top_k", "min_p", "typical_p")
+"""Generation settings that are kept only if the model samples. Otherwise transformers refuses to save them."""
 TRANSFORMERS_VERSION = "4.46.0"
 """The release whose keys config.json has. Without a version, transformers 4.57 wrongly calls the tokenizer
 incorrect."""
@@ -135,7 +135,7 @@ def _model_configs(saved: SavedModel, dtype: str, is_tied: bool) -> dict[str, di
         "eos_token_id": ends[0] if len(ends) == 1 else ends or None,
     }
     recommended = base_file(saved.base, GENERATION_CONFIG)
-    unused = ("_from_model_config", *(() if recommended.get("do_sample") else SAMPLING))
+    unused = ("_from_model_config", *(() if recommended.get("do_sample") else KEPT_SAMPLING))
     generation = {key: value for key, value in recommended.items() if key not in unused}
     tokens["transformers_version"] = original.get("transformers_version") or TRANSFORMERS_VERSION
     padding = model.pad_token_id if model.pad_token_id >= 0 else next(iter(ends), None)
