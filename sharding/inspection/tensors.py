@@ -14,7 +14,7 @@ from sharding.architecture import EXPERT, LAYER, Role, TensorSpec
 from sharding.generic.experts import MATRICES, is_fused, is_transposed
 from sharding.generic.library import UnfitModelError
 
-ROUTER_CLASS = re.compile(r"Router|TopKGating|Mo[eE]Gate")
+ROUTER_CLASS = re.compile(r"(Router|TopKGating|Mo[eE]Gate)$")
 READ_BY_KERNELS = ("out_proj", "x_proj", "dt_proj")
 """Mamba's kernels read the weights of these linear layers without calling them, so an adapter would have no effect."""
 

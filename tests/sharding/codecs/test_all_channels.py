@@ -174,7 +174,8 @@ def test_replicas_newcomers_and_both_sides_calibrate_alike_and_train_as_the_refe
             losses[-1] += 0 if repeated else result.loss * weight
         for spec, engines in zip(specs, stages, strict=True):
             total = sum(
-                one.export_calibration() if steps.calibrates(step) else one.export_gradient() for one in engines
+                one.calibration.export_calibration() if steps.calibrates(step) else one.export_gradient()
+                for one in engines
             )
             assert (len(total) == calibration_values(EIGHT, model, spec.stage)) == steps.calibrates(step)
             for engine in engines:
