@@ -117,8 +117,15 @@ class WorkPhase(Phase):
             slot.proposal = result
             return LeaderPhase.VOTE
         if not self._context.failed:
-            slot.pause(PauseReason.STAGE_MISSING, result.reason)
+            slot.pause(PauseReason.STAGE_MISSING, result.reason + self._while_loading(stages))
         return self.name
+
+    def _while_loading(self, stages: list[int]) -> str:
+        """Return the usual cause of a pause at the start of a fine-tuning: a large model loads for up to hours."""
+        context = self._context
+        here = {one.stage for one in context.view.members if one.peer_id in context.peers.reachable}
+        is_start = context.step == context.setup.first_commit and context.setup.model.is_pretrained
+        return "; its members may still be getting the model's weights" if is_start and here >= set(stages) else ""
 
     def _advance(self) -> LeaderPhase:
         """Plan what is missing; average when nothing is."""
