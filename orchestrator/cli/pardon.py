@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from dataclasses import replace
 from functools import partial
 
@@ -10,8 +9,8 @@ from rich.console import Console
 
 from actors.interface.status import MeshStatus
 from actors.steps.consensus.pardon import PARDONS_LEVEL, Pardon
-from orchestrator.cli.upgrade import CONFIRM_S, LOOK_S
 from orchestrator.config.run_config import ConfigError
+from orchestrator.run.owner_orders import give_order
 from orchestrator.run.run_connection import connect, load_owner
 from orchestrator.telemetry.incidents.incident import names
 
@@ -33,13 +32,12 @@ def pardon(run_id: str, name: str, address: str, owner: str, console: Console) -
         status, run_id = connection.status(), connection.run_id
         order = pardon_for(status, name)
         order = replace(order, signature=load_owner(run_id, owner, "pardon a member", status).sign(order.text(run_id)))
-        deadline = time.monotonic() + CONFIRM_S
-        while not (status := connection.status()).level or order.peer in status.convicted_peers:
-            if time.monotonic() > deadline:
-                say(f"The pardon is given, and waits for the round to end. Check with `tessera status {run_id}`.")
-                return 1
-            if actor := connection.actors().get(status.observer):  # each time, since a voter that restarts forgets it
-                actor.pardon.remote(order)
-            time.sleep(LOOK_S)
+        if not give_order(
+            connection,
+            lambda actor: actor.pardon.remote(order),
+            lambda now: bool(now.level) and order.peer not in now.convicted_peers,
+        ):
+            say(f"The pardon is given, and waits for the round to end. Check with `tessera status {run_id}`.")
+            return 1
     say(f"{name} is pardoned, and takes part again by repeating the command on that machine.")
     return 0

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from dataclasses import replace
 from functools import partial
 
@@ -11,10 +10,9 @@ from rich.console import Console
 from actors.interface.status import MeshStatus
 from actors.steps.consensus.level_order import LevelOrder
 from orchestrator.config.run_config import ConfigError
+from orchestrator.run.owner_orders import give_order
 from orchestrator.run.run_connection import connect, load_owner
 from orchestrator.telemetry.incidents.incident import names
-
-CONFIRM_S, LOOK_S = 120.0, 1.0
 
 
 def obstacle(status: MeshStatus, *, without_absent: bool) -> str:
@@ -48,13 +46,10 @@ def upgrade(run_id: str, address: str, owner: str, console: Console, *, raises: 
             raise ConfigError(why_not)
         order = LevelOrder(status.level + 1, without_absent)
         order = replace(order, signature=load_owner(run_id, owner, "raise the level", status).sign(order.text(run_id)))
-        deadline = time.monotonic() + CONFIRM_S
-        while (status := connection.status()).level < order.level:
-            if time.monotonic() > deadline:
-                say(f"The order is given, and waits for the round to end. Check with `tessera upgrade {run_id}`.")
-                return 1
-            if actor := connection.actors().get(status.observer):  # each time, since a voter that restarts forgets it
-                actor.raise_level.remote(order)
-            time.sleep(LOOK_S)
+        if not give_order(
+            connection, lambda actor: actor.raise_level.remote(order), lambda now: now.level >= order.level
+        ):
+            say(f"The order is given, and waits for the round to end. Check with `tessera upgrade {run_id}`.")
+            return 1
         say(f"Run {run_id} goes on at level {order.level}.")
     return 0
