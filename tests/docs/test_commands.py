@@ -22,12 +22,13 @@ from checkpoint.retention import RetentionPolicy, clean_up
 from checkpoint.storage.store import Store
 from orchestrator.cli.arguments import parse_arguments
 from orchestrator.cli.main import main
-from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
 from orchestrator.export.places import find_checkpoint
 from orchestrator.run import driver, reference_driver
+from orchestrator.serving.served_config import served_config
 from tests.checkpoint.support.small_checkpoint import save
 from tests.docs.pages import GUIDES, REFERENCE, ROOT, blocks, examples, tessera_arguments, write_texts
+from tests.orchestrator.export.runs import base_model
 
 NEED_THE_HUB = ("finetune.yaml", "club.yaml")
 FOLDERS = ("cluster_configs", "docs", "scripts")
@@ -97,7 +98,7 @@ def parse(command: str) -> None:
         elif getattr(options, "config", None) and options.config.endswith(NEED_THE_HUB):
             assert Path(options.config).exists()
         elif options.command == "serve":  # its model is on the Hub, or of a real training
-            load(None, options.set)
+            served_config(base_model("qwen2.5", num_hidden_layers=8), None, options.set)
         elif hasattr(options, "dry_run"):
             assert main([*arguments, "--dry-run"]) == 0
     elif words[0] == "ray":
