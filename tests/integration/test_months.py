@@ -46,7 +46,7 @@ def finish(world: MonthsWorld) -> None:
 def test_a_drawn_world_holds(seed):
     """In seeds 13 and 38, members once differed about whose store still fails, and nobody completed a checkpoint."""
     world = play(story_of(seed))
-    assert world.step >= story_of(seed).steps or world.step == world.newest.best.last_commit
+    assert world.step >= story_of(seed).steps or 0 < world.step == world.newest.best.last_commit
 
 
 def test_a_stop_at_a_commit_whose_snapshot_is_due_writes_it_once():

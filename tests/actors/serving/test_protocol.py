@@ -202,7 +202,7 @@ def test_under_random_faults_each_answer_is_right_or_refused_and_nothing_is_left
             for one in names:
                 world.after(rng.random() * 0.05, lambda one=one, now=version: world.change(one, newest=now, held=now))
         world.run(0.1 + rng.random() * 0.5)
-    world.run(100)
+    world.run(50)  # with seed 64, the queue of long answers takes over 40 s
     asked = [(request, stream) for name, request, stream in asked if world.nodes[name].is_running]
     for request, stream in asked:
         assert stream.has_ended
