@@ -18,6 +18,7 @@ import pytest
 
 from benchmarks.testbed.cluster import BenchCluster
 from orchestrator.run.local.local_cluster import LocalCluster, use_token
+from orchestrator.run.local.ray_without_dashboard import WITHOUT_STATISTICS
 from tests.system.fork_server import ADDRESS, FORKED, fork_server
 from tests.system.ray_watch import failing_without, ray_servers
 
@@ -44,12 +45,6 @@ SMALL = [
 """A model that trains in seconds."""
 PACED = ["emulate.allow=true", "emulate.tokens_per_s=300"]
 """For runs that train while a test does something else, so that they leave the cores to it."""
-WITHOUT_STATISTICS = {
-    "RAY_enable_metrics_collection": "0",
-    "RAY_task_events_report_interval_ms": "0",
-    "RAY_event_stats": "0",
-}
-"""Each of Ray's processes would report them all the time. test_ray_job.py reads them from a cluster of its own."""
 HANGS_S = 1200.0
 """What takes longer hangs. Nothing that works takes as long, however busy the machine is."""
 

@@ -31,6 +31,7 @@ from actors.interface.errors import reason
 from actors.shards.priority import NO_MEMORY_MONITOR, NORMAL_PRIORITY, shard_environment
 from orchestrator.installation.import_path import ROOT
 from orchestrator.run.local.ray_privacy import private_api_server
+from orchestrator.run.local.ray_without_dashboard import only_what_actors_need
 from sharding.parts import REGISTERED
 
 _SOURCES = "TESSERA_CLUSTER_SOURCES"
@@ -209,7 +210,8 @@ def main() -> None:
     terminated = threading.Event()
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
-        with private_api_server(Path(options["temp"], "home")):
+        parts = contextlib.nullcontext() if options["dashboard"] else only_what_actors_need()
+        with private_api_server(Path(options["temp"], "home")), parts:
             ray.init(
                 include_dashboard=options["dashboard"],
                 object_store_memory=options["object_store_mb"] << 20,
@@ -225,8 +227,6 @@ def main() -> None:
         sys.stdout.write(f"{reason(error)}\n")
         sys.stdout.flush()
         return
-    if not options["dashboard"]:
-        _end_monitors()
     signal.signal(signal.SIGTERM, lambda *_: terminated.set())
     sys.stdout.write(f"RAY {ray.get_runtime_context().gcs_address}\n")
     sys.stdout.flush()
@@ -236,17 +236,6 @@ def main() -> None:
         _wait_for_participants(terminated)
         shutil.rmtree(options["temp"], ignore_errors=True)
     ray.shutdown()
-
-
-def _end_monitors() -> None:
-    """End two processes that `ray.init` always starts, and that poll all the time.
-
-    The log monitor sends the output of workers to drivers, which do not show it. The autoscaler has no machines to add.
-    """
-    for process in psutil.Process().children():
-        with contextlib.suppress(psutil.Error):
-            if any(Path(word).name in ("log_monitor.py", "monitor.py") for word in process.cmdline()[:3]):
-                process.kill()
 
 
 def _wait_for_participants(terminated: threading.Event) -> None:
