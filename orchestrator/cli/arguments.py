@@ -8,17 +8,18 @@ from collections.abc import Callable, Sequence
 from typing import TypeAlias
 
 from orchestrator.cli.completion import SHELLS, complete_assignment, complete_run, complete_setting, complete_with
+from orchestrator.cli.overview import OverviewFormatter, grouped_help
 from orchestrator.installation.versions import version_line
 
 Subcommands: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
 
 DESCRIPTION = "Train a language model across machines with ordinary network connections. No machine holds all of it."
 EPILOG = """examples:
-  tessera init                                           write run configs to start from into my-runs/
-  tessera host --config my-runs/club.yaml                fine-tune a model with friends
-  tessera simulate --config my-runs/quickstart.yaml      train eight participants on this machine
-  tessera status --watch                                 in another terminal: follow the newest run
-  tessera config train                                   explain the settings of the section `train`
+  tessera init                                       write configs into my-runs/
+  tessera host --config my-runs/club.yaml            fine-tune with friends
+  tessera simulate --config my-runs/quickstart.yaml  try it on this machine
+  tessera status --watch                             follow the newest run
+  tessera config train                               explain these settings
 
 `tessera COMMAND --help` explains a command and shows an example."""
 OWNER_HELP = "folder with the owner's key (default: where the run created it)"
@@ -32,7 +33,7 @@ def argument_parser() -> argparse.ArgumentParser:
         prog="tessera",
         description=DESCRIPTION,
         epilog=EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
+        formatter_class=OverviewFormatter,
     )
     parser.add_argument("--version", action="version", version=version_line(), help="print versions and exit")
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
@@ -62,6 +63,7 @@ def argument_parser() -> argparse.ArgumentParser:
     _add_verify(commands)
     _add_shares(commands)
     _add_completion(commands)
+    parser.description = grouped_help(parser)
     return parser
 
 
@@ -348,7 +350,10 @@ def _add_ticket_and_join(commands: Subcommands) -> None:
     join.add_argument("--allow-block", default="", metavar="NAME", help="run this installed block without a question")
     join.add_argument("--background", action="store_true", help="go on without this terminal")
     join.add_argument("--service", action="store_true", help="print a systemd unit that joins after each start")
-    for name, text in (("pause", "Let this machine finish its work, and wait."), ("resume", "End a pause.")):
+    for name, text in (
+        ("pause", "Let this machine finish its work, and wait."),
+        ("resume", "Let this machine work again after `tessera pause`. To continue a training, repeat its command."),
+    ):
         command = _add(commands, name, text, f"tessera {name}")
         command.add_argument(
             "run", nargs="?", default="", help="run id (default: all runs that this machine has joined)"
@@ -559,12 +564,12 @@ def _add_export(commands: Subcommands) -> None:
 def _add_trustee(commands: Subcommands) -> None:
     key_example, run_example = "tessera trustee key ada", "tessera trustee run ada s3://bucket/run --owner owner.tk1..."
     approve_example = "tessera trustee approve ada s3://bucket/run"
-    text = "Hold a share of the keys of sealed checkpoints."
+    text = "Act as one of the people whose keys together open sealed checkpoints."
     trustee = _add(commands, "trustee", text, key_example, run_example, approve_example)
     actions = trustee.add_subparsers(dest="action", required=True, metavar="ACTION")
     text = "Make a key unless it exists, and print its public key for checkpoint.trustees or --owner."
     key = _add(actions, "key", text, key_example, "tessera trustee key owner")
-    text = "Give participants the shares of their own layers for a resume or rollback, without asking."
+    text = "Give participants the key shares of their own layers for a resume or rollback, without asking."
     run = _add(actions, "run", text, run_example)
     text = "Show requests to export the whole model, and approve those that you confirm."
     approve = _add(actions, "approve", text, approve_example, "tessera trustee approve ada export.request")
@@ -645,7 +650,7 @@ def _add_grant(actions: Subcommands) -> None:
     grant.add_argument("--tokens", required=True, type=_above_zero(int), metavar="N", help="how many may be scored")
     grant.add_argument("--account", default="", metavar="NAME", help="the API key that may use it (default: none)")
     grant.add_argument("--commit", "--step", type=int, metavar="N", help="default: that which `serve` would take")
-    grant.add_argument("--key", default="", metavar="KEY", help="default: yours in a hosted training, or played ones")
+    grant.add_argument("--key", default="", metavar="KEY", help="default: yours in a hosted training, or local ones")
     grant.add_argument("--file", default="scores.grant", metavar="FILE", help="default: scores.grant")
 
 
@@ -727,7 +732,7 @@ def _add_shares(commands: Subcommands) -> None:
     shares = _add(
         commands,
         "shares",
-        "Divide a model among those who have trained and served it, by their signed records. It moves no money.",
+        "Show each person's contribution to training and serving, from signed records. It moves no money.",
         "tessera shares outputs/1217-093000-otter",
         "tessera shares outputs/1217-093000-otter --amount 1500 --payees payees.csv --csv",
     )

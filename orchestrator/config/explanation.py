@@ -69,5 +69,6 @@ def _table(rows: list[Setting]) -> str:
     lines = ["| setting | default | value | meaning |", "|---|---|---|---|"]
     for setting in rows:
         default = f"`{_text(setting.default)}`" if _text(setting.default) else ""
-        lines.append(f"| `{setting.key}` | {default} | {setting.allowed} | {setting.explanation} |")
+        meaning = setting.explanation.replace("|", r"\|")
+        lines.append(f"| `{setting.key}` | {default} | {setting.allowed} | {meaning} |")
     return "\n".join(lines) + "\n"

@@ -60,3 +60,10 @@ def test_every_file_and_class_in_backticks_exists(page: Path) -> None:
     assert not missing, f"these do not exist: {', '.join(missing)}"
     unknown = sorted(named(page, CLASS) - classes())
     assert not unknown, f"there are no such classes: {', '.join(unknown)}"
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+def test_no_bar_in_a_cell_splits_the_row_of_a_table(page: Path) -> None:
+    for table in re.findall(r"(?:^\|.*\n)+", page.read_text(), re.MULTILINE):
+        head, *rows = table.replace(r"\|", "").splitlines()
+        assert [row for row in rows if row.count("|") > head.count("|")] == []
