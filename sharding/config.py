@@ -205,7 +205,7 @@ class AveragingConfig:
     outer_momentum: Annotated[float, Interval(ge=0, lt=1)] = 0.65
     """Momentum of that step."""
     growth: Annotated[float, Interval(ge=0, le=1_000)] = 0.0625
-    """Keeps rounds short while the loss falls fast: a round has at most one step, and this share of the steps before
+    """Keeps rounds short while the loss falls fast: a round has at most one step, and this part of the steps before
     it. 0: rounds have the full interval from the first step."""
 
     @property

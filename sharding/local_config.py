@@ -27,7 +27,7 @@ class LocalOverride:
     tensor_parallel: Ranks | None = None
     """Tensor parallel ranks."""
     tensor_shares: list[Share] | None = None
-    """Relative shares of the tensor parallel ranks."""
+    """Relative sizes of the tensor parallel ranks."""
     sequence_parallel: bool | None = None
     """Tensor parallel ranks share the tokens between the layers."""
     zero_stage: ZeroStage | None = None
@@ -63,8 +63,8 @@ class LocalConfig:
     """Tensor parallel ranks of one participant. They split each layer, by attention heads and feed-forward columns. A
     participant uses data_parallel x tensor_parallel devices."""
     tensor_shares: list[Share] = field(default_factory=list)
-    """Relative shares of the tensor parallel ranks, for devices of unlike speed or memory. With [2, 1], the first one
-    gets twice as many heads and columns as the second. A rank without a number has 1. If empty, unlike GPUs get shares
+    """Relative sizes of the tensor parallel ranks, for devices of unlike speed or memory. With [2, 1], the first one
+    gets twice as many heads and columns as the second. A rank without a number has 1. If empty, unlike GPUs get parts
     by their speed."""
     sequence_parallel: bool = False
     """Tensor parallel ranks also share norms and the residual stream: each computes some of the tokens there, which

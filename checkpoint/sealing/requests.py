@@ -180,7 +180,7 @@ class Answers:
             self.shares[number] = shares
             self.refusals.pop(number, None)
         elif number not in self.shares:
-            self.refusals[number] = answer if answer.refusal else replace(answer, refusal="its shares are wrong")
+            self.refusals[number] = answer if answer.refusal else replace(answer, refusal="its key shares are wrong")
 
     def collect(self, store: Store) -> None:
         """Count the answers that have come to the store. Raises StoreError."""
@@ -217,7 +217,7 @@ class Answers:
         """Say who has answered what, and who is awaited."""
         terms = self.wanted.terms
         names = dict(enumerate(map(key_name, terms.trustees)))
-        said = [f"{len(self.shares)} of the {terms.threshold} needed trustees have given their shares"]
+        said = [f"{len(self.shares)} of the {terms.threshold} needed trustees have given their key shares"]
         if awaited := [name for number, name in names.items() if number not in self.shares.keys() | self.refusals]:
             said.append(f"no answer from {', '.join(awaited)}")
         said += [f"{names[number]}: {_printable(one.refusal)}" for number, one in sorted(self.refusals.items())]

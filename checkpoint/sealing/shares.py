@@ -87,7 +87,7 @@ class KeySet:
             context = _context(self.terms, self.id, key.writer, key.sealed.layer, key.sealed.commitment)
             share = trustee.decrypt(bytes.fromhex(key.sealed.shares[number]), context)
             if share is None or len(share) != KEY_BYTES or _hash(share) != key.sealed.share_hashes[number]:
-                raise DamagedError(key.index, "has a share that was not sealed for this run, checkpoint and layer")
+                raise DamagedError(key.index, "has a key share that was not sealed for this run, checkpoint and layer")
             shares.append(share)
         return tuple(shares)
 
@@ -104,12 +104,12 @@ class KeySet:
         if len(right) < self.terms.threshold:
             wrong = ", ".join(key_name(self.terms.trustees[number]) for number in sorted(shares.keys() - right.keys()))
             raise SealedError(
-                f"checkpoint {self.id.folder} needs {self.terms.needed}, but has the shares of {len(right)}"
+                f"checkpoint {self.id.folder} needs {self.terms.needed}, but has the key shares of {len(right)}"
                 + (f": those of {wrong} are not for this checkpoint." if wrong else ".")
             )
         used, keys = list(right)[: self.terms.threshold], []
         for place, key in enumerate(self.keys):
             keys.append(Shamir.combine([(number + 1, right[number][place]) for number in used]))
             if commitment(keys[-1]) != key.sealed.commitment:
-                raise DamagedError(key.index, "has shares that do not give its key")
+                raise DamagedError(key.index, "has key shares that do not give its key")
         return tuple(keys)

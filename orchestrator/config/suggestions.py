@@ -65,10 +65,10 @@ OTHER_NAMES = {name: key for key, names in _NAMES.items() for name in names.spli
 """Name without a section -> the setting that means the same."""
 _OTHERWISE = {
     "betas": "Set optimizer.beta1 and optimizer.beta2",
-    "warmup_ratio": "optimizer.warmup_steps takes a number of steps, and no share",
-    "min_lr": "optimizer.min_lr_ratio takes a share of optimizer.lr",
+    "warmup_ratio": "optimizer.warmup_steps takes a number of steps, and no fraction",
+    "min_lr": "optimizer.min_lr_ratio takes a fraction of optimizer.lr",
     "global_batch_size train_batch_size": "A step has train.num_microbatches times train.microbatch_size sequences",
-    "validation_split_percentage": "data.holdout takes a share, such as 0.05",
+    "validation_split_percentage": "data.holdout takes a fraction, such as 0.05",
     "bf16 fp16": "local.dtype takes the name of the type to compute with",
     "report_to": "Every run writes a report, and telemetry.wandb also sends it to Weights & Biases",
     "load_in_4bit load_in_8bit": "model.frozen takes the type of the frozen weights, such as nf4",

@@ -35,7 +35,7 @@ class MixedSource:
     source: str = ""
     """As `data.source`."""
     weight: Annotated[float, Interval(gt=0, le=1e15)] = 1.0
-    """Its share of the samples is its weight over the sum of all, whatever its size."""
+    """Its fraction of the samples is its weight over the sum of all, whatever its size."""
     field: str | None = None
     """In place of `data.field`."""
 
@@ -62,7 +62,7 @@ class DataConfig:
     vocab_size: Annotated[int, Interval(ge=257, le=1_000_000)] = 4096
     """Size of the trained BPE vocabulary. A small corpus gives a smaller one."""
     holdout: Annotated[float, Interval(gt=0, le=0.5)] = 0.05
-    """Share of the samples that are held out for validation."""
+    """Fraction of the samples that are held out for validation."""
     cache: str = ""
     """Folder for tokenised corpora. Empty: `tessera` in the user's cache folder."""
     tokenizer_hash: str = ""

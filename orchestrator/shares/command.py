@@ -73,7 +73,9 @@ def show_shares(
         raise LedgerError(f"The settings in a ledger near {places[0]} are not those of a run: {error!r}") from None
     if not shares and not lineage.problems:
         why = " ".join([*lineage.missing, *[f"Only tokens since {since} count."] * bool(since)])
-        raise LedgerError(f"Run {run.genesis.run_id} has no proven work with a weight, so there are no shares. {why}")
+        raise LedgerError(
+            f"Run {run.genesis.run_id} has no proven work with a weight, so nothing can be divided. {why}"
+        )
     if since:
         notes.insert(0, f"Served tokens count since the statement {since}. Training counts in every period.")
     notes += table.doubts()

@@ -62,7 +62,7 @@ def _ask(options: argparse.Namespace, say: Say) -> int:
     store = _existing(options.store)
     for name in options.answers:
         for answer in post_answers(Path(name).expanduser(), store):
-            said = f"refuses: {answer.refusal.rstrip('.')}" if answer.refusal else "gives its shares"
+            said = f"refuses: {answer.refusal.rstrip('.')}" if answer.refusal else "gives its key shares"
             say(f"Request {answer.request}: {answer.trustee.name} {said}.")
     if not options.answers:
         write_requests(store, path := Path(options.out).expanduser())
@@ -181,4 +181,4 @@ def _confirms(console: Console, say: Say, code: str) -> bool:
     if not can_ask(console):
         say(f"To approve it, repeat this command with --request {code}")
         return False
-    return _agrees(console, "Give the recipient your share of the whole model")
+    return _agrees(console, "Give the recipient your key shares for the whole model")

@@ -176,7 +176,7 @@ class Trustee:
         member = decision.view.member(request.asker)
         self._say(
             f"{self._folder.key.name} gives {member.name if member else request.asker[:12]} of run {request.run} the "
-            f"shares of stage {decision.assignments[request.asker][-1]} of {manifest.id.folder}, "
+            f"key shares of stage {decision.assignments[request.asker][-1]} of {manifest.id.folder}, "
             f"{model.share(layers):.0%} of the model."
         )
         return KeyAnswer.granting(request, self._folder.key, shares)

@@ -29,7 +29,7 @@ def work_table(contributions: Sequence[Contribution], people: Mapping[str, str])
         sum(one.work for one in contributions),
         Table("participant", "key", "stages", box=None, pad_edge=False),
     )
-    for name in ("microbatches", "share of the work", "confirmed by others"):
+    for name in ("microbatches", "part of the work", "confirmed by others"):
         table.add_column(name, justify="right")
     for parts in sorted(lines.values(), key=lambda parts: -sum(one.work for one in parts)):
         work = sum(one.work for one in parts)

@@ -85,7 +85,7 @@ def test_every_tensor_belongs_to_a_layer(tensor: str, layer: int) -> None:
 
 def test_too_few_wrong_and_foreign_shares_open_nothing(sealed, tmp_path: Path) -> None:
     _, _, keys = sealed
-    with pytest.raises(SealedError, match="needs 2 of the trustees ada, bo, cy, but has the shares of 1"):
+    with pytest.raises(SealedError, match="needs 2 of the trustees ada, bo, cy, but has the key shares of 1"):
         keys_of(keys, (2,))
     with pytest.raises(SealedError, match="is no trustee's"):
         keys.shares_of(PrivateKey("ada"))
@@ -164,7 +164,7 @@ def test_answers_count_only_for_their_request_and_a_wrong_trustee_is_named(seale
     files = [b"junk", *(one.to_bytes() for one in (for_other, forged, wrong))]
     mailbox.post(store, mailbox.answers_folder(request.code), [("", data) for data in files])
     answers.collect(store)
-    assert "no answer from ada, cy; bo: its shares are wrong" in str(answers) and not answers.is_refused
+    assert "no answer from ada, cy; bo: its key shares are wrong" in str(answers) and not answers.is_refused
     for trustee in (ada, cy):
         answers.take(KeyAnswer.granting(request, trustee, keys.shares_of(trustee)))
     assert_restores(store, manifest, answers.keys())

@@ -53,7 +53,7 @@ def test_two_of_three_trustees_resume_a_run_on_its_layout_and_on_another_one(tra
         with trained.world(layout, train={"steps": first + 2}) as world:
             trained.serve(world, *numbers)
             assert_resumed(world, first)
-    given = sorted(line.split(" the shares of ")[1].split() for line in trained.said if "run-2" in line)
+    given = sorted(line.split(" the key shares of ")[1].split() for line in trained.said if "run-2" in line)
     assert [words[1] for words in given] == list("00112233")
     percents = [int(words[4].rstrip("%")) for words in given]
     assert sum(percents) == pytest.approx(200, abs=4), "each trustee gives each layer once; the lines round"
@@ -62,7 +62,12 @@ def test_two_of_three_trustees_resume_a_run_on_its_layout_and_on_another_one(tra
 def test_a_resume_fails_and_says_why_unless_enough_trustees_agree_to_its_terms(trained: Training) -> None:
     stranger, longer = PrivateKey("stranger").public, {"steps": 6}
     for changes, policy, numbers, says in (
-        ({"trustee_timeout_s": 30.0}, {}, (1,), "1 of the 2 needed trustees have given their shares; no answer from a"),
+        (
+            {"trustee_timeout_s": 30.0},
+            {},
+            (1,),
+            "1 of the 2 needed trustees have given their key shares; no answer from a",
+        ),
         ({}, {"owners": frozenset({stranger})}, (0, 1), "ada: it does not serve the runs of the owner"),
         ({"threshold": 1}, {}, (0, 1), "other trustees or a lower threshold"),
         ({"trustees": [str(stranger)]}, {}, (0, 1), "other trustees or a lower threshold"),

@@ -35,7 +35,7 @@ class ConsensusConfig:
     votes and another round trip. It has no effect while a third of the voters or more may lie: one liar needs four
     voters."""
     check_share: Annotated[float, Interval(ge=0, le=1)] = 0.0
-    """Share of each member's passes that another replica computes again; 0.02 if strangers take part. With three
+    """Fraction of each member's passes that another replica computes again; 0.02 if strangers take part. With three
     replicas in its stage, a member whose work is wrong is removed. 0: no work is checked, and no sizes are."""
 
 

@@ -248,7 +248,7 @@ class Acceptor:
                 self._wait_for_bytes(_Incoming(sock, join_address(*address[:2]), source))
             else:
                 sock.close()
-                self._refusals.count("too-many-handshakes", "an address opens more connections than its share", source)
+                self._refusals.count("too-many-handshakes", "an address opens too many connections", source)
 
     def adopt(self, sock: socket.socket, address: str, path: Path) -> None:
         """Treat a connection that was made here as one that was accepted: the other side begins to speak."""
@@ -281,7 +281,7 @@ class Acceptor:
         if first not in (_TLS_HANDSHAKE, RELAY_BYTE):
             self._refuse(incoming, "it does not speak TLS" if first else "it sent nothing")
         elif not self._handshakes.take(incoming.source, self._loop.time()):
-            detail = f"{incoming.source} begins more handshakes than its share"
+            detail = f"{incoming.source} begins too many handshakes"
             self._refusals.count("too-many-handshakes", detail, incoming.source)
             self._end(incoming)
         else:

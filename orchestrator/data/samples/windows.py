@@ -150,7 +150,7 @@ def check_split(seq_len: int, holdout: float) -> None:
     """Raise DataError for a length or a held-out share with which no corpus can be divided."""
     if not 0 <= holdout <= _MAX_HOLDOUT:
         raise DataError(
-            f"data.holdout {holdout} is outside [0, {_MAX_HOLDOUT}]; it is the share of windows to validate on."
+            f"data.holdout {holdout} is outside [0, {_MAX_HOLDOUT}]; it is the fraction of windows to validate on."
         )
     if seq_len < 2:
         raise DataError(f"train.seq_len {seq_len} is too short; a sample needs at least 2 tokens.")

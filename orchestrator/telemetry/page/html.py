@@ -22,7 +22,7 @@ TONES = {"finished": "good", "failed": "bad", "stopped": "note"}
 PURPOSES = (("boundary", "boundary-bytes"), ("averaging", "averaging-bytes"), ("control", "control-bytes"))
 PREFERENCES = {
     "margin": ("How much more the chosen answer has gained than the rejected one, times beta.", "{:.3g}"),
-    "accuracy": ("The share of pairs with a positive margin.", "{:.0%}"),
+    "accuracy": ("The fraction of pairs with a positive margin.", "{:.0%}"),
 }
 """The explanation and the format of each figure of a preference tuning."""
 MAX_DEVICE_KINDS = 8

@@ -62,7 +62,7 @@ def test_two_trustees_consent_while_the_export_waits(tessera, sealed, monkeypatc
     assert code == 1 and request in said and "step 2, t0000-c0000000002" in said and ", the run's owner" in said
     assert tessera("ada", "trustee", "approve", "ada", "sealed", "--request", request)[0] == 0
     code, said = tessera("owner", "export", "sealed", "model", "--wait", "1e-9")
-    assert code == 2 and "1 of the 2 needed trustees have given their shares; no answer from bo, cy" in said
+    assert code == 2 and "1 of the 2 needed trustees have given their key shares; no answer from bo, cy" in said
     assert not Path("model").exists()
     monkeypatch.setattr(
         asking.time, "sleep", lambda _: tessera("cy", "trustee", "approve", "cy", "sealed", "--request", request)
