@@ -1,1 +1,9 @@
-"""Gossip membership as a pure state machine: SWIM with Lifeguard and push-pull. See docs/membership.md."""
+"""Gossip membership as a pure state machine: SWIM with Lifeguard and push-pull. See docs/membership.md.
+
+Incarnations start at the Unix time, so a process outranks its predecessor even after a lost disk. A suspect refutes
+with a higher incarnation. Once two verdicts of one accuser were disproved by their subject and a third member, others
+probe for themselves before they believe that accuser. They trust it again over some minutes.
+
+Statements travel with pings and by gossip. A member stops repeating one that it has received eight times. Push-pull
+repairs what that misses: two members compare view hashes, then digests, and exchange only the differences.
+"""

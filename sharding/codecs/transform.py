@@ -1,6 +1,20 @@
 """Sends the first channels of a tensor: what the other side cannot predict of them, with few bits. See docs/codecs.md.
 
 Legend: B batch, T tokens, D hidden size, K channels that are sent.
+
+1. Channels. The receiver fills those that are not sent with fixed vectors for the last three token ids.
+2. Gains. One byte gives each token's size. Its activation is divided by it and its gradient multiplied. Without both,
+   large tokens grow until the training diverges.
+3. Prediction. The sender subtracts learned vectors for the token and its neighbour.
+4. Basis. The rest is sent in its principal directions, with one more bit for each doubling of a coefficient.
+5. Rounding. Values go to Lloyd-Max levels. Each token of a gradient is rotated differently first (EDEN, arXiv
+   2108.08842): a small error that similar tokens have in common stops the training, and a large one that cancels does
+   not.
+6. The sender adds the gradient of the rounding, so the model learns to send what is easy to round. Activations get 65 %
+   of the bits, since their rounding costs most.
+
+With local steps or rounded averages, the sums from which it learns are collected at distances of an eighth of the steps
+so far: at most one round at 32 bits, and 16 rounds at 4.
 """
 
 from __future__ import annotations

@@ -1,1 +1,15 @@
-"""Checking work: signed answers, twins that compute them again, and convictions. See docs/checking_work.md."""
+"""Checking work: signed answers, twins that compute them again, and convictions. See docs/checking_work.md.
+
+The leader marks the first plan of each round. An answer on its routes that claims a local step is dropped, and
+`work-disputed` names the sender. A microbatch that a later plan repeats may meet local steps, so it gets the wider
+tolerance.
+
+In an average, replicas declare the norm of their whole vector. With three or more, a part is refused if it is nearly
+zero or if, for its microbatches and local steps, it exceeds both three times the largest other or recent part and all
+others together. In a grid, a replica knows only the parts of its row and column, and refuses sums that exceed a whole
+stage of those.
+
+With local steps, a part is the replica's fraction of the microbatches times the distance that its weights have moved.
+So the limit also grows with the number of steps in which it has worked. That number comes from the leader's order. In a
+large mesh the replica declares it, and it counts at most up to its microbatches and the round's length.
+"""

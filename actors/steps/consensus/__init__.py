@@ -1,1 +1,19 @@
-"""Paxos for one slot after the other, the committed view, decisions. Its counters are explained in docs/glossary.md."""
+"""Paxos for one slot after the other, the committed view, decisions. Its counters are explained in docs/glossary.md.
+
+paxos.py has the rules that keep decisions safe, and committee.py says who votes. Ballot 0 needs no first phase, so an
+undisturbed step costs one round of votes. All founders report before the first decision, and at most the committee
+signs it. While the leader is silent, members without a vote ask three others for decisions.
+
+Voters sign only a decision's head, about 2 kB. It has the digests of the two parts that grow with the mesh:
+
+- The roster lists members, assignments, tickets, spares and rollbacks. It travels whole up to 32 entries, and otherwise
+  as a change of the one before. A participant that lacks it fetches it in pages, from the sender or another member. It
+  takes no decision before that, so it always knows to whom it may give its state. `decisions.jsonl` and the vote file
+  store a roster only when it changes.
+- The details say what each member counted, measured and signed. Above 32 members only voters get them, and the others
+  get the loss, the norm and totals. A participant that keeps the report fetches them from voters, unless it is a guest.
+
+Endorsements are safe for this reason: once a quorum has accepted a proposal, every other quorum has an honest voter
+that accepted it. That voter endorses another proposal only if a quorum had endorsed it with a later ballot, so there
+can be no first such proposal.
+"""
