@@ -12,7 +12,7 @@ from hypothesis import settings
 from orchestrator.run.local.local_cluster import use_loopback, use_token
 from tests.effort import VARIABLE, by_effort
 
-pytest_plugins = ["tests.checkpoint.support.store_urls"]
+pytest_plugins = ["tests.checkpoint.support.store_urls", "tests.checkpoint.support.seaweed"]
 
 settings.register_profile(
     "tests",

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from actors.interface.config import MeshConfig
 from actors.interface.fault_schedule import Fault
-from actors.interface.listen_address import ListenAddress
+from actors.interface.listen_address import NOWHERE, ListenAddress
 from actors.interface.report_sink import ReportSinkOpener
 from actors.interface.shard_needs import ShardNeeds
 from actors.interface.site import Site
@@ -114,6 +114,11 @@ class ParticipantSpec(ParticipantSections):
         """Name in the Ray dashboard."""
         place = f"stage-{self.stage.index}" if self.stage.assigned else "joins"
         return f"tessera/{self.run_id}/{place}/{self.name}"
+
+    @property
+    def offered_relay_mbps(self) -> float:
+        """What it would relay for others: nothing if they cannot connect to it."""
+        return 0.0 if self.address.advertised_host == NOWHERE else self.mesh.relay_mbps
 
     @property
     def states_folder(self) -> Path:

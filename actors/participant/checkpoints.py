@@ -42,6 +42,7 @@ from checkpoint.retention import RetentionPolicy, clean_up, recent_catalog, remo
 from checkpoint.storage.claim_lease import RENEWAL_S, is_owner, renew
 from checkpoint.storage.holding_marks import HOLDINGS, marks_of, stored_marks, write_marks
 from checkpoint.storage.retry import PATIENT
+from checkpoint.storage.rights import probe_rights
 from checkpoint.storage.run_claims import check_writable, read_claims
 from checkpoint.storage.store import Store
 
@@ -195,7 +196,10 @@ def check_store(spec: ParticipantSpec) -> None:
         return
     try:
         store = Store.open(url)
-        check_writable(store, spec.name)
+        if spec.checkpoint.is_sealed and not store.is_local:
+            probe_rights(store, spec.name)
+        else:
+            check_writable(store, spec.name)
         is_claimed = spec.run_id in read_claims(store)
     except StoreError as error:
         raise StoreUnusableError(f"{spec.name} cannot save checkpoints to checkpoint.url={url}: {error}") from error

@@ -24,10 +24,11 @@ from actors.discovery.own_address import follow_address
 from actors.discovery.rendezvous import Rendezvous, keep_rendezvous
 from actors.faults.log import FaultLog
 from actors.interface.errors import CannotStartError
-from actors.interface.listen_address import AUTO, NOWHERE
+from actors.interface.listen_address import AUTO
 from actors.interface.spec import ParticipantSpec
 from actors.interface.status import MeshStatus, PollAnswer, RunPhase
 from actors.limits.allowance import Allowance, keep_limits
+from actors.limits.store_uploads import share_uplink, upload_meter
 from actors.messaging.peer_links import MeshTransport
 from actors.messaging.receiver import Receiver
 from actors.messaging.registry import build_registry
@@ -111,8 +112,10 @@ class ParticipantProcess:
         self._added: dict[str, str] = {}
         """Host -> `host:port` at which it listens beside loopback."""
         self._adding = asyncio.Lock()
-        relay_mbps = 0.0 if spec.address.advertised_host == NOWHERE else spec.relay_mbps
-        self._own_mbps, relay_mbps = spec.limits.divide_uplink(relay_mbps)
+        self._uploads = upload_meter(spec.limits, spec.offered_relay_mbps, self._spec.folder)
+        self._uploaded_before = self._uploads.total() if self._uploads else 0
+        """Earlier processes of this participant have counted these bytes."""
+        self._own_mbps, relay_mbps = spec.limits.divide_uplink(spec.offered_relay_mbps)
         self._relay_budget = RelayBudget(relay_mbps * 125e3, spec.relay_gb_per_day * 1e9)
         self._runtime: ParticipantRuntime | None = None
         self._gateways: GatewaySocket | None = None
@@ -293,6 +296,8 @@ class ParticipantProcess:
             self._tasks.append(asyncio.create_task(self._leave_on_notice()))
         allowance = Allowance(spec.limits, self._folder.path.parent)
         self._tasks.append(asyncio.create_task(keep_limits(allowance, self._sent_bytes, self.leave)))
+        if self._uploads is not None and self._own_mbps and "://" in spec.checkpoint.url:
+            self._tasks.append(asyncio.create_task(share_uplink(self._uploads, _opened(self._tcp).charge_uplink)))
         if spec.lan_discovery:
             announce = keep_announced(spec.run_id, *self._lan_address, runtime.gossip, self._log.add)
             self._tasks.append(asyncio.create_task(announce))
@@ -339,7 +344,8 @@ class ParticipantProcess:
 
     def _sent_bytes(self) -> int:
         sent = _opened(self._endpoint).transport.sent
-        return sum(sent.by_class.values()) + self._relay_budget.relayed_bytes
+        uploaded = self._uploads.total() - self._uploaded_before if self._uploads else 0
+        return sum(sent.by_class.values()) + self._relay_budget.relayed_bytes + uploaded
 
     async def _watch(self, runtime: ParticipantRuntime) -> None:
         """Write the report if no driver does, and end the process after the run."""

@@ -17,6 +17,7 @@ from actors.interface.counted_tokens import loss_scale, split_labels
 from actors.interface.fault_schedule import Lie
 from actors.interface.seal_terms import seal_terms
 from actors.interface.spec import ParticipantSpec
+from actors.limits.store_uploads import upload_meter
 from actors.shards.cheats import Cheater
 from actors.shards.operations import Answer, Operation, SnapshotFailed, StateWritten
 from actors.shards.recompute import TwinEngine, recompute
@@ -225,7 +226,8 @@ class Shard:
         self._lock = threading.Lock()
         """Held by the thread that uses the engine."""
         self._seal = seal_terms(spec)
-        self._saver = PartSaver(engine, self._lock, self._seal)
+        meter = upload_meter(spec.limits, spec.offered_relay_mbps, spec.folder)
+        self._saver = PartSaver(engine, self._lock, self._seal, meter)
         self._states = StateSaver(spec, engine, self._lock, rank)
         self._kept = KeptGradients(engine)
         self._hashes_at_once = trained_parameters(spec.model, spec.stage) < HASH_AT_ONCE

@@ -160,6 +160,11 @@ class TcpTransport:
         """Reason -> number of refusals."""
         return self._refusals.counts
 
+    def charge_uplink(self, nbytes: int) -> None:
+        """Take bytes that this participant has sent in another way from the rate of its uplink, if that is limited."""
+        if self._shaper is not None:
+            self._shaper.charge(nbytes)
+
     def block(self, peers: set[str], *, incoming: bool = True) -> None:
         """Fault injection: send nothing to these peers, and receive nothing from them if `incoming`.
 

@@ -14,7 +14,7 @@ import uuid
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from checkpoint.format.errors import StoreError
 from checkpoint.storage.atomic_file import fsync_folder, fsync_handle
@@ -29,6 +29,8 @@ NOT_FOUND = (FileNotFoundError, NotADirectoryError, IsADirectoryError)
 PERMANENT_ERRORS = (PermissionError, NotImplementedError)
 """Errors that are not retried."""
 DISK_FULL = (errno.ENOSPC, errno.EDQUOT)
+_NO_CONDITIONS = "tessera_has_no_conditional_writes"
+"""Marks a file system whose service has refused one. fsspec gives the same object to the next store there."""
 
 
 @dataclass(frozen=True)
@@ -41,6 +43,13 @@ class FileInfo:
     """Seconds since 1970 by the store's clock; None when the store does not report it."""
 
 
+class Meter(Protocol):
+    """Keeps uploads within a limit of traffic."""
+
+    def writing(self, fs: Any, nbytes: int) -> contextlib.AbstractContextManager[None]:
+        """Return the context in which a file of this size is written to an fsspec filesystem."""
+
+
 class Store:
     """A folder at a URL. Paths are relative to it, with slashes.
 
@@ -48,15 +57,16 @@ class Store:
         fs: an fsspec filesystem.
         root: path of the folder in it.
         retry: number of attempts and waits after failures.
+        meter: counts and paces what is written, unless the folder is on this machine.
     """
 
-    def __init__(self, fs: Any, root: str, retry: RetryPolicy | None = None) -> None:
+    def __init__(self, fs: Any, root: str, retry: RetryPolicy | None = None, meter: Meter | None = None) -> None:
         protocol = (fs.protocol,) if isinstance(fs.protocol, str) else tuple(fs.protocol)
         self._fs, self._root, self._retry = fs, root.rstrip("/"), retry or RetryPolicy()
-        self._local = "file" in protocol
+        self._local, self._is_s3, self._meter = "file" in protocol, "s3" in protocol, meter
 
     @classmethod
-    def open(cls, url: str, retry: RetryPolicy | None = None) -> Store:
+    def open(cls, url: str, retry: RetryPolicy | None = None, meter: Meter | None = None) -> Store:
         """Open the folder at `url`, a path or any fsspec URL (`file://`, `memory://`, `s3://`). It need not exist yet.
 
         Raises StoreError when the URL is invalid or the package for its filesystem is not installed.
@@ -68,7 +78,7 @@ class Store:
             raise StoreError(f"{url!r} needs a package that is not installed ({error}){hint}.") from None
         except Exception as error:
             raise StoreError(f"{url!r} is not a URL of a folder ({_first_line(error)}).") from None
-        return cls(fs, root, retry)
+        return cls(fs, root, retry, meter)
 
     @property
     def is_local(self) -> bool:
@@ -190,7 +200,8 @@ class Store:
         if not self._local and len(left) > 1 and not any(mark in self._root + "".join(left) for mark in "*?["):
             with contextlib.suppress(Exception):  # all files in one request; if it fails, one by one below
                 self._fs.rm([self._full(path) for path in left])
-                return
+                if not (self._is_s3 and self.exists(left[0])):  # s3fs does not report files that it was refused
+                    return
         for path in left:
             with contextlib.suppress(FileNotFoundError):
                 self._repeat(f"deleting {path}", partial(self._fs.rm_file, self._full(path)))
@@ -213,18 +224,24 @@ class Store:
             data: bytes = file.read(stop - start)
         return data
 
-    def _put_object(self, path: str, data: bytes | bytearray | memoryview) -> None:
-        self._fs.pipe_file(self._full(path), bytes(data))
+    def _put_object(self, path: str, data: bytes | bytearray | memoryview, **options: str) -> None:
+        with self._meter.writing(self._fs, len(data)) if self._meter else contextlib.nullcontext():
+            self._fs.pipe_file(self._full(path), bytes(data), **options)
 
     def _create_object(self, path: str, data: bytes | bytearray | memoryview) -> None:
-        try:
-            self._fs.pipe_file(self._full(path), bytes(data), mode="create")
-        except (OSError, NotImplementedError) as error:
-            if self.exists(path):
+        if not getattr(self._fs, _NO_CONDITIONS, False):
+            try:
+                self._put_object(path, data, mode="create")
                 return
-            if isinstance(error, OSError) and error.errno != errno.ENOSYS:
-                raise
-            self._put_object(path, data)  # the store has no conditional writes
+            except (OSError, NotImplementedError) as error:
+                if isinstance(error, OSError) and error.errno != errno.ENOSYS:
+                    with contextlib.suppress(StoreError):  # only the error of the write names the cause
+                        if self.exists(path):
+                            return
+                    raise
+            setattr(self._fs, _NO_CONDITIONS, True)
+        if not self.exists(path):
+            self._put_object(path, data)
 
     def _put_local(self, path: str, data: bytes | bytearray | memoryview, *, replaces: bool = True) -> None:
         full = self._full(path)

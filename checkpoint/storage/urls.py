@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 from typing import Any
 
+from checkpoint.storage.s3 import SCHEMES, client_options
+
 
 def local_path(text: str) -> str | None:
     """Return the path that a text such as `~/x` or `file:///x` names on this machine; None for any other URL.
@@ -24,5 +26,5 @@ def open_place(text: str) -> tuple[Any, str]:
 
     if (path := local_path(text)) is not None:
         return fsspec.filesystem("file"), os.path.abspath(path)
-    place: tuple[Any, str] = fsspec.core.url_to_fs(text)
+    place: tuple[Any, str] = fsspec.core.url_to_fs(text, **(client_options() if text.startswith(SCHEMES) else {}))
     return place

@@ -30,6 +30,8 @@ spec:
         containers:
           - name: ray-head
             image: tessera:ray2.61.0-cpu
+            envFrom: &bucket # the key for checkpoint.url; see docs/howto/kubernetes.md
+              - secretRef: {name: tessera-bucket, optional: true}
             securityContext: &no-privileges
               allowPrivilegeEscalation: false
               capabilities:
@@ -60,6 +62,7 @@ spec:
           containers:
             - name: ray-worker
               image: tessera:ray2.61.0-gpu
+              envFrom: *bucket
               securityContext: *no-privileges
               ports:
                 - {name: metrics, containerPort: 8080}

@@ -504,6 +504,9 @@ def _add_checkpoints(commands: Subcommands) -> None:
     )
     checkpoints.add_argument("url", help="folder, file:// or s3:// URL")
     checkpoints.add_argument("--verify", action="store_true", help="read every byte and compare it with its checksum")
+    checkpoints.add_argument(
+        "--rights", action="store_true", help="instead, try whether this machine's key can save, overwrite and delete"
+    )
     checkpoints.add_argument("--json", action="store_true", help="print JSON")
 
 

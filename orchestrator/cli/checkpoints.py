@@ -13,8 +13,10 @@ from rich.table import Table
 
 from actors.participant.stored_proofs import PROOF
 from checkpoint.catalog import CatalogEntry, CheckpointState, catalog
+from checkpoint.format.errors import StoreError
 from checkpoint.kept import is_kept, missing_bytes
 from checkpoint.sealing.mailbox import changed_files, run_folder
+from checkpoint.storage.rights import probe_rights
 from checkpoint.storage.store import Store
 from orchestrator.trustee.members import store_named
 from orchestrator.trustee.stored_runs import StoredRuns
@@ -27,6 +29,21 @@ COLOURS = {
     CheckpointState.UNSUPPORTED: "red",
 }
 UNFINISHED = "{} has no manifest. It is still being written, or its run ended before it was complete."
+
+
+def show_rights(url: str, *, as_json: bool, console: Console) -> int:
+    """Print what this machine may do in a store; return 0 if it can save sealed checkpoints, else 1."""
+    store = Store.open(url)
+    found: dict[str, object]
+    try:
+        rights = probe_rights(store, "rights")
+    except StoreError as error:
+        found, text = {"saves": False, "reason": str(error)}, f"This machine cannot save checkpoints there: {error}"
+    else:
+        found = {"saves": True, **vars(rights)}
+        text = f"This machine can save sealed checkpoints there. {rights.risk or 'It cannot overwrite or delete them.'}"
+    console.print(json.dumps(found) if as_json else text, highlight=False, markup=False, soft_wrap=True)
+    return 0 if found["saves"] else 1
 
 
 def show_checkpoints(url: str, *, verify: bool, as_json: bool, console: Console) -> int:

@@ -118,6 +118,10 @@ def _run(options: argparse.Namespace, command_line: str, console: Console) -> in
 
             how = {"raises": options.raises, "without_absent": options.without_absent}
             return upgrade(options.run, options.address, options.owner, console, **how)
+        case "checkpoints" if options.rights:
+            from orchestrator.cli.checkpoints import show_rights
+
+            return show_rights(options.url, as_json=options.json, console=console)
         case "checkpoints":
             from orchestrator.cli.checkpoints import show_checkpoints
 

@@ -7,7 +7,7 @@ pass them on. Each machine keeps the newest one, and starts from it while the ho
 from __future__ import annotations
 
 import json
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
 
@@ -17,6 +17,7 @@ from actors.membership.view import Member
 from actors.participant.storage.state_dir import NOTICE
 from actors.transport.security.identity import Owner, authority_id, is_signed
 from checkpoint.storage.atomic_file import atomic_write
+from checkpoint.storage.s3 import S3Service
 from orchestrator.config.run_config import ConfigError
 from orchestrator.planning.offers import Offer
 from orchestrator.run.participants.invitations import RunData, write_roster
@@ -51,6 +52,8 @@ class Notice:
     """Whether they were cut for activation checkpointing."""
     chosen: str = ""
     """A sentence on the settings that the planner has chosen."""
+    s3: S3Service = field(default_factory=S3Service)
+    """Where the S3 URLs of its settings lead."""
 
     @property
     def local_settings(self) -> list[str]:

@@ -20,7 +20,7 @@ from orchestrator.planning.fitting import choice_sentence
 from orchestrator.planning.offers import Shortfall, cut_stages, fitted_to
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.participants.founding import founding_signature, genesis_of
-from orchestrator.run.participants.guest_store import RESUME, RULES, URL, shared_url
+from orchestrator.run.participants.guest_store import RESUME, RULES, URL, shared_service, shared_url
 from orchestrator.run.participants.invitations import RunData
 from orchestrator.run.participants.run_settings import shared_settings
 from orchestrator.run.participants.site_shares import held_before
@@ -118,6 +118,7 @@ class Gathering:
             in_bf16=config.local.dtype in ("auto", "bf16"),
             recomputes=config.local.activation_checkpointing,
             chosen=choice_sentence(self.config, config),
+            s3=shared_service(settings),
         )
 
 

@@ -13,6 +13,7 @@ import time
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from typing import Any
 
+from actors.limits.upload_meter import UploadMeter
 from actors.shards.storage.live_tensors import LiveTensors
 from checkpoint.catalog import inspect
 from checkpoint.commit import finalize_stage
@@ -60,9 +61,13 @@ class PartSaver:
         engine: of the shard.
         lock: held by the thread that uses the engine.
         seal: for whom parts are encrypted; None for plain ones.
+        meter: counts and paces the uploads; None without a limit of traffic.
     """
 
-    def __init__(self, engine: Any, lock: threading.Lock, seal: SealTerms | None = None) -> None:
+    def __init__(
+        self, engine: Any, lock: threading.Lock, seal: SealTerms | None = None, meter: UploadMeter | None = None
+    ) -> None:
+        self._meter = meter
         self._engine, self._lock, self._seal = checkpoint_state(engine), lock, seal
         self._tensors: dict[Key, LiveTensors] = {}
         """Parts that are being written."""
@@ -89,7 +94,8 @@ class PartSaver:
             result: bytes | CheckpointError
             try:
                 where = PartPlace(CheckpointId(timeline, commit), stage, part, parts, writer)
-                steps = write_in_steps(Store.open(url, PATIENT), where, inventory, tensors, seal=self._seal)
+                store = Store.open(url, PATIENT, self._meter)
+                steps = write_in_steps(store, where, inventory, tensors, seal=self._seal)
                 result = encode(self._drive(key, tensors, steps))
             except Exception as error:  # an error of any store library costs this part, and nothing else
                 result = CheckpointError(describe(error))

@@ -55,6 +55,10 @@ class Shaper:
         self._up.offer(connection)
         self._wake("up", self._up.due_at or 0.0)
 
+    def charge(self, nbytes: int) -> None:
+        """Bytes have used the uplink outside these connections."""
+        self._up.charge(self._loop.time(), nbytes)
+
     def received(self, connection: ShapedConnection, nbytes: int) -> None:
         """Bytes were read; the connection is paused until the downlink has passed them."""
         if not self._down.limited:

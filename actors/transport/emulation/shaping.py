@@ -118,6 +118,10 @@ class UplinkSchedule(Generic[AnyPieceSource]):
             self._in_ready.add(source)
             self._ready[source.shaped_lane].append(source)
 
+    def charge(self, now: float, nbytes: int) -> None:
+        """Let the sources wait for bytes that have used the uplink in another way."""
+        self._bucket.charge(now, nbytes, busy=self._busy)
+
     def forget(self, source: AnyPieceSource) -> None:
         """A source closed."""
         self._last.pop(source, None)

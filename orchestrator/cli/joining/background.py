@@ -67,6 +67,8 @@ After=network-online.target
 [Service]
 ExecStart={command}
 WorkingDirectory={Path.cwd()}
+# A service does not have your shell's variables, such as a bucket's key or HF_TOKEN. Write them into this file.
+EnvironmentFile=-%h/.config/tessera/environment
 # The participant finishes its work, and leaves, before its processes end.
 KillMode=mixed
 TimeoutStopSec=600

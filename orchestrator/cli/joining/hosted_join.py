@@ -187,7 +187,8 @@ class HostedJoin:
     def config(self, notice: Notice, decision: str = "") -> RunConfig:
         """Return the config of this machine's site, with what a notice decides. Raises ConfigError, OSError."""
         founds = any(one.peer_id == self._greeter.identity.peer_id for one in notice.founders)
-        ticket = replace(self.ticket, settings=notice.settings, data=notice.data, decision="" if founds else decision)
+        decision = "" if founds else decision
+        ticket = replace(self.ticket, settings=notice.settings, data=notice.data, decision=decision, s3=notice.s3)
         config = joining_config(ticket, self._folder, [*notice.local_settings, *self.settings])
         check_consent(config.model, self._folder, self.block, self.console)
         if founds:

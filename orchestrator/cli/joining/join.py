@@ -190,6 +190,7 @@ def joining_config(ticket: Ticket, folder: Path, settings: Sequence[str]) -> Run
     given += [f"mesh.invitation_dir={folder}", "mesh.joins=true", f"mesh.trusted_decision='{ticket.decision}'"]
     site = {"has_ticket": True, "participants": [ticket.name], "contacts": [one for _, one in ticket.addresses]}
     install_needed(ticket.settings)
+    ticket.s3.adopt()
     config = load(None, given, layers=[shared, verbatim({"mesh": site})])
     known = ticket.data
     config = dataclasses.replace(

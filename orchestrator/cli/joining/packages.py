@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import importlib
+import importlib.util
 import os
 import subprocess
 from collections.abc import Mapping
 from typing import Any
 
 from orchestrator.config.run_config import ConfigError
+from orchestrator.run.participants.guest_store import names_s3
 from sharding.generic.version import installed_version, requirement
 from sharding.pretrained.published import has_bitsandbytes
 
@@ -26,6 +27,7 @@ def install_needed(settings: Mapping[str, Any]) -> None:
         return
     version = str(settings.get("model.transformers_version", ""))
     needed = ["bitsandbytes"] if settings.get("model.frozen") == "nf4" and not has_bitsandbytes() else []
+    needed += ["s3fs>=2024.12"] if names_s3(settings) and not importlib.util.find_spec("s3fs") else []
     try:
         needed += [] if version in ("", installed_version()) else [requirement(version)]
         if needed:

@@ -19,7 +19,7 @@ from checkpoint.config import CheckpointConfig
 from checkpoint.storage.user_folders import absolute_path
 from orchestrator.config.run_config import ConfigError
 from orchestrator.hosting.training import Training, checked_person, free_name, hosted_here, person_group
-from orchestrator.run.participants.guest_store import store_settings
+from orchestrator.run.participants.guest_store import URL, rights_advice, shared_service, shared_url, store_settings
 from orchestrator.run.participants.invitations import RunData
 from orchestrator.run.participants.names import participant_names
 from orchestrator.run.participants.run_settings import shared_settings
@@ -94,6 +94,7 @@ def print_ticket(
             chain_as_der(found.ca_pem),
             Voucher.issue(found, name, connection.run_id, days, group, holder),
             status.view_decision,
+            shared_service(settings),
         )
         _explain(ticket, config["mesh"]["profile"])
         sys.stdout.write(f"tessera join {ticket.encode()}\n")
@@ -105,6 +106,8 @@ def _print_hosted(training: Training, person: str, machines: int, days: int, hol
     run_id, owner = training.run_id, training.owner()
     person = person or _new_name(run_id, training.invited())
     addresses = tuple((training.name, address) for address in training.contacts)
+    if url := training.asked.get(URL):
+        sys.stderr.write(f"{rights_advice(shared_url(url))}\n")
     for _ in range(machines):
         name = training.invite(person)
         if name != person:

@@ -123,7 +123,11 @@ def why_in_use(
     """Return which run is under way and saves to a store; empty if none of these claims, or of all, lives."""
     for claim in read_claims(store).values() if claims is None else claims:
         if claim.process_table == process_table():
-            if _lives_here(claim, same=claim.run == config.run_id):
+            # A process that seems younger than the claim may be its writer, if the clock was set since.
+            is_in_doubt = claim.process not in (0, os.getpid()) and psutil.pid_exists(claim.process)
+            if _lives_here(claim, same=claim.run == config.run_id) or (
+                is_in_doubt and not has_run_out(store, claim, say)
+            ):
                 return f"run {claim.run} is under way and saves there"
         elif not has_run_out(store, claim, say):
             return f"run {claim.run} is under way on the machine {claim.machine} and saves there"

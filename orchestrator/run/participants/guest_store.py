@@ -9,7 +9,8 @@ from typing import Any
 
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.errors import StoreError
-from checkpoint.storage.run_claims import check_writable
+from checkpoint.storage.rights import probe_rights
+from checkpoint.storage.s3 import SCHEMES, S3Service
 from checkpoint.storage.store import Store
 from checkpoint.storage.urls import local_path
 from orchestrator.config.run_config import RunConfig
@@ -40,8 +41,24 @@ def store_settings(settings: CheckpointConfig, say: Callable[[str], object]) -> 
         say(f"The ticket does not name the store, so its guest writes no checkpoints: {why}.")
         return found
     url = shared_url(settings.url)
-    say(f"Its guest writes sealed checkpoints to {url} if it can. Let it read and add files there, but not delete.")
+    say(rights_advice(url))
     return found | {URL: url} | ({RESUME: url} if settings.resume == settings.url else {})
+
+
+def rights_advice(url: str) -> str:
+    """Return what the owner should know when a ticket leads to this store."""
+    advice = f"Its guest writes sealed checkpoints to {url} if it can. Let it read and add files there, but not delete."
+    return f"{advice} Try its key with `tessera checkpoints {url} --rights`." if "://" in url else advice
+
+
+def names_s3(settings: Mapping[str, Any]) -> bool:
+    """Whether the settings of a ticket have an S3 URL, for checkpoints, data or the rendezvous."""
+    return any(scheme in str(value) for value in settings.values() for scheme in SCHEMES)
+
+
+def shared_service(settings: Mapping[str, Any]) -> S3Service:
+    """Return what a guest needs to find the S3 URLs among these settings."""
+    return S3Service.configured().shareable() if names_s3(settings) else S3Service()
 
 
 def shared_url(url: str) -> str:
@@ -66,12 +83,14 @@ def with_store_if_there(
         store = Store.open(url)
         if not any(run.checkpoint.owner == settings.owner for run in StoredRuns(store).named(config.run_id)):
             raise StoreError("the run's files are not there.")
-        check_writable(store, name)
+        rights = probe_rights(store, name)
     except StoreError as error:
         if given:  # the run's start says what is wrong with the user's own choice
             return config
         say(f"This machine writes no checkpoints, as it cannot use {url}: {error}")
         return config
     say(f"This machine writes sealed checkpoints of its stage to {shareable(url) if '://' in url else url}.")
+    if rights.risk and not store.is_local:
+        say(rights.risk)
     resume = url if RESUME in ticket else settings.resume
     return dataclasses.replace(config, checkpoint=dataclasses.replace(settings, url=url, resume=resume))

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 import zlib
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
@@ -19,6 +19,7 @@ from actors.steps.consensus.decision import REFERENCE
 from actors.transport.connections.address import split_address
 from actors.transport.security.vouchers import Voucher
 from checkpoint.format.names import WRITER_NAME
+from checkpoint.storage.s3 import S3Service
 from checkpoint.storage.user_folders import checked_name
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.participants.invitations import RunData
@@ -56,6 +57,8 @@ class Ticket:
     voucher: Voucher
     decision: str = ""
     """`Decision.reference` of a recent change of view, so that keys that have left cannot show another past."""
+    s3: S3Service = field(default_factory=S3Service)
+    """Where the S3 URLs of its settings lead."""
 
     @property
     def is_hosted(self) -> bool:
@@ -74,6 +77,7 @@ class Ticket:
             self.voucher.certificate,
             self.voucher.key,
             self.decision,
+            *([self.s3.endpoint, self.s3.region] if self.s3 != S3Service() else []),
         ]
         return wrapped(zlib.compress(msgpack.packb(values), 9))
 
@@ -108,6 +112,7 @@ class Ticket:
                 _typed(authority, bytes),
                 Voucher(_typed(certificate, bytes), _typed(key, bytes)),
                 decision,
+                S3Service(*(_typed(one, str) for one in later[1:3])),
             )
             ticket.voucher.check(ticket.authority)
             beginning, expiry = ticket.voucher.beginning, ticket.voucher.expiry

@@ -218,7 +218,7 @@ def test_files_are_deleted_in_one_request_or_one_by_one() -> None:
 def test_a_url_that_cannot_be_opened_is_reported(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     import fsspec.core
 
-    def missing(url: str) -> Any:
+    def missing(url: str, **options: object) -> Any:
         raise ImportError("no s3fs") if url.startswith("s3") else ValueError("Protocol not known: nonsense\nmore")
 
     monkeypatch.setattr(fsspec.core, "url_to_fs", missing)

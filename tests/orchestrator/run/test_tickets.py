@@ -19,9 +19,11 @@ from actors.interface.spec import step_setup
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.security.identity import Identity, Owner
 from actors.transport.security.vouchers import Voucher
+from checkpoint.storage.s3 import S3Service
 from orchestrator.cli.joining.join import joining_config, prepare
 from orchestrator.config.loading import as_yaml, config_hash, load
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.run.participants.guest_store import shared_service
 from orchestrator.run.participants.invitations import RunData, invited_specs, read_invitation
 from orchestrator.run.participants.run_settings import shared_settings
 from orchestrator.run.participants.tickets import PREFIX, Ticket
@@ -200,3 +202,16 @@ def test_thousands_of_damaged_tickets_are_refused_with_a_sentence(ticket: Ticket
         if damaged != text:
             with pytest.raises(ConfigError, match="This ticket is damaged"):
                 Ticket.decode(damaged)
+
+
+@pytest.mark.slow
+def test_a_ticket_with_an_s3_url_brings_its_endpoint_and_region(ticket: Ticket, monkeypatch) -> None:
+    variables = {"AWS_ENDPOINT_URL_S3": "http://127.0.0.1:9", "AWS_DEFAULT_REGION": "auto"}
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    assert shared_service(ticket.settings) == S3Service()
+    text = dataclasses.replace(ticket, s3=shared_service({"mesh.rendezvous": "s3://bucket/run"})).encode()
+    for name in (*variables, "AWS_ENDPOINT_URL"):
+        monkeypatch.delenv(name, raising=False)
+    joining_config(Ticket.decode(text), prepare(ticket), [])
+    assert S3Service.configured() == S3Service(*variables.values())

@@ -109,6 +109,18 @@ def test_a_run_of_another_user_of_this_machine_is_found_by_its_process(tmp_path:
         start(config(url, run_id=run_id))
 
 
+def test_a_process_that_seems_younger_than_its_claim_keeps_the_store_while_it_renews_it(tmp_path, monkeypatch):
+    """The time at which a process was created moves when the clock is set."""
+    store = Store.open(url := str(tmp_path / "store"))
+    claim = dataclasses.replace(start(config(url, run_id="first")), process=os.getppid(), started=1)
+    write_claim(store, claim)
+    monkeypatch.setattr(claim_lease.time, "sleep", lambda seconds: renew(store, "first", 0))
+    with pytest.raises(ConfigError, match="run first is under way"):
+        start(config(url), lambda line: None)
+    os.utime(tmp_path / "store" / claim.path, (1, 1))  # so another program has got the number of the process
+    start(config(url))
+
+
 def test_a_run_that_was_killed_does_not_block_its_store(tmp_path: Path) -> None:
     """Its driver could not delete the claim."""
     url = str(tmp_path / "store")

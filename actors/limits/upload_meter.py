@@ -1,0 +1,107 @@
+"""Counts and paces uploads to a store. The count is kept in a file, so that another process can follow it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import fcntl
+import inspect
+import os
+import threading
+import time
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextvars import ContextVar
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+PIECE_S = 0.02
+"""So many seconds of an upload are sent at once. More would delay the other traffic of a home; less costs timers."""
+MIN_PIECE, MAX_PIECE = 1 << 10, 1 << 20
+_COUNT_BYTES = 8
+_METER: ContextVar[UploadMeter | None] = ContextVar("meter", default=None)
+"""All stores of a process share one client. fsspec carries the caller's context into that client's event loop."""
+
+
+class UploadMeter:
+    """All threads that use one meter share its rate.
+
+    Args:
+        path: of the file with the count.
+        bytes_per_s: the highest rate, or 0 for none.
+        clock: returns seconds.
+    """
+
+    def __init__(self, path: Path, bytes_per_s: float, clock: Callable[[], float] = time.monotonic) -> None:
+        self._path, self.bytes_per_s, self._clock = path, bytes_per_s, clock
+        self.piece_bytes = int(min(MAX_PIECE, max(MIN_PIECE, bytes_per_s * PIECE_S))) if bytes_per_s else MAX_PIECE
+        self._lock = threading.Lock()
+        self._free_at = 0.0
+        self._total = 0
+
+    @contextlib.contextmanager
+    def writing(self, fs: Any, nbytes: int) -> Iterator[None]:
+        """Count and pace a file that this thread writes with an fsspec file system, including repeated requests."""
+        if "s3" in fs.protocol:
+            for name in ("PutObject", "UploadPart"):
+                fs.s3.meta.events.register(f"before-send.s3.{name}", _pace_request, unique_id=f"tessera-{name}")
+        else:  # other clients send a file at once, so only the average rate is kept
+            time.sleep(self.spend(nbytes))
+        token = _METER.set(self)
+        try:
+            yield
+        finally:
+            _METER.reset(token)
+
+    def spend(self, nbytes: int) -> float:
+        """Count bytes, and return the seconds to wait before they are sent."""
+        with self._lock:
+            self._add(nbytes)
+            if not self.bytes_per_s:
+                return 0.0
+            now = self._clock()
+            self._free_at = max(now - PIECE_S, self._free_at) + nbytes / self.bytes_per_s  # a timer may be late
+            return max(0.0, self._free_at - now)
+
+    def total(self) -> int:
+        """Return the bytes that all meters with this file have counted."""
+        with self._lock:
+            self._add(0)
+            return self._total
+
+    def _add(self, nbytes: int) -> None:
+        with contextlib.suppress(OSError):  # the folder is deleted when the run ends
+            handle = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
+            try:
+                with contextlib.suppress(OSError):  # not every file system has locks
+                    fcntl.flock(handle, fcntl.LOCK_EX)
+                self._total = max(self._total, int.from_bytes(os.pread(handle, _COUNT_BYTES, 0))) + nbytes
+                if nbytes:
+                    os.pwrite(handle, self._total.to_bytes(_COUNT_BYTES), 0)
+            finally:
+                os.close(handle)
+
+
+def _pace_request(request: Any, **_: object) -> None:
+    """The request is signed by now, so only the connection reads its body."""
+    if (meter := _METER.get()) is not None and hasattr(request.body, "read"):
+        request.body = _PacedBody(request.body, meter)
+
+
+@dataclass
+class _PacedBody:
+    stream: Any
+    meter: UploadMeter
+
+    def seek(self, position: int) -> None:
+        """botocore rewinds a body before it repeats a request."""
+        self.stream.seek(position)
+
+    async def __aiter__(self) -> AsyncIterator[bytes]:
+        while True:
+            read = self.stream.read(self.meter.piece_bytes)
+            piece = await read if inspect.isawaitable(read) else read  # a body with a trailing checksum is asynchronous
+            if not piece:
+                return
+            await asyncio.sleep(self.meter.spend(len(piece)))
+            yield piece

@@ -1,0 +1,119 @@
+"""The fixture `seaweed`: a real S3 server on loopback, with keys that have the policy of the guide, and wrong ones."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import shutil
+import socket
+import subprocess
+import tempfile
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from tests.ports import free_ports
+
+GUIDE = Path(__file__).parents[3] / "docs" / "howto" / "bucket.md"
+URL, REGION = "s3://bucket/run", "us-east-1"
+START_S = 300
+
+
+def guide_documents() -> list[dict]:
+    """Return the guide's policy and its lifecycle rule."""
+    return [json.loads(one) for one in re.findall(r"```json\n(.*?)```", GUIDE.read_text(), re.DOTALL)]
+
+
+def _access() -> tuple[dict, dict]:
+    """Return the server's configuration of keys, and the policy of its bucket."""
+    policy = guide_documents()[0]
+    *others, last = policy["Statement"]
+    condition = json.loads("{" + re.search('`("Condition".*?)`', GUIDE.read_text())[1] + "}")
+    statements = {
+        "guest": [*others, last],
+        "amazon": [*others, last | condition],
+        "claims-only": others,
+        "reader": others[:2],
+        "deleter": [*others, last | {"Action": ["s3:PutObject", "s3:DeleteObject"]}],
+    }
+    principal = re.search('"Principal": "(.*?)NAME"', GUIDE.read_text())[1]
+    rules = [rule | {"Principal": principal + name} for name, own in statements.items() for rule in own]
+    actions = dict.fromkeys(statements, "List:bucket") | {"owner": "Admin"}
+    identities = [
+        {"name": name, "credentials": [{"accessKey": name, "secretKey": "nothing"}], "actions": [action]}
+        for name, action in actions.items()
+    ]
+    return {"identities": identities}, policy | {"Statement": rules}
+
+
+@dataclass(frozen=True)
+class Seaweed:
+    endpoint: str
+
+    def client(self, key: str = "owner"):
+        import boto3
+
+        keys = {"aws_access_key_id": key, "aws_secret_access_key": "nothing"}
+        return boto3.client("s3", endpoint_url=self.endpoint, region_name=REGION, **keys)
+
+    def use(self, patch: pytest.MonkeyPatch, key: str) -> None:
+        """Let stores that are opened from now on, and new processes, use this server with a key."""
+        import s3fs
+
+        for name in [name for name in os.environ if name.startswith("AWS_")]:
+            patch.delenv(name)
+        variables = {"ENDPOINT_URL": self.endpoint, "DEFAULT_REGION": REGION, "EC2_METADATA_DISABLED": "true"}
+        for name, value in (variables | {"ACCESS_KEY_ID": key, "SECRET_ACCESS_KEY": "nothing"}).items():
+            patch.setenv(f"AWS_{name}", value)
+        s3fs.S3FileSystem.clear_instance_cache()
+
+
+@pytest.fixture(scope="module")
+def seaweed() -> Iterator[Seaweed]:
+    if not (program := shutil.which("weed")):
+        pytest.skip("needs the program `weed` (package seaweedfs of conda-forge)")
+    keys, policy = _access()
+    names = [f"{part}.port{kind}" for part in ("master", "volume", "filer", "s3") for kind in ("", ".grpc")]
+    ports = dict(zip(names, free_ports(len(names)), strict=True))
+    with tempfile.TemporaryDirectory(prefix="tw-", dir="/tmp") as folder, (log := Path(folder, "log")).open("w") as out:
+        Path(folder, "access.json").write_text(json.dumps(keys))
+        command = [program, "-logtostderr", "server", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false"]
+        command += [f"-dir={folder}", "-master.peers=none", "-master.volumeSizeLimitMB=256", "-volume.max=64"]
+        command += ["-volume.minFreeSpace=0", "-s3", "-s3.config=access.json", "-s3.port.iceberg=0"]
+        command += [f"-{part}.localSocket={folder}/{part}.sock" for part in ("filer", "s3")]
+        command += [f"-{name}={port}" for name, port in ports.items()]
+        with subprocess.Popen(command, cwd=folder, env={"HOME": folder}, stdout=out, stderr=out) as process:
+            try:
+                deadline = time.monotonic() + START_S
+                while not _listens(ports["s3.port"]):
+                    assert process.poll() is None and time.monotonic() < deadline, log.read_text()[-3000:]
+                    time.sleep(0.1)
+                server = Seaweed(f"http://127.0.0.1:{ports['s3.port']}")
+                with contextlib.closing(server.client()) as client:
+                    client.create_bucket(Bucket="bucket")
+                    client.put_bucket_policy(Bucket="bucket", Policy=json.dumps(policy))
+                with contextlib.closing(server.client("guest")) as client:
+                    while not _takes_data(client):
+                        assert time.monotonic() < deadline, log.read_text()[-3000:]
+                        time.sleep(0.1)
+                yield server
+            finally:
+                process.kill()
+                for name, port in ports.items():  # it has no option for the place of these
+                    Path(f"/tmp/seaweedfs-{name.partition('.')[0]}-grpc-{port}.sock").unlink(missing_ok=True)
+
+
+def _takes_data(client) -> bool:
+    with contextlib.suppress(client.exceptions.ClientError):
+        return bool(client.put_object(Bucket="bucket", Key="run/ready", Body=b"the policy is in force"))
+    return False
+
+
+def _listens(port: int) -> bool:
+    with socket.socket() as sock:
+        return sock.connect_ex(("127.0.0.1", port)) == 0
