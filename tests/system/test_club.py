@@ -12,6 +12,7 @@ import torch
 import transformers
 from safetensors.torch import load_file
 
+from benchmarks.families.tiny_models import save_tiny_model
 from benchmarks.preference.pairs import write_pairs
 from benchmarks.testbed.netlab.club import club, from_guide
 from benchmarks.testbed.netlab.lab import inside, unavailable
@@ -111,14 +112,16 @@ def test_friends_train_through_a_power_cut_and_then_serve_and_export_by_consent(
 
 @pytest.mark.long
 def test_friends_tune_on_pairs_stop_early_and_serve_and_export_their_best_step(tmp_path):
-    save_model(source := model_folder(tmp_path / "model"), "llama 2", num_hidden_layers=LAYERS)
+    """Their model is a mixture of experts in 4 bits, in stages of transformers' modules."""
+    source = model_folder(save_tiny_model("qwen3_moe", tmp_path / "model", vocab_size=320))
     pairs = write_pairs(tmp_path / "pairs.jsonl", 16)  # a random model can only learn them by heart
     tuning = "train.objective=dpo", f"data.source={pairs}", "data.holdout=0.25", "train.validation_microbatches=4"
     with club(tmp_path, ["Olga", "Ada", "Bo"], up_mbps=20) as friends:
         olga, *guests = friends.friends
         for one in friends.friends:
             shutil.copytree(source, one.folder / "model")
-        friends.begin(*OWN, *tuning, "train.patience=2", "train.validate_every=2", "checkpoint.keep_last=1")
+        stopping = "train.patience=2", "train.validate_every=2", "checkpoint.keep_last=1"
+        friends.begin(*OWN, *tuning, *stopping, "model.frozen=nf4")
         for guest in guests:
             friends.invite(guest, *OWN)
         friends.await_serving()
@@ -127,5 +130,6 @@ def test_friends_tune_on_pairs_stop_early_and_serve_and_export_their_best_step(t
         assert report["totals"]["outcome"] == "finished" and len(report["steps"]) == best + 5
         assert report["steps"][-1]["margin"] > 0
         assert json.loads(olga.said("outputs/club-serve/report.json"))["config"]["checkpoint"]["resume_commit"] == best
+        olga.run(*from_guide("generate"), "--max-tokens", "4")
         olga.run(*from_guide("verify"))
         assert f"Steps: {best}," in (friends.export(guests[0], lambda: None) / "README.md").read_text()
