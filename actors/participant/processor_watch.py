@@ -6,6 +6,7 @@ Linux counts for each thread how long it ran, and how long it was ready and had 
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -36,15 +37,24 @@ def read_times(pids: Iterable[int], root: Path = Path("/")) -> ProcessorTimes:
     threads: dict[int, dict[int, tuple[float, float]]] = {}
     for pid in pids:
         with contextlib.suppress(OSError):
-            for folder in (root / f"proc/{pid}/task").iterdir():
+            for thread in os.listdir(folder := f"{root}/proc/{pid}/task"):
                 with contextlib.suppress(OSError, ValueError):
-                    ran, waited, *_ = (folder / "schedstat").read_text().split()
-                    threads.setdefault(pid, {})[int(folder.name)] = (int(ran) / 1e9, int(waited) / 1e9)
+                    ran, waited, *_ = _short_file(f"{folder}/{thread}/schedstat").split()
+                    threads.setdefault(pid, {})[int(thread)] = (int(ran) / 1e9, int(waited) / 1e9)
     with contextlib.suppress(OSError, ValueError, KeyError):
         group = (root / "proc/self/cgroup").read_text().rpartition("0::/")[2].strip()
         counts = dict(line.split() for line in (root / "sys/fs/cgroup" / group / "cpu.stat").read_text().splitlines())
         return ProcessorTimes(threads, int(counts["throttled_usec"]) / 1e6)
     return ProcessorTimes(threads)
+
+
+def _short_file(path: str) -> bytes:
+    """Read with plain system calls. With Ray's many threads, pathlib took a third of a control process's time."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        return os.read(descriptor, 256)
+    finally:
+        os.close(descriptor)
 
 
 def _longest_wait(before: ProcessorTimes, after: ProcessorTimes) -> float:

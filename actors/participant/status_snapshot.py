@@ -24,7 +24,7 @@ from actors.steps.core.stage_assignment import without_stand_in
 from actors.steps.core.step_state import StepContext
 from actors.steps.protocol import StepProtocol
 from actors.transport.wire.values import LinkState
-from sharding.plan.partition import partition, share, stage_parameters
+from sharding.plan.partition import StageSpec, partition, share, stage_parameters
 
 MAX_EVENTS_SHOWN = 20
 """Newest events in a status."""
@@ -177,12 +177,13 @@ def _names(core: Membership, peers: set[str]) -> tuple[str, ...]:
 def _members(runtime: DescribedRuntime, core: Membership) -> tuple[ParticipantStatus, ...]:
     known = [record for record in core.records.values() if 0 <= record.stage < runtime.spec.layout.stages]
     known.sort(key=lambda record: (record.stage, record.name, record.peer_id))
-    return tuple(_describe(runtime, core, record) for record in known)
+    layout = runtime.spec.layout
+    stages = partition(runtime.spec.model, layout.stages, layout.layers_per_stage)
+    return tuple(_describe(runtime, core, record, stages[record.stage]) for record in known)
 
 
-def _describe(runtime: DescribedRuntime, core: Membership, record: MemberRecord) -> ParticipantStatus:
+def _describe(runtime: DescribedRuntime, core: Membership, record: MemberRecord, stage: StageSpec) -> ParticipantStatus:
     spec, peer = runtime.spec, record.peer_id
-    stage = partition(spec.model, spec.layout.stages, spec.layout.layers_per_stage)[record.stage]
     newest = runtime.log.records[-1] if runtime.log.records else None
     by_gossip = record.throughput if newest is None or runtime.log.gets_summaries else 0.0
     measured = newest.throughput.get(record.name, by_gossip) if newest is not None else by_gossip

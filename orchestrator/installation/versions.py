@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import platform
+from functools import cache
 from importlib import metadata
 
 from actors.transport.wire.levels import NEWEST_LEVEL
@@ -27,6 +28,7 @@ def version_line() -> str:
     return f"tessera {VERSION} ({others}python {platform.python_version()}, level {NEWEST_LEVEL})"
 
 
+@cache
 def _version(name: str) -> str | None:
     try:
         return metadata.version(name)
