@@ -71,7 +71,7 @@ def _time_left(report: Mapping[str, Any]) -> Markup | None:
     if not progress.get("total_steps") or report["totals"]["outcome"] == "finished":
         return None
     left = progress["remaining_s"]
-    return _tile("Time left", duration(left), "", "known after the first step" if left is None else "without pauses")
+    return _tile("Time left", duration(left), "", "known after the second step" if left is None else "without pauses")
 
 
 def _best(report: Mapping[str, Any]) -> Markup | None:

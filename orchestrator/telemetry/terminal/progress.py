@@ -119,7 +119,8 @@ class LineProgress:
         parts = [f"step {step + 1}{total}", f"loss {loss(step_loss)}"]
         if stats.last is None:  # the speed is known with the first commit
             return parts
-        return [*parts, f"{count(stats.tokens_per_s)} tokens/s", *traffic, f"{duration(stats.remaining_s)} left"]
+        left = [] if stats.remaining_s is None else [f"{duration(stats.remaining_s)} left"]
+        return [*parts, f"{count(stats.tokens_per_s)} tokens/s", *traffic, *left]
 
     def event(self, event: Event) -> None:
         """Print an event if the user wants details."""

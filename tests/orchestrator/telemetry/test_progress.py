@@ -214,6 +214,7 @@ def test_the_first_step_in_which_stages_are_built_says_nothing_about_the_speed()
     stats = ProgressStats(5)
     for record in runs.commits(3, []):
         stats.add(dataclasses.replace(record, seconds=1.0 if record.step else 99.0, tokens=100))
+        assert stats.remaining_s == (None, 3.0, 2.0)[record.step]
     assert (stats.tokens_per_s, stats.remaining_s) == (100.0, 2.0)
 
 
