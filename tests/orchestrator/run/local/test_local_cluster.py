@@ -83,6 +83,7 @@ def test_ray_gets_a_folder_inside_the_private_one(short: Path, monkeypatch: pyte
     options = {"dashboard": False, "object_store_mb": 1, "temp": str(short)}
     monkeypatch.setitem(sys.modules, "ray", fake)
     monkeypatch.setattr(local_cluster, "private_api_server", contextlib.nullcontext)
+    monkeypatch.setattr(local_cluster, "only_what_actors_need", contextlib.nullcontext)
     monkeypatch.setattr(sys, "argv", ["local_cluster", json.dumps(options)])
     monkeypatch.setattr(sys, "stdin", io.StringIO("end\n"))
     monkeypatch.setattr(local_cluster.signal, "signal", lambda *_: None)
