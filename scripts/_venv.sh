@@ -5,11 +5,15 @@ unset PYTHONDONTWRITEBYTECODE # otherwise every process of a run compiles its im
 
 ensure_venv() { # ensure_venv EXTRA
     local python="${PYTHON:-python3}" stamp wanted build
-    if ! "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))'; then
-        echo "Tessera needs Python 3.11 or newer; set PYTHON to one (this is $("$python" --version 2>&1))." >&2
-        exit 1
+    if [ ! -x .venv/bin/python ]; then
+        if "$python" -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15))'; then
+            "$python" -m venv .venv
+        elif [ -n "${PYTHON:-}" ] || ! hash uv 2>/dev/null || ! uv venv --quiet --seed .venv; then # it reads pyproject.toml
+            echo "Tessera needs Python 3.11 to 3.14 (this is $("$python" --version 2>&1)). Set PYTHON to one," \
+                "or leave it unset and install uv, which fetches one." >&2
+            exit 1
+        fi
     fi
-    [ -x .venv/bin/python ] || "$python" -m venv .venv
     wanted="$(cat pyproject.toml scripts/constraints.txt | cksum) $1"
     stamp=".venv/tessera-installed"
     build="$(torch_build)"

@@ -54,6 +54,7 @@ def host(
     expect: int = 0,
     port: int = 0,
     address: str = "",
+    relay: str = "",
     callbacks: Callbacks = (),
     progress: bool = False,
 ) -> Result:
@@ -62,7 +63,7 @@ def host(
     The call returns when the training has ended. The same call continues a training, and serves one that has ended.
     KeyboardInterrupt and `StopRun` take only this machine away. Raises ConfigError and RunError.
     """
-    options = {"name": name, "expect": expect, "port": port, "address": address}
+    options = {"name": name, "expect": expect, "port": port, "address": address, "relay": relay}
     return _run("host", config, overrides, callbacks, progress, options=options)
 
 

@@ -99,17 +99,24 @@ def _gateway() -> str:
     raise OSError("this machine has no default gateway")
 
 
-def map_by_upnp(port: int, lease_s: int, wanted: int = 0) -> OutsidePort:
-    """A `Mapper`. It gets the wanted port or none."""
-    import miniupnpc
-
+def _upnp_router() -> Any:
+    """Find the router. Raises OSError."""
+    try:
+        import miniupnpc
+    except ImportError:
+        raise OSError("the package miniupnpc is not installed") from None
     router = miniupnpc.UPnP(discoverdelay=UPNP_DISCOVERY_MS)
     try:
         router.discover()
         router.selectigd()
     except Exception:  # the library has no class of errors
         raise OSError("no router answers") from None
-    outside = wanted or port
+    return router
+
+
+def map_by_upnp(port: int, lease_s: int, wanted: int = 0) -> OutsidePort:
+    """A `Mapper`. It gets the wanted port or none."""
+    router, outside = _upnp_router(), wanted or port
     try:
         if lease_s:
             return OutsidePort(outside, _add_by_upnp(router, port, outside, lease_s))
@@ -136,13 +143,8 @@ def outside_host() -> str | None:
         operation, result, host = _ask_router(bytes(2), "!xBH4x4s")  # NAT-PMP, which most routers with PCP answer
         if (operation, result) == (_ANSWER, 0) and any(host):
             return socket.inet_ntoa(host)
-    import miniupnpc
-
-    router = miniupnpc.UPnP(discoverdelay=UPNP_DISCOVERY_MS)
     try:
-        router.discover()
-        router.selectigd()
-        host = socket.inet_aton(router.externalipaddress())
+        host = socket.inet_aton(_upnp_router().externalipaddress())
     except Exception:  # the library has no class of errors
         return None
     return socket.inet_ntoa(host) if any(host) else None

@@ -88,6 +88,9 @@ class MeshConfig:
     stage: Annotated[int, Interval(ge=-1, le=4096)] = -1
     """The stage that `tessera join` asks for, to replace a lost machine; -1 lets the run choose. A hosted run grants it
     if nobody serves that stage, and any run with `layout.guests_choose_stage=true`."""
+    relay: str = ""
+    """Host or host:port of the `tessera relay` at which friends reach a host that cannot open a port. `tessera host
+    --relay` sets it."""
 
     @property
     def mode(self) -> RunMode:

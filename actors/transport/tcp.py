@@ -47,6 +47,7 @@ from actors.transport.overlay.rings import MAX_RING_HOPS
 from actors.transport.relay.relayed import RelayedConnections
 from actors.transport.security.identity import Identity
 from actors.transport.security.tls import TlsContexts
+from actors.transport.tunnel.client import keep_tunnel
 from actors.transport.wire.deadline import Deadline
 from actors.transport.wire.errors import LinkError, WireError
 from actors.transport.wire.frame import MAX_PAYLOAD, Frame, build
@@ -77,7 +78,8 @@ class TcpTransport:
         gossip: GossipEvents | None = None,
     ) -> None:
         self.profile = profile
-        self._peer_id = identity.peer_id
+        self._identity, self._peer_id = identity, identity.peer_id
+        self._tunnel: asyncio.Task[None] | None = None
         self._registry = registry.merged(LINK_MESSAGES)
         self._max_payload = max_payload
         self._hello = Hello(protocol, SOFTWARE, run_id, Lane.CONTROL, identity.name, "", 0, "")
@@ -210,6 +212,11 @@ class TcpTransport:
         bound = listener.getsockname()
         return join_address(bound[0], bound[1])
 
+    def listen_at_relay(self, relay: str) -> None:
+        """After `listen`, also accept the connections that arrive at the `tessera relay` with this `host:port`."""
+        assert self._acceptor is not None and self._tunnel is None
+        self._tunnel = asyncio.create_task(keep_tunnel(relay, self._identity, self._acceptor.take))
+
     def set_members(self, members: Mapping[str, Peer]) -> list[str]:
         """See `base.Transport.set_members`."""
         assert not self._closing
@@ -232,6 +239,9 @@ class TcpTransport:
             return
         self._closing = True
         self._table.stop_timer()
+        if self._tunnel is not None:
+            self._tunnel.cancel()
+            await asyncio.wait([self._tunnel])
         await self.relayed.close()
         if self._acceptor is not None:
             await self._acceptor.close()

@@ -40,6 +40,7 @@ def argument_parser() -> argparse.ArgumentParser:
     _add_init(commands)
     _add_config(commands)
     _add_host(commands)
+    _add_relay(commands)
     _add_training_commands(commands)
     _add_data(commands)
     _add_tokenize(commands)
@@ -166,6 +167,9 @@ def _add_host(commands: Subcommands) -> None:
         metavar="N",
         help="wait for N people, you included (default: start as soon as the machines cover the model)",
     )
+    host.add_argument(
+        "--relay", default="", metavar="HOST[:PORT]", help="if you cannot open a port: the machine with `tessera relay`"
+    )
     host.add_argument("--port", type=int, default=0, help="the one TCP port that friends connect to (default: 7470)")
     host.add_argument(
         "--address",
@@ -175,6 +179,24 @@ def _add_host(commands: Subcommands) -> None:
     )
     host.add_argument("--service", action="store_true", help="print a systemd unit that hosts after each start")
     host.add_argument("--verbose", action="store_true", help="print every event as each participant reports it")
+
+
+def _add_relay(commands: Subcommands) -> None:
+    def rate(text: str) -> float:
+        if not (mbps := float(_mbit(text))) >= 0:
+            raise ValueError(text)
+        return mbps
+
+    relay = _add(
+        commands,
+        "relay",
+        "Lend a port of this machine to a host that cannot open one.",
+        "tessera relay KEY --up 100mbit",
+    )
+    relay.add_argument("key", metavar="KEY", help="the host's public key, as `tessera host --relay` prints it")
+    relay.add_argument("--port", type=int, default=7470, help="the TCP port for host and friends (default: 7470)")
+    relay.add_argument("--listen", default="", metavar="HOST", help="listen at this address only (default: at all)")
+    relay.add_argument("--up", type=rate, default=0.0, metavar="100mbit", help="upload at most")
 
 
 def _add_training_commands(commands: Subcommands) -> None:
@@ -326,6 +348,9 @@ def _add_ticket_and_join(commands: Subcommands) -> None:
     ticket.add_argument("--days", type=int, default=90, metavar="N", help="how long it is valid unless it is renewed")
     ticket.add_argument(
         "--machines", type=int, default=1, metavar="N", help="print N tickets with one share of the model together"
+    )
+    ticket.add_argument(
+        "--source", default="", metavar="URL", help="also print a line that installs Tessera from this git URL or wheel"
     )
     ticket.add_argument("--site", default="", metavar="NAME", help="count it for the share of this site (owner only)")
     ticket.add_argument("--owner", default="", metavar="FOLDER", help=OWNER_HELP)

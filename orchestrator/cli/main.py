@@ -109,6 +109,10 @@ def _run(options: argparse.Namespace, command_line: str, console: Console) -> in
                 assume_yes=options.yes,
                 console=console,
             )
+        case "relay":
+            from orchestrator.cli.relay import relay_command
+
+            return relay_command(options.key, options.listen, options.port, options.up, console)
         case "pardon":
             from orchestrator.cli.pardon import pardon
 

@@ -234,6 +234,8 @@ def _check_names(config: RunConfig) -> None:
 
 
 def _check_addresses(config: RunConfig) -> None:
+    if config.mesh.relay and (config.mesh.has_ticket or not config.mesh.hosted):
+        raise ConfigError("mesh.relay is only for `tessera host`. Guests find the relay by their tickets.")
     for address in config.mesh.contacts:
         try:
             split_address(address)

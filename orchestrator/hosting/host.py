@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
@@ -22,7 +23,7 @@ from orchestrator.export.base_model import base_name
 from orchestrator.hosting.lobby import Present, gather
 from orchestrator.hosting.member import start_lines, take_over_folder
 from orchestrator.hosting.notice import Application, Notice, stored_notice, write_founders
-from orchestrator.hosting.port import bound_host, opened_port, with_port
+from orchestrator.hosting.port import SilentPort, bound_host, opened_port, with_port
 from orchestrator.hosting.settings import (
     as_noticed,
     asked_settings,
@@ -50,6 +51,8 @@ class HostOptions:
     port: int = 0
     address: str = ""
     """`host` or `host:port` at which friends reach this machine."""
+    relay: str = ""
+    """`host` or `host:port` of the `tessera relay` at which they reach it instead."""
 
 
 def training_of(config: RunConfig, options: HostOptions) -> Training:
@@ -63,7 +66,7 @@ def training_of(config: RunConfig, options: HostOptions) -> Training:
             f"This machine hosts {config.run_id} as {training.name}: leave --name out to go on, or choose another "
             "run_id for a new training."
         )
-    return with_port(training, config.mesh, options.port, options.address)
+    return with_port(training, config.mesh, options.port, options.address, options.relay)
 
 
 @contextlib.contextmanager
@@ -117,6 +120,7 @@ def hosted_site(
             contacts=[contacts[0]],
             listen=join_address(bound_host(training, config.mesh), training.port),
             advertise=contacts[0],
+            relay=training.address if training.is_relayed else "",
         )
         for line in start_lines(started, notice, training.name):
             say(line)
@@ -154,6 +158,7 @@ def _gathered(
     own = Application("", str(KeyFolder.load_or_create(OWNER).key.public), offer)
     here = {training.identity().peer_id: own.named(training.name, person_group(training.name))}
     model = base_name(draft.model) if draft.model.is_pretrained else "a new model"
+    silence = SilentPort(training)
 
     def decide(guests: Present) -> Notice | Shortfall:
         present = {**here, **guests}
@@ -168,6 +173,8 @@ def _gathered(
         arrivals = tuple(Arrival(x.name, x.device, x.memory_bytes, x.flops, x.up_mbps) for x in offers)
         awaited = tuple(name for name in training.invited() if name not in {one.name for one in offers})
         covered, missing = (lack.covered, lack.sentence) if lack else (1.0, "")
+        if advice := silence.advice(time.monotonic(), awaited=len(awaited), present=len(guests)):
+            missing = f"{missing} {advice}"
         display.show(LobbyView(config.run_id, model, training.contacts[0], arrivals, awaited, covered, missing))
 
     return asyncio.run(gather(training, bound_host(training, config.mesh), gathering.draft(), decide, show))

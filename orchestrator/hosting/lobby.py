@@ -120,6 +120,8 @@ async def gather(
     transport.gossip.notice = answer
     try:
         await transport.listen(host, training.port)
+        if training.is_relayed:
+            transport.listen_at_relay(training.address)
         present: Present = {}
         outcome = await asyncio.to_thread(decide, present)
         while isinstance(outcome, Shortfall):

@@ -2,34 +2,51 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import ipaddress
 import os
 import socket
 from collections.abc import Callable, Iterator
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 from actors.discovery.port_mapping import mapped_port, outside_host
 from actors.interface.config import MeshConfig
 from actors.interface.listen_address import AUTO
 from actors.transport.connections.address import check_reachable, is_loopback, join_address, split_optional_port
 from actors.transport.connections.sockets import lan_host
+from actors.transport.tunnel.client import attached, described
+from actors.transport.tunnel.protocol import DEFAULT_PORT as RELAY_PORT
 from orchestrator.config.run_config import ConfigError
 from orchestrator.hosting.training import Training
 
 HOME_NETWORKS = tuple(map(ipaddress.ip_network, ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10")))
+USE_A_RELAY = (
+    "add --relay with the address of a server or a friend's machine that has an open port, and run there what this "
+    "command then prints"
+)
+SILENT_S = 300.0
+"""If nobody with a ticket has come for this long, the host hears that its port may be closed."""
 
 
-def with_port(training: Training, mesh: MeshConfig, port: int, address: str) -> Training:
-    """Return the training with the port and the address that a command names. Raises ConfigError."""
-    address = address or ("" if mesh.advertise == AUTO else mesh.advertise) or training.address
-    try:
-        check_reachable([split_optional_port(address)[0]] if address else [])
-    except ValueError as error:
-        raise ConfigError(f"--address: {error}.") from None
+def with_port(training: Training, mesh: MeshConfig, port: int, address: str, relay: str = "") -> Training:
+    """Return the training with the port and the address or relay that a command names. Raises ConfigError."""
+    if not (address or relay):
+        address, relay = "" if mesh.advertise == AUTO else mesh.advertise, mesh.relay
+    if address and relay:
+        raise ConfigError("Name either --address or --relay, not both: friends connect to one of them.")
+    is_relayed = bool(relay) or (training.is_relayed and not address)
+    if address := relay or address or training.address:
+        try:
+            host, outside = split_optional_port(address)
+            check_reachable([host])
+        except ValueError as error:
+            raise ConfigError(f"--{'relay' if is_relayed else 'address'}: {error}.") from None
+        address = join_address(host, outside or RELAY_PORT) if is_relayed else address
     if not 0 <= port < 1 << 16:
         raise ConfigError(f"--port {port} has to be from 1 to 65535.")
-    return replace(training, port=port or split_optional_port(mesh.listen)[1] or training.port, address=address)
+    port = port or split_optional_port(mesh.listen)[1] or training.port
+    return replace(training, port=port, address=address, is_relayed=is_relayed)
 
 
 def bound_host(training: Training, mesh: MeshConfig) -> str:
@@ -51,19 +68,64 @@ def opened_port(training: Training, mesh: MeshConfig, say: Callable[[str], None]
     near = bound if bound not in ("0.0.0.0", "::") else lan_host() or "127.0.0.1"
     host, outside = split_optional_port(training.address) if training.address else ("", None)
     with contextlib.ExitStack() as mapping:
-        if mesh.map_port:
+        router = (outside_host() or "") if mesh.map_port and not training.is_relayed else ""
+        if training.is_relayed:
+            say(asyncio.run(_relay_state(training)))
+        elif mesh.map_port:
             try:
                 given = mapping.enter_context(mapped_port(port))
-                host, outside = host or outside_host() or "", outside or given
+                host, outside = host or router, outside or given
             except OSError as error:
-                say(f"The router does not forward port {port} on request ({error}). Forward it in its settings.")
+                if not _is_at_home(router):
+                    say(f"The router does not forward port {port} on request ({error}). Forward it in its settings.")
         first = join_address(host, outside or port) if host else join_address(near, port)
-        if _is_at_home(host or near):
+        if _is_at_home(router):
+            say(
+                f"The router's own address, {router}, is not public: it is behind another router or a carrier's NAT, "
+                f"so forwarding a port in it is not enough. For friends elsewhere, {USE_A_RELAY}."
+            )
+        elif _is_at_home(host or near) and not training.is_relayed:
             say(
                 f"Only machines in the same network or VPN reach {first}. For friends elsewhere, forward port {port} "
-                "in your router and name its address with --address, or let mesh.map_port=true ask the router."
+                "in your router and name its address with --address, or let mesh.map_port=true ask the router. "
+                f"If you cannot, {USE_A_RELAY}."
             )
         yield tuple(dict.fromkeys([first] if is_loopback(near) else [first, join_address(near, port)]))
+
+
+async def _relay_state(training: Training) -> str:
+    """Try the relay, and return whether it works, or else how to start it."""
+    identity, port = training.identity(), split_optional_port(training.address)[1]
+    try:
+        async with attached(training.address, identity):
+            return f"Friends reach this machine through the relay at {training.address}."
+    except (OSError, ValueError) as error:
+        return (
+            f"The relay at {training.address} cannot be used yet ({described(error)}). Open TCP port {port} of that "
+            f"machine, and run this there:\ntessera relay {identity.peer_id} --port {port}"
+        )
+
+
+@dataclass
+class SilentPort:
+    """Notices that tickets are out and nobody arrives. Without a server outside, nothing else shows a closed port."""
+
+    training: Training
+    _since: float | None = None
+    _was_reached: bool = False
+
+    def advice(self, now: float, *, awaited: int, present: int) -> str:
+        """Take the numbers of guests at a time in seconds, and return what to do, or an empty text."""
+        self._was_reached |= present > 0
+        if self._was_reached or not awaited or self.training.is_relayed:
+            return ""
+        self._since = now if self._since is None else self._since
+        if now - self._since < SILENT_S:
+            return ""
+        return (
+            f"Nobody has reached this machine yet. If friends are trying, check that the router forwards port "
+            f"{self.training.port}. Behind a carrier's NAT that cannot work: {USE_A_RELAY}."
+        )
 
 
 def _check_free(training: Training, host: str) -> None:

@@ -74,6 +74,8 @@ class Training:
     asked: dict[str, Any] = field(default_factory=dict)
     """The shared settings as the config had them at the start. A repeated command must have the same."""
     version: Literal[1] = 1
+    is_relayed: bool = False
+    """Whether `address` is that of a `tessera relay`, with its port."""
 
     @staticmethod
     def find(run_id: str) -> Training | None:

@@ -50,6 +50,7 @@ _TLS_HANDSHAKE = b"\x16"
 """First byte of every TLS connection."""
 RELAY_BYTE = b"R"
 """First byte of a connection between two others, which this participant relays."""
+FIRST_BYTES = (_TLS_HANDSHAKE, RELAY_BYTE)
 _RETRY_S = 0.1
 
 
@@ -243,12 +244,16 @@ class Acceptor:
                 self._loop.remove_reader(listener)
                 self._retries[listener] = self._loop.call_later(_RETRY_S, self._watch, listener)
                 return
-            source = source_of(address[0])
-            if self._connects.take(source, self._loop.time()):
-                self._wait_for_bytes(_Incoming(sock, join_address(*address[:2]), source))
-            else:
-                sock.close()
-                self._refusals.count("too-many-handshakes", "an address opens too many connections", source)
+            self.take(sock, address[:2])
+
+    def take(self, sock: socket.socket, address: tuple[str, int]) -> None:
+        """Take a connection that has come from this host and port, to a listener or through a tunnel."""
+        source = source_of(address[0])
+        if self._connects.take(source, self._loop.time()):
+            self._wait_for_bytes(_Incoming(sock, join_address(*address), source))
+        else:
+            sock.close()
+            self._refusals.count("too-many-handshakes", "an address opens too many connections", source)
 
     def adopt(self, sock: socket.socket, address: str, path: Path) -> None:
         """Treat a connection that was made here as one that was accepted: the other side begins to speak."""
@@ -278,7 +283,7 @@ class Acceptor:
         except OSError as error:
             self._refuse(incoming, f"{type(error).__name__}: {error}")
             return
-        if first not in (_TLS_HANDSHAKE, RELAY_BYTE):
+        if first not in FIRST_BYTES:
             self._refuse(incoming, "it does not speak TLS" if first else "it sent nothing")
         elif not self._handshakes.take(incoming.source, self._loop.time()):
             detail = f"{incoming.source} begins too many handshakes"

@@ -50,17 +50,18 @@ async def read_request(
     """Read a request from a socket; return None if it is malformed, not signed, or late. Raises OSError."""
     try:
         async with asyncio.timeout(seconds):
-            length = int.from_bytes((await _exactly(sock, 3))[1:], "big")
+            length = int.from_bytes((await read_exactly(sock, 3))[1:], "big")
             if length > MAX_BODY:
                 return None
-            body, signature = await _exactly(sock, length), await _exactly(sock, SIGNATURE_BYTES)
+            body, signature = await read_exactly(sock, length), await read_exactly(sock, SIGNATURE_BYTES)
     except (TimeoutError, EOFError):
         return None
     request = _parse(body)
     return request if request is not None and verify(request.sender, _signed(body), signature) else None
 
 
-async def _exactly(sock: socket.socket, count: int) -> bytes:
+async def read_exactly(sock: socket.socket, count: int) -> bytes:
+    """Read so many bytes and no more. Raises EOFError and OSError."""
     data = b""
     while len(data) < count:
         part = await asyncio.get_running_loop().sock_recv(sock, count - len(data))

@@ -12,12 +12,13 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from benchmarks.testbed.netlab.lab import ROOT, inside, lab
 from benchmarks.testbed.netlab.machine import kill_all
-from benchmarks.testbed.netlab.nat import PORT_RESTRICTED
+from benchmarks.testbed.netlab.nat import DOUBLE, PORT_RESTRICTED
 from benchmarks.testbed.netlab.router import SiteConfig
 
 GUIDE = ROOT / "docs" / "howto" / "club.md"
@@ -95,10 +96,10 @@ class Friend:
 
 
 class Club:
-    """The first friend hosts."""
+    """The first friend hosts. `relay` is the machine that lends it a port, if it needs one."""
 
-    def __init__(self, friends: Sequence[Friend]) -> None:
-        self.friends, self.host = friends, friends[0]
+    def __init__(self, friends: Sequence[Friend], relay: Friend | None = None) -> None:
+        self.friends, self.host, self.relay = friends, friends[0], relay
 
     def wait(self, condition: Callable[[], object], what: str) -> None:
         """Raises RuntimeError if a command ends meanwhile, or the condition does not come true."""
@@ -115,8 +116,15 @@ class Club:
         host = self.host
         host.run(*from_guide("init"))
         host.command = [*(host.site.address if "example" in one else one for one in from_guide("host")), *settings]
+        if self.relay is not None:
+            at = host.command.index("--address")
+            host.command[at : at + 2] = "--relay", self.relay.site.address
         host.switch_on()
         self.wait(lambda: "tessera ticket" in host.said(), "the host")
+        if self.relay is not None:
+            (line,) = (one for one in host.said().splitlines() if one.startswith("tessera relay"))
+            self.relay.command = line.split()[1:]
+            self.relay.switch_on()
 
     def invite(self, friend: Friend, *settings: str) -> None:
         """Print a ticket, and let a friend join with it."""
@@ -157,16 +165,22 @@ class Club:
 
 
 @contextlib.contextmanager
-def club(folder: Path, names: Sequence[str], up_mbps: float) -> Iterator[Club]:
-    """Yield friends whose machines are still off. All but the host are behind routers."""
+def club(folder: Path, names: Sequence[str], up_mbps: float, *, relayed: bool = False) -> Iterator[Club]:
+    """Yield friends whose machines are still off. All but the host are behind routers.
+
+    relayed: only a further machine has an open port. The host and the first guest are then behind two routers each.
+    """
     sites = [
         SiteConfig(name, f"tsc{os.getpid()}-{n}", f"198.51.100.{n + 1}", up_mbps, 100, 8, nat=PORT_RESTRICTED * bool(n))
         for n, name in enumerate(names)
     ]
+    if relayed:
+        sites[:2] = (replace(site, nat=DOUBLE) for site in sites[:2])
+        sites.append(SiteConfig("relay", f"tsc{os.getpid()}-x", "198.51.100.200", 100, 100, 2))
     with lab(*sites), contextlib.ExitStack() as stack:
         friends = []
         for site in sites:
             temp = stack.enter_context(tempfile.TemporaryDirectory(prefix="tm-", dir="/tmp"))
             friends.append(Friend(site, folder / site.name, temp))
             stack.callback(friends[-1].cut_power)
-        yield Club(friends)
+        yield Club(friends[: len(names)], friends[-1] if relayed else None)

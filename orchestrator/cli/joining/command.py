@@ -26,6 +26,7 @@ def run_joining_command(options: argparse.Namespace, command_line: str, console:
             options.delegate,
             options.site,
             options.name,
+            options.source,
         )
     if options.command == "delegate":
         from orchestrator.cli.joining.owner import delegate

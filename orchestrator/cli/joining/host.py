@@ -28,7 +28,9 @@ def host_command(options: argparse.Namespace, command_line: str, console: Consol
     if options.verbose:
         config = dataclasses.replace(config, telemetry=dataclasses.replace(config.telemetry, verbose=True))
     runs.check_command("host", config)
-    training = training_of(config, HostOptions(options.name, options.expect, options.port, options.address))
+    training = training_of(
+        config, HostOptions(options.name, options.expect, options.port, options.address, options.relay)
+    )
     if options.dry_run or options.service:
         sys.stdout.write(service_unit(config.run_id) if options.service else as_yaml(config, values_of=as_settings))
         return 0

@@ -19,6 +19,7 @@ from checkpoint.config import CheckpointConfig
 from checkpoint.storage.user_folders import absolute_path
 from orchestrator.config.run_config import ConfigError
 from orchestrator.hosting.training import Training, checked_person, free_name, hosted_here, person_group
+from orchestrator.installation.install_line import install_command
 from orchestrator.run.participants.guest_store import URL, rights_advice, shared_service, shared_url, store_settings
 from orchestrator.run.participants.invitations import RunData
 from orchestrator.run.participants.names import participant_names
@@ -42,6 +43,7 @@ def print_ticket(
     delegate: str = "",
     site: str = "",
     person: str = "",
+    source: str = "",
 ) -> int:
     """Print the command with which somebody joins the run; return the exit code.
 
@@ -54,6 +56,7 @@ def print_ticket(
         delegate: folder with a delegate's key, which signs instead of the owner's.
         site: for whose share they count; empty for one of their own.
         person: who gets them, which names the participants; empty for made-up names.
+        source: a git URL or a wheel of Tessera. A second line then installs it before it joins.
 
     Raises ConfigError without the owner's key, or if no participant answers.
     """
@@ -61,11 +64,15 @@ def print_ticket(
         raise ConfigError(f"--machines has to be from 1 to {MAX_MACHINES}, and --days from 1 to {DAYS}.")
     if site and delegate:
         raise ConfigError("--site is for the run's owner. The tickets of a delegate count for the delegate.")
+    try:
+        install = install_command(source) if source else ""
+    except ValueError as error:
+        raise ConfigError(f"--source: {error}.") from None
     holder = site_group(site) if site else ""
     if person and checked_person(person) and not (site or delegate):
         holder = person_group(person)
     if not (address or owner or delegate) and (training := hosted_here(run_id)) is not None:
-        return _print_hosted(training, person, machines, days, holder)
+        return _print_hosted(training, person, machines, days, holder, install)
     with connect(run_id, address, as_owner=True) as connection:
         status = connection.status()
         found = _issuer(connection.run_id, owner, delegate, status)
@@ -97,11 +104,11 @@ def print_ticket(
             shared_service(settings),
         )
         _explain(ticket, config["mesh"]["profile"])
-        sys.stdout.write(f"tessera join {ticket.encode()}\n")
+        _print_commands(ticket, install)
     return 0
 
 
-def _print_hosted(training: Training, person: str, machines: int, days: int, holder: str) -> int:
+def _print_hosted(training: Training, person: str, machines: int, days: int, holder: str, install: str = "") -> int:
     """Print tickets from the files of a training, so that its host need not run."""
     run_id, owner = training.run_id, training.owner()
     person = person or _new_name(run_id, training.invited())
@@ -115,8 +122,19 @@ def _print_hosted(training: Training, person: str, machines: int, days: int, hol
         voucher = Voucher.issue(owner, name, run_id, days, holder=holder or person_group(person))
         ticket = Ticket(run_id, name, HOSTED, RunData("", 0, ""), addresses, chain_as_der(owner.ca_pem), voucher)
         _explain(ticket, "wan")
-        sys.stdout.write(f"tessera join {ticket.encode()}\n")
+        _print_commands(ticket, install)
     return 0
+
+
+def _print_commands(ticket: Ticket, install: str) -> None:
+    join = f"tessera join {ticket.encode()}\n"
+    if install:
+        sys.stderr.write("The second line is for a machine without Tessera. It first installs uv, Python and torch.\n")
+    else:
+        sys.stderr.write(
+            "For somebody without Tessera, --source with a git URL or wheel adds a line that installs it.\n"
+        )
+    sys.stdout.write(f"{join}{install} && {join}" if install else join)
 
 
 def _issuer(run_id: str, owner: str, delegate: str, status: MeshStatus) -> Owner | Delegate:

@@ -11,7 +11,7 @@ import pytest
 from actors.discovery import port_mapping
 from actors.interface.config import MeshConfig
 from orchestrator.config.run_config import ConfigError
-from orchestrator.hosting.port import opened_port
+from orchestrator.hosting.port import SILENT_S, SilentPort, opened_port, with_port
 from orchestrator.hosting.training import Training
 from tests.ports import free_ports
 
@@ -53,3 +53,30 @@ def test_a_taken_port_gets_one_sentence(training):
         opened_port(training, MeshConfig(listen="127.0.0.1"), pytest.fail),
     ):
         pass
+
+
+@pytest.mark.parametrize("refusal", [None, Exception("not allowed")])
+def test_a_router_behind_a_carriers_nat_is_noticed(training, router, refusal):
+    router.externalipaddress.return_value, router.addportmapping.side_effect, lines = "100.72.3.4", refusal, []
+    with opened_port(training, MAPPED, lines.append):
+        assert len(lines) == 1 and "carrier's NAT" in lines[0] and "--relay" in lines[0]
+
+
+def test_a_host_whom_nobody_reaches_hears_of_the_relay(training):
+    port, moments = SilentPort(training), [(0, 0), (0, 0), (2, 0), (2, 0), (1, 1), (2, 0)]
+    said = [port.advice(n * SILENT_S, awaited=awaited, present=here) for n, (awaited, here) in enumerate(moments)]
+    assert [n for n, text in enumerate(said) if "--relay" in text] == [3]
+
+
+def test_tickets_name_the_relay_until_the_host_names_an_address(training):
+    relay, lines = f"127.0.0.1:{free_ports(1)[0]}", []
+    training = with_port(with_port(training, MeshConfig(), 0, "", relay), MeshConfig(), 0, "")
+    with opened_port(training, MeshConfig(), lines.append) as contacts:
+        assert contacts == (relay,) and f"\ntessera relay {training.identity().peer_id} --port" in lines[0]
+    assert not with_port(training, MeshConfig(), 0, "127.0.0.1").is_relayed
+
+
+def test_a_host_without_the_package_for_upnp_hears_its_name(training, router, monkeypatch):
+    monkeypatch.setitem(sys.modules, "miniupnpc", None)
+    with opened_port(training, MAPPED, (lines := []).append):
+        assert "miniupnpc" in lines[0]

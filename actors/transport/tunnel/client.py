@@ -1,0 +1,102 @@
+"""The host's end of a tunnel: it stays attached to its relay, and fetches the connections that arrive there."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ipaddress
+import logging
+import socket
+from collections.abc import AsyncIterator, Callable
+
+from actors.transport.connections.address import split_address
+from actors.transport.connections.sockets import connect
+from actors.transport.relay.relayed import CONNECT_S
+from actors.transport.security.identity import Identity
+from actors.transport.tunnel import protocol
+from actors.transport.tunnel.protocol import read_line, write_line
+
+logger = logging.getLogger("tessera.transport")
+RETRY_S = 1.0
+Accept = Callable[[socket.socket, tuple[str, int]], None]
+"""Takes a guest's connection, with the host and port from which it comes."""
+
+
+class _GuestSocket(socket.socket):
+    """Names the guest as its peer, not the relay. Guests find their direct paths to each other by these addresses."""
+
+    guest: tuple[str, int]
+
+    def getpeername(self) -> tuple[str, int]:
+        return self.guest
+
+
+@contextlib.asynccontextmanager
+async def attached(relay: str, identity: Identity) -> AsyncIterator[asyncio.StreamReader]:
+    """Keep a control connection to the relay at `host:port`, and yield its reader. Raises OSError and ValueError."""
+    reader, writer = await asyncio.open_connection(sock=await _greet(relay, protocol.ATTACH), limit=protocol.MAX_LINE)
+
+    async def ping() -> None:
+        while True:
+            await asyncio.sleep(protocol.PING_S)
+            write_line(writer, "")
+
+    with contextlib.ExitStack() as stack:
+        stack.callback(writer.transport.abort)
+        write_line(writer, identity.sign(protocol.signed_text(await read_line(reader))).hex())
+        if (answer := await read_line(reader)) != protocol.ATTACHED:
+            raise ValueError("it was started with another key" if answer == protocol.REFUSED else "it is no relay")
+        stack.callback(asyncio.create_task(ping()).cancel)
+        yield reader
+
+
+def described(error: Exception) -> str:
+    """Return why a relay cannot be used, for a sentence."""
+    return "nothing listens there" if isinstance(error, ConnectionRefusedError) else str(error) or "no answer"
+
+
+async def keep_tunnel(relay: str, identity: Identity, accept: Accept) -> None:
+    """Accept the connections that arrive at a relay, and attach again whenever it is lost. Runs until cancelled."""
+    fetches: set[asyncio.Task[None]] = set()
+    is_lost = False
+    try:
+        while True:
+            try:
+                async with attached(relay, identity) as reader:
+                    if is_lost:
+                        logger.warning("The relay at %s answers now.", relay)
+                    is_lost = False
+                    while True:
+                        # The relay counts a call that is not answered, and its guest connects again.
+                        if (call := await read_line(reader)) and len(fetches) < protocol.MAX_WAITING:
+                            fetches.add(task := asyncio.create_task(_fetch(relay, call, accept)))
+                            task.add_done_callback(fetches.discard)
+            except (OSError, ValueError) as error:
+                if not is_lost:
+                    logger.warning("The relay at %s cannot be used (%s). It is tried again.", relay, described(error))
+                is_lost = True
+            await asyncio.sleep(RETRY_S)
+    finally:
+        for task in fetches:
+            task.cancel()
+        await asyncio.gather(*fetches, return_exceptions=True)
+
+
+async def _fetch(relay: str, call: str, accept: Accept) -> None:
+    try:
+        token, address = call.split()
+        host, port = split_address(address)
+        guest = str(ipaddress.ip_address(host)), port
+        sock = _GuestSocket(fileno=(await _greet(relay, bytes.fromhex(token))).detach())
+    except (OSError, ValueError) as error:
+        logger.info("cannot fetch a connection from the relay at %s: %s", relay, described(error))
+    else:
+        sock.guest = guest
+        accept(sock, guest)
+
+
+async def _greet(relay: str, token: bytes) -> socket.socket:
+    async with asyncio.timeout(CONNECT_S):
+        with await connect(relay, None) as sock:
+            await asyncio.get_running_loop().sock_sendall(sock, protocol.GREETING + token)
+            return sock.dup()

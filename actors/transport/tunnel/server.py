@@ -1,0 +1,158 @@
+"""The relay's end of a tunnel. It has no key and no files, so a restart loses only the open connections."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+import socket
+from collections.abc import Callable
+
+from actors.transport.connections.acceptor import (
+    FIRST_BYTES,
+    HANDSHAKES_PER_S,
+    FairPlaces,
+    FairRate,
+    MemberSources,
+    source_of,
+)
+from actors.transport.connections.refusals import Refusals
+from actors.transport.connections.sockets import address_of, set_options
+from actors.transport.relay.forwarding import MAX_PER_CALLER, RelayBudget, splice
+from actors.transport.relay.request import read_exactly
+from actors.transport.security.identity import is_signed
+from actors.transport.tunnel import protocol
+from actors.transport.tunnel.protocol import read_line, write_line
+
+MAX_JOINED = 400
+"""Each takes two files of this process, of which many systems allow 1,024. A guest has three connections."""
+
+
+class TunnelServer:
+    """Lends a port to one host.
+
+    Args:
+        host_id: the public key of the host's participant, in hex. Nobody else can attach.
+        budget: limits the rate, of which all source addresses get equal parts.
+        say: tells the relay's person when the host comes and goes.
+    """
+
+    def __init__(self, host_id: str, budget: RelayBudget, say: Callable[[str], None]) -> None:
+        self._host_id, self._budget, self._say = host_id, budget, say
+        self.refusals = Refusals(lambda *_: None)
+        self._hosts_sources = MemberSources()
+        self._rate = FairRate(HANDSHAKES_PER_S, self._hosts_sources)
+        self._waiting = FairPlaces[socket.socket](protocol.MAX_WAITING, self._hosts_sources)
+        self._tasks: dict[socket.socket, asyncio.Task[None]] = {}
+        self._control: asyncio.StreamWriter | None = None
+        self._calls: dict[bytes, asyncio.Future[socket.socket]] = {}
+        """By token, the guests that wait for the host's connection."""
+
+    async def serve(self, listener: socket.socket) -> None:
+        """Accept connections until this is cancelled."""
+        listener.setblocking(False)
+        try:
+            while True:
+                await _readable(listener)
+                try:
+                    sock, name = listener.accept()
+                except OSError as error:
+                    self.refusals.count("accept", f"cannot accept a connection: {error}")
+                    await asyncio.sleep(0.1)
+                else:
+                    self._admit(sock, source_of(name[0]))
+        finally:
+            for task in self._tasks.values():
+                task.cancel()
+            await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+
+    def _admit(self, sock: socket.socket, source: str) -> None:
+        def forget(_: object) -> None:
+            del self._tasks[sock]
+            self._waiting.remove(sock)
+            sock.close()
+
+        self._tasks[sock] = asyncio.create_task(self._take(sock, source))
+        self._tasks[sock].add_done_callback(forget)
+        is_allowed = self._rate.take(source, asyncio.get_running_loop().time())
+        if (loser := self._waiting.add(sock, source) if is_allowed else sock) is not None:
+            self.refusals.count("too-many-handshakes", "too many connections are begun at once", source)
+            self._tasks[loser].cancel()
+
+    async def _take(self, sock: socket.socket, source: str) -> None:
+        """Serve one connection. The socket is closed afterwards, so whatever keeps it gets a duplicate."""
+        try:
+            sock.setblocking(False)
+            set_options(sock, None)
+            async with asyncio.timeout(protocol.SILENCE_S):
+                token = await _token(sock)
+            if token is None:
+                await self._join(sock, source)
+            elif token == protocol.ATTACH:
+                await self._attach(sock, source)
+            elif (call := self._calls.get(token)) is not None and not call.done():
+                call.set_result(sock.dup())
+        except (OSError, EOFError, ValueError) as error:
+            self.refusals.count("connection", f"{source}: {str(error) or type(error).__name__}", source)
+
+    async def _attach(self, sock: socket.socket, source: str) -> None:
+        reader, writer = await asyncio.open_connection(sock=sock.dup(), limit=protocol.MAX_LINE)
+        try:
+            write_line(writer, challenge := secrets.token_hex(16))
+            if not is_signed(self._host_id, protocol.signed_text(challenge), bytes.fromhex(await read_line(reader))):
+                write_line(writer, protocol.REFUSED)
+                raise ValueError("it is not the host whose key this relay was given")
+            self._waiting.remove(sock)
+            self._hosts_sources.add(source)
+            if self._control is not None:  # that of a process before, whose machine may have lost its power
+                self._control.transport.abort()
+            self._control = writer
+            write_line(writer, protocol.ATTACHED)
+            self._say(f"The host has connected from {source}.")
+            with contextlib.suppress(OSError):
+                while not await read_line(reader):
+                    write_line(writer, "")
+        finally:
+            writer.transport.abort()
+            if self._control is writer:
+                self._control = None
+                self._say(f"The host is away. {self._budget.relayed_bytes / 1e6:,.1f} MB were relayed so far.")
+
+    async def _join(self, guest: socket.socket, source: str) -> None:
+        if self._control is None:
+            return  # guests try again until the host is back
+        if self._budget.total >= MAX_JOINED or self._budget.connections(source) >= MAX_PER_CALLER:
+            raise ValueError("it asks for more connections than there may be")
+        token = secrets.token_bytes(protocol.TOKEN_BYTES)
+        write_line(self._control, f"{token.hex()} {address_of(guest.getpeername())}")
+        call = self._calls[token] = asyncio.get_running_loop().create_future()
+        self._budget.open(source)
+        try:
+            if not (await asyncio.wait([call], timeout=protocol.SILENCE_S))[0]:
+                raise TimeoutError("the host has not answered")
+            self._waiting.remove(guest)
+            await splice(guest, call.result(), self._budget, source)
+        finally:
+            del self._calls[token]
+            self._budget.close(source)
+            if not call.cancel():
+                call.result().close()
+
+
+async def _token(sock: socket.socket) -> bytes | None:
+    """Return the token with which a host's connection begins, or None for a guest's, whose bytes stay unread."""
+    await _readable(sock)
+    if sock.recv(1, socket.MSG_PEEK) in FIRST_BYTES:
+        return None
+    if await read_exactly(sock, len(protocol.GREETING)) != protocol.GREETING:
+        raise ValueError("it is no member of a run, or a host with a later version of Tessera")
+    return await read_exactly(sock, protocol.TOKEN_BYTES)
+
+
+async def _readable(sock: socket.socket) -> None:
+    loop, is_ready = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(sock, is_ready.set)
+    try:
+        await is_ready.wait()
+    finally:
+        loop.remove_reader(sock)

@@ -1,0 +1,128 @@
+"""A host that cannot open a port gets one from `tessera relay`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import subprocess
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import psutil
+import pytest
+
+from actors.interface.listen_address import NOWHERE, ListenAddress
+from actors.transport.connections.sockets import address_of, connect
+from actors.transport.relay.forwarding import RelayBudget
+from actors.transport.security.identity import Identity, Owner
+from actors.transport.tunnel import protocol
+from actors.transport.tunnel.client import attached, keep_tunnel
+from actors.transport.tunnel.server import TunnelServer
+from orchestrator.cli.main import main
+from tests.docs.pages import ROOT
+from tests.integration.test_large_mesh import until
+from tests.integration.test_listen_in_lan import SPEC, listening
+from tests.integration.test_participant_process import quick  # noqa: F401
+from tests.integration.test_same_router import HERE, machine  # noqa: F401
+from tests.ports import free_ports
+
+pytestmark = [pytest.mark.slow, pytest.mark.connected]
+
+
+@contextlib.asynccontextmanager
+async def relay_process(key, address):
+    command = [sys.executable, "-m", "orchestrator", "relay", key, "--listen", address]
+    process = await asyncio.create_subprocess_exec(*command, cwd=ROOT, stdout=subprocess.PIPE)
+    try:
+        assert b"listens" in await process.stdout.readline()
+        yield psutil.Process(process.pid)
+    finally:
+        process.kill()
+        await process.communicate()
+
+
+def test_a_run_trains_through_a_small_relay_and_goes_on_after_its_restart(tmp_path: Path) -> None:
+    owner, (port,) = Owner.create(tmp_path / "owner"), free_ports(1)
+    key, address = Identity.load_or_create(tmp_path / "host").peer_id, f"{HERE}:{port}"
+    mesh = replace(SPEC.mesh, hosted=True, contacts=[address])
+
+    async def run() -> None:
+        def steps() -> int:
+            return max((record.step for record in host.poll(0, 0, 0).records), default=0)
+
+        at_relay = {"address": ListenAddress(HERE, 0, HERE, port), "mesh": replace(mesh, relay=address)}
+        host = await listening(owner, tmp_path / "host", 0, **at_relay)
+        ada = await listening(owner, tmp_path / "ada", 1, address=ListenAddress(HERE, 0, NOWHERE), mesh=mesh)
+        async with relay_process(key, address) as relay:
+            for one in (host, ada):
+                await one.start([address])
+            await until(lambda: steps() > 2)
+            assert relay.memory_info().rss < 200e6
+            assert not [one.path for one in relay.memory_maps() if "libtorch" in one.path or "_raylet" in one.path]
+        await until(lambda: not any(link.up for one in (host, ada) for link in one._tcp.links()))
+        before = steps()
+        async with relay_process(key, address):
+            await until(lambda: steps() > before + 3)
+            await asyncio.gather(host.end(), ada.end())
+
+    asyncio.run(run())
+
+
+def test_only_the_host_gets_connections_and_it_learns_where_they_come_from(tmp_path: Path, monkeypatch) -> None:
+    host, other = (Identity.load_or_create(tmp_path / name) for name in ("host", "other"))
+    monkeypatch.setattr(protocol, "MAX_WAITING", 4)
+
+    async def run(listener: socket.socket, sockets: contextlib.ExitStack) -> None:
+        async def sending(data: bytes) -> socket.socket:
+            sock = sockets.enter_context(await connect(address, None))
+            sock.send(data)
+            return sock
+
+        async def is_closed(sock: socket.socket) -> bool:
+            with contextlib.suppress(ConnectionResetError):
+                return not await asyncio.get_running_loop().sock_recv(sock, 1)
+            return True
+
+        address, said, accepted = address_of(listener.getsockname()), [], []
+        server = TunnelServer(host.peer_id, RelayBudget(), said.append)
+        tasks = [asyncio.create_task(server.serve(listener))]
+        assert await is_closed(await sending(b"\x16 before the host has come"))
+        tasks.append(asyncio.create_task(keep_tunnel(address, host, lambda sock, _: accepted.append(sock))))
+        await until(lambda: said)
+        with pytest.raises(ValueError, match="another key"):
+            async with attached(address, other):
+                pass
+        for wrong in (b"GET / HTTP/1.1\r\n", protocol.GREETING + b"x" * protocol.TOKEN_BYTES):
+            assert await is_closed(await sending(wrong))
+        silent = [await sending(b"") for _ in range(6)]
+        assert await is_closed(silent[0]) and server.refusals.counts["too-many-handshakes"]
+
+        guest = await sending(b"\x16")
+        await until(lambda: accepted)
+        with accepted.pop() as sock:
+            sock.setblocking(False)
+            assert sock.getpeername() == guest.getsockname() and not await is_closed(sock)
+        assert await is_closed(guest) and len(said) == 1
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+
+    with socket.create_server((HERE, 0)) as listener, contextlib.ExitStack() as sockets:
+        asyncio.run(run(listener, sockets))
+
+
+def test_wrong_arguments_get_one_sentence(capsys) -> None:
+    with socket.create_server((HERE, 0)) as taken:
+        for arguments, said in (
+            (["relay", "abc"], "not the key of a host"),
+            (["relay", "a" * 64, "--listen", address_of(taken.getsockname())], "already in use"),
+            (["relay", "a" * 64, "--listen", "a b"], "neither a host name"),
+            (["host", "--dry-run", "--relay", "a b"], "--relay: "),
+            (["host", "--dry-run", "--relay", HERE, "--address", HERE], "not both"),
+            (["simulate", "--dry-run", f"mesh.relay={HERE}"], "tessera host"),
+        ):
+            assert main(arguments) == 2
+            (line,) = capsys.readouterr().err.splitlines()
+            assert said in line
