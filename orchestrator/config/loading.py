@@ -160,6 +160,8 @@ SHARED_CHECKPOINT_SETTINGS = (
     "resumed_best",
     "keepers",
 )
+MEASURED_SETTINGS = ("model.block_flops", "model.block_activations", "model.layer_costs")
+"""They depend on the version of torch, so each site has its own and nobody signs them."""
 
 
 def shared_values(config: RunConfig) -> dict[str, Any]:
@@ -169,8 +171,8 @@ def shared_values(config: RunConfig) -> dict[str, Any]:
     shared["serve"] = {key: getattr(config.serve, key) for key in SHARED_SERVE_SETTINGS}
     shared["shares"] = dataclasses.asdict(config.shares)
     shared["consensus"] = dataclasses.asdict(config.consensus)
-    del shared["model"]["block_flops"], shared["model"]["block_activations"]  # they depend on the version of torch
-    del shared["model"]["layer_costs"]
+    for key in MEASURED_SETTINGS:
+        del shared["model"][key.removeprefix("model.")]
     if config.model.pretrained_hash:  # sites may have the same files anywhere
         del shared["model"]["pretrained"], shared["model"]["revision"], shared["model"]["adapter"]
     if config.data.fingerprint:  # it says all that matters, so sites may have their corpus and tokenizer anywhere

@@ -14,7 +14,7 @@ from checkpoint.kept import mark_kept
 from checkpoint.storage.run_claims import check_writable
 from checkpoint.storage.store import Store
 from orchestrator.config.given import verbatim
-from orchestrator.config.loading import as_dict
+from orchestrator.config.loading import MEASURED_SETTINGS, as_dict
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.validation import validated
 from orchestrator.data.config import NO_CORPUS
@@ -75,8 +75,7 @@ def with_own_store(config: RunConfig, folder: Path) -> RunConfig:
 
 def asked_settings(config: RunConfig) -> dict[str, Any]:
     """Return the settings of a config that cannot change once its training has begun."""
-    free = ("model.block_flops", "model.block_activations", "model.layer_costs")  # they depend on the version of torch
-    found = {key: value for key, value in flat(as_dict(config)) if is_decided(key) and key not in free}
+    found = {key: value for key, value in flat(as_dict(config)) if is_decided(key) and key not in MEASURED_SETTINGS}
     plain: dict[str, Any] = json.loads(json.dumps(found | {"checkpoint.url": config.checkpoint.url}))
     return plain
 

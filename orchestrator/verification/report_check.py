@@ -10,6 +10,7 @@ from actors.serving.config import SHARED_SERVE_SETTINGS
 from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.compat.setting_names import NEW_NAMES, with_old_names
 from orchestrator.config.added_settings import with_defaults
+from orchestrator.config.loading import MEASURED_SETTINGS
 from orchestrator.ledger.genesis import Genesis
 from orchestrator.output.files import plain
 from orchestrator.output.ranges import Ranges
@@ -26,9 +27,10 @@ UNSIGNED_SETTINGS = (
     "model.pretrained",
     "model.revision",
     "model.adapter",
+    *MEASURED_SETTINGS,
     *(old for old, new in NEW_NAMES.items() if "local." in new),
 )
-"""Each site has its own: where the model's files are, and the old names of settings in `local`."""
+"""Each site has its own: where the model's files are, its measured costs, and the old names of settings in `local`."""
 ROUNDED = ("seconds", "tokens_per_s")
 """Totals whose last digits depend on the order of the sum."""
 DETAILS = ("stages", "counted", "hashes", "throughput")

@@ -71,6 +71,13 @@ def test_a_changed_report(run: SignedRun, capsys: pytest.CaptureFixture[str], ch
     assert any(found in problem for problem in answer["problems"]), answer["problems"]
 
 
+def test_the_costs_that_a_site_has_measured_are_not_signed(run: SignedRun, capsys: pytest.CaptureFixture[str]) -> None:
+    costs = {"layer_costs": [7] * 9, "block_flops": 7, "block_activations": 7}
+    edit(run.folder / "report" / "report.json", lambda report: report["config"]["model"].update(costs))
+    code, answer = verified(run, capsys)
+    assert (code, answer["problems"]) == (0, [])
+
+
 def test_a_decision_that_is_missing_or_changed(run: SignedRun, capsys: pytest.CaptureFixture[str]) -> None:
     path = run.folder / "report" / "decisions.jsonl"
     lines = path.read_text().splitlines(keepends=True)
