@@ -26,11 +26,15 @@ use_loopback()
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leave out what is marked `long`, or with `--rest` all others. Files marked `early` come first."""
+    """Leave out what is marked `large` or `long`; `--rest` runs only `long`. Files marked `early` come first."""
     if by_effort(quick=True, usual=True, long=False):
         is_rest = os.environ.get(VARIABLE) == "rest"
-        config.hook.pytest_deselected(items=[one for one in items if bool(one.get_closest_marker("long")) != is_rest])
-        items[:] = [one for one in items if bool(one.get_closest_marker("long")) == is_rest]
+
+        def runs(item: pytest.Item) -> bool:
+            return bool(item.get_closest_marker("long")) == is_rest and not item.get_closest_marker("large")
+
+        config.hook.pytest_deselected(items=[one for one in items if not runs(one)])
+        items[:] = filter(runs, items)
     items.sort(key=lambda item: item.get_closest_marker("early") is None)
 
 

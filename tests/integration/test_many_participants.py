@@ -46,7 +46,7 @@ def links(process):
     return data, data | {peer for peer, connections in transport.gossip._links.items() if connections}
 
 
-@pytest.mark.long
+@pytest.mark.large
 @pytest.mark.connected
 @pytest.mark.usefixtures("quick", "patient")
 @pytest.mark.parametrize(("stages", "replicas"), [(4, 16), (2, 40)], ids=["64", "80 on grids"])

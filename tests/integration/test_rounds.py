@@ -113,7 +113,7 @@ def test_a_stop_in_a_round_is_resumed_with_another_interval_and_layout(tmp_path:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("interval", [8, 32])
+@pytest.mark.parametrize("interval", [8, pytest.param(32, marks=pytest.mark.large)])
 def test_a_joiner_works_within_three_rounds_over_the_links_of_bench_wan(interval: int, monkeypatch) -> None:
     """Stages of 1.5 M parameters, 1 Mbit/s, 15 kB a microbatch and direction, fp32 averages. Nothing is computed."""
     x = (np.zeros((1, 3, 1216), np.float32),)
@@ -234,7 +234,7 @@ def final_loss(seed: int, *, kills: bool) -> tuple[float, int]:
         return world.invariants.steps[spec.train.steps].validation_loss, killed
 
 
-@pytest.mark.long
+@pytest.mark.large
 @pytest.mark.usefixtures("one_rank")
 def test_one_of_nine_killed_in_every_fifth_round_costs_less_than_a_hundredth_of_the_loss() -> None:
     (undisturbed, _), (disturbed, killed) = final_loss(0, kills=False), final_loss(0, kills=True)

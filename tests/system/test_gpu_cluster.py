@@ -16,6 +16,7 @@ import pytest
 from ray.cluster_utils import Cluster as RayCluster
 
 from orchestrator.run.local.ray_privacy import private_api_server
+from orchestrator.run.local.ray_without_dashboard import only_what_actors_need
 from tests.system.conftest import PACED, ROOT, Cluster, committed, wait_for
 from tests.system.fork_server import FORKED, NO_CARDS
 from tests.system.ray_watch import ray_servers
@@ -49,12 +50,13 @@ def gpus(forks: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterat
         monkeypatch.setenv("RAY_TMPDIR", folder)  # Ray writes the address of its newest cluster there
         (Path(folder) / "ray").mkdir()
         options = {"num_cpus": 2, "num_gpus": 0, "include_dashboard": False, "no_monitor": True, **NODE}
-        with private_api_server(Path(folder)):
+        with private_api_server(Path(folder)), only_what_actors_need():
             nodes = RayCluster(initialize_head=True, head_node_args=options)
         running = Cluster(nodes.address, tmp_path / "out", os.getpid())
         try:
             for _ in range(2):
-                nodes.add_node(num_cpus=4, num_gpus=2, **NODE)
+                with only_what_actors_need():
+                    nodes.add_node(num_cpus=4, num_gpus=2, **NODE)
             running.servers = ray_servers(os.getpid())
             yield running
         finally:

@@ -76,7 +76,7 @@ def test_an_installed_wheel_trains_in_a_folder_that_has_a_package_called_actors(
     assert report["totals"]["outcome"] == "finished"
 
 
-@pytest.fixture(scope="module", params=["wheel", "git URL"])
+@pytest.fixture(scope="module")
 def python(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The interpreter of an environment in which Tessera is installed."""
     folder = tmp_path_factory.mktemp("installed")
@@ -97,10 +97,16 @@ PRINTS = {
     r"The run has stopped after \d\d? steps. Its model is in /\S+\n",
 }
 """Example -> all that it prints."""
+CASES = [
+    pytest.param(source, example, marks=() if (source == "git URL") == (example == "README") else pytest.mark.large)
+    for source in ("wheel", "git URL")
+    for example in PRINTS
+]
+"""CI runs each example and each way to install, and `--long` all their combinations."""
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("example", PRINTS)
+@pytest.mark.parametrize(("python", "example"), CASES, indirect=["python"], scope="module")
 def test_an_example_runs_in_an_empty_folder(python: Path, example: str, tmp_path: Path) -> None:
     assert {path.stem for path in (ROOT / "examples").glob("*.py")} | {"README"} == set(PRINTS)
     (readme,) = (block.text for block in blocks(ROOT / "README.md") if block.language == "python")

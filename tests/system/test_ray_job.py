@@ -65,7 +65,9 @@ class Head:
 def started(command: list[str], folder: Path, **variables: str) -> Iterator[psutil.Process]:
     """Run a server until the block ends, then end it and all its children."""
     with (folder / f"{Path(command[0]).name}.log").open("wb") as log:
-        server = subprocess.Popen(command, cwd=folder, stdout=log, stderr=log, env={**os.environ, **variables})
+        # Linux divides the processor among sessions, and Ray ends if other tests starve its start.
+        where = {"cwd": folder, "env": os.environ | variables, "start_new_session": True}
+        server = subprocess.Popen(command, stdout=log, stderr=log, **where)
     process = psutil.Process(server.pid)
     try:
         yield process
@@ -112,6 +114,7 @@ def head(monkeypatch: pytest.MonkeyPatch) -> Iterator[Head]:
 
             wait_for(has_started, "the start of Ray")
             yield Head(folder, process, port, [process, *ray_servers(process.pid)])
+            sys.stdout.write(log.read_text()[-2000:])  # after a failure, it says which of Ray's processes has died
 
 
 def submit(head: Head, working_folder: Path) -> None:

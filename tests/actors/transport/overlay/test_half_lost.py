@@ -18,7 +18,6 @@ from actors.transport.wire.errors import LinkError
 from actors.transport.wire.values import Peer
 from tests.actors.transport.helpers import REGISTRY, RUN, Note, Recorder, figure, invite, soon
 from tests.actors.transport.virtual import JumpingSelector, now, passes, virtually
-from tests.effort import by_effort
 
 MEMBERS, PUBLIC, PARTNERS, STEP_S = 140, 14, 24, 13.0
 
@@ -62,8 +61,7 @@ class Member(Recorder):
             await passes(STEP_S)
 
 
-@pytest.mark.long
-@pytest.mark.skipif(by_effort(quick=True, usual=True, long=False), reason="a further size, which only --long runs")
+@pytest.mark.large
 @pytest.mark.connected
 def test_relays_keep_their_bound_and_the_living_stay_in_the_view(tmp_path, monkeypatch):
     monkeypatch.setattr(JumpingSelector, "_is_moving", lambda self: False)  # it would ask ten thousand sockets

@@ -98,7 +98,7 @@ def test_a_relay_gives_up_old_links_then_homes_and_last_its_neighbours():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("members", "max_links", "work"), [(60, 32, 8), pytest.param(300, 64, 26, marks=pytest.mark.long)]
+    ("members", "max_links", "work"), [(60, 32, 8), pytest.param(300, 64, 26, marks=pytest.mark.large)]
 )
 def test_relays_stay_within_their_links_and_half_of_all_members_die(members, max_links, work):
     world, rng = NatWorld(1, members, MEMBERSHIP_PROFILES["wan"], range(members // 10), max_links), random.Random(1)
