@@ -31,6 +31,7 @@ from tests.docs.pages import GUIDES, REFERENCE, ROOT, blocks, examples, tessera_
 from tests.orchestrator.export.runs import base_model
 
 NEED_THE_HUB = ("finetune.yaml", "club.yaml")
+OTHER_PROGRAMS = ("aws", "docker", "kubectl", "pip", "systemctl")
 FOLDERS = ("cluster_configs", "docs", "scripts")
 
 
@@ -106,7 +107,7 @@ def parse(command: str) -> None:
     elif words[0] in ("source", "export", "mkdir"):
         subprocess.run(["bash", "-n", "-c", command], check=True)
     else:
-        assert Path(words[0]).exists() or words[0] in ("docker", "kubectl", "pip", "systemctl"), f"what is {words[0]}?"
+        assert Path(words[0]).exists() or words[0] in OTHER_PROGRAMS, f"what is {words[0]}?"
 
 
 def parse_ray(arguments: list[str]) -> None:
