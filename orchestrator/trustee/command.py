@@ -81,6 +81,15 @@ def _existing(place: str) -> Store:
     return read_requests(Path(path)) if _is_file(url) and path is not None else Store.open(url)
 
 
+def _awaited(place: str, say: Say) -> Store:
+    """Like `_existing`, but a trustee may start before the run has made its folder."""
+    path = local_path(url := store_named(place))
+    if path is None or Path(path).exists() or path.endswith(".request"):
+        return _existing(place)
+    say(f"There is no folder {place} yet.")
+    return Store.open(url)
+
+
 def _is_file(place: str) -> bool:
     return (path := local_path(place)) is not None and Path(path).is_file()
 
@@ -112,7 +121,7 @@ def _run(folder: KeyFolder, options: argparse.Namespace, say: Say, console: Cons
         raise TrusteeError("--max-share has to be from 0 to 1.")
     policy = Policy(frozenset(owners), options.max_share, options.allow_changes, options.allow_unproven)
     confirm = partial(_agrees, console)
-    trustees = [Trustee(folder, StoredRuns(_existing(url)), policy, say, confirm=confirm) for url in options.stores]
+    trustees = [Trustee(folder, StoredRuns(_awaited(url, say)), policy, say, confirm=confirm) for url in options.stores]
     if options.once or any(map(_is_file, options.stores)):
         is_done = all([one.answer_all() for one in trustees])
         for url, trustee in zip(options.stores, trustees, strict=True):
