@@ -46,10 +46,12 @@ def load_draft_model(source: str, local: LocalConfig) -> ServingEngine | None:
         model = ModelConfig(pretrained=source, revision=revision, **pretrained_settings(source, revision))
         if not can_roll_back(model):
             raise ValueError("its cache cannot forget a wrong draft.")
-        return ServingEngine(EngineSpec(model=model, stage=whole_stage(model), local=local), {})
+        small = ServingEngine(EngineSpec(model=model, stage=whole_stage(model), local=local), {})
     except (ValueError, OSError) as error:
         log.warning("serve.draft_model=%s is not used: %s", source, error)
         return None
+    small.only_draft()
+    return small
 
 
 class Drafting:

@@ -20,6 +20,7 @@ from sharding.engine.process_group import join_group
 from sharding.generation.batch import Batch, Computed
 from sharding.generation.decoder import StageDecoder
 from sharding.generation.generic_layers import weights_class
+from sharding.generation.weights import DecoderWeights
 from sharding.measurement.device import peak_memory
 from sharding.measurement.stopwatch import Stopwatch
 from sharding.model.initial_values import InitialValues
@@ -76,6 +77,13 @@ class ServingEngine:
         if torch.get_num_threads() != self.spec.local.threads:  # each thread that calls has its own number
             torch.set_num_threads(self.spec.local.threads)
         return self._decoder.run(batch, self._weights)
+
+    def only_draft(self) -> None:
+        """Give up the state and the exact weights for speed and memory. Call it before the first batch."""
+        self._exact = None
+        if isinstance(self._weights, DecoderWeights):
+            self._weights.halve()
+        trim_heap(self.parameters_count)
 
     def discard(self) -> None:
         """There is no work of a step to forget."""

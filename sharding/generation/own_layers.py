@@ -9,6 +9,8 @@ Legend: R rows, D hidden size, W channels at a boundary, H head size, V vocabula
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from itertools import pairwise
+from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
@@ -19,6 +21,7 @@ from torch.nn import functional
 from sharding.codecs.coefficients.filling import WEIGHTS, filling
 from sharding.codecs.shared_memory import on_device
 from sharding.config import ModelConfig
+from sharding.generation.few_rows import MOST_ROWS, FewRows
 from sharding.generation.layers import Span
 from sharding.generation.paged_cache import AttentionPlan, PagedCache
 from sharding.generation.weights import DecoderWeights, LayerWeights
@@ -52,15 +55,20 @@ class OwnLayers:
         self._signs_H = torch.tensor([-1.0, 1.0]).repeat_interleave(model.head_size // 2).to(device)
         self._eps = torch.tensor([model.norm_eps]).to(device)
         self.cache = PagedCache(len(stage.layers), len(kv_heads if is_even else heads), model.head_size, dtype, device)
+        ends = {index + 1 for index, layer in enumerate(stage.layers) if layer in kept}
+        self._runs = [range(*pair) for pair in pairwise(sorted({0, *ends, len(stage.layers)}))]
+        """The stage's layers, divided where `transform` has narrowed the rows."""
+        self._most_rows = MOST_ROWS if device == "cpu" and dtype is torch.float32 and group.size == 1 else 0
+        self._few_rows: WeakKeyDictionary[DecoderWeights, dict[int, FewRows]] = WeakKeyDictionary()
 
     def forward(self, weights: DecoderWeights, spans: Sequence[Span], ids_R: Tensor, x_RW: Tensor | None) -> Tensor:
         """See `CachedLayers`."""
         plan, angles = self.cache.plan(spans), self._angles(spans)
         x_RW = self._embed(weights, ids_R) if x_RW is None else x_RW
-        with growing_attention():
-            for index, (layer, layer_weights) in enumerate(zip(self._stage.layers, weights.layers, strict=True)):
-                x_RD = self._layer(self._filled(x_RW, spans), layer_weights, index, plan, angles)
-                x_RW = x_RD[:, : self._kept[layer]] if layer in self._kept else x_RD
+        for run in self._runs:
+            x_RD = self._layers(self._filled(x_RW, spans), weights, run, plan, angles)
+            kept = self._kept.get(self._stage.layers[run[-1]])
+            x_RW = x_RD if kept is None else x_RD[:, :kept]
         return x_RW
 
     def logits(self, weights: DecoderWeights, x_RD: Tensor) -> Tensor:
@@ -104,6 +112,19 @@ class OwnLayers:
             recent = span.ids[max(0, span.first - len(WEIGHTS)) + 1 :]  # the first is not used, as in training
             fillings.append(filling(on_device(np.array([recent], np.int64), self._device), channels)[0, -span.tokens :])
         return torch.cat((x_RW, torch.cat(fillings).to(x_RW.dtype)), 1)
+
+    def _layers(
+        self, x_RD: Tensor, weights: DecoderWeights, run: range, plan: AttentionPlan, angles: tuple[Tensor, Tensor]
+    ) -> Tensor:
+        if (rows := x_RD.shape[0]) <= self._most_rows:
+            prepared = self._few_rows.setdefault(weights, {})
+            if rows not in prepared:
+                prepared[rows] = FewRows(self._model, weights, self.cache, rows)
+            return prepared[rows].forward(x_RD, run, plan, angles)
+        with growing_attention():
+            for index in run:
+                x_RD = self._layer(x_RD, weights.layers[index], index, plan, angles)
+        return x_RD
 
     def _layer(
         self, x_RD: Tensor, weights: LayerWeights, index: int, plan: AttentionPlan, angles: tuple[Tensor, Tensor]

@@ -8,6 +8,10 @@ Legend: R rows, I inputs, O outputs, B blocks of outputs.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
+
+import numpy as np
 import torch
 from torch import Tensor
 from torch.nn import functional
@@ -44,3 +48,41 @@ class Product:
             return functional.linear(x_RI, self._weight)
         y_OR: Tensor = _ONEDNN(self._weight, x_RI.contiguous(), None, "none", [], "")  # it reorders only the rows
         return y_OR.T.contiguous()
+
+    def bound(self, x_RI: Tensor, y_RO: Tensor) -> Callable[[], object]:
+        """Return a function that writes the product of one contiguous buffer into another, with the fewest calls."""
+        rows = x_RI.shape[0]
+        if rows == 1 and self._is_special:
+            y_B1O = y_RO.view(self._threads, 1, -1)
+            return partial(torch.bmm, x_RI.expand(self._threads, -1, -1), self._by_thread, out=y_B1O)
+        if not self._blocks or rows > SMALL_BLOCK_ROWS:
+            return lambda: y_RO.copy_(self(x_RI))
+        x_BRI, y_BRO = x_RI.expand(self._blocks, -1, -1), y_RO.view(self._blocks, rows, SMALL_BLOCK)
+        blocks = y_RO.numpy().view(f"V{4 * SMALL_BLOCK}")  # numpy moves each block of outputs as one item
+        written = blocks.reshape(-1, rows).T
+
+        def multiply() -> None:
+            torch.bmm(x_BRI, self._by_block, out=y_BRO)
+            np.copyto(blocks, written.copy())
+
+        return multiply
+
+
+class HalfProduct:
+    """Multiplies fp32 rows by a matrix that FBGEMM has rounded to fp16, and so reads half as many bytes."""
+
+    def __init__(self, weight_OI: Tensor) -> None:
+        self._packed = torch.ops.quantized.linear_prepack_fp16(weight_OI, None)
+
+    @staticmethod
+    def takes(weight_OI: Tensor) -> bool:
+        """Whether this torch and this processor can do it for a matrix."""
+        has_operator = hasattr(torch.ops.quantized, "linear_dynamic_fp16")
+        has_kernel = has_operator and torch.backends.quantized.engine in ("x86", "fbgemm")
+        is_supported = has_kernel and torch.backends.cpu.get_cpu_capability().startswith("AVX")
+        return is_supported and weight_OI.is_cpu and weight_OI.dtype is torch.float32
+
+    def __call__(self, x_RI: Tensor) -> Tensor:
+        """Return `x @ W.T` as a new, contiguous tensor."""
+        y_RO: Tensor = torch.ops.quantized.linear_dynamic_fp16(x_RI, self._packed)
+        return y_RO

@@ -8,7 +8,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 
 import torch
 from torch import Tensor
@@ -17,7 +17,7 @@ from torch.nn import functional
 from sharding.config import ModelConfig
 from sharding.dtypes import DTYPES
 from sharding.engine.host_copies import copy_values
-from sharding.generation.products import Product
+from sharding.generation.products import HalfProduct, Product
 from sharding.model.loading import load_slice
 from sharding.model.stage import build_stage
 from sharding.parallel.frozen import DenseMatrix, FrozenMatrix
@@ -35,7 +35,7 @@ FEW_ROWS = 48
 class Projection:
     """Linear layers with the same input, whose outputs are side by side."""
 
-    weight: Tensor | tuple[FrozenMatrix, ...]
+    weight: Tensor | HalfProduct | tuple[FrozenMatrix, ...]
     bias: Tensor | None = None
     adapters: tuple[tuple[slice, Tensor, Tensor], ...] = ()
     """Outputs, A and B of each layer that LoRA adapts."""
@@ -45,6 +45,10 @@ class Projection:
     def _product(self) -> Callable[[Tensor], Tensor]:
         if isinstance(matrices := self.weight, Tensor):
             return Product(matrices)
+        if isinstance(matrices, HalfProduct):
+            return matrices
+        if len(matrices) == 1:
+            return matrices[0].product
         return lambda x_RI: torch.cat([one.product(x_RI) for one in matrices], 1)
 
     def __call__(self, x_RI: Tensor) -> Tensor:
@@ -54,6 +58,25 @@ class Projection:
         for outputs, a, b in self.adapters:
             y_RO[:, outputs].addmm_(functional.linear(x_RI, a), b.T, alpha=self.scale)
         return y_RO
+
+    def halved(self) -> Projection:
+        """Return it with its matrix in fp16, where that is faster."""
+        if isinstance(self.weight, Tensor) and HalfProduct.takes(self.weight):
+            return replace(self, weight=HalfProduct(self.weight))
+        return self
+
+    def bound(self, x_RI: Tensor, y_RO: Tensor) -> Callable[[], object]:
+        """Return a function that does the same from one buffer into another. It sees later changes of the weights."""
+        if not isinstance(self._product, Product):
+            return lambda: y_RO.copy_(self(x_RI))
+        calls = [self._product.bound(x_RI, y_RO)]
+        if self.bias is not None:
+            calls.append(partial(y_RO.add_, self.bias))
+        for outputs, a, b in self.adapters:
+            narrow = x_RI.new_empty(len(x_RI), len(a))
+            calls.append(partial(narrow.addmm_, x_RI, a.T, beta=0))
+            calls.append(partial(y_RO[:, outputs].addmm_, narrow, b.T, alpha=self.scale))
+        return calls[0] if len(calls) == 1 else lambda: [call() for call in calls]
 
 
 @dataclass(frozen=True)
@@ -71,7 +94,11 @@ class LayerWeights:
 
     def base(self) -> LayerWeights:
         """Return them without their adapters."""
-        qkv, out, gate_up, down = (replace(one, adapters=()) for one in (self.qkv, self.out, self.gate_up, self.down))
+        return self.changed(lambda one: replace(one, adapters=()))
+
+    def changed(self, change: Callable[[Projection], Projection]) -> LayerWeights:
+        """Return them with another projection in the place of each."""
+        qkv, out, gate_up, down = map(change, (self.qkv, self.out, self.gate_up, self.down))
         return replace(self, qkv=qkv, out=out, gate_up=gate_up, down=down)
 
 
@@ -116,10 +143,21 @@ class DecoderWeights:
 
     def base(self) -> DecoderWeights:
         """Return the weights of the pretrained model: the same memory, without adapters and trained rows."""
+        return self._base
+
+    @cached_property
+    def _base(self) -> DecoderWeights:
         base = copy.copy(self)
         base.layers = [layer.base() for layer in self.layers]
         base._embedding_rows = base._head_rows = None
         return base
+
+    def halve(self) -> None:
+        """Round the matrices to fp16 where that is faster. Afterwards, no parameter can be loaded or read."""
+        self.tensors, self._blocks = {}, {}
+        for index, layer in enumerate(self.layers):  # one at a time, so that little exists twice
+            self.layers[index] = layer.changed(Projection.halved)
+        self.head = self.head and self.head.halved()
 
     def load(self, name: str, whole: Tensor) -> None:
         """Take this rank's slice of a whole parameter."""

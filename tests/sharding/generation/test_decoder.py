@@ -42,8 +42,9 @@ def with_random_state(engines):
 def test_each_family_answers_as_the_plain_model(variant):
     model = replace(MODEL, **VARIANTS[variant])
     engines = serving_engines(model, 3)
+    answers(engines, PROMPTS[:1], 1)  # what this prepares must see the state that is loaded later
     expected = plain_answers(model, PROMPTS, 8, values=with_random_state(engines))
-    assert answers(engines, PROMPTS, 8) == expected
+    assert answers(engines, PROMPTS, 8) == answers(engines, PROMPTS, 8, piece=40) == expected
     assert len({token for answer in expected for token in answer}) > 4
 
 

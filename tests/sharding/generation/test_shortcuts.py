@@ -15,6 +15,7 @@ from sharding.generation.drafting import Drafting
 from sharding.generation.products import Product
 from sharding.generation.row_codec import decode_rows, encode_rows
 from sharding.generation.token_choice import choose_tokens, chosen_together, penalize
+from sharding.generation.weights import Projection
 from sharding.local_config import LocalConfig
 from tests.actors.serving.engine_world import EngineWorld
 from tests.orchestrator.gateway.support import marked_vocabulary
@@ -37,6 +38,7 @@ LOGITS = 3 * torch.randn(1, 700, generator=torch.Generator().manual_seed(0))
 )
 def test_answers_are_the_same_with_caches_and_drafts_and_after_a_route_is_lost(options):
     (first, last), (small,) = serving_engines(MODEL, 2, {0: 24}), serving_engines(MODEL, 1)
+    small.only_draft()
     world = EngineWorld([Drafting(first, small, 272), last], marked_vocabulary(), has_draft_model=True)
     prompt, cached, trips = tuple(prompts_for(MODEL, 40)[0]), [], []
     for turn in range(3):
@@ -96,6 +98,9 @@ def test_the_repetition_penalty_counts_the_prompt_and_the_other_two_only_the_ans
 def test_each_way_to_multiply_gives_the_product(rows, outputs):
     x, weight = torch.randn(rows, 48)[:, :24], torch.randn(outputs, 24)
     torch.testing.assert_close(Product(weight)(x), x @ weight.T)
+    Product(weight).bound(x.contiguous(), y := torch.empty(rows, outputs))()
+    torch.testing.assert_close(y, x @ weight.T)
+    torch.testing.assert_close(Projection(weight).halved()(x), y, atol=0.02, rtol=0)
 
 
 @pytest.mark.parametrize("bits", [8, 4])
