@@ -113,7 +113,8 @@ class DirectChannel(asyncio.BufferedProtocol):
 
     def __init__(self) -> None:
         self._waiting: deque[asyncio.Future[Any]] = deque()
-        self._buffer, self._filled, self._is_header = bytearray(LENGTH.size), 0, True
+        self._buffer, self._filled = bytearray(SMALL), 0
+        """It begins with a header. A small answer comes with that in one read, and so in one turn of the loop."""
 
     @classmethod
     async def open(cls, path: str) -> DirectChannel:
@@ -149,13 +150,20 @@ class DirectChannel(asyncio.BufferedProtocol):
     def buffer_updated(self, nbytes: int) -> None:
         """Bytes were read."""
         self._filled += nbytes
-        if self._filled < len(self._buffer):
-            return
-        data, was_header = self._buffer, self._is_header
-        self._buffer = bytearray(LENGTH.unpack(data)[0] if was_header else LENGTH.size)
-        self._filled, self._is_header = 0, not was_header
-        if was_header:
-            return
+        while self._filled >= LENGTH.size:
+            data, end = memoryview(self._buffer)[: self._filled], LENGTH.size + LENGTH.unpack_from(self._buffer)[0]
+            if len(data) < end:
+                if len(self._buffer) < end:
+                    self._begin_buffer(data, end)
+                return
+            self._begin_buffer(data[end:], SMALL)
+            self._resolve(data[LENGTH.size : end])
+
+    def _begin_buffer(self, data: memoryview, size: int) -> None:
+        self._buffer, self._filled = bytearray(size), len(data)
+        self._buffer[: len(data)] = data
+
+    def _resolve(self, data: memoryview) -> None:
         result, error, remote_traceback = pickle.loads(data)
         if (answer := self._waiting.popleft()).cancelled():
             return

@@ -226,6 +226,11 @@ class RayShardGroup:
         An error ends the wait for the others, which may be in a collective call that the failed rank never joins. If a
         process died, Ray may report it a little later than the ranks that lost their connection to it.
         """
+        if len(calls) == 1:  # this saves a turn of the loop for each token and microbatch
+            try:
+                return [await calls[0]]
+            except (ray.exceptions.RayActorError, ChannelClosedError):
+                raise ShardLostError(self._lost(0)) from None
         waiting = [asyncio.ensure_future(call) for call in calls]
         finished, others = await asyncio.wait(waiting, return_when=asyncio.FIRST_EXCEPTION)
         if others:
@@ -237,8 +242,6 @@ class RayShardGroup:
             if isinstance(error, ray.exceptions.RayActorError | ChannelClosedError):
                 raise ShardLostError(self._lost(rank)) from None
         for rank, error in enumerate(errors):
-            if error is not None and len(calls) == 1:
-                raise error
             if error is not None and waiting[rank] in finished:
                 raise ShardFailedError(f"shard {rank}: {reason(error)}") from error
         return [one.result() for one in waiting]

@@ -25,6 +25,8 @@ PREFIX = struct.Struct(">2sBBIQ")
 MAGIC = b"Ts"
 DTYPES = {name: np.dtype(name).itemsize for name in ("float32", "float16", "uint16", "int8", "uint8", "int32", "int64")}
 """Allowed dtypes and their bytes per value; uint16 carries the bits of bfloat16."""
+_NAMES = {np.dtype(name): name for name in DTYPES}
+"""numpy computes the name of a dtype anew each time, in Python."""
 MAX_DIMS = 8
 MAX_CONTROL_PAYLOAD = 1 << 20
 MAX_PAYLOAD = 256 << 20
@@ -62,7 +64,7 @@ def build(
     arrays = [np.asarray(tensor, order="C") for tensor in tensors]
     if any(not array.dtype.isnative for array in arrays):
         raise WireError("bad-dtype", f"{kind.kind}: values must be in native byte order")
-    specs = [TensorSpec(array.dtype.name, array.shape) for array in arrays]
+    specs = [TensorSpec(_NAMES.get(array.dtype) or array.dtype.name, array.shape) for array in arrays]
     plain = registry.to_plain(message)
     plain["tensors"] = [[spec.dtype, list(spec.shape)] for spec in specs]
     header = pack(plain)

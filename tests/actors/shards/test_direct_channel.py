@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import operator
+import pickle
+import struct
 import threading
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -59,6 +62,21 @@ def test_calls_run_in_their_order_and_errors_end_none_but_their_own(overlaps):
     assert (type(own), str(own)) == (PassMemoryError, "Use less.") and "in fail" in own.__notes__[0]
     assert [type(one) for one in (odd, ended, other)] == [ShardFailedError] * 3
     assert (str(odd), str(ended)) == ("a and b", "SystemExit: 3")
+
+
+@pytest.mark.parametrize("most", [5, 1000, 1 << 20])
+def test_answers_may_be_cut_and_joined_anywhere(most):
+    async def scene():
+        (channel := DirectChannel()).connection_made(Mock(is_closing=bool))
+        calls, pickled = [channel.call("any") for _ in values], [pickle.dumps((one, None, "")) for one in values]
+        data = memoryview(b"".join(struct.pack("<Q", len(one)) + one for one in pickled))
+        while count := min(most, len(data), len(buffer := channel.get_buffer(-1))):
+            buffer[:count], data = data[:count], data[count:]
+            channel.buffer_updated(count)
+        return [call.result() for call in calls]
+
+    values = ["a", "b" * 40_000, "c", "d" * 32_700, "e" * 100]
+    assert asyncio.run(scene()) == values
 
 
 @pytest.mark.parametrize("name", ["missing", "long" * 30])
