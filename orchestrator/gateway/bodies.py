@@ -222,7 +222,11 @@ class Turn(_Fields):
         role, content = given.get("role"), given.get("content")
         if role == "function" or given.get("function_call"):
             raise ValueError("`function_call` is not supported: use `tools` and `tool_calls`")
-        if content is None and role == "assistant":
+        if given.get("images") or given.get("audio"):
+            raise ValueError("this model takes only text")
+        if given.get("prefix") or given.get("partial"):
+            raise ValueError("to have the last message continued, set `continue_final_message` in the request")
+        if content is None and (role == "assistant" or (role == "tool" and given.get("tool_call_id"))):
             content = given.get("refusal") or ""
         texts = {
             "content": content,

@@ -11,24 +11,33 @@ ALIASES = {
     "repeat_penalty": "repetition_penalty",
     "rep_pen": "repetition_penalty",
     "repetition_penalty_range": "repeat_last_n",
+    "rep_pen_range": "repeat_last_n",
     "n_predict": "max_tokens",
+    "num_predict": "max_tokens",
+    "max_output_tokens": "max_completion_tokens",
+    "n_cmpl": "n",
     "max_new_tokens": "max_tokens",
     "stopping_strings": "stop",
     "stop_sequences": "stop",
     "ban_eos_token": "ignore_eos",
     "speculative.n_max": "max_drafts",
 }
+_WITHOUT_LIMIT = {
+    **dict.fromkeys(("n_predict", "num_predict"), (-1, 1 << 30)),
+    **dict.fromkeys(("repetition_penalty_range", "rep_pen_range"), (0, -1)),
+}
+"""Alias -> its value that sets no limit, and the value that says the same here."""
 _OFF_IF_EMPTY = """
     min_tokens min_length use_beam_search suffix functions audio grammar grammar_string guided_grammar ebnf
     structural_tag guided_whitespace_pattern bad_words banned_strings custom_token_bans allowed_token_ids
     logits_processors truncate_prompt_tokens include_stop_str_in_output chat_template documents lora prompt_embeds
     n_probs mirostat mirostat_mode dry_multiplier xtc_probability dynatemp_range dynamic_temperature top_a
     epsilon_cutoff eta_cutoff smoothing_factor no_repeat_ngram_size penalty_alpha negative_prompt n_indent
-    thinking_token_budget thinking_budget_tokens
+    thinking_token_budget thinking_budget_tokens min_new_tokens nsigma stop_regex no_stop_trim format
 """
 _OFF_IF_ONE = """
     typical_p typical typ_p tfs tfs_z num_beams length_penalty guidance_scale encoder_repetition_penalty do_sample
-    skip_special_tokens add_bos_token
+    skip_special_tokens add_bos_token include_reasoning parse_tool_calls
 """
 UNSUPPORTED: dict[str, tuple[object, ...]] = {
     **dict.fromkeys(_OFF_IF_EMPTY.split(), (0, "", [], {})),
@@ -38,6 +47,7 @@ UNSUPPORTED: dict[str, tuple[object, ...]] = {
     "modalities": (["text"], []),
     "verbosity": ("medium",),
     "reasoning_format": ("auto", "deepseek"),
+    "t_max_predict_ms": (0, -1),
     "reasoning_budget": (-1,),
     "web_search_options": (),
     "prompt_logprobs": (),
@@ -67,15 +77,27 @@ def translated(given: dict[str, Any], *, is_chat: bool) -> dict[str, Any]:
     )
     other_kind |= {"best_of": (1, given.get("n")), "add_special_tokens": (not is_chat,)}
     refuse_unless_neutral(given, UNSUPPORTED | other_kind)
-    for name, without_limit in (("n_predict", -1), ("repetition_penalty_range", 0)):
-        if given.get(name) == without_limit:
-            del given[name]
+    given |= {name: ours for name, (theirs, ours) in _WITHOUT_LIMIT.items() if given.get(name) == theirs}
+    _translate_reasoning(given)
+    renamed = {ours: given[theirs] for theirs, ours in ALIASES.items() if theirs in given}
+    return renamed | given | {"structured_outputs": _constraint(given)}
+
+
+def _translate_reasoning(given: dict[str, Any]) -> None:
+    match given.get("think", given.get("thinking")):  # as Ollama and DeepSeek have it
+        case bool(thinks):
+            given.setdefault("enable_thinking", thinks)
+        case {"type": kind, **more}:
+            refuse_unless_neutral(more, {"budget_tokens": ()})
+            given.setdefault("enable_thinking", kind != "disabled")
+        case str(effort):
+            given.setdefault("reasoning_effort", effort)
     if isinstance(reasoning := given.get("reasoning"), dict):
+        inner = {f"reasoning.{name}": value for name, value in reasoning.items()}
+        refuse_unless_neutral(inner, {"reasoning.max_tokens": (), "reasoning.exclude": (False,)})
         given.setdefault("reasoning_effort", "none" if reasoning.get("enabled") is False else reasoning.get("effort"))
     if "enable_thinking" in given and isinstance(variables := given.setdefault("chat_template_kwargs", {}), dict):
         variables.setdefault("enable_thinking", given["enable_thinking"])
-    renamed = {ours: given[theirs] for theirs, ours in ALIASES.items() if theirs in given}
-    return renamed | given | {"structured_outputs": _constraint(given)}
 
 
 def _constraint(given: dict[str, Any]) -> object:

@@ -84,6 +84,8 @@ def _chat_rules(body: ChatBody, vocabulary: Vocabulary, answer: str, is_reasonin
         begins_call = _ANY + _escaped(form.calls.openers[-1]) if form.calls.openers else r"\s*\{"
         rules += [f"answer: {answer or 'TEXT'}", f"TEXT: /(?s:.+)/ & ~{_regex(begins_call + _ANY)}"]
         choices.append(f"{_literal(reasoning.before_answer, vocabulary) if reasoning else ''} answer")
+        if tools and not answer and any(mark in vocabulary.mark_ids for mark in form.calls.openers[:1]):
+            choices.append(f"answer {choices[0]}")  # many models say what they are about to do
     thought = ""
     if reasoning is not None:
         closer = _literal(reasoning.closer, vocabulary)

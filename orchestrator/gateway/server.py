@@ -114,7 +114,8 @@ class Gateway:
 
     async def _allow_page(self, request: web.Request, response: web.StreamResponse) -> None:
         """Let a web page that has a key read the answer, and one whose key is wrong read that."""
-        may_read = request.get(CALLER, Caller()).key_hash or response.status == HTTPStatus.UNAUTHORIZED
+        has_wrong_key = response.status == HTTPStatus.FORBIDDEN and "Authorization" in request.headers
+        may_read = request.get(CALLER, Caller()).key_hash or has_wrong_key or response.status == HTTPStatus.UNAUTHORIZED
         if "Origin" in request.headers and may_read:
             response.headers["Access-Control-Allow-Origin"] = "*"
 

@@ -21,6 +21,7 @@ from actors.serving.grants import ScoreRules
 from orchestrator.export.generation import TextModel
 from orchestrator.gateway.vocabulary import Vocabulary, sampling_defaults
 from sharding.config import ModelConfig
+from sharding.generation.grammars import Constraint, grammar_tokenizer
 from sharding.model.sampling import Sampling
 from sharding.model.stage import build_stage
 from sharding.plan.partition import whole_stage
@@ -165,3 +166,33 @@ def test_generate_and_the_api_write_the_same_and_scores_are_those_of_the_plain_m
     )
     (choice,) = real.chat.completions.create(model=NAME, messages=messages, logprobs=True, **options).choices
     assert choice.logprobs.content[0].logprob == pytest.approx(float(expected[len(ids) - 1, choice.token_ids[0]]), 1e-5)
+
+
+def test_a_model_with_strict_tools_may_say_something_before_its_call(scripted, stages):
+    scripted.chat.completions.create(**CHAT, tools=TOOLS)
+    tokenizer = grammar_tokenizer(VOCABULARY.pack())
+
+    def is_allowed(text):
+        masks = Constraint(tokenizer, stages.asked[-1].grammar, 272).allowed(VOCABULARY.tokenizer.encode(text), ())
+        return bool(masks and masks[0][256])
+
+    assert all(map(is_allowed, (stages.text, CALL, "I look.")))
+    assert not is_allowed(stages.text.replace("Köln", "Rome"))
+
+
+def test_what_other_servers_obey_is_not_ignored(scripted, stages):
+    for more in ({"think": True}, {"thinking": {"type": "enabled"}}):
+        scripted.chat.completions.create(**CHAT, extra_body=more | {"max_output_tokens": 3})
+        assert last_prompt(stages).endswith("<think>") and stages.asked[-1].max_tokens == 3
+    scripted.completions.create(model=NAME, prompt="a", extra_body={"n_predict": -1})
+    assert stages.asked[-1].max_tokens == CONTEXT - 1
+    messages = ({"messages": [CHAT["messages"][0] | more]} for more in ({"images": ["AA"]}, {"prefix": True}))
+    for more in ({"format": "json"}, {"reasoning": {"max_tokens": 9}}, *messages):
+        with pytest.raises(openai.BadRequestError, match=next(iter(more))):
+            scripted.chat.completions.create(**CHAT, extra_body=more)
+
+
+def test_a_page_can_read_that_its_placeholder_is_no_key(scripted):
+    with pytest.raises(openai.PermissionDeniedError) as refused:
+        scripted.models.list(extra_headers={"Origin": "https://example.org"})
+    assert refused.value.response.headers["Access-Control-Allow-Origin"] == "*"
