@@ -15,6 +15,7 @@ from http.client import OK, HTTPConnection
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 import transformers
 
@@ -112,7 +113,8 @@ def llama_server(model: Path) -> Iterator[LlamaServer]:
 def read_s(nbytes: int) -> float:
     """Return the shortest time in which all cores have read so many bytes, by a sum or by either kind of product."""
     torch.set_num_threads(THREADS)
-    memory, times = torch.ones(THREADS, nbytes // (4 * 1024 * THREADS), 1024), []
+    shape, times = (THREADS, nbytes // (4 * 1024 * THREADS), 1024), []
+    memory = torch.from_numpy(np.ones(shape, np.float32))  # numpy takes huge pages, as a shard does
     row, column = torch.ones(THREADS, 1, memory.shape[1]), torch.ones(THREADS, 1, 1024)
     reads: list[Callable[[], object]] = [memory.sum, lambda: row @ memory, lambda: column @ memory.mT]
     for read in reads * 3:

@@ -162,10 +162,12 @@ def llama_cpp(cluster: BenchCluster, repeats: int) -> dict[str, float]:
             found[f"{name}_tokens_per_s_in_two_stages"].append(len(batch) * TOKENS / ours_s)
             if len(batch) == 1:
                 found["bandwidth_share"].append((least_s := read_s(nbytes)) / statistics.median(_gaps(answers[0])))
+                found["token_ms_in_two_stages"].append(1000 * statistics.median(_gaps(answers[0])))
                 found["memory_gb_per_s"].append(nbytes / least_s / 1e9)
             if theirs is not None:
                 expected, theirs_s = _timed(partial(theirs.generate, batch, TOKENS))
                 found[f"{name}_vs_llama_cpp"].append(theirs_s / ours_s)
+                found[f"{name}_tokens_per_s_of_llama_cpp"].append(len(batch) * TOKENS / theirs_s)
                 equal = (answer.ids[:16] == ids[:16] for answer, ids in zip(answers, expected, strict=True))
                 found[f"{name}_begins_as_llama_cpp_share"].append(statistics.mean(equal))
     return {name: float(statistics.median(values)) for name, values in found.items()}
