@@ -1,7 +1,8 @@
 """The keys and values of all sequences of a stage, in blocks of one pool (Kwon et al., arXiv 2309.06180).
 
 A sequence takes a block when it needs one. Attention gathers the blocks of many sequences and calls torch's kernel once
-for all of them.
+for all of them. Gathering copies a whole cache for each token, so a sequence's blocks are kept consecutive while there
+is room for that. It can then attend by itself, where it lies.
 
 Legend: R rows, B sequences, T new tokens of a sequence, S its tokens so far, N query heads, K key/value heads, G query
 heads for each of those, H head size.
@@ -23,7 +24,7 @@ from sharding.generation.batch import BLOCK, blocks_for
 from sharding.generation.layers import Span
 
 SHORT_BLOCKS = 4
-"""Sequences of up to so many blocks attend together. Longer ones do if padding at most doubles their length."""
+"""Sequences of up to so many blocks attend together. On a GPU, so do longer ones of a similar length."""
 
 
 @dataclass(frozen=True)
@@ -64,7 +65,10 @@ class PagedCache:
     def copy(self, source: int, slot: int, tokens: int) -> None:
         """Give a new sequence the first tokens of another one."""
         new = self._resize(slot, tokens)
-        targets, sources = self._indices(new), self._indices(self._tables[source][: len(new)])
+        self._copy_blocks(self._tables[source][: len(new)], new)
+
+    def _copy_blocks(self, old: Sequence[int], new: Sequence[int]) -> None:
+        sources, targets = self._indices(old), self._indices(new)
         for blocks in self._by_block():
             blocks.index_copy_(0, targets, blocks.index_select(0, sources))
 
@@ -77,9 +81,10 @@ class PagedCache:
         places: list[int] = []
         groups: defaultdict[tuple[bool, int], list[Span]] = defaultdict(list)
         for span in spans:
-            table, is_single = self._tables[span.slot], span.tokens == 1
+            table = self._tables[span.slot]
+            is_joined = span.tokens == 1 and (self._device != "cpu" or len(table) <= SHORT_BLOCKS)
             places += (table[at // BLOCK] * BLOCK + at % BLOCK for at in range(span.first, len(span.ids)))
-            groups[is_single, ((len(table) - 1) // SHORT_BLOCKS).bit_length() if is_single else span.slot].append(span)
+            groups[is_joined, ((len(table) - 1) // SHORT_BLOCKS).bit_length() if is_joined else span.slot].append(span)
         return AttentionPlan(self._indices(places), [self._call(group) for group in groups.values()])
 
     def attend(self, layer: int, plan: AttentionPlan, q_RNH: Tensor, keys_and_values: Tensor) -> Tensor:
@@ -134,12 +139,31 @@ class PagedCache:
         self._unused.update(table[wanted:])
         del table[wanted:]
         had = len(table)
+        if had < wanted and (first := self._consecutive_room(table, wanted)) is not None:
+            blocks = list(range(first, first + wanted))
+            if blocks[:had] != table:
+                self._copy_blocks(table, blocks[:had])
+            self._unused = self._unused.union(table).difference(blocks)
+            table[:] = blocks
+            return table[had:]
         if (missing := wanted - had - len(self._unused)) > 0:
             self._grow(self.blocks + missing)
         while len(table) < wanted:
-            table.append(table[-1] + 1 if table and table[-1] + 1 in self._unused else min(self._unused))
-            self._unused.remove(table[-1])
+            table.append(self._unused.pop())
         return table[had:]
+
+    def _consecutive_room(self, table: list[int], wanted: int) -> int | None:
+        """Return where a sequence can have so many consecutive blocks, or None if the limit does not allow that."""
+        end = self.blocks + wanted
+        usable = self._unused.union(table, range(self.blocks, min(end, self.limit // BLOCK or end)))
+        ordered = sorted(usable)
+        firsts = [one for one, last in zip(ordered, ordered[wanted - 1 :], strict=False) if last - one < wanted]
+        if not firsts:
+            return None
+        first = table[0] if table and table[0] in firsts and table[0] + wanted <= self.blocks else firsts[0]
+        if first + wanted > self.blocks:
+            self._grow(first + wanted)
+        return first
 
     def _grow(self, needed: int) -> None:
         blocks = max(needed, min(2 * self.blocks, self.limit // BLOCK or 2 * self.blocks))

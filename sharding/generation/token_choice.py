@@ -42,8 +42,11 @@ def chosen_on_device(logits_RV: Tensor, rules: Sequence[SamplingRule], positions
     """Do the same without waiting for the device. Penalties must have been applied by `penalize`."""
     if not logits_RV.is_cpu:
         return chosen_together(logits_RV.float(), rules, positions)
-    rows = zip(logits_RV.detach().float().numpy(), rules, positions, strict=True)
-    odds = torch.zeros(logits_RV.shape[1] + -logits_RV.shape[1] % GROUP)
+    size, given = logits_RV.shape[1], zip(rules, positions, strict=True)
+    # All noise is made first, because the passes over a row push the generator's code out of the processor's cache.
+    noises = [None if _is_greedy(rule) else _noise(rule.seed, position, size) for rule, position in given]
+    rows = zip(logits_RV.detach().float().numpy(), rules, noises, strict=True)
+    odds = torch.zeros(0 if all(map(_is_greedy, rules)) else size + -size % GROUP)
     return torch.tensor([_chosen_alone(*row, odds) for row in rows], dtype=torch.int64)
 
 
@@ -86,19 +89,18 @@ def _draw_rows(odds_RV: Tensor, noise: Tensor) -> Tensor:
     return ids_RS.gather(1, odds_RV.gather(1, ids_RS).div_(noise[:, :GROUP]).argmax(1, keepdim=True))
 
 
-def _chosen_alone(logits_V: Array, rule: SamplingRule, position: int, odds: Tensor) -> int:
+def _chosen_alone(logits_V: Array, rule: SamplingRule, noise: Array | None, odds: Tensor) -> int:
     """Choose the same on a CPU, with as few passes over the row as its values allow. `odds` is memory to work in."""
     token, size = int(logits_V.argmax()), len(logits_V)
     if not math.isfinite(highest := float(logits_V[token])):
         return NOT_FINITE
-    if _is_greedy(rule):
+    if noise is None:
         return token
 
     def odds_of(logits: Array, out: Tensor | None = None) -> Tensor:
         scores = torch.sub(torch.from_numpy(logits), highest, out=out).mul_(1 / min(rule.temperature, 1e30))
         return scores.clamp_(min=LOWEST_SCORE).exp_()
 
-    noise = _noise(rule.seed, position, size)
     if 0 < rule.top_k < size:
         bound = np.partition(logits_V[: GROUP * rule.top_k], -rule.top_k)[-rule.top_k]
         ids_C = np.flatnonzero(logits_V >= bound)
