@@ -82,7 +82,7 @@ class ServingEngine:
         """Give up the state and the exact weights for speed and memory. Call it before the first batch."""
         self._exact = None
         if isinstance(self._weights, DecoderWeights):
-            self._weights.halve()
+            self._weights.quantize()
         trim_heap(self.parameters_count)
 
     def discard(self) -> None:

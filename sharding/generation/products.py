@@ -66,23 +66,3 @@ class Product:
             np.copyto(blocks, written.copy())
 
         return multiply
-
-
-class HalfProduct:
-    """Multiplies fp32 rows by a matrix that FBGEMM has rounded to fp16, and so reads half as many bytes."""
-
-    def __init__(self, weight_OI: Tensor) -> None:
-        self._packed = torch.ops.quantized.linear_prepack_fp16(weight_OI, None)
-
-    @staticmethod
-    def takes(weight_OI: Tensor) -> bool:
-        """Whether this torch and this processor can do it for a matrix."""
-        has_operator = hasattr(torch.ops.quantized, "linear_dynamic_fp16")
-        has_kernel = has_operator and torch.backends.quantized.engine in ("x86", "fbgemm")
-        is_supported = has_kernel and torch.backends.cpu.get_cpu_capability().startswith("AVX")
-        return is_supported and weight_OI.is_cpu and weight_OI.dtype is torch.float32
-
-    def __call__(self, x_RI: Tensor) -> Tensor:
-        """Return `x @ W.T` as a new, contiguous tensor."""
-        y_RO: Tensor = torch.ops.quantized.linear_dynamic_fp16(x_RI, self._packed)
-        return y_RO

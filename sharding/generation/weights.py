@@ -17,7 +17,8 @@ from torch.nn import functional
 from sharding.config import ModelConfig
 from sharding.dtypes import DTYPES
 from sharding.engine.host_copies import copy_values
-from sharding.generation.products import HalfProduct, Product
+from sharding.generation.byte_product import ByteProduct
+from sharding.generation.products import Product
 from sharding.model.loading import load_slice
 from sharding.model.stage import build_stage
 from sharding.parallel.frozen import DenseMatrix, FrozenMatrix
@@ -35,7 +36,7 @@ FEW_ROWS = 48
 class Projection:
     """Linear layers with the same input, whose outputs are side by side."""
 
-    weight: Tensor | HalfProduct | tuple[FrozenMatrix, ...]
+    weight: Tensor | ByteProduct | tuple[FrozenMatrix, ...]
     bias: Tensor | None = None
     adapters: tuple[tuple[slice, Tensor, Tensor], ...] = ()
     """Outputs, A and B of each layer that LoRA adapts."""
@@ -45,7 +46,7 @@ class Projection:
     def _product(self) -> Callable[[Tensor], Tensor]:
         if isinstance(matrices := self.weight, Tensor):
             return Product(matrices)
-        if isinstance(matrices, HalfProduct):
+        if isinstance(matrices, ByteProduct):
             return matrices
         if len(matrices) == 1:
             return matrices[0].product
@@ -59,15 +60,15 @@ class Projection:
             y_RO[:, outputs].addmm_(functional.linear(x_RI, a), b.T, alpha=self.scale)
         return y_RO
 
-    def halved(self) -> Projection:
-        """Return it with its matrix in fp16, where that is faster."""
-        if isinstance(self.weight, Tensor) and HalfProduct.takes(self.weight):
-            return replace(self, weight=HalfProduct(self.weight))
+    def quantized(self) -> Projection:
+        """Return it with its matrix in 8 bits, where that is faster."""
+        if isinstance(self.weight, Tensor) and ByteProduct.takes(self.weight):
+            return replace(self, weight=ByteProduct(self.weight))
         return self
 
     def bound(self, x_RI: Tensor, y_RO: Tensor) -> Callable[[], object]:
         """Return a function that does the same from one buffer into another. It sees later changes of the weights."""
-        if not isinstance(self._product, Product):
+        if not isinstance(self._product, Product | ByteProduct):
             return lambda: y_RO.copy_(self(x_RI))
         calls = [self._product.bound(x_RI, y_RO)]
         if self.bias is not None:
@@ -152,12 +153,12 @@ class DecoderWeights:
         base._embedding_rows = base._head_rows = None
         return base
 
-    def halve(self) -> None:
-        """Round the matrices to fp16 where that is faster. Afterwards, no parameter can be loaded or read."""
+    def quantize(self) -> None:
+        """Round the matrices to 8 bits where that is faster. Afterwards, no parameter can be loaded or read."""
         self.tensors, self._blocks = {}, {}
         for index, layer in enumerate(self.layers):  # one at a time, so that little exists twice
-            self.layers[index] = layer.changed(Projection.halved)
-        self.head = self.head and self.head.halved()
+            self.layers[index] = layer.changed(Projection.quantized)
+        self.head = self.head and self.head.quantized()
 
     def load(self, name: str, whole: Tensor) -> None:
         """Take this rank's slice of a whole parameter."""

@@ -94,13 +94,13 @@ def test_the_repetition_penalty_counts_the_prompt_and_the_other_two_only_the_ans
 
 
 @pytest.mark.parametrize("rows", [1, 3, 9, 200])
-@pytest.mark.parametrize("outputs", [32, 37])
+@pytest.mark.parametrize("outputs", [32, 37, 400])
 def test_each_way_to_multiply_gives_the_product(rows, outputs):
     x, weight = torch.randn(rows, 48)[:, :24], torch.randn(outputs, 24)
     torch.testing.assert_close(Product(weight)(x), x @ weight.T)
     Product(weight).bound(x.contiguous(), y := torch.empty(rows, outputs))()
     torch.testing.assert_close(y, x @ weight.T)
-    torch.testing.assert_close(Projection(weight).halved()(x), y, atol=0.02, rtol=0)
+    torch.testing.assert_close(Projection(weight).quantized()(x), y, atol=0.25, rtol=0)
 
 
 @pytest.mark.parametrize("bits", [8, 4])
