@@ -84,11 +84,14 @@ def translated(given: dict[str, Any], *, is_chat: bool) -> dict[str, Any]:
 
 
 def _translate_reasoning(given: dict[str, Any]) -> None:
-    match given.get("think", given.get("thinking")):  # as Ollama and DeepSeek have it
+    thinking: Any = given.get("think", given.get("thinking"))
+    match thinking:  # as Ollama and DeepSeek have it
         case bool(thinks):
             given.setdefault("enable_thinking", thinks)
-        case {"type": kind, **more}:
-            refuse_unless_neutral(more, {"budget_tokens": ()})
+        case {"type": kind}:
+            refuse_unless_neutral(
+                {"thinking.budget_tokens": thinking.get("budget_tokens")}, {"thinking.budget_tokens": ()}
+            )
             given.setdefault("enable_thinking", kind != "disabled")
         case str(effort):
             given.setdefault("reasoning_effort", effort)
