@@ -28,6 +28,15 @@ class Disk:
         """Its files by path, without those that no store has."""
         return {path: place for path in self.files if (place := place_of(path)) is not None}
 
+    @cached_property
+    def checkpoints(self) -> dict[Kind, set[CheckpointId]]:
+        """For each kind of file, the checkpoints of which it has one."""
+        found: dict[Kind, set[CheckpointId]] = {kind: set() for kind in Kind}
+        for place in self.places.values():
+            if place.checkpoint:
+                found[place.kind].add(place.checkpoint)
+        return found
+
 
 @dataclass(frozen=True)
 class RunState:
@@ -45,7 +54,7 @@ class RunState:
 
 def checkpoints_with(kind: Kind, disks: Collection[Disk]) -> set[CheckpointId]:
     """Return the checkpoints of which any of these members has such a file."""
-    return {one.checkpoint for disk in disks for one in disk.places.values() if one.kind is kind and one.checkpoint}
+    return set().union(*(disk.checkpoints[kind] for disk in disks))
 
 
 def live_checkpoints(disks: Collection[Disk], run: RunState, rules: CheckpointConfig) -> set[CheckpointId]:
@@ -93,9 +102,14 @@ def wanted_files(
     repairs: also replace the keepers of the newest complete checkpoint that are not present.
     """
     own, live = disks[me], live_checkpoints(disks.values(), run, rules)
-    known = {path: place for disk in disks.values() for path, place in disk.places.items()}
+    known: dict[str, Place] = {}
+    for disk in disks.values():
+        known |= disk.places
+    if known.keys() <= own.files.keys():
+        return
+    of_interest = [one for one in known.items() if one[0] not in own.files or one[1].kind is Kind.DATA]
     parts: dict[Place, list[str]] = {}
-    for path, place in sorted(known.items(), key=lambda one: (one[1].kind, one[0])):
+    for path, place in sorted(of_interest, key=lambda one: (one[1].kind, one[0])):
         if place.kind is Kind.WISH or (place.checkpoint is not None and place.checkpoint not in live):
             continue
         if place.kind is Kind.DATA:
