@@ -60,7 +60,7 @@ def _open_checkpoint(world: MonthsWorld, runs: StoredRuns, url: str, manifest: M
     sealed = load_keys(runs.store, manifest)
     keys = sealed.combine({sealed.number_of(key.public): sealed.shares_of(key) for key in world.trustee_keys})
     for stage in range(stages):
-        engine: Any = NumpyEngine(world.spec.serving(stage), 0)
+        engine: Any = NumpyEngine(world.founders[0].spec.serving(stage), 0)
         place = url, id.timeline, id.commit
         load_checkpoint(engine, place, stage, stages, reads=True, named=manifest.digest, keys=keys)
         if engine.parameter_hash() != world.invariants.hash_of(stage, id.timeline, id.commit):

@@ -28,6 +28,10 @@ class Feature(StrEnum):
     SERVING = "serving"
     SPEEDS = "unequal speeds"
     PATIENCE = "early stopping"
+    PACKING = "packing and trimming"
+    PREFERENCE = "preference tuning"
+    FROZEN = "frozen weights"
+    """Only the first replica of each stage has the pretrained model. The others fetch it, and prove it by its hash."""
 
 
 class Trouble(StrEnum):
@@ -47,6 +51,8 @@ class Trouble(StrEnum):
     """All homes begin with the release before, and change it one after another. The host then raises the level."""
 
 
+APART = (Feature.PATIENCE, Feature.PACKING, Feature.PREFERENCE, Feature.FROZEN)
+"""Each of these is drawn by itself, so that adding one leaves the rest of every seed's story as it is."""
 LAST_STEP = "fault at the last step"
 NAMES = (*CONFIGS, *Feature, *Trouble, LAST_STEP)
 PAIRS = tuple(
@@ -88,11 +94,16 @@ class Story:
         interval = max(4, spec.averaging.interval) if has(Feature.LOCAL_STEPS) else 1
         store = replace(spec.checkpoint, url=bucket, keepers=0) if has(Feature.BUCKET) else spec.checkpoint
         train = replace(spec.train, validate_every=3, patience=2) if has(Feature.PATIENCE) else spec.train
+        train = replace(train, num_microbatches=MICROBATCHES, validation_microbatches=1)
+        if has(Feature.PACKING):
+            train = replace(train, seq_len=24, auto_seq_len=True)
+        if has(Feature.PREFERENCE):  # four of the story's steps score the pairs
+            train = replace(train, objective="dpo", microbatch_size=2, pairs=10, held_out_pairs=1)
         return replace(
             spec,
             layout=replace(spec.layout, replicas=1),  # as the lobby sets it
             optimizer=replace(spec.optimizer, lr=0.01),
-            train=replace(train, num_microbatches=MICROBATCHES, validation_microbatches=1),
+            train=replace(train, steps=self.steps - train.scoring_length),
             averaging=replace(spec.averaging, interval=interval, growth=1.0),
             consensus=replace(spec.consensus, liars=int(has(Feature.LIARS)), check_share=0.3 * has(Feature.CHECKS)),
             checkpoint=replace(store, interval=self.checkpoint_interval),
@@ -103,11 +114,8 @@ class Story:
 def story_of(seed: int) -> Story:
     """Draw the story of a seed."""
     rng = random.Random(f"months {seed}")
-    features: set[Feature] = {
-        one for one in Feature if one not in (Feature.KEEPERS, Feature.PATIENCE) and rng.random() < 0.35
-    }
-    if random.Random(f"patience {seed}").random() < 0.35:
-        features.add(Feature.PATIENCE)
+    features: set[Feature] = {one for one in Feature if one not in (Feature.KEEPERS, *APART) and rng.random() < 0.35}
+    features |= {one for one in APART if random.Random(f"{one.name.lower()} {seed}").random() < 0.35}
     if Feature.BUCKET not in features:
         features.add(Feature.KEEPERS)
     if (config := rng.choice(CONFIGS[:1] + CONFIGS)) != CONFIGS[0]:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
@@ -25,9 +26,11 @@ from checkpoint.storage.store import Store
 from orchestrator.simulation.faults import WorldFault
 from orchestrator.simulation.membership.stub_crypto import StubCrypto
 from orchestrator.simulation.months.disks import failing_disks
+from orchestrator.simulation.months.sealing import repeatable_sealing
 from orchestrator.simulation.months.story import LAST_STEP, Feature, Incident, Story, Trouble
 from orchestrator.simulation.runtime.club import ClubWorld
 from orchestrator.simulation.runtime.faults import begin
+from orchestrator.simulation.runtime.frozen_model import write_frozen
 from orchestrator.simulation.runtime.home import Home
 from orchestrator.simulation.runtime.world import SHM
 from orchestrator.simulation.trace import Trace, Violation
@@ -70,12 +73,17 @@ class MonthsWorld(ClubWorld):
         with ExitStack() as stack:
             stack.enter_context(patch("orchestrator.simulation.runtime.home.ParticipantRuntime", self._release))
             bucket = stack.enter_context(tempfile.TemporaryDirectory(".checkpoints", dir=SHM if SHM.is_dir() else None))
+            stack.enter_context(repeatable_sealing(story.seed))
             stack.enter_context(failing_disks(self._full, self._cut_off))
             stack.enter_context(patch("actors.shards.supervisor.log.error", self._shards_failed))
             if Feature.COMMITTEE in story.features:  # otherwise it would take ten homes
                 setup = "actors.participant.runtime.step_setup"
                 stack.enter_context(patch(setup, lambda spec: replace(step_setup(spec), committee_size=3)))
-            super().__init__(story.seed, story.layout, story.spec(bucket), compute_s=COMPUTE_S, trace=Trace())
+            spec, self.pretrained = story.spec(bucket), ""
+            if Feature.FROZEN in story.features:
+                self.pretrained = stack.enter_context(tempfile.TemporaryDirectory())
+                spec = replace(spec, model=write_frozen(spec.model, Path(self.pretrained)))
+            super().__init__(story.seed, story.layout, spec, compute_s=COMPUTE_S, trace=Trace())
             self._replaced = stack.pop_all()
         self.founders, self.signatures = list(self.homes.values()), StubCrypto(self._secrets, "")
         self.watch = self._note
@@ -83,6 +91,10 @@ class MonthsWorld(ClubWorld):
             self.speeds[self.founders[-1].name] = SPEEDUP
         if Feature.SERVING in story.features:
             self.kernel.after(REQUEST_S, self._ask)
+
+    def _add(self, name: str, stage: int, replica: int, **changes: Any) -> Home:
+        model = replace(self.spec.model, pretrained="" if replica else self.pretrained)
+        return super()._add(name, stage, replica, model=model, **changes)
 
     def _release(self, spec: ParticipantSpec, *given: Any) -> ParticipantRuntime:
         is_old = self._upgrades and spec.name not in self._upgraded

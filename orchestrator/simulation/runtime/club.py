@@ -7,8 +7,12 @@ import shutil
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass, replace
+from datetime import UTC, datetime
+from pathlib import Path
 from typing import Any
 from unittest.mock import Mock, patch
+
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from actors.interface.config import MeshConfig
 from actors.interface.spec import ParticipantSpec
@@ -55,6 +59,17 @@ def club_spec(stages: int, steps: int, file: str = "club.yaml") -> ParticipantSp
         mesh=MeshConfig(profile=shipped.mesh.profile, hosted=True, contacts=[HOST_ADDRESS]),
         checkpoint=replace(shipped.checkpoint, keepers=KEEPERS, trustees=[], training=tiny.run_id),
     )
+
+
+def _seeded_owner(folder: Path, seed: int) -> Owner:
+    """Create the same authority for the same seed. Its certificate is in the genesis, whose hash names a file."""
+    key = Ed25519PrivateKey.from_private_bytes(random.Random(f"authority {seed}").randbytes(32))
+    with (
+        patch.object(Ed25519PrivateKey, "generate", lambda: key),
+        patch("cryptography.x509.random_serial_number", lambda: 1),
+        patch("actors.transport.security.identity.datetime", Mock(now=lambda zone: datetime.fromtimestamp(EPOCH, UTC))),
+    ):
+        return Owner.create(folder)
 
 
 @dataclass
@@ -110,8 +125,9 @@ class ClubWorld(RuntimeWorld):
         keys = [person.key.key for person in self._people.values()]
         spec = replace(self.spec, checkpoint=hosted_trustees(self.spec.checkpoint, [str(one.public) for one in keys]))
         shared = {name: asdict(getattr(spec, name)) for name in ("model", "layout", "checkpoint")}
+        shared["checkpoint"]["url"] = ""  # the name of a temporary folder would make each replay another world
         self.spec, self._policy = replace(spec, config_hash=settings_hash(shared)), Policy(frozenset({keys[0].public}))
-        authority = Owner.create(self.folder / "authority")
+        authority = _seeded_owner(self.folder / "authority", self.seed)
         members = tuple(Voter(home.peer, 0, home.name, home.spec.stage.index) for home in homes)
         signature = authority.sign(founding_text(spec.run_id, members)).hex()
         genesis = Genesis(spec.run_id, members, authority.ca_pem.decode(), signature, shared)

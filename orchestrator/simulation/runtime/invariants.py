@@ -87,6 +87,9 @@ class RoundOracle:
         """Take the record of a whole round."""
         length = record.commit - record.step
         values, momenta = self._commits[timeline_of(rollbacks, record.step), record.step]
+        if self._spec.codec_steps.scores(record.step):
+            self._commits[timeline_of(rollbacks, record.commit), record.commit] = values, momenta
+            return
         average = {name: np.zeros_like(value) for name, value in values.items()}
         for name, indices in record.work.items():
             moved = self._moved.get((name, record.step, frozenset(indices)))
@@ -282,7 +285,7 @@ class RunInvariants:
             hashes = {record.hashes[name] for name in names if record.hashes.get(name)}
             if len(hashes) != 1:
                 self._broken(f"step {record.step}: replicas of stage {stage} held {len(hashes)} different parameters")
-        if self._rounds is None and self._checks_values:
+        if self._rounds is None and self._checks_values and not self._spec.codec_steps.scores(record.step):
             self._near(record.step, "loss", record.loss, self._reference.losses[record.step])
             self._near(record.step, "gradient norm", record.grad_norm, self._reference.norms[record.step])
 

@@ -12,6 +12,7 @@ import numpy.typing as npt
 
 from actors.interface.spec import ParticipantSpec
 from checkpoint.format.slices import TensorSlice
+from orchestrator.simulation.runtime.frozen_model import frozen_digest
 from orchestrator.simulation.runtime.numpy_model import (
     Pass,
     Values,
@@ -21,8 +22,11 @@ from orchestrator.simulation.runtime.numpy_model import (
     forward,
     initial_values,
     parameter_shapes,
+    sequence_scores,
     sgd,
 )
+from orchestrator.simulation.runtime.numpy_pairs import NumpyPairs
+from sharding.plan.pairs import PassId
 from sharding.plan.rounds import outer_rule, stage_clip_factor
 
 if TYPE_CHECKING:
@@ -31,6 +35,7 @@ if TYPE_CHECKING:
 Array = npt.NDArray[Any]
 Arrays = tuple[Array, ...]
 Key = tuple[int, int]
+LEADS = "optimizer.reference.head.0"
 ROUNDING = 1e-7
 """Relative difference between two computations of one gradient, as between different devices."""
 
@@ -64,6 +69,7 @@ class NumpyEngine:
         """Commit of the parameters."""
         self.measures, self.received_size, self.received_turn = False, -1.0, -1.0
         self.distort: Callable[[Array, bool], Array] | None = None
+        self.pairs, self._frozen = NumpyPairs(self), frozen_digest(spec.model, spec.stage)
         self.discard()
 
     # One microbatch
@@ -89,9 +95,14 @@ class NumpyEngine:
         """Last stage: mean loss, and the input's gradient of `weight` times it. Counts a key once in a step."""
         self._measure(x[0])
         done = forward(self._values, self.stage, x[0])
-        loss, g_head, g_BTD = cross_entropy(self._values, done.hidden[-1], labels_BT)
+        loss, g_head, g_BTD = self._loss(key, done, labels_BT)
         gradients, g_in = backward(self._values, self.stage, done, g_BTD * weight)
         return NumpyLoss(loss, self.accumulate(key, {**gradients, "head": g_head * weight}, g_in))
+
+    def _loss(self, key: Key, done: Pass, labels_BT: Array) -> tuple[float, Array, Array]:
+        if self.spec.train.has_pairs:
+            return self.pairs.loss(PassId(*key), self._values, done.hidden[-1], labels_BT)
+        return cross_entropy(self._values, done.hidden[-1], labels_BT)
 
     def evaluate(self, x: Arrays, labels_BT: Array, index: int = 0) -> float:
         """Last stage: mean loss; nothing is kept."""
@@ -133,18 +144,18 @@ class NumpyEngine:
         sent = () if self.stage.head else self._leaving(change(done.hidden[-1]), False)
         if backward is None or self.stage.embedding:
             return sent, ()
+        if self.spec.codec_steps.scores(step):
+            return sent, (sequence_scores(self._values, change(done.hidden[-1]), labels_BT),) if self.stage.head else ()
         if isinstance(backward, float):
-            return sent, self._returned(
-                done, cross_entropy(self._values, done.hidden[-1], labels_BT)[2] * backward, change
-            )
+            return sent, self._returned(done, self._loss((step, index), done, labels_BT)[2] * backward, change)
         return sent, self._returned(done, backward[1][0], change)
 
     def _returned(self, done: Pass, g_BTD: Array, change: Callable[[Array], Array]) -> Arrays:
         return self._leaving(change(backward(self._values, self.stage, done, g_BTD)[1]), True)
 
     def values_of(self, step: int, message: Arrays, labels_BT: Array, *, is_gradient: bool) -> Array:
-        """Messages are dense."""
-        return message[0]
+        """Messages are dense. Scores count as sequences of one token."""
+        return message[0] if message[0].ndim > 1 else message[0][:, None, None]
 
     def copy_weights(self) -> Values:
         """The weights that this replica computes with."""
@@ -173,16 +184,23 @@ class NumpyEngine:
         """Reset stashes and accumulated gradients, and return to the parameters of the commit."""
         self._values, self._open = dict(self._start), 0
         self._stash.clear()
+        self.pairs.clear()
         self.counted: set[Key] = set()
         self._accumulated = np.zeros(self.parameters_count, np.float32)
 
     def apply(self, average: Array | None, clip_factor: float, step: int) -> None:
         """Update the parameters; without an average, by the accumulated gradient."""
         spec, average = self.spec, self._accumulated if average is None else average
-        clipped = self._split(average.astype(np.float32) * np.float32(clip_factor))
-        sgd(self._values, self._momenta, clipped, spec.optimizer, step, spec.train.steps)
+        if spec.codec_steps.scores(step):
+            self.pairs.apply(average, step)
+        else:
+            self._update(average.astype(np.float32) * np.float32(clip_factor), step)
         self._start, self.commit = dict(self._values), step + 1
         self.discard()
+
+    def _update(self, gradient: Array, step: int) -> None:
+        spec, updates = self.spec, step - self.spec.train.scoring_length
+        sgd(self._values, self._momenta, self._split(gradient), spec.optimizer, updates, spec.train.steps)
 
     # One round of local steps
 
@@ -194,7 +212,7 @@ class NumpyEngine:
         gradient = self._accumulated * np.float32(spec.train.num_microbatches / self._open)
         norm = float(np.linalg.norm(gradient))
         factor = stage_clip_factor(norm, spec.optimizer.max_grad_norm, spec.layout.stages)
-        sgd(self._values, self._momenta, self._split(gradient * factor), spec.optimizer, step, spec.train.steps)
+        self._update(gradient * factor, step)
         self._accumulated, self._open = np.zeros_like(gradient), 0
         return norm
 
@@ -239,7 +257,7 @@ class NumpyEngine:
 
     def parameter_hash(self) -> str:
         """Hash of all parameters."""
-        return hashlib.blake2b(flatten(self._start, self._names).tobytes(), digest_size=16).hexdigest()
+        return hashlib.blake2b(flatten(self._start, self._names).tobytes() + self._frozen, digest_size=16).hexdigest()
 
     def state_inventory(self) -> tuple[TensorSlice, ...]:
         """The slices that `named_state` yields, without values."""
@@ -266,6 +284,9 @@ class NumpyEngine:
             yield TensorSlice(f"model.{name}", "float32", shape, (0, 0), shape), value
             yield TensorSlice(f"optimizer.{kind}.{name}", "float32", shape, (0, 0), shape), momenta[name]
             yield TensorSlice(f"optimizer.step.{name}", "float32", (), (), ()), np.array(self.commit)
+        if self.spec.train.has_pairs and self.stage.head:
+            leads = self.pairs.leads
+            yield TensorSlice(LEADS, "float32", leads.shape, (0,), leads.shape), leads
 
     def load_named_state(self, tensors: Iterable[tuple[SliceAddress, Any]] | None) -> None:
         """Replace the state by one from any layout. Raises ValueError when tensors are missing."""
@@ -276,4 +297,5 @@ class NumpyEngine:
         self._values = {name: given[f"model.{name}"] for name in self._names}
         self._start, (kind, momenta) = dict(self._values), self._shared_momenta
         momenta |= {name: given[f"optimizer.{kind}.{name}"] for name in self._names}
+        self.pairs.leads[:] = given.get(LEADS, 0)
         self.commit = int(given[f"optimizer.step.{self._names[0]}"])

@@ -10,7 +10,7 @@ Legend: B batch, T tokens, D width, V vocabulary.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -23,7 +23,9 @@ from actors.interface.token_source import TokenSource
 from actors.steps.core.setup import TrainConfig
 from actors.steps.core.shard_jobs import Purpose
 from sharding.config import DENSE, LayoutConfig, ModelConfig, OptimizerConfig
+from sharding.packed_rows import TEXT_START
 from sharding.plan.lr_schedule import learning_rate
+from sharding.plan.pairs import REFERENCE_LOSS, PairPlan, PassId
 from sharding.plan.partition import StageSpec, unassigned_stage, whole_stage
 
 Array = npt.NDArray[Any]
@@ -91,22 +93,46 @@ def backward(values: Mapping[str, Array], stage: StageSpec, done: Pass, g_BTD: A
     return gradients, g_BTD
 
 
-def cross_entropy(values: Mapping[str, Array], h_BTD: Array, labels_BT: Array) -> tuple[float, Array, Array]:
+def _log_probabilities(values: Mapping[str, Array], h_BTD: Array) -> Array:
+    logits_BTV = h_BTD @ values["head"]
+    shifted: Array = logits_BTV - logits_BTV.max(axis=-1, keepdims=True)
+    shifted -= np.log(np.exp(shifted).sum(axis=-1, keepdims=True))
+    return shifted
+
+
+def cross_entropy(
+    values: Mapping[str, Array], h_BTD: Array, labels_BT: Array, weights_B: Array | None = None
+) -> tuple[float, Array, Array]:
     """Mean loss over all tokens, its gradient for the head, and for the head's input [B, T, D].
 
-    A negative label adds 0 to the mean.
+    A negative label adds 0 to the mean. `weights_B` multiplies the gradients of each sequence.
     """
     counts_BT, labels_BT = labels_BT >= 0, plain_ids(labels_BT)
-    logits_BTV = h_BTD @ values["head"]
-    shifted = logits_BTV - logits_BTV.max(axis=-1, keepdims=True)
-    log_p = shifted - np.log(np.exp(shifted).sum(axis=-1, keepdims=True))
+    log_p = _log_probabilities(values, h_BTD)
     rows, columns = np.indices(labels_BT.shape)
     loss = -float((log_p[rows, columns, labels_BT] * counts_BT).mean())
     d_BTV = np.exp(log_p)
     d_BTV[rows, columns, labels_BT] -= 1
     d_BTV[~counts_BT] = 0
     d_BTV /= labels_BT.size
+    if weights_B is not None:
+        d_BTV *= weights_B[:, None, None]
     return loss, np.einsum("btd,btv->dv", h_BTD, d_BTV), d_BTV @ values["head"].T
+
+
+def sequence_scores(values: Mapping[str, Array], h_BTD: Array, labels_BT: Array) -> Array:
+    """Return the sum of the log-probabilities of each sequence's counted labels."""
+    log_p_BT = np.take_along_axis(_log_probabilities(values, h_BTD), plain_ids(labels_BT)[..., None], 2)[..., 0]
+    return np.asarray((log_p_BT * (labels_BT >= 0)).sum(1))
+
+
+def preference_loss(
+    values: Mapping[str, Array], h_BTD: Array, labels_BT: Array, margins: Array, beta: float
+) -> tuple[float, Array, Array]:
+    """Return the mean loss of DPO for pairs with these margins, and its gradients as `cross_entropy` does."""
+    slopes = beta / (1 + np.exp(margins)) * labels_BT.size / len(margins)
+    _, g_head, g_BTD = cross_entropy(values, h_BTD, labels_BT, np.outer(slopes, (1, -1)).ravel())
+    return float(np.logaddexp(0, -margins).mean()), g_head, g_BTD
 
 
 def sgd(
@@ -140,13 +166,15 @@ def reference(spec: ParticipantSpec, tokens: TokenSource) -> Reference:
     values = initial_values(model, stage, train.seed)
     values = {name: array.astype(np.float64) for name, array in values.items()}
     momenta: Values = {name: np.zeros_like(array) for name, array in values.items()}
-    losses, commits, norms, validation = [], [dict(values)], [], [held_out(values, spec, tokens)]
+    scoring = train.scoring_length  # these steps come first, and change nothing
+    losses, norms = [REFERENCE_LOSS] * scoring, [0.0] * scoring
+    commits, validation = [dict(values)] * (scoring + 1), [held_out(values, spec, tokens)] * (scoring + 1)
     for step in range(train.steps):
         total: Values = {name: np.zeros_like(array) for name, array in values.items()}
-        loss_sum, scale = 0.0, StepSamples(tokens, train).scale(step, Purpose.TRAIN)
+        loss_sum, scale = 0.0, 1.0 if train.has_pairs else StepSamples(tokens, train).scale(step, Purpose.TRAIN)
         for ids in (tokens.microbatch(step, index) for index in range(train.num_microbatches)):
             done = forward(values, stage, plain_ids(ids[:, :-1]))
-            loss, g_head, g_BTD = cross_entropy(values, done.hidden[-1], ids[:, 1:])
+            loss, g_head, g_BTD = _whole_loss(values, spec, done, ids[:, 1:])
             gradients, _ = backward(values, stage, done, g_BTD)
             for name, gradient in (*gradients.items(), ("head", g_head)):
                 total[name] += gradient * scale / train.num_microbatches
@@ -168,12 +196,27 @@ def held_out(values: Values, spec: ParticipantSpec, tokens: TokenSource) -> floa
     for index in range(spec.train.validation_microbatches):
         ids = tokens.validation(index)
         done = forward(values, whole_stage(spec.model), plain_ids(ids[:, :-1]))
-        losses.append(cross_entropy(values, done.hidden[-1], ids[:, 1:])[0])
-    return float(np.mean(losses)) * StepSamples(tokens, spec.train).scale(0, Purpose.VALIDATE)
+        losses.append(_whole_loss(values, spec, done, ids[:, 1:])[0])
+    scale = 1.0 if spec.train.has_pairs else StepSamples(tokens, spec.train).scale(0, Purpose.VALIDATE)
+    return float(np.mean(losses)) * scale
+
+
+def _whole_loss(values: Values, spec: ParticipantSpec, done: Pass, labels_BT: Array) -> tuple[float, Array, Array]:
+    """Unlike a run, this stores no scores of the reference model: it computes them anew for each microbatch."""
+    h_BTD, stage, beta = done.hidden[-1], whole_stage(spec.model), spec.train.dpo_beta
+    if not spec.train.has_pairs:
+        return cross_entropy(values, h_BTD, labels_BT)
+    first = {name: one.astype(np.float64) for name, one in initial_values(spec.model, stage, spec.train.seed).items()}
+    before_B = sequence_scores(first, forward(first, stage, done.inputs).hidden[-1], labels_BT)
+    rewards_B = beta * (sequence_scores(values, h_BTD, labels_BT) - before_B)
+    return preference_loss(values, h_BTD, labels_BT, rewards_B[0::2] - rewards_B[1::2], beta)
 
 
 class CountingTokens:
     """Implements `TokenSource`: sequences that count upwards from a number that depends on step and index.
+
+    With `train.seq_len=auto` they are like packed conversations: a row has two texts whose first tokens do not count,
+    and then padding, so that microbatches are trimmed to unequal lengths.
 
     Args:
         spec: of the run.
@@ -182,7 +225,8 @@ class CountingTokens:
     def __init__(self, spec: ParticipantSpec) -> None:
         self._vocabulary = spec.model.vocab_size
         self._shape = (spec.train.microbatch_size, spec.train.seq_len + 1)
-        self._fingerprint = spec.fingerprint
+        self._fingerprint, self._train = spec.fingerprint, spec.train
+        self._plan = PairPlan(spec.train, spec.codec_steps)
 
     @property
     def fingerprint(self) -> str:
@@ -191,15 +235,28 @@ class CountingTokens:
 
     def microbatch(self, step: int, index: int) -> npt.NDArray[np.int32]:
         """Token ids [B, T + 1] of a training microbatch."""
+        if self._train.has_pairs:
+            return self.pairs(self._plan.pairs_of(PassId(self._train.scoring_length + step, index)))
         return self._count(31 * step + 7 * index)
 
     def validation(self, index: int) -> npt.NDArray[np.int32]:
         """Token ids [B, T + 1] of a held-out microbatch."""
+        if self._train.has_pairs:
+            return self.pairs(self._plan.pairs_of(PassId(0, index, trains=False)))
         return self._count(1000 + 13 * index)
+
+    def pairs(self, numbers: Sequence[int]) -> npt.NDArray[np.int32]:
+        """Return the chosen and the rejected sequence of each of these pairs."""
+        return np.concatenate([self._count(7 * number)[:2] for number in numbers])
 
     def _count(self, place: int) -> npt.NDArray[np.int32]:
         rows, columns = np.indices(self._shape)
-        return ((place + 3 * rows + (1 + place % 3) * columns) % self._vocabulary).astype(np.int32)
+        ids = ((place + 3 * rows + (1 + place % 3) * columns) % self._vocabulary).astype(np.int32)
+        if not self._train.auto_seq_len:
+            return ids
+        last = max(6, place % self._shape[1])
+        starts = (columns == last // 2) & (not self._train.has_pairs)  # pairs are never packed
+        return np.where(starts, ~(ids | TEXT_START), np.where((columns < 2) | (columns > last), ~ids, ids))
 
 
 def flatten(values: Mapping[str, Array], names: Iterator[str] | list[str]) -> npt.NDArray[np.float32]:
