@@ -87,6 +87,8 @@ class CheckpointProgress:
     began: float = 0.0
     is_interrupted: bool = False
     """One of its holders was lost meanwhile."""
+    failures: int = 0
+    """How many of the parts in `asked` the store has refused since they were last begun."""
 
     @property
     def writers(self) -> list[str]:
@@ -319,6 +321,7 @@ class CheckpointSaver(Part):
             return
         self._context.notify(CheckpointDelayed(now.place[1], text))
         if not now.written:
+            self._write_again(now)
             self._take_over(late=True)
             self._await("parts")
             return
@@ -332,7 +335,7 @@ class CheckpointSaver(Part):
         context, lost, me = self._context, self._due or self._now, self._context.me.peer_id
         self._writing.clear()
         if self._now is not None:
-            self._now.asked = set(self._now.mine)
+            self._now.asked, self._now.failures = set(self._now.mine), 0
             self._now.sealing = self._now.committing = False
         if lost is None or me not in lost.holders or lost.writers.index(me) in lost.mine:
             return
@@ -373,6 +376,15 @@ class CheckpointSaver(Part):
             context.out.append(effect)
             if context.setup.hosted:
                 self._writing[*now.place, part] = effect
+
+    def _write_again(self, now: CheckpointProgress) -> None:
+        """Repeat the parts that were left to others after a failure, since their stores may have failed, too."""
+        context, unwritten = self._context, now.asked - now.mine.keys()
+        holds = context.held.commit == now.place[1] and context.held.applying is None
+        if holds and now.failures >= len(unwritten) and now.place > context.saved.failed_checkpoint:
+            for part in sorted(unwritten - now.parts.keys()):
+                now.failures -= 1
+                self._write(now, part)
 
     def _take_over(self, *, late: bool = False) -> None:
         """The first other holder writes the parts of holders that are gone or late."""
@@ -493,6 +505,7 @@ class CheckpointSaver(Part):
         self._writing = {key: one for key, one in self._writing.items() if key[:2] != place}
         if now is not None and place == now.place:
             now.sealing = now.committing = False
+            now.failures += 1
             others = self._able(now.holders if now.stage in now.stages else now.writers)
             alone = any(not self._is_failing(now, peer) for peer in others)
         replaced = place <= context.saved.newest_checkpoint or (alone and now is not None and place == now.place)

@@ -281,3 +281,13 @@ def test_a_failing_store_is_reported_to_all_with_the_reason() -> None:
     clear(one)
     made.failed(events.SaveFailed(0, STEP - 3, "old"))
     assert notes(one) == ["checkpoint"] and all(word.alone for _, word in words(one))
+
+
+def test_a_refused_part_that_no_other_holder_writes_is_tried_again() -> None:
+    one, made = saving()
+    parts(made, 1)
+    made.failed(events.SaveFailed(*PLACE, "timed out"))
+    clear(one)
+    for _ in range(2):
+        made.overdue("save", "")
+        assert tasks(one) == [SavePart(*PLACE, 0, 2)], "but not while it is being written"
