@@ -206,3 +206,24 @@ def test_the_benchmark_counts_only_the_pairs_that_have_occurred(monkeypatch):
     monkeypatch.setattr(months, "story_of", lambda seed: Story(seed, (1, 1), KEEPERS, incidents, steps=3))
     pairs = {"club.yaml and keepers", "club.yaml and sleep", "keepers and sleep"}
     assert months.outcome(0).keys() == {*pairs, "milliseconds"}
+
+
+def test_a_leader_that_restarts_when_every_vote_is_needed_is_soon_followed_again():
+    with MonthsWorld(Story(0, (2, 2), BUCKET | LIARS, steps=4)) as world:
+        world.until(lambda: all(home.participant and home.participant.step >= 1 for home in world.up()), 100)
+        leader = world.homes[world.founders[0].participant.context.leader.peer_id]
+        world.crash(next(one for one in world.founders if one.spec.stage != leader.spec.stage), machine=True)
+        for home in world.up():  # new processes have not learned yet how long a step takes, and wait four minutes
+            world.crash(home, machine=True)
+            world.switch_on(home)
+        slot = world.newest.slot
+        world.until(lambda: world.newest.slot > slot, 90, "the next decision")
+
+
+def test_a_seed_replays_with_packed_rows_pairs_and_fetched_weights():
+    features = BUCKET | {Feature.PACKING, Feature.PREFERENCE, Feature.FROZEN, Feature.CHECKS}
+    first, second = (play(Story(0, (1, 2), features, steps=6, checkpoint_interval=3)) for _ in range(2))
+    assert (first.newest.digest, first.kernel.events) == (second.newest.digest, second.kernel.events)
+    assert "WeightsFetching(participant='s1r1'" in first.trace.text()
+    assert first.invariants.steps[5].tally.pairs == 3
+    assert len({sum(first.invariants.steps[step].boundary_bytes.values()) for step in range(4)}) > 1

@@ -223,6 +223,13 @@ class PaxosInstance:
             possible = not self.view.tolerated or sender == self._me or ballot <= max(self.promised, self.ready_for)
         return possible and self.view.ballot_owner(self.slot, ballot).peer_id == sender
 
+    def allow_successors(self, ballot: int = 0) -> None:
+        """Be ready to follow this ballot, and the next one of each member, which may have begun ahead of its turn.
+
+        The owner of the present ballot is not among them: a liar cannot succeed itself.
+        """
+        self.ready_for = max(self.ready_for, ballot, self.promised + len(self.view.members) - 1)
+
     def needs_mandate(self, ballot: int) -> bool:
         """Whether members without a vote need promises for a ballot. In view 0 these show that all mean one view."""
         return bool(self.view.committee) and (ballot > 0 or self.view.number == 0)

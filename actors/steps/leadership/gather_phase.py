@@ -11,6 +11,12 @@ from actors.steps.planning.merged_plan import merge_plans
 
 WAIT_HEARTBEATS = 2
 """After this many heartbeats a quorum is enough; before, every reachable member is awaited."""
+YIELD_HEARTBEATS = 6
+"""A candidate without a quorum for so long is ready to follow any other member, also the leader before it.
+
+If voters may lie, a leader that has restarted is a whole turn ahead of the ballots that others follow. It rejects its
+successor, which cannot be elected if that vote is needed.
+"""
 
 
 class GatherPhase(Phase):
@@ -21,6 +27,7 @@ class GatherPhase(Phase):
     def __init__(self, slot: LedSlot) -> None:
         super().__init__(slot)
         self._awaited = self._without_report()
+        self._yields_at = self._context.now + YIELD_HEARTBEATS * self._context.setup.heartbeat_s
 
     def _without_report(self) -> set[str]:
         context = self._context
@@ -72,6 +79,8 @@ class GatherPhase(Phase):
             view = self._context.view
             detail = f"only {self._promises} of {len(view.voting)} {'voters' if view.committee else 'members'} answer"
             self._slot.pause(PauseReason.TOO_FEW_PROMISES, detail, silent=view.number == 0)
+            if self._context.now >= self._yields_at:
+                self._context.paxos.allow_successors()
             self._wait()
         return following
 

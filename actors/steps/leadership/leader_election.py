@@ -88,7 +88,7 @@ class LeaderElection(Part):
         paxos = self._context.paxos
         self._patience *= 2
         if self._leader.phase is not LeaderPhase.IDLE:
-            self._allow_successors(paxos.promised)
+            paxos.allow_successors()
         else:
             self._given_up = paxos.promised
             self.replace_leader()
@@ -169,7 +169,7 @@ class LeaderElection(Part):
         if not paxos.is_voter or context.finished:
             return
         ballot = self._expected = paxos.next_ballot(above, context.peers.reachable - context.restarted_voters())
-        self._allow_successors(ballot)
+        paxos.allow_successors(ballot)
         successor = context.view.ballot_owner(paxos.slot, ballot).peer_id
         timeout_s = LEADER_HEARTBEATS * context.setup.heartbeat_s
         if successor == context.me.peer_id and context.now - self._leader.stepped_down_at < timeout_s:
@@ -183,14 +183,6 @@ class LeaderElection(Part):
             if ballot >= len(context.view.members):
                 seconds *= 1 + self._spread(ballot)
             context.timeouts.after(context.now, ("leader",), seconds, "", successor)
-
-    def _allow_successors(self, ballot: int) -> None:
-        """Be ready to follow this ballot, and the next one of each member, which may have begun ahead of its turn.
-
-        The owner of the present ballot is not among them: a liar cannot succeed itself.
-        """
-        paxos = self._context.paxos
-        paxos.ready_for = max(paxos.ready_for, ballot, paxos.promised + len(paxos.view.members) - 1)
 
     def _spread(self, ballot: int) -> float:
         """Return a number from 0 to 1 that differs between members and ballots.
