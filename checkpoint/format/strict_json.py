@@ -50,8 +50,8 @@ def decode(data: bytes, limit: int) -> JsonObject:
         text = data.decode("ascii")
     except UnicodeDecodeError:
         raise MalformedError("it is not JSON") from None
-    depth = 0
-    for found in _BRACKETS.finditer(text):
+    depth, may_be_deep = 0, text.count("[") + text.count("{") > MAX_DEPTH
+    for found in _BRACKETS.finditer(text) if may_be_deep else ():
         depth += {"[": 1, "{": 1, "]": -1, "}": -1}.get(found[0], 0)
         if depth > MAX_DEPTH:
             raise MalformedError(f"it is nested more than {MAX_DEPTH} levels deep")

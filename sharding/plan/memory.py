@@ -108,7 +108,7 @@ class MemoryParts:
     @property
     def total(self) -> int:
         """Bytes of all parts."""
-        return sum(dataclasses.astuple(self))
+        return sum(vars(self).values())
 
 
 @dataclass(frozen=True)
@@ -302,4 +302,4 @@ def _activations(
 
 
 def _sum(*parts: MemoryParts) -> MemoryParts:
-    return MemoryParts(*map(sum, zip(*map(dataclasses.astuple, parts), strict=True)))
+    return MemoryParts(*map(sum, zip(*(vars(one).values() for one in parts), strict=True)))

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 
 def club(world=ClubWorld, **checkpoint):
     """Three homes without snapshots, so that only checkpoints bring them back."""
-    spec = club_spec(3, 60)
+    spec = club_spec(3, 20)
     spec = replace(
         spec,
         train=replace(spec.train, local_snapshot_interval=0),

@@ -41,7 +41,7 @@ def digest_of(data: bytes) -> bytes:
 
 def _plain(value: Any) -> Any:
     kind = type(value)
-    if kind is str or kind is int or kind is bool or value is None:
+    if kind is str or kind is int or kind is bytes or kind is bool or value is None:
         return value
     if kind is tuple or kind is list:
         return [_plain(item) for item in value]
@@ -49,7 +49,7 @@ def _plain(value: Any) -> Any:
         return [(_plain(key), _plain(value[key])) for key in sorted(value)]
     if isinstance(value, float):
         return int(value) if abs(value) < EXACT and value.is_integer() else float(value)
-    if is_dataclass(value):
+    if kind in _FIELDS or is_dataclass(value):
         names, defaults = _fields(kind)
         added = [(name, _plain(one)) for name, default in defaults.items() if (one := getattr(value, name)) != default]
         return [_plain(getattr(value, name)) for name in names] + added

@@ -40,6 +40,8 @@ def size_of(value: object) -> Size:
             nbytes += 3 + (len(one) if one.isascii() else 4 * len(one))
         elif kind is int:
             nbytes += 1 if -32 <= one < 128 else 3 if 0 < one < 1 << 16 else 9
+        elif kind is float or kind is bool or one is None:
+            nbytes += 9
         elif kind is bytes:
             nbytes += 5 + len(one)
         elif kind is tuple or kind is list or kind is dict:

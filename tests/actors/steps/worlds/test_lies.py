@@ -39,8 +39,7 @@ def test_runs_with_a_liar_commit_every_step() -> None:
 
 def caught(*kinds: Tampering) -> bool:
     """Whether such lies break the contract, or a participant, in any of 900 worlds."""
-    some = (range(first, first + 8) for first in range(0, 900, 8))
-    return any(many(partial(seeds.one, kinds=kinds), worlds, 1)[1] for worlds in some)
+    return any(many(partial(seeds.one, kinds=kinds), [seed], 1)[1] for seed in range(900))
 
 
 @pytest.mark.slow
@@ -70,7 +69,7 @@ def test_a_plain_majority_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(seeds, "DOUBLE_VOTES", 1.0)
     assert not many(seeds.one, range(8), 1)[1]
     monkeypatch.setattr(CommittedView, "quorum", property(quorum))
-    assert any("commits another step" in failure for failure in many(seeds.one, range(8), 1)[1])
+    assert any("commits another step" in failure for seed in range(8) for failure in many(seeds.one, [seed], 1)[1])
 
 
 def test_a_microbatch_of_an_invented_plan_does_not_keep_the_true_one_out() -> None:
