@@ -43,9 +43,9 @@ def test_runs_grow_and_shrink_under_faults() -> None:
     assert reached["ended: all committed"] > 0.85 * SEEDS
 
 
-def caught(seeds: int = 300) -> bool:
-    """Whether any of the first worlds breaks the contract."""
-    for seed in range(seeds):
+def caught(first: int = 0) -> bool:
+    """Whether any of 300 worlds breaks the contract. Beginning with one that has done so before saves time."""
+    for seed in range(first, first + 300):
         try:
             elastic_seeds.one(seed)
         except Violation:
@@ -161,7 +161,7 @@ def test_an_assignment_taken_from_the_member_is_caught(monkeypatch: pytest.Monke
     monkeypatch.setattr(stage_assignment, "within_share", lambda *given: True)
     monkeypatch.setattr(stage_assignment, "groups_error", lambda *given: "")
     monkeypatch.setattr(rebalance, "within_share", lambda *given: True)
-    assert caught()
+    assert caught(first=8)
 
 
 def test_the_move_with_the_greatest_gain_is_chosen_and_small_gains_are_not() -> None:
