@@ -69,7 +69,8 @@ class NumpyEngine:
         """Commit of the parameters."""
         self.measures, self.received_size, self.received_turn = False, -1.0, -1.0
         self.distort: Callable[[Array, bool], Array] | None = None
-        self.pairs, self._frozen = NumpyPairs(self), frozen_digest(spec.model, spec.stage)
+        self.pairs = NumpyPairs(spec, self.copy_weights, lambda key: self.counted.add(key))
+        self._frozen = frozen_digest(spec.model, spec.stage)
         self.discard()
 
     # One microbatch

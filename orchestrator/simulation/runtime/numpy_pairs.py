@@ -2,23 +2,22 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import numpy as np
 
+from actors.interface.spec import ParticipantSpec
+from actors.shards.shard import Arrays, Key
 from orchestrator.simulation.runtime.numpy_model import Array, Values, forward, preference_loss, sequence_scores
 from sharding.plan.pairs import NO_TALLY, PairPlan, PairTally, PassId
-
-if TYPE_CHECKING:
-    from orchestrator.simulation.runtime.numpy_engine import Arrays, Key, NumpyEngine
 
 
 class NumpyPairs:
     """Implements `PairEngine`. The held-out pairs have to fill the microbatches of a validation."""
 
-    def __init__(self, engine: NumpyEngine) -> None:
-        self._engine, self._train = engine, engine.spec.train
-        self._plan = PairPlan(self._train, engine.spec.codec_steps)
+    def __init__(self, spec: ParticipantSpec, weights: Callable[[], Values], count: Callable[[Key], None]) -> None:
+        self._stage, self._train, self._weights, self.count = spec.stage, spec.train, weights, count
+        self._plan = PairPlan(self._train, spec.codec_steps)
         self.leads = np.zeros(self._train.pairs + self._train.held_out_pairs, np.float32)
         """By how much the reference prefers the chosen answer of each pair. It is part of the last stage's state."""
         self.tally = NO_TALLY
@@ -43,12 +42,8 @@ class NumpyPairs:
         return (scores_B,)
 
     def _before_head(self, x: Arrays) -> tuple[Values, Array]:
-        values = self._engine.copy_weights()
-        return values, forward(values, self._engine.stage, x[0]).hidden[-1]
-
-    def count(self, key: Key) -> None:
-        """Count a microbatch whose scores are known."""
-        self._engine.counted.add(key)
+        values = self._weights()
+        return values, forward(values, self._stage, x[0]).hidden[-1]
 
     def export_scores(self, out: Array | None = None) -> Array:
         """Return a copy of the leads of the step, with zeros for the pairs that other replicas have scored."""
