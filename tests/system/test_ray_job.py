@@ -23,9 +23,13 @@ import pytest
 import yaml
 
 import tessera
+from actors.limits.upload_meter import UploadMeter
 from actors.shards.priority import SHARD_NICENESS
+from checkpoint.catalog import newest_good
+from checkpoint.storage.store import Store
 from orchestrator.run.local.local_cluster import use_token
 from orchestrator.run.local.ray_privacy import private_environment
+from tests.checkpoint.support.seaweed import URL
 from tests.ports import free_ports
 from tests.system.conftest import HANGS_S, PACED, ROOT, SMALL, committed, wait_for
 from tests.system.ray_watch import niceness, ray_servers
@@ -239,12 +243,15 @@ def test_a_job_is_found_by_its_name_and_leaves_nothing_when_it_is_stopped(head: 
 
 
 @pytest.mark.long
-def test_two_people_with_a_bucket_are_hosted_by_a_job_and_then_from_python(head, bucket, tmp_path, monkeypatch):
+def test_two_people_with_a_bucket_are_hosted_by_a_job_and_then_from_python(seaweed, head, tmp_path, monkeypatch):
+    """The guest has a key with the guide's policy, limits its traffic, and learns the endpoint from the host."""
     from ray.job_submission import JobSubmissionClient
 
-    (port,), output = free_ports(1), tmp_path / "outputs"
+    seaweed.use(monkeypatch, "owner")
+    (port, closed), output = free_ports(2), tmp_path / "outputs"
     settings = [one for one in SMALL if "max_model_share" not in one]
-    settings += [*PACED, "train.steps=30", f"checkpoint.url={bucket}/club", f"telemetry.output={output}"]
+    settings += [*PACED, "train.steps=30", f"telemetry.output={output}"]
+    settings += [f"checkpoint.url={URL}", "checkpoint.interval=15"]
     command = [sys.executable, "-m", "orchestrator"]
     host = [*command, "host", "--name", "Olga", "--address", "127.0.0.1", "--port", str(port), *settings]
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "Olga"))
@@ -262,7 +269,10 @@ def test_two_people_with_a_bucket_are_hosted_by_a_job_and_then_from_python(head,
     wait_for(lambda: "tessera ticket" in running(), "the host", every=1)
     printed = subprocess.check_output([*command, "ticket", "--name", "Ada"], text=True)
     (ticket,) = re.findall(r"^tessera join (\S+)", printed, re.MULTILINE)
-    with started([*command, "join", ticket], tmp_path, XDG_STATE_HOME=str(tmp_path / "Ada")) as ada:
+    guest = {"XDG_STATE_HOME": str(tmp_path / "Ada"), "AWS_ACCESS_KEY_ID": "guest", "AWS_ENDPOINT_URL": ""}
+    # If the endpoint did not arrive, this keeps the guest from asking Amazon.
+    guest["FSSPEC_S3"] = json.dumps({"config_kwargs": {"proxies": {"https": f"http://127.0.0.1:{closed}"}}})
+    with started([*command, "join", ticket, "--up", "2mbit", "--gb-per-day", "1"], tmp_path, **guest) as ada:
 
         def trains():
             assert running() and ada.status() != psutil.STATUS_ZOMBIE, next(tmp_path.glob("*.log")).read_text()
@@ -277,3 +287,8 @@ def test_two_people_with_a_bucket_are_hosted_by_a_job_and_then_from_python(head,
     assert result.outcome == "finished" and [one["step"] for one in report["steps"]] == list(range(30))
     assert report["max_group_share"] == pytest.approx(0.5, abs=1e-3)
     subprocess.run([*command, "verify", output / "club"], check=True, timeout=HANGS_S)
+    last, _ = newest_good(store := Store.open(URL))
+    saved = sum(file.size for path, file in store.files(last.id.folder).items() if "Ada" in path)
+    (count,) = (tmp_path / "Ada").rglob("uploaded-bytes")
+    assert last.id.commit == 30 and 0 < saved <= UploadMeter(count, 0).total()
+    assert "cannot delete checkpoints" in next(tmp_path.glob("*.log")).read_text()
