@@ -116,7 +116,7 @@ def test_friends_tune_on_pairs_stop_early_and_serve_and_export_their_best_step(t
     source = model_folder(save_tiny_model("qwen3_moe", tmp_path / "model", vocab_size=320))
     pairs = write_pairs(tmp_path / "pairs.jsonl", 16)  # a random model can only learn them by heart
     tuning = "train.objective=dpo", f"data.source={pairs}", "data.holdout=0.25", "train.validation_microbatches=4"
-    with club(tmp_path, ["Olga", "Ada", "Bo"], up_mbps=20) as friends:
+    with club(tmp_path, ["Olga", "Ada", "Bo"], up_mbps=20, relayed=True) as friends:
         olga, *guests = friends.friends
         for one in friends.friends:
             shutil.copytree(source, one.folder / "model")
