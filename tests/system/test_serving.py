@@ -59,7 +59,8 @@ def check_evaluation(cluster, folder):
     for key in "ab":
         tessera("trustee", "approve", key, request, "--request", pending.code, "--out", folder / key)
     tessera("export", sealed, folder / "export", "--approval", folder / "a", folder / "b")
-    expected = harness_scores(tasks, tasks=["choice"], pretrained=str(folder / "export"))
+    # The texts are longer than the model's 16 positions, of which `tessera eval` keeps two free.
+    expected = harness_scores(tasks, tasks=["choice"], pretrained=str(folder / "export"), max_length=14)
     assert {(one["task"], one["metric"]): one["value"] for one in figures} == pytest.approx(expected, 1e-4)
 
 

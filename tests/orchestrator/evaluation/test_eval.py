@@ -63,7 +63,7 @@ def write_tasks(folder):
 
 def harness_scores(folder, model="hf", tasks=KINDS, **arguments):
     manager = TaskManager(include_path=str(folder), include_defaults=False)
-    arguments |= {"max_length": WINDOW, "dtype": "float32", "device": "cpu"}
+    arguments = {"max_length": WINDOW, "dtype": "float32", "device": "cpu"} | arguments
     found = lm_eval.simple_evaluate(model, arguments, list(tasks), task_manager=manager, bootstrap_iters=0)["results"]
     return {(task, metric): found[task][f"{metric},none"] for task in tasks for metric in KINDS[task][1]}
 
