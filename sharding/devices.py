@@ -14,6 +14,17 @@ BF16_CAPABILITY = (8, 0)
 
 
 @dataclass(frozen=True)
+class DeviceProperties:
+    """What torch says about a device."""
+
+    name: str
+    memory_bytes: int
+    has_bf16: bool
+    """Whether it computes in bf16 at least as fast as in fp32."""
+    capability: tuple[int, int] | None = None
+
+
+@dataclass(frozen=True)
 class Device:
     """Where a shard computes, and with which type."""
 
@@ -21,10 +32,14 @@ class Device:
     compute_type: Literal["fp32", "bf16"]
     capability: tuple[int, int] | None = None
     """Of a GPU."""
+    native_bf16: bool | None = None
+    """See `has_bf16`. If it is None, the capability is NVIDIA's and decides."""
 
     @property
     def has_bf16(self) -> bool:
         """Whether it is a GPU with tensor cores for bf16."""
+        if self.native_bf16 is not None:
+            return self.native_bf16
         return self.capability is not None and self.capability >= BF16_CAPABILITY
 
 
@@ -35,10 +50,15 @@ def describe_devices(devices: Iterable[Device]) -> str:
     return f"{' + '.join(names)}, {listed[0].compute_type}" if listed else ""
 
 
+def is_wsl() -> bool:
+    """Whether this Linux runs inside Windows."""
+    return "microsoft" in platform.release().lower()
+
+
 @cache
 def may_pin() -> bool:
     """Whether memory can be pinned. Under WSL there is so little of it that allocations fail."""
-    return "microsoft" not in platform.release().lower()
+    return not is_wsl()
 
 
 class UnusableGpuError(RuntimeError):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, Literal
 
 from annotated_types import Interval
@@ -11,7 +11,7 @@ Ranks = Annotated[int, Interval(ge=1, le=1_000)]
 Share = Annotated[float, Interval(gt=0, le=1_000_000)]
 ZeroStage = Annotated[int, Interval(ge=0, le=3)]
 Threads = Annotated[int, Interval(ge=1, le=1_000)]
-DeviceKind = Literal["auto", "cpu", "cuda"]
+DeviceKind = Literal["auto", "cpu", "cuda", "mps"]
 ComputeType = Literal["model", "auto", "fp32", "bf16"]
 OffloadPlace = Literal["none", "cpu", "disk"]
 
@@ -73,7 +73,8 @@ class LocalConfig:
     """DeepSpeed ZeRO stage: what the data parallel ranks split. 0: nothing; 1: the optimizer state; 2: also gradients;
     3: also parameters."""
     device: DeviceKind = "auto"
-    """Where shards compute. `auto`: on a GPU where Ray has one; if torch cannot use it, that is an error."""
+    """Where shards compute. `auto`: on a GPU where Ray has one; if torch cannot use it, that is an error. `cuda` means
+    NVIDIA's and AMD's cards. Apple's GPU is used only with `mps`."""
     threads: Threads = 1
     """torch threads of one shard on the CPU."""
     dtype: ComputeType = "model"
@@ -102,6 +103,17 @@ class LocalConfig:
     def world_size(self) -> int:
         """Number of local ranks. Each is a shard with a device of its own."""
         return self.data_parallel * self.tensor_parallel
+
+    @property
+    def wants_cards(self) -> bool:
+        """Whether Ray may reserve GPUs for the shards. Apple's GPU is shared like the CPU, whose memory it uses."""
+        return self.device in ("auto", "cuda")
+
+    def for_device(self) -> LocalConfig:
+        """Return the settings that take effect. Beside Apple's GPU, the CPU holds and updates the master weights."""
+        if self.device != "mps":
+            return self
+        return replace(self, offload="cpu" if self.offload == "none" else self.offload, zero_stage=2)
 
     def compute_type(self, model_type: Literal["fp32", "bf16"], *, has_bf16: bool) -> Literal["fp32", "bf16"]:
         """Return the type that shards compute with. `has_bf16`: all of them have tensor cores for it."""

@@ -35,7 +35,7 @@ def gpus_per_shard(local: LocalConfig, common: float) -> float:
 
     Several shards of one participant cannot share a GPU: NCCL refuses that.
     """
-    if local.device == "cpu" or (local.device == "auto" and not common):
+    if not local.wants_cards or (local.device == "auto" and not common):
         return 0.0
     return common if common and local.world_size == 1 else 1.0
 

@@ -16,6 +16,7 @@ from actors.steps.pipeline.schedules import schedule_of
 from sharding.devices import BF16_CAPABILITY
 from sharding.generation.batch import cache_bytes_per_token
 from sharding.generation.memory import serving_memory
+from sharding.measurement.amd import amd_cards
 from sharding.measurement.nvidia import Card, find_driver
 from sharding.plan.memory import Duties, MemoryEstimate, Microbatches, estimate_memory
 from sharding.plan.partition import StageSpec
@@ -34,10 +35,13 @@ class FreeMemory:
 
 
 def free_memory() -> FreeMemory:
-    """Ask the operating system, and NVIDIA's driver if there is one."""
+    """Ask the operating system, and NVIDIA's driver or torch's ROCm build if there is one."""
     # It knows the limit of a container, as psutil does not. Planners use this module before Ray may be imported.
     from ray._private.utils import estimate_available_memory
 
+    if amd := amd_cards():
+        free = tuple(card.free_bytes for card in amd)
+        return FreeMemory(estimate_available_memory(), free, all(card.has_bf16 for card in amd))
     cards: tuple[Card, ...] = ()
     if (driver := find_driver()) is not None:
         # Some versions of Ray hide all GPUs from an actor that has reserved none.

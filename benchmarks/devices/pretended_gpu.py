@@ -2,7 +2,8 @@
 
 Values stay in the machine's memory, and some storages are said to be on `cuda:0`. As on a card, mixed operands,
 `.numpy()` of such a tensor and a host tensor in a call of NCCL are errors, and memory runs out. Copies and waits are
-counted. It cannot show kernels, races between streams, NCCL itself or speed.
+counted. It cannot show kernels, races between streams, NCCL itself or speed. `change_card` makes it one of AMD's cards,
+or Apple's GPU, which refuses float64, streams and pinned memory, and flushes subnormal results to zero.
 
     gpu = pretend()  # in a process of its own, before DeepSpeed is imported
     with gpu.counting() as counts:
@@ -24,7 +25,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from types import FrameType, SimpleNamespace
-from typing import Any
+from typing import Any, Literal
 
 import torch
 import torch.distributed as dist
@@ -32,7 +33,8 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 
-DEVICE = torch.device("cuda", 0)
+DEVICE, APPLE_DEVICE = torch.device("cuda", 0), torch.device("mps", 0)
+ARITHMETIC = {"add", "sub", "mul", "div", "sqrt"}
 SIZED_BY_VALUES = {"_local_scalar_dense", "nonzero", "bincount", "masked_select", "equal", "_unique2", "unique_dim"}
 """Operators for whose result the host has to wait."""
 INDEXING = {"index", "index_put", "index_put_", "_index_put_impl_"}
@@ -49,6 +51,22 @@ class Card:
     memory_bytes: int = 24 << 30
     visible: int = 1
     """Number of cards that the process sees. Ray shows a shard one."""
+    backend: Literal["cuda", "rocm", "mps"] = "cuda"
+
+    @property
+    def device(self) -> torch.device:
+        """The device of its tensors."""
+        return APPLE_DEVICE if self.backend == "mps" else DEVICE
+
+    @property
+    def is_recent(self) -> bool:
+        """Whether it has flash attention and fast bf16."""
+        return self.capability >= ((11, 0) if self.backend == "rocm" else (8, 0))
+
+
+RADEON = Card("Pretended Radeon", (10, 3), 16 << 30, backend="rocm")
+"""Like an RX 6800, it has a higher capability than an RTX 40, but neither flash attention nor fast bf16."""
+APPLE_GPU = Card("Apple GPU", (0, 0), 12 << 30, backend="mps")
 
 
 @dataclass
@@ -106,6 +124,18 @@ class PretendedGpu:
         """Whether a tensor is on the device."""
         return hasattr(_storage(tensor), "on_device")
 
+    def is_named(self, device: Any) -> bool:
+        """Whether a call's argument names this device. Raises RuntimeError for a GPU of another kind."""
+        kind = self.card.device.type if isinstance(device, int) else torch.device(device).type
+        if kind not in ("cpu", "meta", self.card.device.type):
+            raise RuntimeError(f"this machine has no device {kind}")
+        return kind == self.card.device.type
+
+    def refuse_on_apple(self, what: str, is_used: bool = True) -> None:
+        """Raise TypeError if Apple's GPU is asked for something that it lacks."""
+        if is_used and self.card.backend == "mps":
+            raise TypeError(f"Apple's GPU has no {what}")
+
     def is_pinned(self, tensor: Tensor) -> bool:
         """Whether a tensor is in pinned memory of the host."""
         storage = _storage(tensor)
@@ -149,6 +179,7 @@ class PretendedGpu:
 
     def copy(self, size: int, *, to_device: bool, pinned: bool = False, non_blocking: bool = False) -> None:
         """Count a copy between host and device. One into pageable memory always waits."""
+        self.refuse_on_apple("streams that would make a copy without waiting safe", non_blocking)
         for counts in self._counting:
             counts.to_device_bytes += size * to_device
             counts.to_host_bytes += size * (not to_device)
@@ -167,7 +198,7 @@ class PretendedGpu:
 
     def attend(self, query: Tensor, *, masked: bool, grouped: bool) -> None:
         """Count a call of attention. Only flash attention takes grouped queries, and the other kernel no old bf16."""
-        is_recent = self.card.capability >= (8, 0)
+        is_recent = self.card.is_recent
         has_flash = is_recent and query.dtype is not torch.float32 and not masked
         is_fused = has_flash or (not grouped and (is_recent or query.dtype is not torch.bfloat16))
         for counts in self._counting:
@@ -196,10 +227,6 @@ def _caller() -> str:
             return f"{os.path.basename(file)}:{frame.f_lineno}"
         frame = frame.f_back
     return "elsewhere"
-
-
-def _is_cuda(device: Any) -> bool:
-    return isinstance(device, int) or torch.device(device).type == "cuda"
 
 
 class _Target(threading.local):
@@ -250,6 +277,10 @@ class _Operators(TorchDispatchMode):
                 func = getattr(torch.ops.aten, name.replace("div", "mul")).Tensor  # as CUDA: by the reciprocal
                 args = (args[0], 1 / float(args[1]))
         result = func(*args, **kwargs)
+        if gpu.card.backend == "mps" and (on_device or any(places)):
+            gpu.refuse_on_apple("float64", any(one.dtype is torch.float64 for one in _tensors((result,))))
+            if name.rstrip("_") in ARITHMETIC and result.dtype is torch.float32:
+                result.mul_(result.abs() >= torch.finfo(torch.float32).tiny)
         if on_device:
             if name == "sqrt" and args[0].dtype is torch.float32:  # CUDA rounds it correctly, and MKL does not
                 result.copy_(args[0].double().sqrt())
@@ -277,6 +308,7 @@ class _Operators(TorchDispatchMode):
             raise RuntimeError(f"{name} is not implemented for {operands[-1].dtype} on CUDA")
 
     def _collective(self, name: str, operands: list[Tensor], places: list[bool], backend: str) -> None:
+        self._gpu.refuse_on_apple("collective calls", any(places))
         if backend == "nccl" and not all(places) and name != "barrier":
             raise RuntimeError(f"No backend type associated with device type cpu ({name})")
         if "nccl" not in backend:  # gloo works on copies in the host
@@ -300,7 +332,7 @@ class _Calls(TorchFunctionMode):
         gpu, kwargs, name = self._gpu, dict(kwargs or {}), getattr(func, "__name__", "")
         match name:
             case "__get__":
-                answers = {"device": DEVICE, "is_cuda": True, "is_cpu": False}
+                answers = {"device": gpu.card.device, f"is_{gpu.card.device.type}": True, "is_cpu": False}
                 asked = getattr(func.__self__, "__name__", "")
                 return answers[asked] if asked in answers and gpu.holds(args[0]) else func(*args)
             case "device" | "_parse_to" | "__set__":
@@ -327,7 +359,7 @@ class _Calls(TorchFunctionMode):
             on_device = any(map(gpu.holds, _tensors((*args, *kwargs.values()))))
         elif name == "as_tensor":
             return self._to(func(*args, **kwargs | {"device": None}), device)
-        elif on_device := _is_cuda(device):
+        elif on_device := gpu.is_named(device):
             kwargs["device"] = "cpu"
         with self._target.set(on_device, is_named=device is not None):
             result = func(*args, **kwargs)
@@ -336,6 +368,7 @@ class _Calls(TorchFunctionMode):
         return self._pinned(result) if pins else result
 
     def _pinned(self, tensor: Tensor) -> Tensor:
+        self._gpu.refuse_on_apple("pinned memory")
         if self._gpu.holds(tensor):
             raise RuntimeError("only dense CPU tensors can be pinned")
         _storage(tensor).pinned = True
@@ -344,11 +377,11 @@ class _Calls(TorchFunctionMode):
     def _to(self, tensor: Tensor, *args: Any, copy: bool = False, **kwargs: Any) -> Tensor:
         gpu = self._gpu
         if args and isinstance(args[0], Tensor):
-            args = (DEVICE if gpu.holds(args[0]) else "cpu", args[0].dtype, *args[1:])
+            args = (gpu.card.device if gpu.holds(args[0]) else "cpu", args[0].dtype, *args[1:])
         device, dtype, non_blocking, _ = torch._C._nn._parse_to(*args, **kwargs)
         if device is not None and device.type == "meta":
             return tensor.to(*args, **kwargs)
-        on_device = gpu.holds(tensor) if device is None else _is_cuda(device)
+        on_device = gpu.holds(tensor) if device is None else gpu.is_named(device)
         moves = on_device != gpu.holds(tensor)
         with self._target.set(on_device, is_named=True):
             result = tensor.to(dtype or tensor.dtype, copy=copy or moves)
@@ -378,6 +411,29 @@ def pretend(card: Card = Card()) -> PretendedGpu:
     return gpu
 
 
+def change_card(gpu: PretendedGpu, card: Card) -> None:
+    """Exchange the card before anything is built on it. There is no way back from Apple's GPU."""
+    gpu.card = card
+    vars(torch.version)["hip"] = "7.1" if card.backend == "rocm" else None
+    if card.backend != "mps":
+        return
+    from deepspeed.accelerator import set_accelerator
+    from deepspeed.accelerator.mps_accelerator import MPS_Accelerator
+
+    asked = ("current_device", "get_device_name", "get_device_capability", "get_device_properties", "mem_get_info")
+    for name in (*asked, "Stream", "Event", "current_stream", "default_stream", "synchronize", "set_device"):
+        setattr(torch.cuda, name, lambda *args, **kwargs: gpu.refuse_on_apple("CUDA"))
+    vars(torch.cuda).update(is_available=lambda: False, device_count=lambda: 0)
+    vars(torch.backends.mps).update(is_available=lambda: True, is_macos_or_newer=lambda major, minor: True)
+    vars(torch.mps).update(
+        dict.fromkeys(("current_allocated_memory", "driver_allocated_memory"), lambda: gpu.used_bytes),
+        recommended_max_memory=lambda: gpu.card.memory_bytes,
+        synchronize=gpu.wait,
+        empty_cache=lambda: None,
+    )
+    set_accelerator(MPS_Accelerator())
+
+
 def _replace_cuda(gpu: PretendedGpu) -> None:
     def select(device: Any) -> None:
         if (device if isinstance(device, int) else torch.device(device).index or 0) >= gpu.card.visible:
@@ -385,7 +441,11 @@ def _replace_cuda(gpu: PretendedGpu) -> None:
 
     def properties(*_: object) -> SimpleNamespace:
         major, minor = gpu.card.capability
-        return SimpleNamespace(name=gpu.card.name, total_memory=gpu.card.memory_bytes, major=major, minor=minor)
+        names = {"name": gpu.card.name, "gcnArchName": f"gfx{major}{minor}0"}
+        return SimpleNamespace(**names, total_memory=gpu.card.memory_bytes, major=major, minor=minor)
+
+    def has_flash(call: Any) -> bool:
+        return gpu.card.is_recent and call.query.dtype is not torch.float32 and call.attn_mask is None
 
     class Finished(nullcontext[None]):
         """A stream or an event. All work is done at once."""
@@ -422,6 +482,7 @@ def _replace_cuda(gpu: PretendedGpu) -> None:
         setattr(torch.cuda, name, lambda *args, _answer=answer, **kwargs: _answer())
     streams = ("Stream", "Event", "stream", "current_stream", "default_stream")
     vars(torch.cuda).update(dict.fromkeys(streams, Finished), set_device=select)
+    vars(torch.backends.cuda)["can_use_flash_attention"] = has_flash
     vars(torch._C).setdefault("_cuda_getCurrentRawStream", lambda device: 0)  # bitsandbytes looks it up on import
     vars(torch.cuda.nvtx).update(dict.fromkeys(("range_push", "range_pop"), lambda *args: 0))
 

@@ -27,6 +27,8 @@ def check_local(config: RunConfig) -> None:
     sequences, found = config.train.microbatch_size, variants(config.local)
     most_ranks = max(local.tensor_parallel for local in found.values())
     for key, local in found.items():
+        if local.device == "mps" and local.world_size > 1:
+            raise ConfigError(f"{key}.device=mps is one GPU: set {key}.data_parallel and {key}.tensor_parallel to 1.")
         if sequences < local.data_parallel:
             raise ConfigError(
                 f"train.microbatch_size={sequences} cannot be split over {key}.data_parallel={local.data_parallel} "

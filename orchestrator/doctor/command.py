@@ -12,6 +12,7 @@ from rich.markup import escape
 from rich.table import Table
 
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.doctor.device_proof import check_own_devices
 from orchestrator.doctor.finding import Finding, Level
 from orchestrator.doctor.greeting import Greeter, greet_all
 from orchestrator.doctor.machine import (
@@ -25,7 +26,7 @@ from orchestrator.doctor.machine import (
     check_ray_token,
     check_route,
     check_shared_memory,
-    has_nvidia_gpu,
+    check_wsl,
 )
 from orchestrator.doctor.path import check_path, check_speed, measure_speed, observe
 from orchestrator.doctor.reachability import check_participant, other_addresses, reachable
@@ -37,6 +38,7 @@ def examine(config: RunConfig, addresses: Sequence[str], greeter: Greeter | None
     """Yield what is found, one check after the other. Raises ConfigError for an invitation that cannot be read."""
     yield from check_packages()
     yield from check_devices()
+    yield from check_wsl()
     yield from check_processor()
     yield from check_memory()
     yield from check_shared_memory(config)
@@ -62,14 +64,14 @@ def examine(config: RunConfig, addresses: Sequence[str], greeter: Greeter | None
 
 
 def check_before_joining(config: RunConfig, console: Console) -> None:
-    """Do the quick checks, and print what is wrong. Raises ConfigError for a folder that is full or not writable."""
-    devices = check_devices() if config.local.device != "cpu" and has_nvidia_gpu() else ()  # it imports torch
-    for one in (*check_packages(), *devices, *check_memory(), *check_shared_memory(config), *check_open_files()):
+    """Do the quick checks, and print what is wrong. Raises ConfigError for an unusable folder or a wrong GPU."""
+    for one in (*check_packages(), *check_wsl(), *check_memory(), *check_shared_memory(config), *check_open_files()):
         if one.level is not Level.GOOD:
             _say(one, console)
     for one in check_folders(config):
         if one.level is Level.PROBLEM:
             raise ConfigError(f"This machine cannot join: {one.text}. {one.remedy}.")
+    check_own_devices(config, console)
 
 
 def show_connection(greeter: Greeter, accepting: Sequence[str], console: Console) -> None:

@@ -23,7 +23,8 @@ from orchestrator.data.tokens.tokenised import cache_folder
 from orchestrator.doctor.finding import Finding, Level, good
 from orchestrator.installation.versions import version_line
 from orchestrator.telemetry.format.text import size
-from sharding.devices import BF16_CAPABILITY, UnusableGpuError
+from sharding.devices import UnusableGpuError, is_wsl
+from sharding.measurement.amd import AMD_DRIVER, has_rocm_torch
 from sharding.measurement.nvidia import find_driver
 
 MIN_MEMORY = 2_000_000_000
@@ -36,6 +37,19 @@ SHARED_MEMORY = Path("/dev/shm")
 PROXIES = ("HTTPS_PROXY", "HTTP_PROXY", "ALL_PROXY")
 DISTRIBUTION = "tessera-train"
 NVIDIA_DRIVER = Path("/proc/driver/nvidia/version")
+
+
+def check_wsl() -> Iterator[Finding]:
+    """Under WSL, name the settings of Windows that matter. Their file is outside this Linux, and is not read."""
+    if not is_wsl():
+        return
+    memory = size(psutil.virtual_memory().total)
+    text = f"Windows gives this Linux {memory}, and by default stops it soon after its last terminal is closed"
+    remedy = (
+        r"In %UserProfile%\.wslconfig, set instanceIdleTimeout=-1 under [general]. Under [wsl2], `memory` gives it "
+        "more, and networkingMode=mirrored lets others connect to it. Then run `wsl --shutdown`"
+    )
+    yield Finding("WSL", Level.WARNING, text, remedy)
 
 
 def check_memory() -> Iterator[Finding]:
@@ -161,10 +175,16 @@ def check_devices() -> Iterator[Finding]:
     except (ImportError, OSError) as error:
         yield Finding("devices", Level.PROBLEM, f"torch cannot be imported: {error}", "Install torch again")
         return
+    from sharding.accelerators import APPLE, accelerator, has_cards
     from sharding.engine.device_choice import check_gpu
 
-    count = torch.cuda.device_count() if torch.cuda.is_available() else int(has_nvidia_gpu())
-    if not count:
+    cards, has_amd = accelerator("cuda"), AMD_DRIVER.exists()
+    count = cards.count() if has_cards() else int(has_amd if torch.version.hip else has_nvidia_gpu())
+    if APPLE.count():
+        yield good("devices", "shards compute on the processor, or with local.device=mps on Apple's GPU")
+    elif not count and has_amd:  # it may be a processor's small built-in GPU, so this is no warning
+        yield good("devices", "shards compute on the processor; this machine's AMD GPU would need torch's ROCm build")
+    elif not count:
         yield good("devices", f"no GPU: shards compute on the processor ({platform.machine()})")
     for index in range(count):
         try:
@@ -172,9 +192,14 @@ def check_devices() -> Iterator[Finding]:
         except UnusableGpuError as error:
             yield Finding("devices", Level.PROBLEM, error.problem, error.remedy)
             continue
-        card = torch.cuda.get_device_properties(index)
-        fastest = "bf16" if (card.major, card.minor) >= BF16_CAPABILITY else "fp32"
-        yield good("devices", f"{card.name}, {size(card.total_memory)}: a product is right; it is fastest in {fastest}")
+        card = cards.properties(index)
+        fastest = "bf16" if card.has_bf16 else "fp32"
+        yield good("devices", f"{card.name}, {size(card.memory_bytes)}: a product is right; it is fastest in {fastest}")
+
+
+def may_have_cards() -> bool:
+    """Whether it is worth importing torch to look for NVIDIA's or AMD's cards."""
+    return has_nvidia_gpu() or has_rocm_torch()
 
 
 def has_nvidia_gpu() -> bool:

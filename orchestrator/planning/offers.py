@@ -75,7 +75,7 @@ class Shortfall:
 def own_offer(config: RunConfig, name: str) -> Offer:
     """Measure this machine, within the limits that its person has set. Raises ConfigError."""
     local = config.local
-    device, peak, free = _measured("cpu" if local.device == "cpu" else "cuda", local.threads)
+    device, peak, free = _measured("cuda" if local.wants_cards else local.device, local.threads)
     on_gpu = bool(free.gpus)
     memory = min(sorted(free.gpus)[-local.world_size :]) * local.world_size if on_gpu else free.machine
     flops = SUSTAINED * peak * local.world_size * config.limits.compute_share

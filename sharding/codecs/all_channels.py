@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
+from sharding.accelerators import with_float64
 from sharding.codecs.base import NOTHING, Arrays, Known, check_arrays
 from sharding.codecs.coefficients.calibration import Calibration
 from sharding.codecs.coefficients.quantizers import (
@@ -118,7 +119,7 @@ class AllChannelsCodec:
         return x_TD.index_copy_(0, exact_E, exact_ED[:, :width].float() + 0 * scale_1)
 
     def _encode_gradient(self, g_TD: Tensor, ids: Tensor | None, planes: int, figures: int) -> tuple[Tensor, ...]:
-        scale_1 = root_mean_square(g_TD.flatten().double(), 0).bfloat16()
+        scale_1 = root_mean_square(with_float64(g_TD).flatten().double(), 0).bfloat16().to(g_TD.device)
         z_TD, channels_D = g_TD / scale_1.float().clamp(min=TINY), torch.empty(0, dtype=torch.uint8)
         if self.calibration is not None:
             _, _, inverse_DD, weights_1D = self.calibration.tables(g_TD.device)

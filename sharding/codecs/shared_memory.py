@@ -6,6 +6,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from sharding.accelerators import accelerator
 from sharding.codecs.base import Array
 
 
@@ -28,7 +29,7 @@ def on_device(array: Array, device: str) -> Tensor:
 
     The array must not be pinned: CUDA has read other memory when this returns.
     """
-    return share_memory(array).to(device, non_blocking=True)
+    return share_memory(array).to(device, non_blocking=accelerator(device).has_streams)
 
 
 class _Writable:

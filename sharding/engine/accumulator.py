@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from sharding.accelerators import with_float64
 from sharding.engine.rank_parts import RankParts
 from sharding.optimizers.reproducible import CHUNK, chunks
 from sharding.parallel.local_ranks import LocalRanks
@@ -87,9 +88,9 @@ class Accumulator:
 
     def norm(self, part: Tensor) -> float:
         """Return the norm of the vector of which `part` is this rank's part. A collective call."""
-        squares = torch.zeros((), dtype=torch.float64, device=part.device)
+        squares = with_float64(part.new_zeros(())).double()
         for (chunk,) in chunks(part):
-            squares += torch.linalg.vector_norm(chunk).double().square()
+            squares += with_float64(torch.linalg.vector_norm(chunk)).double().square()
         if self._ranks.world_size > 1:
             dist.all_reduce(squares)
         return float(squares.sqrt())
@@ -100,9 +101,10 @@ class Accumulator:
 
 
 def sum_of_squares(values: Tensor) -> float:
-    """Return the sum of the squares of a flat tensor, computed in float64 where the tensor is."""
+    """Return the sum of the squares of a flat tensor, computed in float64."""
     if values.is_cpu:  # numpy's operations start faster, so that its chunks can stay in the cache
         array, size = values.numpy(), CHUNK["cpu"]
         wide = (array[begin : begin + size].astype(np.float64) for begin in range(0, len(array), size))
         return sum((float(np.dot(one, one)) for one in wide), 0.0)
-    return float(sum(torch.linalg.vector_norm(chunk, dtype=torch.float64).square() for (chunk,) in chunks(values)))
+    norms = (torch.linalg.vector_norm(with_float64(chunk), dtype=torch.float64) for (chunk,) in chunks(values))
+    return float(sum(norm.square() for norm in norms))

@@ -10,7 +10,8 @@ from typing import Literal
 import torch
 import torch.distributed as dist
 
-from sharding.devices import BF16_CAPABILITY, Device, DeviceMemoryError, PassMemoryError, UnusableGpuError
+from sharding.accelerators import AMD, APPLE, accelerator, has_cards
+from sharding.devices import Device, DeviceMemoryError, PassMemoryError, UnusableGpuError
 from sharding.local_config import LocalConfig
 from sharding.measurement.nvidia import find_driver, fitting_build
 
@@ -20,15 +21,16 @@ OUT_OF_MEMORY = ("out of memory", "ALLOC_FAILED", "can't allocate memory")
 
 
 def choose_device(kind: str) -> str:
-    """Return cpu or cuda for `local.device`. Raises UnusableGpuError for a GPU on which torch cannot compute."""
-    if kind == "cpu" or (kind == "auto" and not torch.cuda.is_available()):
+    """Return cpu, cuda or mps for `local.device`. Raises UnusableGpuError for a GPU on which torch cannot compute."""
+    if kind == "cpu" or (kind == "auto" and not has_cards()):
         return "cpu"
-    if not torch.cuda.is_available():
-        check_gpu()
-    return "cuda"
+    device = "mps" if kind == "mps" else "cuda"
+    if not (APPLE.count() if device == "mps" else has_cards()):
+        check_gpu(device=device)
+    return device
 
 
-def check_gpu(index: int | None = None) -> None:
+def check_gpu(index: int | None = None, device: str = "cuda") -> None:
     """Compute one product on a GPU, by default the selected one. Raises UnusableGpuError.
 
     torch calls a card available even if it has no kernels for it.
@@ -36,19 +38,26 @@ def check_gpu(index: int | None = None) -> None:
     try:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
-            ones = torch.ones(8, 8, device="cuda" if index is None else f"cuda:{index}")
+            ones = torch.ones(8, 8, device=device if index is None else f"{device}:{index}")
             if (ones @ ones).sum().item() != 8**3:
                 raise RuntimeError("a product is wrong")
     except (RuntimeError, AssertionError) as error:  # a build for CPUs asserts
         if is_out_of_memory(error):
-            problem, remedy = "the GPU's memory is full", "End the programs that `nvidia-smi` lists"
+            problem, remedy = "the GPU's memory is full", "End other programs that use it"
             raise UnusableGpuError(problem, remedy) from error
-        raise _unusable(str(error).strip().partition("\n")[0].partition(". ")[0].rstrip(".")) from error
+        raise _unusable(str(error).strip().partition("\n")[0].partition(". ")[0].rstrip("."), device) from error
 
 
-def _unusable(cause: str) -> UnusableGpuError:
+def _unusable(cause: str, device: str) -> UnusableGpuError:
+    instead = "or set local.device=cpu"
+    if accelerator(device) is APPLE:
+        problem = f"torch {torch.__version__} cannot use Apple's GPU: {cause}"
+        return UnusableGpuError(problem, f"Use a Mac with Apple silicon and macOS 14 or newer, {instead}")
+    if accelerator(device) is AMD:
+        problem = f"torch {torch.__version__} (built for ROCm {torch.version.hip}) cannot use an AMD card: {cause}"
+        return UnusableGpuError(problem, f"Check `rocminfo` and that you are in the group `render`, {instead}")
     wheel = f"torch {torch.__version__} (built for {f'CUDA {torch.version.cuda}' if torch.version.cuda else 'CPUs'})"
-    driver, instead = find_driver(), "or set local.device=cpu"
+    driver = find_driver()
     if driver is None or not driver.cards:
         problem = f"{wheel} cannot use a GPU, and no NVIDIA driver reports one: {cause}"
         return UnusableGpuError(problem, f"Check `nvidia-smi`, {instead}")
@@ -73,14 +82,14 @@ def prepare_device(device: str, local: LocalConfig, model_type: Literal["fp32", 
     """
     if device == "cpu":
         return Device("CPU", local.compute_type(model_type, has_bf16=False))
-    check_gpu()
-    major, minor = torch.cuda.get_device_capability()
-    has_bf16 = (major, minor) >= BF16_CAPABILITY
+    check_gpu(device=device)
+    gpu = accelerator(device).properties()
+    has_bf16 = gpu.has_bf16
     if local.dtype == "auto" and local.world_size > 1:
         everywhere = torch.tensor(int(has_bf16), device=device)
         dist.all_reduce(everywhere, dist.ReduceOp.MIN)
         has_bf16 = bool(everywhere)
-    return Device(torch.cuda.get_device_name(), local.compute_type(model_type, has_bf16=has_bf16), (major, minor))
+    return Device(gpu.name, local.compute_type(model_type, has_bf16=has_bf16), gpu.capability, gpu.has_bf16)
 
 
 def is_out_of_memory(error: BaseException) -> bool:
@@ -93,7 +102,7 @@ def explaining_memory(local: LocalConfig, *, in_pass: bool = False, serves: bool
     """Turn a lack of memory into a DeviceMemoryError that names remedies.
 
     Args:
-        local: the settings of the shard, whose device is cpu or cuda.
+        local: the settings of the shard, whose device is not `auto`.
         in_pass: a forward or backward pass is computed. The error is then a PassMemoryError.
         serves: the shard only answers requests.
     """
@@ -109,12 +118,12 @@ def explaining_memory(local: LocalConfig, *, in_pass: bool = False, serves: bool
             "a smaller serve.cache_mb": serves,
             "local.dtype=auto": on_gpu and local.dtype in ("model", "fp32"),
             "local.zero_stage=3": not serves and local.data_parallel > 1 and local.zero_stage < 3,
-            "local.offload=cpu": not serves and on_gpu and local.offload == "none",
+            "local.offload=cpu": not serves and on_gpu and local.for_device().offload == "none",
             "local.offload=disk": not serves and not on_gpu and local.offload != "disk",
             "a larger card by CUDA_VISIBLE_DEVICES": on_gpu and _has_unlike_cards(),
         }
         remedies = "".join(f"{remedy}, " for remedy, helps in useful.items() if helps)
-        text = f"{_gpu_memory() if on_gpu else 'the machine'} is out of memory. "
+        text = f"{_gpu_memory(local.device) if on_gpu else 'the machine'} is out of memory. "
         text += f"Use {remedies}more layout.stages, or end other programs."
         # Without its cause, which Ray would send along, and which needs torch in the process that receives it.
         raise (PassMemoryError if in_pass else DeviceMemoryError)(text) from None
@@ -125,11 +134,12 @@ def _has_unlike_cards() -> bool:
     return driver is not None and len({card.name for card in driver.cards}) > 1
 
 
-def _gpu_memory() -> str:
+def _gpu_memory(device: str) -> str:
+    gpu = accelerator(device)
     try:
-        free, total = torch.cuda.mem_get_info()
-        own = torch.cuda.memory_reserved()
+        free, total = gpu.memory()
+        _, own = gpu.own_memory()
         sizes = f"{total / GIB:.1f} GiB, of which this shard has {own / GIB:.1f} and {free / GIB:.1f} are free"
-        return f"{torch.cuda.get_device_name()} ({sizes})"
+        return f"{gpu.properties().name} ({sizes})"
     except RuntimeError:  # it has not even room for CUDA's context
         return "the GPU"

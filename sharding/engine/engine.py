@@ -29,6 +29,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from sharding.accelerators import accelerator
 from sharding.codecs.base import Array, Arrays
 from sharding.codecs.learning_steps import collects_sums
 from sharding.codecs.shared_memory import share_memory
@@ -128,8 +129,10 @@ class StageEngine(FormerMembers):
 
     def __init__(self, spec: EngineSpec) -> None:
         self.spec = spec
-        local = spec.local
+        local = spec.local.for_device()
         self.device = choose_device(local.device)
+        self._exact_device = self.device if accelerator(self.device).updates_exactly else "cpu"
+        """It computes what must have the same bits on all replicas."""
         self.stopwatch = Stopwatch(lambda: synchronize(self.device))
         """Counts encoding, the forward pass before a loss and updates; callers count what else they do."""
         torch.set_num_threads(local.threads)
@@ -176,7 +179,7 @@ class StageEngine(FormerMembers):
         self._updater = WeightUpdate(self._parameters, groups, self._optimizer, self._slices, ranks, threads, release)
         self._codecs = StageCodecs(spec.codec, spec.model, spec.stage, compute_type, self.device, spec.averaging)
         shapes = {name: one.shape for name, one in self._slices.items()}
-        self._matrices = build_matrix_updates(shapes, spec.optimizer, ranks, self.device)
+        self._matrices = build_matrix_updates(shapes, spec.optimizer, ranks, self._exact_device)
         self._named = NamedState(
             self._parameters, self._optimizer, spec.optimizer, self._slices, local.world_size, self._matrices
         )
@@ -364,8 +367,10 @@ class StageEngine(FormerMembers):
         self._updater.begin()
         for name in self._parameters:
             whole = self._accumulator.parts.whole(flat, name, self.device)
+            if self._exact_device != self.device:
+                whole = moved(whole, self._exact_device)
             if name in self._matrices:
-                self._matrices.take(name, moved(whole, self.device) * factor)
+                self._matrices.take(name, moved(whole, self._exact_device) * factor)
                 if self._ranks.world_size == 1:  # several ranks compute at the same time, each its own matrices
                     self._update_matrices()
             else:
@@ -381,7 +386,8 @@ class StageEngine(FormerMembers):
     def _learn(self, average: Tensor) -> None:
         """Give the codecs their sums, which follow the parameters in the flat gradient."""
         for name in self._codecs.slices:
-            self._codecs.take(name, moved(self._accumulator.parts.whole(average, name, self.device), self.device))
+            sums = self._accumulator.parts.whole(average, name, self.device)
+            self._codecs.take(name, moved(sums, self._exact_device))
 
     def discard(self) -> None:
         """Clear kept activations and accumulated gradients. A collective call.

@@ -6,13 +6,13 @@ torch keeps them for the next copy, and gives none out again before the bus is d
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 import torch
 from torch import Tensor
 
+from sharding.accelerators import accelerator
 from sharding.codecs.base import Array
-from sharding.devices import may_pin
 
 BLOCK = 1 << 22
 """Elements that are copied at once: 16 MiB of fp32, a millisecond on the bus."""
@@ -23,10 +23,11 @@ def host_blocks(values: Tensor) -> Iterator[Tensor]:
     if values.is_cpu:
         yield values
         return
-    under_way: list[tuple[Tensor, torch.cuda.Event]] = []
+    gpu = accelerator(values.device)
+    under_way: list[tuple[Tensor, Callable[[], None]]] = []
     for block in torch.split(values, BLOCK):
-        copied = _staging(block, block.dtype).copy_(block, non_blocking=True)
-        under_way.append((copied, torch.cuda.current_stream(values.device).record_event()))
+        copied = _staging(block, values).copy_(block, non_blocking=gpu.has_streams)
+        under_way.append((copied, gpu.record_event(values.device)))
         if len(under_way) > 1:
             yield _arrived(*under_way.pop(0))
     yield _arrived(*under_way.pop())
@@ -41,10 +42,11 @@ def copy_values(target: Tensor, source: Tensor) -> Tensor:
         for block, arrived in zip(torch.split(flat, BLOCK), host_blocks(values), strict=True):
             block.copy_(arrived)
     else:
+        gpu = accelerator(target.device)
         for block, given in zip(torch.split(flat, BLOCK), torch.split(values, BLOCK), strict=True):
-            staged = _staging(given, target.dtype).copy_(given)
-            torch.cuda.current_stream(target.device).synchronize()  # else the processor would pin ever more blocks
-            block.copy_(staged, non_blocking=True)
+            staged = _staging(given, target).copy_(given)
+            gpu.record_event(target.device)()  # wait, or the processor would pin ever more blocks
+            block.copy_(staged, non_blocking=gpu.has_streams)
     return target
 
 
@@ -66,10 +68,10 @@ def to_host(flat: Tensor, out: Array | None) -> Array:
     return array
 
 
-def _staging(like: Tensor, dtype: torch.dtype) -> Tensor:
-    return torch.empty(like.shape, dtype=dtype, pin_memory=may_pin())
+def _staging(like: Tensor, on_gpu: Tensor) -> Tensor:
+    return torch.empty(like.shape, dtype=on_gpu.dtype, pin_memory=accelerator(on_gpu.device).pins)
 
 
-def _arrived(block: Tensor, copied: torch.cuda.Event) -> Tensor:
-    copied.synchronize()
+def _arrived(block: Tensor, wait: Callable[[], None]) -> Tensor:
+    wait()
     return block

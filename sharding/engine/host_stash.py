@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from sharding.devices import may_pin
+from sharding.accelerators import accelerator
 from sharding.measurement.device import free_memory_share
 
 MIN_FREE = 0.2
@@ -50,7 +50,7 @@ class HostStash:
     def bring_back(self, values: Sequence[Tensor], *tensors: Tensor) -> None:
         """Undo `put_aside`."""
         for kept, one in zip(values, tensors, strict=False):
-            one.data = kept.to(one.device, non_blocking=True)
+            one.data = kept.to(one.device, non_blocking=accelerator(one.device).has_streams)
 
     @contextmanager
     def during_forward(self) -> Iterator[None]:
@@ -71,12 +71,12 @@ class HostStash:
 
 def _to_host(tensor: Tensor) -> Tensor:
     """The host need not wait for the copy: only a later copy in the same stream reads it."""
-    return tensor.to("cpu", non_blocking=may_pin())
+    return tensor.to("cpu", non_blocking=accelerator(tensor.device).pins)
 
 
 def _unpack(packed: Any) -> Tensor:
     if isinstance(packed, Tensor):
         return packed
     device, values = packed
-    moved: Tensor = values.to(device, non_blocking=True)
+    moved: Tensor = values.to(device, non_blocking=accelerator(device).has_streams)
     return moved

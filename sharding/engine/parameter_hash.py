@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import Protocol
 
 import torch
@@ -12,6 +11,7 @@ import torch.distributed as dist
 from blake3 import blake3
 from torch import Tensor
 
+from sharding.accelerators import accelerator
 from sharding.engine.host_copies import host_blocks
 from sharding.engine.process_group import COLLECTIVE_TIMEOUT
 
@@ -47,7 +47,8 @@ class ParameterHash:
 
     def __init__(self, weights: Weights, names: Iterable[str], frozen: bytes, count: int, device: str) -> None:
         self._weights, self._names, self._frozen = weights, sorted(names), frozen
-        self._card = None if device == "cpu" else torch.cuda.current_device()
+        self._accelerator = accelerator(device)
+        self._card = self._accelerator.selected()
         """A new thread does not know it."""
         self._threads = min(MAX_THREADS, os.cpu_count() or 1) if count >= THREADS_FROM else 1
         self._group = dist.new_group(backend="gloo", timeout=COLLECTIVE_TIMEOUT) if weights.is_partitioned else None
@@ -56,7 +57,7 @@ class ParameterHash:
     def __call__(self) -> str:
         """Return the hash."""
         total, one = blake3(self._frozen), blake3(max_threads=self._threads)
-        with self._own_stream():
+        with self._accelerator.side_stream(self._card):  # beside the microbatches, but after the update
             for name in self._names:
                 values = self._weights.own_weights(name).reshape(-1)
                 if self._group is not None:
@@ -66,14 +67,3 @@ class ParameterHash:
                     one.update(block.numpy().data.cast("B"))
                 total.update(name.encode() + one.digest())
         return total.hexdigest(length=HASH_BYTES)
-
-    @contextlib.contextmanager
-    def _own_stream(self) -> Iterator[None]:
-        """On a GPU, copy beside the kernels of the microbatches, but after those of the update."""
-        if self._card is None:
-            yield
-            return
-        stream = torch.cuda.Stream(self._card)  # type: ignore[no-untyped-call]
-        stream.wait_stream(torch.cuda.default_stream(self._card))
-        with torch.cuda.stream(stream):
-            yield

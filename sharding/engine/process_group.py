@@ -23,6 +23,8 @@ from unittest import mock
 import torch
 import torch.distributed as dist
 
+from sharding.accelerators import accelerator
+
 COMPILES = "deepspeed.runtime.zero.muon.original_muon"
 COLLECTIVE_TIMEOUT = timedelta(seconds=300)
 """Timeout of one collective call between local devices."""
@@ -49,8 +51,8 @@ def import_deepspeed(device: str, *, compiles: bool = False) -> Any:
 
     compiles: torch.compile will be used.
     """
-    if device == "cpu":
-        os.environ.setdefault("DS_ACCELERATOR", "cpu")
+    if device in ("cpu", "mps"):
+        os.environ.setdefault("DS_ACCELERATOR", device)
     if not compiles:  # the decorators of DeepSpeed's optimizers would load torch's compiler, 1.5 s of CPU time
         os.environ.setdefault("TORCHDYNAMO_DISABLE", "1")
     logging.getLogger("DeepSpeed").setLevel(logging.ERROR)
@@ -71,17 +73,13 @@ def join_group(rank: int, world_size: int, rendezvous: str, device: str) -> None
     """Join the process group of the local ranks through the file store at `rendezvous`, once in a process."""
     if dist.is_initialized():
         return
-    if sys.platform == "linux":
-        for name in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"):  # all ranks are on this machine
-            os.environ.setdefault(name, "lo")
-    # DeepSpeed selects the GPU with the number LOCAL_RANK. Ray shows each shard only its own, as number 0.
-    local = rank % torch.cuda.device_count() if device == "cuda" else rank
+    for name in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"):  # all ranks are on this machine
+        os.environ.setdefault(name, "lo" if sys.platform == "linux" else "lo0")
+    local = accelerator(device).select(rank)  # DeepSpeed selects the GPU with the number LOCAL_RANK
     # Without LOCAL_SIZE, ZeRO 3 on a CPU starts a process to count NUMA nodes each time that it reduces gradients.
     sizes = {"WORLD_SIZE": world_size, "LOCAL_SIZE": world_size}
     os.environ.update({key: str(value) for key, value in {"RANK": rank, "LOCAL_RANK": local, **sizes}.items()})
     stores: Any = dist  # torch does not declare its stores as exported
     store = stores.HashStore() if world_size == 1 else stores.FileStore(rendezvous, world_size)
-    backend = "nccl" if device == "cuda" and world_size > 1 else "gloo"
-    if device == "cuda":
-        torch.cuda.set_device(local)
+    backend = accelerator(device).collectives if world_size > 1 else "gloo"
     dist.init_process_group(backend, store=store, rank=rank, world_size=world_size, timeout=COLLECTIVE_TIMEOUT)

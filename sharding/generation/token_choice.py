@@ -21,6 +21,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from sharding.accelerators import accelerator
 from sharding.codecs.shared_memory import on_device
 from sharding.generation.batch import NOT_FINITE, Array, SamplingRule
 
@@ -40,14 +41,14 @@ def choose_tokens(logits_RV: Tensor, rules: Sequence[SamplingRule], positions: S
 
 def chosen_on_device(logits_RV: Tensor, rules: Sequence[SamplingRule], positions: Sequence[int]) -> Tensor:
     """Do the same without waiting for the device. Penalties must have been applied by `penalize`."""
-    if not logits_RV.is_cpu:
+    if not logits_RV.is_cpu and accelerator(logits_RV.device).has_float64:
         return chosen_together(logits_RV.float(), rules, positions)
     size, given = logits_RV.shape[1], zip(rules, positions, strict=True)
     # All noise is made first, because the passes over a row push the generator's code out of the processor's cache.
     noises = [None if _is_greedy(rule) else _noise(rule.seed, position, size) for rule, position in given]
-    rows = zip(logits_RV.detach().float().numpy(), rules, noises, strict=True)
+    rows = zip(logits_RV.detach().float().cpu().numpy(), rules, noises, strict=True)
     odds = torch.zeros(0 if all(map(_is_greedy, rules)) else size + -size % GROUP)
-    return torch.tensor([_chosen_alone(*row, odds) for row in rows], dtype=torch.int64)
+    return torch.tensor([_chosen_alone(*row, odds) for row in rows], dtype=torch.int64, device=logits_RV.device)
 
 
 def _is_greedy(rule: SamplingRule) -> bool:

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
-import resource
-import sys
 import time
 from typing import Final
 
 import torch
+
+from sharding.accelerators import accelerator
 
 GPU_FLOPS: Final = {
     "H200": 989e12,
@@ -29,7 +29,7 @@ REPEATS = 3
 def peak_flops(device: str, dtype: torch.dtype) -> float:
     """Return the FLOP/s that a device reaches at most in matrix products of this type."""
     if device != "cpu" and dtype is torch.bfloat16:
-        words = set(re.split(r"\W+", torch.cuda.get_device_name()))
+        words = set(re.split(r"\W+", accelerator(device).properties().name))
         known = next((flops for name, flops in GPU_FLOPS.items() if words.issuperset(name.split())), None)
         if known is not None:
             return known
@@ -55,21 +55,17 @@ def _measured_flops(device: str, dtype: torch.dtype) -> float:
 
 def synchronize(device: str) -> None:
     """Wait until the device has finished what it was given."""
-    if device != "cpu":
-        torch.cuda.synchronize()
+    accelerator(device).synchronize()
 
 
 def free_memory_share(device: str) -> float:
     """Return which share of a GPU's memory this process could still allocate; 1 on a CPU."""
     if device == "cpu":
         return 1.0
-    free, total = torch.cuda.mem_get_info()
-    return (free + torch.cuda.memory_reserved() - torch.cuda.memory_allocated()) / total
+    (free, total), (used, reserved) = accelerator(device).memory(), accelerator(device).own_memory()
+    return (free + reserved - used) / total
 
 
 def peak_memory(device: str) -> int:
     """Return the most bytes that this process had on the device at any time; on a CPU all its memory."""
-    if device != "cpu":
-        return int(torch.cuda.max_memory_allocated())
-    unit = 1 if sys.platform == "darwin" else 1024
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit
+    return accelerator(device).peak_memory()

@@ -12,6 +12,7 @@ import torch
 import torch.nn.functional as functional
 from torch import Tensor, nn
 
+from sharding.accelerators import accelerator
 from sharding.config import ModelConfig
 from sharding.model.interface import NO_CONTEXT, PassContext
 from sharding.model.kernels import causal_attention, rms_norm
@@ -105,7 +106,8 @@ class Attention(nn.Module):
         if self._kv_head_of is not None:
             k_BKTH, v_BKTH = (torch.stack([x[:, head] for head in self._kv_head_of], 1) for x in (k_BKTH, v_BKTH))
         visible = x_BTD.new_ones(tokens, first + tokens, dtype=torch.bool).tril(first) if first and tokens > 1 else None
-        if k_BKTH.shape[1] != self.num_heads and not _fuses_groups(q_BNTH, masked=visible is not None):
+        is_fused = accelerator(q_BNTH.device).fuses_grouped_attention  # if not, T x T scores would be kept
+        if k_BKTH.shape[1] != self.num_heads and not is_fused(q_BNTH, k_BKTH, v_BKTH, visible):
             k_BKTH, v_BKTH = (_repeated(x, self.num_heads) for x in (k_BKTH, v_BKTH))
         if first:
             grouped = k_BKTH.shape[1] != self.num_heads
@@ -124,17 +126,6 @@ class Attention(nn.Module):
         if norm is not None:
             x_BTNH = norm(x_BTNH)
         return x_BTNH.transpose(1, 2)
-
-
-def _fuses_groups(q_BNTH: Tensor, *, masked: bool) -> bool:
-    """Whether a fused kernel takes fewer key/value heads than query heads. Without one, T x T scores would be kept.
-
-    On CUDA only flash attention does. The memory-efficient kernel takes all other cases, with equally many heads.
-    """
-    if not q_BNTH.is_cuda:
-        return True
-    is_plain = q_BNTH.dtype is not torch.float32 and not masked and q_BNTH.shape[-1] <= MAX_FLASH_HEAD
-    return is_plain and torch.cuda.get_device_capability(q_BNTH.device) >= (8, 0)
 
 
 def _repeated(x_BKTH: Tensor, heads: int) -> Tensor:

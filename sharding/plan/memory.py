@@ -135,6 +135,7 @@ def estimate_memory(
 
     What offload=disk keeps in files is left out.
     """
+    local = local.for_device()
     is_bf16, ranks = local.compute_type(model.dtype, has_bf16=on_gpu) == "bf16", local.data_parallel
     size, zero = (2, max(2, local.zero_stage)) if is_bf16 else (FP32, local.zero_stage)
     share, offloads = max(local.tensor_weights) / sum(local.tensor_weights), local.offload != "none"

@@ -58,17 +58,17 @@ def main(device: str, threads: int) -> None:
     """Print a device's name, its peak FLOP/s, and the free bytes of the machine and of its GPUs, as JSON."""
     import torch
 
+    from sharding.accelerators import accelerator, has_cards
     from sharding.measurement.device import peak_flops
 
     free = free_memory()
     torch.set_num_threads(max(1, threads))
-    if device != "cpu" and torch.cuda.is_available():
-        found = (
-            torch.cuda.get_device_name(),
-            peak_flops(device, torch.bfloat16 if free.has_bf16 else torch.float32),
-            free.machine,
-            free.gpus,
-        )
+    kind = accelerator(device)
+    if device != "cpu" and (has_cards() if device == "cuda" else kind.count()):
+        gpu = kind.properties()
+        peak = peak_flops(device, torch.bfloat16 if gpu.has_bf16 and free.has_bf16 else torch.float32)
+        # Apple's GPU has no memory of its own, and may use only a part of the machine's.
+        found = gpu.name, peak, min(free.machine, gpu.memory_bytes) if device == "mps" else free.machine, free.gpus
     else:
         found = "CPU", peak_flops("cpu", torch.float32), free.machine, ()
     sys.stdout.write(json.dumps(found) + "\n")

@@ -44,7 +44,7 @@ def share_cluster(
     available = machines()
     chosen = choose_resources(config, participants, available, devices)
     is_scarce = chosen.ray.gpus_per_shard < 1 and any(machine.gpus for machine in available)
-    wants_gpus = any(one.device != "cpu" for one in _everybody(config, participants, devices))
+    wants_gpus = any(one.wants_cards for one in _everybody(config, participants, devices))
     if is_scarce and wants_gpus and not config.ray.gpus_per_shard:
         report_event(GpusShared(chosen.ray.gpus_per_shard))
     if own:
@@ -78,7 +78,7 @@ def _everybody(config: RunConfig, participants: int, devices: Sequence[LocalConf
 
 def _gpus(everybody: Sequence[LocalConfig], available: Sequence[Machine]) -> float:
     """Return 1 if enough GPUs are free, else an equal part of them. Without any: 0, or 1 if all ask for GPUs."""
-    wanting = [one for one in everybody if one.device != "cpu"]
+    wanting = [one for one in everybody if one.wants_cards]
     if not wanting:
         return 0.0
     for sharing in range(1, MAX_SHARDS_PER_GPU + 1):

@@ -32,6 +32,7 @@ from actors.shards.priority import NO_MEMORY_MONITOR, NORMAL_PRIORITY, shard_env
 from orchestrator.installation.import_path import ROOT
 from orchestrator.run.local.ray_privacy import private_api_server
 from orchestrator.run.local.ray_without_dashboard import only_what_actors_need
+from sharding.measurement.amd import amd_cards
 from sharding.parts import REGISTERED
 
 _SOURCES = "TESSERA_CLUSTER_SOURCES"
@@ -202,6 +203,11 @@ def _environment() -> dict[str, str]:
     }
 
 
+def gpu_count() -> int | None:
+    """Return the number of GPUs that shards can reserve, or None where Ray counts them rightly."""
+    return 0 if sys.platform == "darwin" else len(amd_cards()) or None
+
+
 def main() -> None:
     """Own a Ray cluster until standard input closes, and longer if the driver has died."""
     options: dict[str, Any] = json.loads(sys.argv[1])
@@ -218,7 +224,7 @@ def main() -> None:
                 _temp_dir=os.path.join(options["temp"], "r"),  # Ray opens it to all users, but not its parent
                 _node_ip_address="127.0.0.1",
                 num_cpus=os.cpu_count(),
-                num_gpus=0 if sys.platform == "darwin" else None,  # Ray counts Apple's GPU, which shards cannot use
+                num_gpus=gpu_count(),
                 configure_logging=True,
                 logging_level=logging.WARNING,
                 log_to_driver=False,

@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
+from sharding.accelerators import with_float64
 from sharding.codecs.coefficients.table_size import ROW, calibration_sums
 from sharding.optimizers.exact_products import cholesky, exact_product, gram_schmidt
 
@@ -54,6 +55,8 @@ class Calibration:
 
         The first token of a sequence has no id in `ids` [B, T - 1], and one without a gradient does not matter.
         """
+        device = x_BTD.device
+        x_BTD, g_BTD, ids = map(with_float64, (x_BTD, g_BTD, ids))
         x_ND, g_ND = x_BTD[:, 1:].flatten(0, 1), g_BTD[:, 1:].flatten(0, 1)
         seen_N = g_ND.any(-1) & x_ND.any(-1) & g_ND.isfinite().all(-1) & x_ND.isfinite().all(-1)
         x_ND, g_ND, rows_N = _integers(x_ND[seen_N]), _integers(g_ND[seen_N]), ids.flatten()[seen_N] % self._parts[0]
@@ -61,11 +64,11 @@ class Calibration:
         upper = self._upper(x_ND.device)
         products = torch.cat(((x_ND.T @ x_ND)[upper], (g_ND.T @ g_ND)[upper]))
         counts_V = torch.bincount(rows_N, minlength=self._parts[0])
-        return torch.cat((counts_V.float(), by_id_VD.flatten().float(), _digits(products)))
+        return torch.cat((counts_V.float(), by_id_VD.flatten().float(), _digits(products))).to(device)
 
     def add(self, sums: Tensor) -> None:
         """Take the sums of a step. If the calibration was finished, another one begins."""
-        total = sums.to("cpu", torch.float64).nan_to_num(0, 0, 0) + (0 if self.state[0] else self.state[1:])
+        total = sums.cpu().double().nan_to_num(0, 0, 0) + (0 if self.state[0] else self.state[1:])
         counts_V, by_id, digits = torch.split(total, self._parts)
         self.load(pad(torch.cat((counts_V.float(), by_id.float(), _digits(_from_digits(digits)))), (1, 0)))
 

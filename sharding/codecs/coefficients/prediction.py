@@ -66,8 +66,8 @@ class Prediction:
 
         The result has the same bits on all machines, because replicas prove their state by its hash.
         """
-        counts_V, errors, products = torch.split(sums.to("cpu", torch.float64).nan_to_num(0, 0, 0), self._parts)
-        basis_KK, products_KK = self._basis_KK.to("cpu", torch.float64), products.view(self._kept, -1)
+        counts_V, errors, products = torch.split(sums.cpu().double().nan_to_num(0, 0, 0), self._parts)
+        basis_KK, products_KK = self._basis_KK.cpu().double(), products.view(self._kept, -1)
         errors_VK = errors.view(-1, self._kept) / (counts_V.clamp(min=0) + PRIOR).unsqueeze(-1)
         self._table_VK = (self._table_VK.cpu() + self._rate * precise_product(errors_VK, basis_KK.T)).float()
         if not self._rate:

@@ -27,6 +27,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
+from sharding.accelerators import with_float64
 from sharding.codecs.coefficients.fixed_random import fixed_rotation, fixed_signs, hadamard
 from sharding.codecs.coefficients.normal_levels import normal_levels
 from sharding.codecs.coefficients.table_size import ROW
@@ -58,13 +59,14 @@ def allocate_bits(sizes_RC: Tensor, total: int, least: int = 1) -> Tensor:
         total: sum of the bits in each sequence, unless all groups have MOST_BITS. At least `least` x C.
         least: 1, or 0 if small groups may be left out.
     """
+    device, sizes_RC = sizes_RC.device, with_float64(sizes_RC)
     table = _bits_by_zero(least, sizes_RC.device)  # all zeros are tried at once: a search would wait for a GPU
     counts = table.new_zeros(len(sizes_RC), SIZES).scatter_add_(1, sizes_RC, table.new_ones(sizes_RC.shape))
     zero_R1 = (counts @ table > total).sum(-1, keepdim=True) + LOWEST_ZERO
     bits_RC = _bits(sizes_RC, zero_R1, least)
     next_RC = _bits(sizes_RC, zero_R1 - 1, least) - bits_RC
     left_R1 = total - bits_RC.sum(-1, keepdim=True)
-    return bits_RC + next_RC * (next_RC.cumsum(-1) <= left_R1)
+    return (bits_RC + next_RC * (next_RC.cumsum(-1) <= left_R1)).to(device)
 
 
 @cache

@@ -8,7 +8,7 @@ import tempfile
 import traceback
 from multiprocessing.connection import wait
 
-from benchmarks.devices.pretended_gpu import Card
+from benchmarks.devices.pretended_gpu import Card, change_card
 
 PRELOADED = "tests.sharding.gpu.preloaded"
 TIMEOUT_S = 900
@@ -52,7 +52,7 @@ def on_gpus(function, *arguments, ranks=1, card=Card()):  # noqa: B008
 def _rank(pipe, card, function, *arguments):
     try:
         gpu = importlib.import_module(PRELOADED).GPU
-        gpu.card = card
+        change_card(gpu, card)
         pipe.send((function(gpu, *arguments), ""))
     except Exception:
         pipe.send((None, traceback.format_exc()))

@@ -8,6 +8,7 @@ from unittest import mock
 
 import pytest
 
+from benchmarks.devices.pretended_gpu import APPLE_GPU
 from sharding.config import AveragingConfig, CodecConfig, OptimizerConfig
 from sharding.local_config import LocalConfig
 from sharding.model import blocks
@@ -94,6 +95,13 @@ def test_a_training_has_the_losses_of_the_cpu(case, request):
     assert first.losses == pytest.approx(expected, abs=1e-5 if case.startswith("zero0 dense") else 0.05)
     assert all(other.hashes == first.hashes for other in others)
     assert not any(counts.unfused_attention for counts in first.counts.values())
+
+
+@pytest.mark.parametrize("case", ["zero3 disk bf16 lora calibrated recompute", "zero0 int4 muon local stash"])
+def test_a_training_on_apples_gpu_has_them_too(case, request):
+    setting = setting_of(case, request)
+    (found,) = on_gpus(train, setting, card=APPLE_GPU)
+    assert found.losses == pytest.approx(train(None, 0, "", replace(setting, local=LocalConfig())).losses, abs=0.05)
 
 
 @pytest.mark.parametrize(("codec", "most_waits"), [("int8", 14), ("transform", 30)])

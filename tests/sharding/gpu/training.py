@@ -50,7 +50,7 @@ def engines_of(setting, device, rank=0, rendezvous=""):
 
 def train(gpu, rank, rendezvous, setting):
     """Train, move the state out and in again, and validate. All ranks have the same samples. Without `gpu`: the CPU."""
-    engines = engines_of(setting, "cpu" if gpu is None else "cuda", rank, rendezvous)
+    engines = engines_of(setting, "cpu" if gpu is None else gpu.card.device.type, rank, rendezvous)
     training = Training(parameters=engines[1].parameters_count)
     ids = np.random.default_rng(0).integers(0, setting.model.vocab_size, (2, 17)).astype(np.uint16)
     tokens, labels = ids[:, :-1].copy(), ids[:, 1:].copy()

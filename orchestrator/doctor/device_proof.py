@@ -1,0 +1,133 @@
+"""`tessera doctor --device`, and its short form before a machine takes part: does a device compute what a CPU does?
+
+The trials run in two child processes. So a driver that crashes or hangs is reported, and the command keeps neither
+torch nor any of the GPU's memory.
+"""
+
+from __future__ import annotations
+
+import json
+import multiprocessing
+import os
+import platform
+import signal
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from dataclasses import asdict
+from multiprocessing.connection import Connection
+from pathlib import Path
+
+from rich.console import Console
+
+from checkpoint.storage.atomic_file import atomic_write
+from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.doctor.machine import has_nvidia_gpu, may_have_cards
+from orchestrator.doctor.trial_result import TrialResult
+from orchestrator.installation.versions import version_line
+from sharding.devices import is_wsl
+from sharding.local_config import LocalConfig
+from sharding.measurement.nvidia import find_driver
+
+SHORT = ("two stages", "check of work", "serving")
+FULL = (*SHORT, "LoRA on 4 bits", "local steps", "Muon and compression", "speed")
+TIMEOUT_S = 300.0
+REPORT = Path("tessera-device.json")
+
+
+def show_proof(local: LocalConfig, *, as_json: bool, console: Console) -> int:
+    """Run all trials on the first device, and write the report. Return 1 if one has not passed. Raises OSError."""
+    results = []
+    if not as_json:
+        console.print("Comparing this machine's device with its CPU. This takes five minutes at most.", soft_wrap=True)
+    for one in results_of(local, FULL):
+        results.append(one)
+        if not as_json:
+            console.print(f"{one.verdict:8} {one.name:21} {one}", highlight=False, markup=False, soft_wrap=True)
+    driver, passed = find_driver(), not any(one.wrong or one.error for one in results)
+    report = {
+        "passed": passed,
+        "versions": version_line(),
+        "system": f"{'WSL' if is_wsl() else platform.system()} {platform.machine()} {platform.mac_ver()[0]}".strip(),
+        "nvidia_driver": driver.version if driver else None,
+        "trials": [{"verdict": one.verdict, **asdict(one)} for one in results],
+    }
+    text = json.dumps(report, indent=1) + "\n"
+    if as_json:
+        sys.stdout.write(text)
+    with atomic_write(REPORT.absolute()) as file:
+        file.write(text.encode())
+    if not as_json:
+        last = f"The results are in {REPORT}, without personal details. Please attach it to an issue of the project."
+        console.print(last, highlight=False, soft_wrap=True)
+    return int(not passed)
+
+
+def check_own_devices(config: RunConfig, console: Console) -> None:
+    """Run the short form on each GPU that will compute. Raises ConfigError for one whose results are wrong.
+
+    An error is only a warning: it may pass, as when a game fills the card, and in a run it harms nobody else.
+    """
+    local = config.local
+    if local.device != "mps" and not (local.wants_cards and may_have_cards()):
+        return
+    console.print("Comparing this machine's GPU with its CPU ...", highlight=False)
+    for card in range(local.world_size):
+        results = list(results_of(local, SHORT, card))
+        if wrong := next((one for one in results if one.wrong), None):
+            raise ConfigError(
+                f"This machine's GPU computes wrongly ({wrong.name}, {wrong}), so it does not take part: run "
+                "`tessera doctor --device` for a report, or add local.device=cpu."
+            )
+        if failed := next((one for one in results if one.error), None):
+            text = f"Warning (devices): the GPU could not be checked: {failed.error}."
+            console.print(text, highlight=False, markup=False, soft_wrap=True)
+
+
+def results_of(local: LocalConfig, names: Sequence[str], card: int = 0) -> Iterator[TrialResult]:
+    """Yield the results of these trials on a device. After a crash or at the deadline, a failed one is the last."""
+    context, deadline = multiprocessing.get_context("spawn"), time.monotonic() + TIMEOUT_S
+    # A card that torch cannot use must fail, and not pass as a CPU.
+    device = "cuda" if local.device == "auto" and has_nvidia_gpu() else local.device
+    tested = LocalConfig(device=device, threads=local.threads, offload="none" if local.offload == "none" else "cpu")
+    with ExitStack() as stack:
+        results, writer = map(stack.enter_context, context.Pipe(duplex=False))
+        sides = zip((LocalConfig(device="cpu"), tested), context.Pipe(), (None, writer), strict=True)
+        for settings, partner, output in sides:
+            folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="tessera-device-")))
+            process = context.Process(target=_replica, args=(settings, card, names, folder, partner, output))
+            with partner:
+                process.start()
+            stack.callback(process.join)
+            stack.callback(process.kill)
+        writer.close()
+        for name in names:
+            if not results.poll(max(0.0, deadline - time.monotonic())):
+                yield TrialResult(name, error=f"there is no result after {TIMEOUT_S:.0f} s")
+                return
+            try:
+                yield results.recv()
+            except EOFError:
+                process.join(10)
+                yield TrialResult(name, error=f"its process has ended with code {process.exitcode}")
+                return
+
+
+def _replica(
+    local: LocalConfig, card: int, names: Sequence[str], folder: Path, partner: Connection, output: Connection | None
+) -> None:
+    """Be one side of the trials, in a new process. The side without an `output` is the reference."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the command ends this process
+    os.dup2(2, 1)  # libraries must not print into the command's JSON
+    os.environ["HF_ASSETS_CACHE"] = str(folder / "cache")
+    if card:
+        variable = "HIP_VISIBLE_DEVICES" if "HIP_VISIBLE_DEVICES" in os.environ else "CUDA_VISIBLE_DEVICES"
+        listed = os.environ.get(variable)
+        os.environ[variable] = str(card) if listed is None else "".join(listed.split(",")[card : card + 1])
+    from orchestrator.doctor.device_trials import Replica, run_trials
+
+    for result in run_trials(Replica(local, partner, output is None, folder), names):
+        if output is not None:
+            output.send(result)

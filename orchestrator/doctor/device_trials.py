@@ -1,0 +1,215 @@
+"""Small trainings and answers that a device computes beside a replica on the CPU, with the engines of a real run.
+
+DeepSpeed knows one kind of device in a process. So each replica has its own process; both run the same code, and
+exchange their results as they go. Passes may differ by rounding. Weights must have the same bits after every update.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import time
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any, TypeVar
+
+import numpy as np
+import torch
+from safetensors.torch import save_file
+
+from actors.steps.checks.verdict import TOLERANCE
+from orchestrator.doctor.trial_result import TrialResult
+from sharding.accelerators import accelerator
+from sharding.codecs.base import Array, Arrays
+from sharding.config import AveragingConfig, CodecConfig, ModelConfig, OptimizerConfig
+from sharding.engine.engine import EngineSpec, StageEngine
+from sharding.generation.batch import Batch, NewSequence, SamplingRule
+from sharding.generation.engine import ServingEngine
+from sharding.local_config import ComputeType, LocalConfig
+from sharding.model.stage import whole_model
+from sharding.plan.partition import partition
+from sharding.pretrained.families import model_settings
+from sharding.pretrained.files import WeightFiles
+from sharding.pretrained.names import hub_name
+from sharding.pretrained.published import NO_BITSANDBYTES, has_bitsandbytes
+
+MODEL = ModelConfig(vocab_size=251, hidden_size=128, num_layers=2, num_heads=4, num_kv_heads=2, intermediate_size=192)
+TIMED_MODEL = replace(MODEL, hidden_size=1024, num_heads=16, num_kv_heads=8, intermediate_size=2816)
+TIMED_TOKENS, TIMED_S = 512, 3.0
+STEPS = 2
+FP32_TOLERANCE = 1e-3
+"""The relative distance that results may have if nothing is rounded to fewer bits. Others may differ as in a run."""
+
+Value = TypeVar("Value")
+
+
+class _PartnerError(Exception):
+    """The other replica has given up the current trial."""
+
+
+@dataclass(frozen=True)
+class Replica:
+    """One of the two sides of the trials."""
+
+    local: LocalConfig
+    partner: Connection
+    is_reference: bool
+    folder: Path
+    """An empty folder of its own."""
+
+    def exchange(self, own: Value) -> tuple[Value, Value]:
+        """Return the reference's value and the tested device's, of which one is `own`."""
+        if self.is_reference:
+            self.partner.send(own)
+        other = self.partner.recv()
+        if not self.is_reference:
+            self.partner.send(own)
+        if isinstance(other, _PartnerError) and not isinstance(own, _PartnerError):
+            raise other
+        return (own, other) if self.is_reference else (other, own)
+
+    def specs(self, dtype: ComputeType, model: ModelConfig = MODEL, **sections: Any) -> list[EngineSpec]:
+        """Return the settings of two stages."""
+        sections = {"optimizer": OptimizerConfig(warmup_steps=0), "local": replace(self.local, dtype=dtype)} | sections
+        return [EngineSpec(model=model, stage=stage, **sections) for stage in partition(model, 2)]
+
+
+def run_trials(replica: Replica, names: Sequence[str]) -> Iterator[TrialResult]:
+    """Yield the result of each trial. An error on either side ends only that trial."""
+    for name in names:
+        result = TrialResult(name)
+        try:
+            TRIALS[name](replica, result)
+            replica.exchange(None)  # so the partner always has a place at which it can report an error
+        except _PartnerError as error:
+            result.fail(f"the other replica: {error}")
+        except Exception as error:  # an untried device may raise anything, and that is what the report is for
+            result.fail(f"{type(error).__name__}: {error}")
+            replica.exchange(_PartnerError(result.error))
+        yield result
+
+
+def _distance(expected: Array, found: Array) -> float:
+    size = float(np.linalg.norm(expected))
+    return float(np.linalg.norm(found - expected)) / size if size else math.inf
+
+
+def _samples(rows: int = 2, tokens: int = 32) -> tuple[Array, Array]:
+    ids = np.random.default_rng(0).integers(0, MODEL.vocab_size, (rows, tokens + 1), dtype=np.int32)
+    return ids[:, :-1].copy(), ids[:, 1:].copy()
+
+
+def _training(replica: Replica, result: TrialResult, dtype: ComputeType, limit: float, **sections: Any) -> None:
+    """Both compute the same microbatch, and apply the mean of their gradients or of their rounds."""
+    first, last = engines = [StageEngine(spec) for spec in replica.specs(dtype, **sections)]
+    (tokens, labels), interval = _samples(), first.spec.averaging.interval
+    for step in range(STEPS):
+        # Both go on with the device's messages, so that a codec's rounding does not count as a difference.
+        _, sent = replica.exchange(first.forward((step, 0), tokens, True, labels))
+        expected, found = replica.exchange(last.loss((step, 0), sent, labels, 1.0))
+        result.compare("loss", abs(found.loss / expected.loss - 1), limit)
+        first.backward((step, 0), found.gradient or ())
+        for engine in engines:
+            if interval == 1:
+                both = replica.exchange(engine.export_gradient())
+                engine.apply((both[0] + both[1]) / 2, 0.7, step)
+            elif (step + 1) % interval:
+                engine.inner_step(step)
+                continue
+            else:
+                both = replica.exchange(engine.export_round(step + 1 - interval, interval))
+                engine.apply_round((both[0] + both[1]) / 2, step + 1 - interval, interval)
+            result.compare("gradient", _distance(*both), limit)
+            result.compare("weights' hash", len(set(replica.exchange(engine.parameter_hash()))) - 1, 0)
+
+
+def _lora(replica: Replica, result: TrialResult) -> None:
+    if not has_bitsandbytes():
+        result.skipped = NO_BITSANDBYTES.removesuffix(".")
+        return
+    config = {name: getattr(MODEL, name) for name in ("vocab_size", "hidden_size", "intermediate_size")}
+    config |= {"model_type": "llama", "num_hidden_layers": MODEL.num_layers, "max_position_embeddings": 256}
+    config |= {"num_attention_heads": MODEL.num_heads, "num_key_value_heads": MODEL.num_kv_heads}
+    (replica.folder / "config.json").write_text(json.dumps(config))
+    weights = {hub_name(name): values.detach() for name, values in whole_model(MODEL, 0).named_parameters()}
+    save_file(weights, replica.folder / "model.safetensors")
+    source = str(replica.folder)
+    settings = model_settings(source, "") | {"lora_rank": 4, "frozen": "nf4"}
+    model = ModelConfig(pretrained=source, pretrained_hash=WeightFiles.of(source, "").pin(), **settings)
+    _training(replica, result, "auto", TOLERANCE, model=model, codec=CodecConfig(name="int8"))
+    _serving(replica, result, model)
+
+
+def _check_of_work(replica: Replica, result: TrialResult) -> None:
+    """Each replica computes the other's microbatch again, as a twin does."""
+    first, last = (StageEngine(spec) for spec in replica.specs("auto", codec=CodecConfig(name="int8")))
+    tokens, labels = _samples()
+    sent = first.forward((0, 0), tokens, True, labels)
+    returned: Arrays = last.loss((0, 0), sent, labels, 1.0).gradient or ()
+    sent, returned = replica.exchange((sent, returned))[replica.is_reference]
+    for name, engine, claimed, own in (
+        ("activation", first, sent, first.checks.recompute(0, (tokens,), labels, None)[0]),
+        ("gradient", last, returned, last.checks.recompute(0, sent, labels, 1.0)[1]),
+    ):
+        values = (engine.checks.values_of(0, one, labels, is_gradient=engine is last) for one in (own, claimed))
+        for distance in replica.exchange(_distance(*values)):
+            result.compare(name, distance, TOLERANCE)
+
+
+def _serving(replica: Replica, result: TrialResult, model: ModelConfig = MODEL) -> None:
+    """Both choose tokens after the same texts, greedily and by sampling. A near tie may change a few of them."""
+    engines = [ServingEngine(spec, {}) for spec in replica.specs("fp32", model)]
+    prompt, (texts, _) = 8, _samples(8, 12)
+    rules = [SamplingRule(temperature=slot % 2, top_p=0.9, seed=slot) for slot in range(len(texts))]
+    opened = tuple(NewSequence(slot, prompt, texts.shape[1], rule) for slot, rule in enumerate(rules))
+    chosen = []
+    for ids in np.split(texts, range(prompt, texts.shape[1]), axis=1):
+        pieces = tuple((slot, ids.shape[1]) for slot in range(len(texts)))
+        x: Any = None
+        for engine in engines:
+            x = engine.generate(Batch(0, (), opened, pieces, ids.flatten(), x))
+        chosen.append(x)
+        opened = ()
+    result.compare("tokens", float(np.not_equal(*replica.exchange(np.stack(chosen))).mean()), TOLERANCE)
+
+
+def _speed(replica: Replica, result: TrialResult) -> None:
+    """Time the passes of one layer, with the copies of its messages. The reference waits meanwhile."""
+    if replica.is_reference:
+        return
+    engine = StageEngine(replica.specs("auto", TIMED_MODEL, codec=CodecConfig(name="int8"))[0])
+    kind, (tokens, labels) = accelerator(engine.device), _samples(1 if engine.device == "cpu" else 8, TIMED_TOKENS)
+    seconds: list[float] = []
+    while len(seconds) < 2 or sum(seconds[1:]) < TIMED_S:  # the first pass loads kernels
+        began, key = time.perf_counter(), (0, len(seconds))
+        engine.backward(key, engine.forward(key, tokens, True, labels))
+        kind.synchronize()
+        seconds.append(time.perf_counter() - began)
+    result.measured = {
+        "device": engine.computes_on.name,
+        "type": engine.computes_on.compute_type,
+        "memory_gb": round(kind.properties().memory_bytes / 1e9),
+        "threads": torch.get_num_threads(),
+        "peak_tflops": round(engine.peak_flops() / 1e12, 3),
+        "layer_tokens_per_s": round(tokens.size / float(np.median(seconds[1:]))),
+    }
+
+
+TRIALS: dict[str, Callable[[Replica, TrialResult], None]] = {
+    "two stages": partial(_training, dtype="fp32", limit=FP32_TOLERANCE),
+    "check of work": _check_of_work,
+    "serving": _serving,
+    "LoRA on 4 bits": _lora,
+    "local steps": partial(_training, dtype="auto", limit=TOLERANCE, averaging=AveragingConfig(interval=STEPS)),
+    "Muon and compression": partial(
+        _training,
+        dtype="fp32",
+        limit=TOLERANCE,
+        optimizer=OptimizerConfig(name="muon", warmup_steps=0),
+        codec=CodecConfig(name="transform"),
+    ),
+    "speed": _speed,
+}

@@ -1,0 +1,193 @@
+"""The kinds of devices that a shard computes on: the CPU, NVIDIA's and AMD's cards, and Apple's GPU.
+
+Other modules ask `accelerator(device)` what a device has and can do, and call neither `torch.cuda` nor `torch.mps`.
+Methods without an index are about the device that the calling thread has selected.
+"""
+
+from __future__ import annotations
+
+import resource
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+import psutil
+import torch
+from torch import Tensor
+
+from sharding.devices import BF16_CAPABILITY, DeviceProperties, may_pin
+
+AMD_WITH_BF16 = ("gfx908", "gfx90a", "gfx94", "gfx95", "gfx11", "gfx12")
+"""These architectures have matrix instructions for bf16. torch says that all AMD cards support the type."""
+
+
+class Accelerator:
+    """The interface of all kinds, with the answers for a CPU."""
+
+    has_float64 = True
+    has_streams = False
+    """Whether the host may go on while a copy is under way, and free its source."""
+    updates_exactly = True
+    """Whether an optimizer's update has the same bits as on a CPU. If not, the CPU has to compute it."""
+    collectives = "gloo"
+    """The backend of a process group with several such devices."""
+
+    @property
+    def pins(self) -> bool:
+        """Whether copies should go through pinned memory."""
+        return self.has_streams and may_pin()
+
+    def count(self) -> int:
+        """Return the number of such devices that torch can see."""
+        return 1
+
+    def select(self, rank: int) -> int:
+        """Select the device of a local rank, and return the number by which DeepSpeed knows it."""
+        return rank
+
+    def selected(self) -> int:
+        """Return the index of the selected device."""
+        return 0
+
+    def properties(self, index: int | None = None) -> DeviceProperties:
+        """Return the name, size and types of a device."""
+        return DeviceProperties("CPU", psutil.virtual_memory().total, has_bf16=False)
+
+    def memory(self, index: int | None = None) -> tuple[int, int]:
+        """Return the free bytes and all bytes."""
+        found = psutil.virtual_memory()
+        return found.available, found.total
+
+    def own_memory(self) -> tuple[int, int]:
+        """Return the bytes of this process's tensors on a GPU, and those that its allocator has reserved there."""
+        return 0, 0
+
+    def peak_memory(self) -> int:
+        """Return the most bytes that this process had on the device at any time."""
+        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
+
+    def synchronize(self) -> None:
+        """Wait until the device has finished what it was given."""
+
+    def record_event(self, device: torch.device) -> Callable[[], None]:
+        """Return a function that waits for the copies which this thread has begun so far."""
+        return lambda: None
+
+    @contextmanager
+    def side_stream(self, index: int) -> Iterator[None]:
+        """Work beside the later kernels of other threads, but after their earlier ones."""
+        yield
+
+    def fuses_grouped_attention(self, query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None) -> bool:
+        """Whether a fused kernel takes these keys and values, which have fewer heads than the queries."""
+        return True
+
+
+class _Nvidia(Accelerator):
+    has_streams = True
+    collectives = "nccl"
+
+    def count(self) -> int:
+        return torch.cuda.device_count()
+
+    def select(self, rank: int) -> int:
+        index = rank % self.count()  # Ray shows each shard only its own card, as number 0
+        torch.cuda.set_device(index)
+        return index
+
+    def selected(self) -> int:
+        return torch.cuda.current_device()
+
+    def properties(self, index: int | None = None) -> DeviceProperties:
+        card = torch.cuda.get_device_properties(index)
+        capability = card.major, card.minor
+        return DeviceProperties(card.name, card.total_memory, capability >= BF16_CAPABILITY, capability)
+
+    def memory(self, index: int | None = None) -> tuple[int, int]:
+        return torch.cuda.mem_get_info(index)
+
+    def own_memory(self) -> tuple[int, int]:
+        return torch.cuda.memory_allocated(), torch.cuda.memory_reserved()
+
+    def peak_memory(self) -> int:
+        return torch.cuda.max_memory_allocated()
+
+    def synchronize(self) -> None:
+        torch.cuda.synchronize()
+
+    def record_event(self, device: torch.device) -> Callable[[], None]:
+        wait: Callable[[], None] = torch.cuda.current_stream(device).record_event().synchronize
+        return wait
+
+    @contextmanager
+    def side_stream(self, index: int) -> Iterator[None]:
+        stream = torch.cuda.Stream(index)  # type: ignore[no-untyped-call]
+        stream.wait_stream(torch.cuda.default_stream(index))
+        with torch.cuda.stream(stream):
+            yield
+
+    def fuses_grouped_attention(self, query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None) -> bool:
+        """Only flash attention does. The memory-efficient kernel needs equally many heads."""
+        dropout, is_causal, is_grouped = 0.0, False, True
+        call = torch.backends.cuda.SDPAParams(query, key, value, mask, dropout, is_causal, is_grouped)
+        return torch.backends.cuda.can_use_flash_attention(call)
+
+
+class _Amd(_Nvidia):
+    """torch's ROCm build calls these cards `cuda`, but their capability does not mean what NVIDIA's does."""
+
+    def properties(self, index: int | None = None) -> DeviceProperties:
+        card = torch.cuda.get_device_properties(index)
+        has_bf16 = card.gcnArchName.startswith(AMD_WITH_BF16)
+        return DeviceProperties(card.name, card.total_memory, has_bf16, (card.major, card.minor))
+
+
+class _Apple(Accelerator):
+    """It shares the machine's memory, and flushes subnormal numbers to zero."""
+
+    has_float64 = updates_exactly = False
+
+    def count(self) -> int:
+        return int(torch.backends.mps.is_available())
+
+    def properties(self, index: int | None = None) -> DeviceProperties:
+        has_bf16 = torch.backends.mps.is_macos_or_newer(14, 0)
+        return DeviceProperties("Apple GPU", torch.mps.recommended_max_memory(), has_bf16)
+
+    def memory(self, index: int | None = None) -> tuple[int, int]:
+        total = torch.mps.recommended_max_memory()
+        return max(0, total - torch.mps.driver_allocated_memory()), total
+
+    def own_memory(self) -> tuple[int, int]:
+        return torch.mps.current_allocated_memory(), torch.mps.driver_allocated_memory()
+
+    def peak_memory(self) -> int:
+        """torch records no peak here. Its allocator keeps what it has once had, which comes close."""
+        return torch.mps.driver_allocated_memory()
+
+    def synchronize(self) -> None:
+        torch.mps.synchronize()
+
+    def fuses_grouped_attention(self, query: Tensor, key: Tensor, value: Tensor, mask: Tensor | None) -> bool:
+        return False
+
+
+CPU, NVIDIA, AMD, APPLE = Accelerator(), _Nvidia(), _Amd(), _Apple()
+
+
+def accelerator(device: str | torch.device) -> Accelerator:
+    """Return the kind of a device that has torch's name, such as `cuda:0`."""
+    kind = device.partition(":")[0] if isinstance(device, str) else device.type
+    if kind == "cuda":
+        return AMD if torch.version.hip else NVIDIA
+    return APPLE if kind == "mps" else CPU
+
+
+def has_cards() -> bool:
+    """Whether torch reaches the driver of an NVIDIA or AMD card. A card may be counted although it does not."""
+    return torch.cuda.is_available()
+
+
+def with_float64(values: Tensor) -> Tensor:
+    """Return a tensor on a device that has float64: the same tensor, or a copy on the CPU."""
+    return values if accelerator(values.device).has_float64 else values.cpu()
