@@ -1,5 +1,6 @@
 """The `tessera` command, also as `python -m orchestrator`."""
 
+import os
 import sys
 
 from orchestrator.installation.import_path import HiddenPackageError, check_packages
@@ -7,11 +8,16 @@ from orchestrator.installation.import_path import HiddenPackageError, check_pack
 
 def main() -> int:
     """Run the command and return its exit code. Imports the command after checking that it would be ours."""
+    if sys.platform == "win32":
+        sys.stderr.write("tessera: On Windows, Tessera runs inside WSL2: run `wsl --install`, and install it there.\n")
+        return 2
     try:
         check_packages()
         from orchestrator.cli.main import main as run_command
 
-        return run_command()
+        code = run_command()
+        # launchd would restart a member that has left: unlike systemd, it takes every code but 0 for a failure.
+        return 0 if code == 130 and "TESSERA_LAUNCHD" in os.environ else code
     except HiddenPackageError as error:
         sys.stderr.write(f"tessera: {error}\n")
         return 2

@@ -30,11 +30,14 @@ ensure_venv() { # ensure_venv EXTRA
     export PATH="$PWD/.venv/bin:$PATH"
 }
 
-torch_build() { # prints the CUDA build of torch that fits the driver and all cards; nothing without a card
+torch_build() { # prints the build of torch that fits the driver and all cards; nothing without a card
     local cards build
     [ -z "${UV_TORCH_BACKEND:-}" ] || return 0 # the user has chosen
     cards="$(PATH="$PATH:/usr/lib/wsl/lib" nvidia-smi --query-gpu=driver_version,compute_cap --format=csv,noheader \
-        2>/dev/null)" || return 0
+        2>/dev/null)" || {
+        case "$(rocminfo 2>/dev/null)" in *gfx*) echo auto ;; esac # uv knows which ROCm build fits an AMD card
+        return 0
+    }
     # CUDA 13 needs driver 580 and capability 7.5. The build for 12.6 has older cards, but none from capability 10 on.
     build="$(LC_ALL=C awk -F', *' '
         $2 + 0 > 0 { driver = $1 + 0; if (!oldest || $2 + 0 < oldest) oldest = $2 + 0; if ($2 + 0 > newest) newest = $2 + 0 }
@@ -58,7 +61,7 @@ _install_torch() { # _install_torch BUILD; a torch that computes on the card sta
     .venv/bin/python -c 'import torch; x = torch.ones(8, 8, device="cuda"); (x @ x).sum().item()' 2>/dev/null && return
     echo "Installing torch for this GPU ($1, some gigabytes) ..."
     _uv --torch-backend "$1" --reinstall-package torch "${same[@]}" && return
-    _pip --index-url "https://download.pytorch.org/whl/$1" --force-reinstall "${same[@]}" && return
+    [ "$1" != auto ] && _pip --index-url "https://download.pytorch.org/whl/$1" --force-reinstall "${same[@]}" && return
     echo "The build $1 of torch cannot be installed. \`tessera doctor\` says whether the default one works." >&2
     return 1
 }

@@ -21,6 +21,7 @@ from orchestrator.config.checks import check_not_emulated
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.run.checkpoints.final_checkpoint import final_commit, has_store, why_not_saved
 from orchestrator.run.local.local_cluster import use_token
+from orchestrator.run.local.sleep import kept_awake
 from tessera.callbacks import CallbackList, Event, Result, Step
 from tessera.registry import named_callback
 
@@ -57,7 +58,8 @@ def run(
             use_token()  # before Ray is imported
         from orchestrator.run import driver
 
-        code = driver.run(config, command_line, local=starts_cluster, console=console, watch=watcher.watch)
+        with kept_awake(console.print) if starts_cluster else contextlib.nullcontext():
+            code = driver.run(config, command_line, local=starts_cluster, console=console, watch=watcher.watch)
     watcher.end(code)
     return code
 

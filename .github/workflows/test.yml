@@ -26,3 +26,31 @@ jobs:
       - run: scripts/test ${{ github.event_name == 'schedule' && '--long' || '' }}
       - run: scripts/test --rest
         if: github.event_name != 'schedule'
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.12"
+      - run: pip install --constraint scripts/constraints.txt ".[nf4]"
+      - run: tessera doctor --device local.device=cpu
+      - run: tessera simulate train.steps=5 telemetry.wandb=disabled
+  torch:
+    # Users get the torch that fits their driver: the oldest allowed, the last one for CUDA 12.8, or the newest.
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        torch: ["torch==2.6.*", "torch==2.11.*", "torch"]
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.11"
+      - run: pip install uv && uv pip install --system --torch-backend cpu "${{ matrix.torch }}" ".[nf4]"
+      - run: tessera doctor --device
+      - run: tessera simulate train.steps=5 telemetry.wandb=disabled

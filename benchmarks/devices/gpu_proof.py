@@ -54,6 +54,7 @@ def figures(device: DeviceKind, cards: int, *, pretended: bool) -> Iterator[tupl
     verdict = f"DIFFERS from the CPU in {', '.join(wrong)}" if wrong else "has the CPU's bits in all updates"
     two = "two ranks were started" if cards > 1 else "two ranks need a second card"
     sys.stderr.write(f"{found['device']} {verdict}; {two}.\n")
+    sys.stderr.write("`tessera doctor --device` checks two stages, LoRA, a check of work and serving.\n")
 
 
 def results(settings: RankSettings, rank: int) -> dict[str, Any]:

@@ -13,6 +13,8 @@ data:
 layout:
   stages: 3
   replicas: 1
+local:
+  dtype: auto  # bf16 on a GPU that is fast in it, else fp32
 train:
   steps: 30
   num_microbatches: 4

@@ -106,8 +106,7 @@ class Attention(nn.Module):
         if self._kv_head_of is not None:
             k_BKTH, v_BKTH = (torch.stack([x[:, head] for head in self._kv_head_of], 1) for x in (k_BKTH, v_BKTH))
         visible = x_BTD.new_ones(tokens, first + tokens, dtype=torch.bool).tril(first) if first and tokens > 1 else None
-        is_fused = accelerator(q_BNTH.device).fuses_grouped_attention  # if not, T x T scores would be kept
-        if k_BKTH.shape[1] != self.num_heads and not is_fused(q_BNTH, k_BKTH, v_BKTH, visible):
+        if k_BKTH.shape[1] != self.num_heads and not _fuses_groups(q_BNTH, k_BKTH, v_BKTH, visible):
             k_BKTH, v_BKTH = (_repeated(x, self.num_heads) for x in (k_BKTH, v_BKTH))
         if first:
             grouped = k_BKTH.shape[1] != self.num_heads
@@ -126,6 +125,14 @@ class Attention(nn.Module):
         if norm is not None:
             x_BTNH = norm(x_BTNH)
         return x_BTNH.transpose(1, 2)
+
+
+def _fuses_groups(q_BNTH: Tensor, k_BKTH: Tensor, v_BKTH: Tensor, mask: Tensor | None) -> bool:
+    """Whether a fused kernel takes fewer key/value heads than query heads. Without one, T x T scores would be kept."""
+    if q_BNTH.is_cpu:
+        return True
+    fits = q_BNTH.shape[-1] <= MAX_FLASH_HEAD
+    return fits and accelerator(q_BNTH.device).fuses_grouped_attention(q_BNTH, k_BKTH, v_BKTH, mask)
 
 
 def _repeated(x_BKTH: Tensor, heads: int) -> Tensor:

@@ -21,7 +21,8 @@ def install(tmp_path):
         (tmp_path / path).write_text(f"#!/bin/sh\n{text}\n")
         (tmp_path / path).chmod(0o755)
 
-    def run(cards, *, works=False, fails="nothing"):
+    def run(cards, *, works=False, fails="nothing", amd=""):
+        program("bin/rocminfo", f"echo Name: {amd}")
         program("bin/nvidia-smi", f"printf '{cards}\\n'" if cards else "echo 'No devices were found'; exit 6")
         record = f'echo "$*" >>calls; case "$*" in *{fails}*) exit 1;; esac'
         program(".venv/bin/uv", record)
@@ -66,3 +67,8 @@ def test_a_build_that_cannot_be_installed_is_reported_and_tried_again(install):
     assert "/whl/cu126" in pip and "--editable" in project
     assert "cu126 of torch cannot be installed" in errors
     assert "--torch-backend cu126" in install("550.1, 8.6")[0][0]
+
+
+def test_uv_chooses_the_build_for_an_amd_card(install):
+    (torch, _), _ = install("", amd="gfx1100")
+    assert "--torch-backend auto " in torch

@@ -1,0 +1,92 @@
+"""Keeps a machine awake while it works, and notices when it has slept nevertheless."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from sharding.devices import is_wsl
+
+SYSTEMD = Path("/run/systemd/system")
+"""This folder exists if systemd manages the machine. In a container it does not."""
+POWERSHELL = "/mnt/c/Windows/System32/WindowsPowerShell/v1.0/powershell.exe"
+"""A service under WSL does not have Windows' folders in its PATH."""
+WINDOWS_SCRIPT = (
+    "$power = Add-Type -Name Power -PassThru -MemberDefinition "
+    "'[DllImport(\"kernel32.dll\")] public static extern uint SetThreadExecutionState(uint flags);'; "
+    "if ($power::SetThreadExecutionState(2147483649)) { [Console]::In.ReadToEnd() }"
+)
+"""The number is ES_CONTINUOUS | ES_SYSTEM_REQUIRED. The display may still turn off."""
+MAY_SLEEP = "This machine cannot be kept awake. If it sleeps when nobody uses it, turn that off in its settings."
+END_S = 2.0
+MIN_SLEEP_S = 10.0
+"""The correction of a clock is usually smaller."""
+
+
+def inhibitor() -> list[str]:
+    """Return a command that keeps this machine awake until its standard input closes; empty if there is none."""
+    if sys.platform == "darwin":
+        return ["caffeinate", "-i", "cat"]
+    if is_wsl():
+        return [shutil.which("powershell.exe") or POWERSHELL, "-NoProfile", "-Command", WINDOWS_SCRIPT]
+    if SYSTEMD.is_dir():
+        return ["systemd-inhibit", "--what=idle:sleep", "--who=Tessera", "--why=It takes part in a run", "cat"]
+    return []
+
+
+@contextlib.contextmanager
+def kept_awake(say: Callable[[str], object]) -> Iterator[None]:
+    """Keep the machine from sleeping inside this context, or say that this is not possible.
+
+    The request depends on a pipe from this process, so it also ends if the process is killed.
+    """
+    holder, released, quiet = None, threading.Event(), subprocess.DEVNULL
+    if command := inhibitor():
+        try:  # in its own session, Ctrl+C does not end it before the last checkpoint
+            holder = subprocess.Popen(
+                command, stdin=subprocess.PIPE, stdout=quiet, stderr=quiet, start_new_session=True
+            )
+        except OSError:
+            say(MAY_SLEEP)
+    if holder is None:
+        yield
+        return
+
+    def watch() -> None:
+        holder.wait()
+        if not released.is_set():
+            say(MAY_SLEEP)
+
+    watcher = threading.Thread(target=watch, name="kept-awake", daemon=True)
+    watcher.start()
+    try:
+        yield
+    finally:
+        released.set()
+        assert holder.stdin is not None
+        holder.stdin.close()
+        watcher.join(END_S)
+        holder.kill()
+
+
+class WorkClock:
+    """Measures from its creation on. While a machine sleeps, its monotonic clock stands still and the date does not."""
+
+    def __init__(self) -> None:
+        self._monotonic, self._date = time.monotonic(), time.time()
+
+    @property
+    def awake_s(self) -> float:
+        """The seconds for which the machine has been awake."""
+        return time.monotonic() - self._monotonic
+
+    @property
+    def has_slept(self) -> bool:
+        """Whether the machine has slept."""
+        return time.time() - self._date - self.awake_s > MIN_SLEEP_S
