@@ -103,8 +103,9 @@ def test_a_run_with_a_guest_is_stopped_at_its_last_commit_and_continued_by_the_s
     cluster.started.append(guest)
     with_guest = lambda: sum(len(step["counted"]) == 3 for step in committed_steps(cluster.output, "hosted"))  # noqa: E731
     wait_for(lambda: with_guest() >= 40, "forty steps with the guest", of=guest)
-    asked = "".join(file.read_text() for file in refused.iterdir())
-    assert "actors.shards." in asked and "actors.participant." in asked, "/proc is hidden from both kinds of actors"
+    asked = lambda: "".join(file.read_text() for file in refused.iterdir())  # noqa: E731
+    assert "actors.shards.priority" in asked(), "/proc is hidden from the shard"
+    wait_for(lambda: "actors.participant." in asked(), "the control process to miss /proc", of=guest)
     path, last = model(tessera("stop", "hosted"))
     assert model(owner.communicate(timeout=HANGS_S)[0]) == (path, last)
     assert f"The run's owner has a checkpoint of step {last}." in guest.communicate(timeout=HANGS_S)[0]

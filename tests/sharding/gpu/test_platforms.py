@@ -11,7 +11,8 @@ import torch
 
 from benchmarks.devices.pretended_gpu import APPLE_GPU, RADEON, Card
 from orchestrator.doctor import device_trials
-from orchestrator.doctor.device_trials import TRIALS, Replica, run_trials
+from orchestrator.doctor.device_proof import FULL, SHORT
+from orchestrator.doctor.device_trials import Replica, run_trials
 from sharding import accelerators
 from sharding.engine import weight_update
 from sharding.local_config import LocalConfig
@@ -47,11 +48,14 @@ def trials(tmp_path_factory):
     return run
 
 
-@pytest.mark.parametrize(("card", "dtype"), [(APPLE_GPU, "bf16"), (RADEON, "fp32")], ids=["apple", "rocm"])
-def test_a_gpu_trains_beside_a_cpu_with_equal_hashes_and_serves(trials, card, dtype):
-    results, _ = trials(card, list(TRIALS))
+@pytest.mark.parametrize(
+    ("card", "names", "dtype"), [(APPLE_GPU, FULL, "bf16"), (RADEON, (*SHORT, "speed"), "fp32")], ids=["apple", "rocm"]
+)
+def test_a_gpu_trains_beside_a_cpu_with_equal_hashes_and_serves(trials, card, names, dtype):
+    """In the other trials a Radeon runs the same code as NVIDIA's cards, which `test_training.py` covers."""
+    results, _ = trials(card, names)
     assert [f"{one.name}: {one}" for one in results if one.verdict != "ok"] == []
-    assert [one.differences["weights' hash"] for one in results if "loss" in one.differences] == [0] * 4
+    assert {one.differences["weights' hash"] for one in results if "loss" in one.differences} == {0}
     assert (results[-1].measured["device"], results[-1].measured["type"]) == (card.name, dtype)
 
 

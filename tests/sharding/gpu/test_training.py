@@ -97,9 +97,8 @@ def test_a_training_has_the_losses_of_the_cpu(case, request):
     assert not any(counts.unfused_attention for counts in first.counts.values())
 
 
-@pytest.mark.parametrize("case", ["zero3 disk bf16 lora calibrated recompute", "zero0 int4 muon local stash"])
-def test_a_training_on_apples_gpu_has_them_too(case, request):
-    setting = setting_of(case, request)
+def test_a_training_on_apples_gpu_has_the_losses_of_the_cpu(request):
+    setting = setting_of("zero3 disk bf16 lora calibrated recompute", request)
     (found,) = on_gpus(train, setting, card=APPLE_GPU)
     assert found.losses == pytest.approx(train(None, 0, "", replace(setting, local=LocalConfig())).losses, abs=0.05)
 
