@@ -53,3 +53,15 @@ def _own_quantized_weights(tmp_path_factory: pytest.TempPathFactory) -> Iterator
         patch.setenv("HF_ASSETS_CACHE", folder)
         patch.setattr("huggingface_hub.constants.HF_ASSETS_CACHE", folder)
         yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _machine_may_sleep(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Keep the runs of tests away from the power management of the machine."""
+    folder = tmp_path_factory.mktemp("programs")
+    for name in ("systemd-inhibit", "caffeinate", "powershell.exe"):
+        (folder / name).write_text("#!/bin/sh\nexec cat\n")
+        (folder / name).chmod(0o755)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PATH", str(folder), prepend=os.pathsep)
+        yield

@@ -8,9 +8,12 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import re
 import secrets
 import socket
 import struct
+import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -91,7 +94,13 @@ def _ask_router(request: bytes, answer_format: str) -> tuple[Any, ...]:
 
 
 def _gateway() -> str:
-    """Return the default IPv4 gateway. Raises OSError, also on other systems than Linux."""
+    """Return the default IPv4 gateway. Raises OSError."""
+    if sys.platform == "darwin":
+        with contextlib.suppress(subprocess.SubprocessError):
+            route = subprocess.check_output(["route", "-n", "get", "default"], text=True, timeout=60)
+            if found := re.search(r"gateway: ([\d.]+)$", route, re.MULTILINE):
+                return found[1]
+        raise OSError("this machine has no default gateway")
     for line in Path("/proc/net/route").read_text().splitlines()[1:]:
         _, destination, gateway, *_ = line.split()
         if int(destination, 16) == 0 and int(gateway, 16):

@@ -177,7 +177,9 @@ def _add_host(commands: Subcommands) -> None:
         metavar="HOST[:PORT]",
         help="name or address at which friends reach that port (default: this machine's address)",
     )
-    host.add_argument("--service", action="store_true", help="print a systemd unit that hosts after each start")
+    host.add_argument(
+        "--service", action="store_true", help="print a systemd or launchd file that hosts after each start"
+    )
     host.add_argument("--verbose", action="store_true", help="print every event as each participant reports it")
 
 
@@ -374,7 +376,9 @@ def _add_ticket_and_join(commands: Subcommands) -> None:
     join.add_argument("--gpu-share", metavar="0.5", help="part of the time in which the GPU or processor is used")
     join.add_argument("--allow-block", default="", metavar="NAME", help="run this installed block without a question")
     join.add_argument("--background", action="store_true", help="go on without this terminal")
-    join.add_argument("--service", action="store_true", help="print a systemd unit that joins after each start")
+    join.add_argument(
+        "--service", action="store_true", help="print a systemd or launchd file that joins after each start"
+    )
     for name, text in (
         ("pause", "Let this machine finish its work, and wait."),
         ("resume", "Let this machine work again after `tessera pause`. To continue a training, repeat its command."),
@@ -427,6 +431,7 @@ def _add_doctor(commands: Subcommands) -> None:
         "Check whether this machine can take part in a run, and say what to mend.",
         "tessera doctor",
         "tessera doctor tessera1-...",
+        "tessera doctor --device",
         "tessera doctor --reach 203.0.113.5:7000",
         "tessera doctor --config run.yaml mesh.invitation_dir=invitation mesh.participants=[ivory-wolf]",
     )
@@ -437,6 +442,9 @@ def _add_doctor(commands: Subcommands) -> None:
         default=[],
         metavar="HOST:PORT",
         help="participant to connect to; those of an invitation are tried in any case",
+    )
+    doctor.add_argument(
+        "--device", action="store_true", help="compare the GPU with the CPU, and write a report to send in"
     )
     doctor.add_argument("--json", action="store_true", help="print JSON")
 

@@ -25,7 +25,7 @@ from tessera.own_parts import for_planning, prepared
 def run_config_command(options: argparse.Namespace, command_line: str, console: Console) -> int:
     """Read the config, run the subcommand with it, and return the exit code. Raises ValueError."""
     if options.command == "doctor" and options.set and is_ticket(options.set[0]):
-        if getattr(options, "device", False):
+        if options.device:
             raise ConfigError("`tessera doctor --device` checks only this machine: leave the ticket out.")
         return examine_ticket(options.set[0], options.set[1:], options.reach, as_json=options.json, console=console)
     config = load(options.config, options.set, partial(_resumes_format_1, dry_run=options.dry_run))
@@ -34,7 +34,7 @@ def run_config_command(options: argparse.Namespace, command_line: str, console: 
     if options.dry_run:
         sys.stdout.write(as_yaml(config, values_of=as_settings))
         return 0
-    if options.command == "doctor" and getattr(options, "device", False):
+    if options.command == "doctor" and options.device:
         from orchestrator.doctor.device_proof import show_proof
 
         return show_proof(config.local, as_json=options.json, console=console)

@@ -18,6 +18,7 @@ from actors.participant.storage.stable_storage import has_begun
 from actors.transport.connections.address import join_address
 from checkpoint.catalog import CheckpointState, catalog
 from checkpoint.storage.store import Store
+from orchestrator.config.home_threads import with_most_cores
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.export.base_model import base_name
 from orchestrator.hosting.lobby import Present, gather
@@ -88,6 +89,7 @@ def hosted_site(
         note: tells other commands what this one waits for.
         given: see `Gathering`.
     """
+    config = with_most_cores(config, given)
     say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
     folder, owner, asked = training.folder, training.owner(), asked_settings(config)
     check_report_folder(report_folder(config))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import plistlib
 import shlex
 import subprocess
 import sys
@@ -57,7 +58,9 @@ def start_in_background(run_id: str, name: str, console: Console) -> int:
 
 
 def service_unit(run_id: str) -> str:
-    """Return a systemd unit that runs this command after each start of the machine."""
+    """Return a systemd unit that runs this command after each start of the machine; on a Mac, launchd's file."""
+    if sys.platform == "darwin":
+        return _launchd_agent(run_id)
     command = shlex.join([sys.executable, *own_command(SERVICE)[1:]]).replace("%", "%%").replace("$", "$$")
     return f"""\
 [Unit]
@@ -79,6 +82,26 @@ SuccessExitStatus=130
 [Install]
 WantedBy=default.target
 """
+
+
+def _launchd_agent(run_id: str) -> str:
+    with_variables = 'set -a; file=~/.config/tessera/environment; [ ! -f "$file" ] || . "$file"; exec "$@"'
+    log = str(Path.home() / "Library" / "Logs" / f"tessera-{run_id}.log")
+    agent = {
+        "Label": f"tessera.{run_id}",
+        "ProgramArguments": ["/bin/sh", "-c", with_variables, "tessera", sys.executable, *own_command(SERVICE)[1:]],
+        "WorkingDirectory": str(Path.cwd()),
+        "EnvironmentVariables": {"TESSERA_LAUNCHD": "1"},  # see `orchestrator.__main__`
+        "RunAtLoad": True,
+        "KeepAlive": {"SuccessfulExit": False},
+        "ThrottleInterval": 60,
+        "ExitTimeOut": 600,
+        "ProcessType": "Interactive",  # launchd throttles the CPU of other types
+        "SoftResourceLimits": {"NumberOfFiles": 4096},
+        "StandardOutPath": log,
+        "StandardErrorPath": log,
+    }
+    return plistlib.dumps(agent).decode()
 
 
 @dataclass
@@ -128,12 +151,12 @@ class Waiting:
                 raise KeyboardInterrupt
 
 
-def comes_back(folder: Path, outcome: str, worked_s: float) -> bool:
-    """Whether a command starts again: after a limit, and after a failure that no user is watching."""
+def comes_back(folder: Path, outcome: str, worked_s: float, *, has_slept: bool = False) -> bool:
+    """Whether a command starts again: after a limit, and after a failure that follows a sleep or that no user sees."""
     if INTERRUPTED.is_set() or (folder / LEAVE).exists():
         return False
     if outcome == "failed":
-        return STARTED_AGAIN in os.environ and worked_s > MIN_WORK_S
+        return has_slept or (STARTED_AGAIN in os.environ and worked_s > MIN_WORK_S)
     return outcome == "stopped" and (folder / LEFT_FOR_LIMIT).exists()
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -45,6 +44,7 @@ from orchestrator.output.standard_streams import finish_output
 from orchestrator.planning.offers import own_offer
 from orchestrator.run.interrupts import INTERRUPTED, end_with_terminal, sigterm_raises
 from orchestrator.run.local.join_lock import only_join
+from orchestrator.run.local.sleep import WorkClock
 from orchestrator.run.participants.guest_store import RESUME, URL, with_store_if_there
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.trustee.members import member_key
@@ -111,7 +111,7 @@ class HostedJoin:
             take_over_folder(self._folder, self._say)
             self.waiting.until_allowed(Allowance(self._own.limits, self._folder))
             notice, answer = self.await_start()
-            config, began = self.config(notice, answer.decision if answer else ""), time.monotonic()
+            config, clock = self.config(notice, answer.decision if answer else ""), WorkClock()
             for line in (*start_lines(config, notice, self.ticket.name), WHAT_IS_SENT):
                 self._say(line)
             watcher, accepting = (
@@ -129,7 +129,7 @@ class HostedJoin:
         if code == 1 and (answer := ask(self._greeter, self._addresses, notice)) and answer.notice.replaces(notice):
             is_replaced.set()  # the others have refused the settings of an earlier notice
         goes_on = (is_replaced.is_set() or (code == 0 and not config.model.block)) and not INTERRUPTED.is_set()
-        if goes_on or comes_back(self._folder, runs.OUTCOMES[code], time.monotonic() - began):
+        if goes_on or comes_back(self._folder, runs.OUTCOMES[code], clock.awake_s, has_slept=clock.has_slept):
             finish_output(self.console)
             start_again()
         return code

@@ -8,7 +8,6 @@ import dataclasses
 import os
 import socket
 import sys
-import time
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from enum import StrEnum
@@ -43,6 +42,7 @@ from orchestrator.cli.joining.background import (
 from orchestrator.cli.joining.packages import install_needed
 from orchestrator.compat.setting_names import NEW_NAMES
 from orchestrator.config.given import from_argument, verbatim
+from orchestrator.config.home_threads import with_most_cores
 from orchestrator.config.loading import load
 from orchestrator.config.paths import with_absolute_paths
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -53,6 +53,7 @@ from orchestrator.doctor.reachability import reachable
 from orchestrator.output.standard_streams import finish_output
 from orchestrator.run.interrupts import end_with_terminal
 from orchestrator.run.local.join_lock import joined_folder, only_join
+from orchestrator.run.local.sleep import WorkClock
 from orchestrator.run.participants.addresses import invited_address
 from orchestrator.run.participants.guest_store import RESUME, STORE_SETTINGS, URL, with_store_if_there
 from orchestrator.run.participants.run_settings import SOURCE, check_free, may_share, with_own_source
@@ -121,7 +122,7 @@ def _take_part(
     ticket: Ticket, settings: Sequence[str], accepting: Sequence[str], command_line: str, console: Console
 ) -> int:
     """Work, and start this command again if it is to come back. `accepting`: addresses of participants."""
-    folder, began = prepare(ticket), time.monotonic()  # this machine may have another address by now
+    folder, clock = prepare(ticket), WorkClock()  # this machine may have another address by now
     config = joining_config(ticket, folder, settings)
     end_with_terminal()
     with advertised(config, settings, greeter(ticket, folder), accepting, console) as config:
@@ -130,7 +131,7 @@ def _take_part(
         say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
         config = with_store_if_there(config, ticket.settings, ticket.name, say)
         code = runs.run("join", with_corpus_if_there(config, console), command_line, console)
-    if comes_back(folder, runs.OUTCOMES[code], time.monotonic() - began):
+    if comes_back(folder, runs.OUTCOMES[code], clock.awake_s, has_slept=clock.has_slept):
         finish_output(console)
         start_again()
     return code
@@ -191,7 +192,10 @@ def joining_config(ticket: Ticket, folder: Path, settings: Sequence[str]) -> Run
     site = {"has_ticket": True, "participants": [ticket.name], "contacts": [one for _, one in ticket.addresses]}
     install_needed(ticket.settings)
     ticket.s3.adopt()
-    config = load(None, given, layers=[shared, verbatim({"mesh": site})])
+    defaults = {"local.dtype": "auto"} if ticket.adapts else None
+    config = load(None, given, layers=[shared, verbatim({"mesh": site})], defaults=defaults)
+    if ticket.adapts or ticket.is_hosted:
+        config = with_most_cores(config, {NEW_NAMES.get(key, key) for key in own})
     known = ticket.data
     config = dataclasses.replace(
         config,

@@ -102,6 +102,7 @@ def print_ticket(
             Voucher.issue(found, name, connection.run_id, days, group, holder),
             status.view_decision,
             shared_service(settings),
+            adapts=config.get("local", {}).get("dtype") == "auto",
         )
         _explain(ticket, config["mesh"]["profile"])
         _print_commands(ticket, install)

@@ -59,6 +59,8 @@ class Ticket:
     """`Decision.reference` of a recent change of view, so that keys that have left cannot show another past."""
     s3: S3Service = field(default_factory=S3Service)
     """Where the S3 URLs of its settings lead."""
+    adapts: bool = False
+    """Whether the run has `local.dtype=auto`. Its guests then choose their type and their threads by their machine."""
 
     @property
     def is_hosted(self) -> bool:
@@ -77,7 +79,8 @@ class Ticket:
             self.voucher.certificate,
             self.voucher.key,
             self.decision,
-            *([self.s3.endpoint, self.s3.region] if self.s3 != S3Service() else []),
+            *([self.s3.endpoint, self.s3.region] if self.s3 != S3Service() or self.adapts else []),
+            *([True] if self.adapts else []),
         ]
         return wrapped(zlib.compress(msgpack.packb(values), 9))
 
@@ -113,6 +116,7 @@ class Ticket:
                 Voucher(_typed(certificate, bytes), _typed(key, bytes)),
                 decision,
                 S3Service(*(_typed(one, str) for one in later[1:3])),
+                later[3:4] == [True],
             )
             ticket.voucher.check(ticket.authority)
             beginning, expiry = ticket.voucher.beginning, ticket.voucher.expiry

@@ -215,3 +215,15 @@ def test_a_ticket_with_an_s3_url_brings_its_endpoint_and_region(ticket: Ticket, 
         monkeypatch.delenv(name, raising=False)
     joining_config(Ticket.decode(text), prepare(ticket), [])
     assert S3Service.configured() == S3Service(*variables.values())
+
+
+@pytest.mark.parametrize(
+    ("adapts", "given", "expected"),
+    [(False, [], ("model", 1)), (True, [], ("auto", 6)), (True, ["local.dtype=fp32", "local.threads=1"], ("fp32", 1))],
+)
+def test_guests_of_a_run_with_dtype_auto_get_it_and_most_cores(adapts, given, expected, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("orchestrator.config.home_threads.usable_cores", lambda: 8)
+    wide = issue(load(None, [*GIVEN, "model.hidden_size=768"]), tmp_path)
+    ticket = Ticket.decode(dataclasses.replace(wide, adapts=adapts).encode())
+    local = joining_config(ticket, prepare(ticket), given).local
+    assert (local.dtype, local.threads) == expected
