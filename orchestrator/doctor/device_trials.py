@@ -73,8 +73,11 @@ class Replica:
 
     def specs(self, dtype: ComputeType, model: ModelConfig = MODEL, **sections: Any) -> list[EngineSpec]:
         """Return the settings of two stages."""
-        sections = {"optimizer": OptimizerConfig(warmup_steps=0), "local": replace(self.local, dtype=dtype)} | sections
-        return [EngineSpec(model=model, stage=stage, **sections) for stage in partition(model, 2)]
+        chosen: dict[str, Any] = {
+            "optimizer": OptimizerConfig(warmup_steps=0),
+            "local": replace(self.local, dtype=dtype),
+        }
+        return [EngineSpec(model=model, stage=stage, **chosen | sections) for stage in partition(model, 2)]
 
 
 def run_trials(replica: Replica, names: Sequence[str]) -> Iterator[TrialResult]:
@@ -137,15 +140,15 @@ def _lora(replica: Replica, result: TrialResult) -> None:
     weights = {hub_name(name): values.detach() for name, values in whole_model(MODEL, 0).named_parameters()}
     save_file(weights, replica.folder / "model.safetensors")
     source = str(replica.folder)
-    settings = model_settings(source, "") | {"lora_rank": 4, "frozen": "nf4"}
+    settings: dict[str, Any] = {**model_settings(source, ""), "lora_rank": 4, "frozen": "nf4"}
     model = ModelConfig(pretrained=source, pretrained_hash=WeightFiles.of(source, "").pin(), **settings)
-    _training(replica, result, "auto", TOLERANCE, model=model, codec=CodecConfig(name="int8"))
+    _training(replica, result, "auto", TOLERANCE, model=model, codec=CodecConfig(name="quantized"))
     _serving(replica, result, model)
 
 
 def _check_of_work(replica: Replica, result: TrialResult) -> None:
     """Each replica computes the other's microbatch again, as a twin does."""
-    first, last = (StageEngine(spec) for spec in replica.specs("auto", codec=CodecConfig(name="int8")))
+    first, last = (StageEngine(spec) for spec in replica.specs("auto", codec=CodecConfig(name="quantized")))
     tokens, labels = _samples()
     sent = first.forward((0, 0), tokens, True, labels)
     returned: Arrays = last.loss((0, 0), sent, labels, 1.0).gradient or ()
@@ -180,7 +183,7 @@ def _speed(replica: Replica, result: TrialResult) -> None:
     """Time the passes of one layer, with the copies of its messages. The reference waits meanwhile."""
     if replica.is_reference:
         return
-    engine = StageEngine(replica.specs("auto", TIMED_MODEL, codec=CodecConfig(name="int8"))[0])
+    engine = StageEngine(replica.specs("auto", TIMED_MODEL, codec=CodecConfig(name="quantized"))[0])
     kind, (tokens, labels) = accelerator(engine.device), _samples(1 if engine.device == "cpu" else 8, TIMED_TOKENS)
     seconds: list[float] = []
     while len(seconds) < 2 or sum(seconds[1:]) < TIMED_S:  # the first pass loads kernels
