@@ -244,6 +244,8 @@ class CheckpointSaver(Part):
             return True
         is_begun = place == self._assigned and place > context.saved.failed_checkpoint
         is_stuck = now is None or now.is_interrupted or context.now - now.began > self._copy_s
+        if now is not None:  # a leader that has restarted was not told of the holders that were lost before
+            is_stuck |= not now.holders.keys() <= context.peers.reachable
         if context.now >= self._order_at and (not is_begun or (is_stuck and self._due is None)):
             self._order_at = context.now + context.setup.min_timeout_s
             context.send_members(SaveOrdered(context.decision.slot, tuple(sorted(holders))))

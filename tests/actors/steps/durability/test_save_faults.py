@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from actors.steps.core import events
-from actors.steps.core.effects import CommitCheckpoint, FinalizeStage, Notify, SavePart
+from actors.steps.core.effects import CommitCheckpoint, FinalizeStage, Notify, SavePart, Send
 from actors.steps.core.hooks import DecisionChange
-from actors.steps.durability.messages import CheckpointAnnounced, PartWritten, StageComplete
+from actors.steps.durability.messages import CheckpointAnnounced, PartWritten, SaveOrdered, StageComplete
 from tests.actors.steps.durability.saver import PLACE, decide, hold, parts, saver, saving, stages, tasks, words
 from tests.actors.steps.support.parts import STEP, clear, notes, wanted
 
@@ -291,3 +291,13 @@ def test_a_refused_part_that_no_other_holder_writes_is_tried_again() -> None:
     for _ in range(2):
         made.overdue("save", "")
         assert tasks(one) == [SavePart(*PLACE, 0, 2)], "but not while it is being written"
+
+
+@pytest.mark.parametrize("absent", [set(), {"s1b"}])
+def test_the_leader_orders_a_checkpoint_anew_if_a_holder_was_gone_before_it_began(absent: set[str]) -> None:
+    one, made = saver()
+    one.peers.reachable -= absent
+    decide(one, made)
+    hold(one, made)
+    assert not made.order(one.peers.reachable)
+    assert any(isinstance(effect.message, SaveOrdered) for effect in wanted(one, Send)) == bool(absent)
