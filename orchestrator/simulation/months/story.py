@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from itertools import combinations
@@ -132,4 +133,15 @@ def story_of(seed: int) -> Story:
             step, homes, seconds = min(step, CHECKPOINT_INTERVAL), tuple(range(sum(layout))), 5
         incidents.append(Incident(trouble, step, homes, round(seconds), round(delay_s, 1), rng.choice([0, 1, 15])))
     interval = rng.choice([2, *[CHECKPOINT_INTERVAL] * 4])
+    incidents += _rare_incidents(rng, sum(layout), interval)
     return Story(seed, layout, frozenset(features), tuple(incidents), config, checkpoint_interval=interval)
+
+
+def _rare_incidents(rng: random.Random, homes: int, interval: int) -> Iterator[Incident]:
+    """Draw what is common over months, but what independent troubles hardly ever produce within a few steps."""
+    one, other = rng.sample(range(homes), 2)
+    if rng.random() < 0.15:  # late in a round, one home keeps its inner steps and another one forgets them
+        yield Incident(Trouble.SLEEP, step := rng.choice([11, 17]), (one,), 40)
+        yield Incident(Trouble.POWER_CUT, step, (other,), 20)
+    if interval < CHECKPOINT_INTERVAL and rng.random() < 0.5:  # one home misses many checkpoints in a row
+        yield Incident(Trouble.STORE_OUTAGE, 1, (one,), 60)
