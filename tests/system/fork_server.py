@@ -23,6 +23,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from tests.system.startup.without_linux import hide_if_asked
+
 ADDRESS = "TESSERA_FORK_SERVER"
 """Environment variable with the path of the socket. Ray's workers are forked if they have it."""
 NO_CARDS = "TESSERA_NO_CARDS"
@@ -102,6 +104,7 @@ def become(request: dict[str, Any]) -> None:
     os.chdir(request["cwd"])
     os.environ.clear()
     os.environ.update(request["environment"])
+    hide_if_asked()
     if no_cards := os.environ.get(NO_CARDS):
         engine = sys.modules["sharding.engine.engine"]
         choose = engine.choose_device

@@ -15,6 +15,7 @@ from orchestrator.run.local.local_cluster import has_this_project
 from tests.system.conftest import HANGS_S, PACED, ROOT, Cluster, committed, committed_steps, wait_for
 from tests.system.fork_server import FORKED
 from tests.system.runs import EXACT, good
+from tests.system.startup import without_linux
 
 LONG = ["layout.stages=2", "layout.replicas=1", "train.steps=100000", "train.validate_every=0", *PACED]
 """On a busy machine, too."""
@@ -90,10 +91,11 @@ def test_a_run_with_a_guest_is_stopped_at_its_last_commit_and_continued_by_the_s
     owner = cluster.start("simulate", *settings, run_id="hosted")
     wait_for(lambda: committed(cluster.output, "hosted") > 0, "the first step", of=owner)
     here = [f"telemetry.output={tmp_path}", "telemetry.wandb=disabled", f"ray.address={cluster.address}"]
+    (refused := tmp_path / without_linux.FOLDER).mkdir()  # the guest has what a Mac has
     guest = subprocess.Popen(
         [sys.executable, "-m", "orchestrator", "join", tessera("ticket", "hosted").split()[2], *here],
         cwd=ROOT,
-        env={**os.environ, "XDG_STATE_HOME": str(tmp_path)},
+        env={**os.environ, "XDG_STATE_HOME": str(tmp_path), "PYTHONPATH": f"{os.environ['PYTHONPATH']}:{refused}"},
         text=True,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
@@ -101,6 +103,9 @@ def test_a_run_with_a_guest_is_stopped_at_its_last_commit_and_continued_by_the_s
     cluster.started.append(guest)
     with_guest = lambda: sum(len(step["counted"]) == 3 for step in committed_steps(cluster.output, "hosted"))  # noqa: E731
     wait_for(lambda: with_guest() >= 40, "forty steps with the guest", of=guest)
+    asked = lambda: "".join(file.read_text() for file in refused.iterdir())  # noqa: E731
+    assert "actors.shards.priority" in asked(), "/proc is hidden from the shard"
+    wait_for(lambda: "actors.participant." in asked(), "the control process to miss /proc", of=guest)
     path, last = model(tessera("stop", "hosted"))
     assert model(owner.communicate(timeout=HANGS_S)[0]) == (path, last)
     assert f"The run's owner has a checkpoint of step {last}." in guest.communicate(timeout=HANGS_S)[0]

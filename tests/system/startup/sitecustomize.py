@@ -10,6 +10,8 @@ import gc
 import os
 import sys
 
+from without_linux import hide_if_asked
+
 WATCHED = f"{os.sep}watched{os.sep}"
 
 
@@ -42,4 +44,5 @@ if _address := os.environ.get("TESSERA_FORK_SERVER"):
     elif sys.orig_argv[1:] and sys.orig_argv[1].endswith("default_worker.py"):
         _wait_for_a_fork(_address, sys.orig_argv[1:])
 sys.addaudithook(_opened)
+hide_if_asked()
 gc.set_threshold(50_000)  # these processes spend most of their life on imports
