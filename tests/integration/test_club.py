@@ -10,10 +10,8 @@ from checkpoint.storage.store import Store
 from orchestrator.simulation.nights.seeds import one_seed
 from orchestrator.simulation.runtime.club import ClubWorld, club_spec
 from orchestrator.simulation.trace import Trace, Violation
-from tests.effort import by_effort
 
 pytestmark = pytest.mark.slow
-DAYS = by_effort(quick=2, usual=2, long=7)
 
 
 def club(layout):
@@ -81,7 +79,13 @@ def test_a_checkpoint_that_counts_before_it_is_copied_is_found(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("seed", "days"), [(0, 1), (1, 1), *(pytest.param(seed, DAYS, marks=pytest.mark.long) for seed in range(3))]
+    ("seed", "days"),
+    [
+        (0, 1),
+        (1, 1),
+        pytest.param(2, 1, marks=pytest.mark.long),
+        *(pytest.param(seed, 7, marks=pytest.mark.large) for seed in range(3)),
+    ],
 )
 def test_a_step_follows_each_night(seed, days):
     reached = one_seed(seed, days, hour_s=30)
