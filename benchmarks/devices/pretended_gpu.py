@@ -52,6 +52,8 @@ class Card:
     visible: int = 1
     """Number of cards that the process sees. Ray shows a shard one."""
     backend: Literal["cuda", "rocm", "mps"] = "cuda"
+    flops: float = 1e12
+    """What a measurement of its speed gives. That of the processor would make equal cards unequal by chance."""
 
     @property
     def device(self) -> torch.device:
@@ -400,13 +402,11 @@ def pretend(card: Card = Card()) -> PretendedGpu:
     """
     if "deepspeed" in sys.modules:
         raise RuntimeError("a GPU must be pretended before DeepSpeed is imported; use a new process")
-    from sharding.measurement.device import MATRIX
-
-    MATRIX["cuda"] = 64  # the processor has to compute this product
     os.environ["DS_ACCELERATOR"] = "cuda"
     gpu, target = PretendedGpu(card), _Target()
     _replace_cuda(gpu)
     _replace_nccl(gpu)
+    _replace_speed(gpu)
     _watch_all_code(lambda: _Operators(gpu, target), lambda: _Calls(gpu, target))
     return gpu
 
@@ -485,6 +485,19 @@ def _replace_cuda(gpu: PretendedGpu) -> None:
     vars(torch.backends.cuda)["can_use_flash_attention"] = has_flash
     vars(torch._C).setdefault("_cuda_getCurrentRawStream", lambda device: 0)  # bitsandbytes looks it up on import
     vars(torch.cuda.nvtx).update(dict.fromkeys(("range_push", "range_pop"), lambda *args: 0))
+
+
+def _replace_speed(gpu: PretendedGpu) -> None:
+    from sharding.measurement import device as measurement
+
+    measure = measurement._measured_flops
+
+    def flops(device: str, dtype: torch.dtype) -> float:
+        found = measure(device, dtype)
+        return found if device == "cpu" else gpu.card.flops
+
+    measurement.MATRIX["cuda"] = 64  # the processor has to compute this product
+    measurement._measured_flops = flops
 
 
 def _replace_nccl(gpu: PretendedGpu) -> None:

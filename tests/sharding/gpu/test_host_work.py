@@ -77,3 +77,14 @@ def test_nothing_is_pinned_under_wsl():
 def test_two_ranks_keep_their_gradient_and_hash_beside_a_microbatch():
     copied, pageable, peak, _ = measured("alone", 2, local={"tensor_parallel": 2})
     assert copied <= 2.5 and pageable == 0 and peak <= 13
+
+
+def commits_of_unequal_cards(gpu, rank, rendezvous):
+    gpu.card = replace(gpu.card, flops=(3e12, 1e12)[rank])
+    return commits(gpu, rank, rendezvous, "alone", local={"tensor_parallel": 2})
+
+
+def test_a_card_that_is_three_times_as_fast_holds_three_quarters_of_the_weights():
+    copied_for_the_hash = [found[0] for found in on_gpus(commits_of_unequal_cards, ranks=2)]
+    shared = 6 * 2 * 32 * 128 / 534_144 / 2  # both hold all of the key/value head that their query heads share
+    assert copied_for_the_hash == pytest.approx([4 * (0.75 + shared), 4 * (0.25 + shared)], abs=0.02)
