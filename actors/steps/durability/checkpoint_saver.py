@@ -44,6 +44,8 @@ LAST_SAVE_TIMEOUTS = 30.0
 LAST_SAVE_BYTES_PER_S = 1e6
 """It waits longer for a large stage: a second for so many bytes of its memory, of which 60 % are saved. That
 suffices for one replica with an uplink of 5 Mbit/s."""
+UPLINK_FACTOR, SLOWEST_WRITER = 0.8, 62_500
+"""A writer with a limit gives about half of it to the store. One that reports fewer bytes/s gets no more time."""
 REWRITE_S = 6 * 3600.0
 """A checkpoint that is ordered again takes the parts of earlier attempts, since further copies would fill the disks.
 After this time they are written anew, in case one of them is damaged."""
@@ -101,9 +103,10 @@ class CheckpointProgress:
         return len(self.parts) == len(self.writers)
 
 
-def last_save_s(min_timeout_s: float, stage_bytes: Iterable[int]) -> float:
-    """Return how long a run waits for its last checkpoint. See `StepSetup` for the arguments."""
-    return max(LAST_SAVE_TIMEOUTS * min_timeout_s, max(stage_bytes, default=0) / LAST_SAVE_BYTES_PER_S)
+def last_save_s(min_timeout_s: float, stage_bytes: Iterable[int], uplinks: Iterable[float] = ()) -> float:
+    """Return how long a run waits for its last checkpoint. `uplinks` are the writers' bytes/s, if they are known."""
+    rate = min([LAST_SAVE_BYTES_PER_S, *(UPLINK_FACTOR * max(one, SLOWEST_WRITER) for one in uplinks)])
+    return max(LAST_SAVE_TIMEOUTS * min_timeout_s, max(stage_bytes, default=0) / rate)
 
 
 class CheckpointSaver(Part):

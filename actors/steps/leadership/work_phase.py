@@ -175,12 +175,16 @@ class WorkPhase(Phase):
         saver = self._checkpoint_saver
         can_order = setup.hosted and setup.checkpoint_interval > 0
         is_over = saver.order(self._slot.member_reports.workers()) if can_order else saver.settled
-        if is_over or context.now >= self._validated_at + last_save_s(setup.min_timeout_s, setup.stage_bytes):
+        if is_over or context.now >= self._validated_at + self._save_limit_s():
             return True
         context.timeouts.done(context.now, ("done",), 4)
         if not context.timeouts.is_running(("saving",)):
             context.timeouts.after(context.now, ("saving",), setup.heartbeat_s, "")
         return False
+
+    def _save_limit_s(self) -> float:
+        setup, uplinks = self._context.setup, self._context.speeds.uplinks(self._slot.member_reports.workers())
+        return last_save_s(setup.min_timeout_s, setup.stage_bytes, uplinks)
 
     def _last_is_saved(self) -> bool:
         """Whether the run's last checkpoint is complete, or was awaited for long enough.
@@ -191,8 +195,7 @@ class WorkPhase(Phase):
         if context.setup.hosted and context.setup.checkpoint_interval:
             context.timeouts.after(context.now, ("saving",), context.setup.heartbeat_s, "")
             return self._checkpoint_saver.order(self._slot.member_reports.workers())
-        limit_s = last_save_s(context.setup.min_timeout_s, context.setup.stage_bytes)
-        left = context.times.decided_at + limit_s - context.now
+        left = context.times.decided_at + self._save_limit_s() - context.now
         if self._checkpoint_saver.settled or left <= 0 or context.step <= context.setup.first_commit:
             return True
         context.timeouts.after(context.now, ("saving",), left, "")

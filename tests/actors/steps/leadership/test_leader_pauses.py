@@ -235,3 +235,12 @@ def test_the_closing_step_waits_for_the_last_checkpoint_but_not_forever(stored: 
         assert not sent(desk.wait(299.0), StartAveraging)
         effects = desk.wait(1.0)
     assert sent(effects, StartAveraging)
+
+
+def test_the_closing_step_waits_longer_for_a_writer_with_a_slow_uplink():
+    """Half of 2 Mbit/s carry the 600 MB that are saved of this stage in 4,800 s."""
+    last = decision_of(ABCD, slot=7, step=10)
+    desk = leading(last, "bcd", stages=1, steps=10, checkpoint_interval=5, stage_bytes=(10**9,))
+    desk.core._context.speeds.learn_uplinks({"b": 250_000.0})
+    assert not sent(desk.wait(4800.0), StartAveraging)
+    assert sent(desk.wait(300.0), StartAveraging)
