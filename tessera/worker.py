@@ -195,16 +195,16 @@ def _train(caller: Caller, request: Mapping[str, Any]) -> None:
 def _hosted(
     config: RunConfig, options: Mapping[str, Any], console: Console, given: frozenset[str]
 ) -> Iterator[RunConfig]:
+    from orchestrator.doctor.device_proof import check_own_devices
     from orchestrator.hosting.host import HostOptions, hosted_site, training_of
     from orchestrator.run.local.join_lock import only_join
 
     runs.check_command("host", config)
     training = training_of(config, HostOptions(**options))
-    with (
-        only_join(training.folder) as note,
-        hosted_site(config, training, options["expect"], console, note, given) as started,
-    ):
-        yield started
+    with only_join(training.folder) as note:
+        check_own_devices(config, console)
+        with hosted_site(config, training, options["expect"], console, note, given) as started:
+            yield started
 
 
 def _command_line(command: str, path: str | None, layers: Sequence[Mapping[str, Any]], arguments: list[str]) -> str:
