@@ -149,6 +149,15 @@ class GpusShared(RunEvent):
         return f"The Ray cluster has not a free GPU for each shard: {1 / self.gpus_per_shard:.0f} shards share one"
 
 
+@event("room", Severity.INFO)
+class CoresShared(RunEvent):
+    """A simulation has more participants than its machine has cores. That they wait for one is then no warning."""
+
+    participants: int
+    cores: int
+    template = "{participants} participants share this machine's cores ({cores}), so they take turns"
+
+
 @event("telemetry", Severity.WARNING)
 class EventsSkipped(RunEvent):
     """The journal of events has had its lines for the day."""

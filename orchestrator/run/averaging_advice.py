@@ -18,6 +18,8 @@ MOST_SHARE, ADVISED_SHARE = 0.2, 0.1
 ADVISED_BITS = 4
 NOTICED_S = 5.0
 """Averaging is judged when it has taken so long in all, so that one slow step does not decide."""
+WORTHWHILE_S = 20.0
+"""A run that will average for less time in all gets no advice beforehand, since starting it again would take longer."""
 HOME_UP_MBPS = 20.0
 """Assumed with `mesh.profile=wan`, if no setting says how fast uplinks are."""
 GPU_FLOPS, CORE_FLOPS = 50e12, 50e9
@@ -36,6 +38,8 @@ def expected_slow_averaging(config: RunConfig, *, local: bool) -> SlowAveraging 
     flops = config.local.world_size * (GPU_FLOPS if on_gpu else CORE_FLOPS * config.local.threads)
     participants, layout = configured_run(dataclasses.replace(config, emulate=emulate), lambda count: flops)
     step = LayoutForecasts(config, participants).forecast(layout).forecast
+    if step.averaging_s * config.train.steps < WORTHWHILE_S:
+        return None
     return _advice(config, step.averaging_s / step.seconds, measured=False, up_mbps=assumed)
 
 

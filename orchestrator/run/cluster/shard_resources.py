@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 
 from actors.interface.shard_needs import MIN_CPUS, ShardNeeds, gpus_per_shard
 from actors.run_events.base import RunEvent
-from actors.run_events.driver import GpusShared
+from actors.run_events.driver import CoresShared, GpusShared
 from orchestrator.config.run_config import RunConfig
 from orchestrator.run.cluster.machines import Machine, machines
 from sharding.local_config import LocalConfig
@@ -32,7 +32,7 @@ def share_cluster(
     own: bool = False,
     devices: Sequence[LocalConfig] = (),
 ) -> RunConfig:
-    """Return the config with the resources of each shard, and report it if GPUs are scarce.
+    """Return the config with the resources of each shard, and report it if GPUs or cores are scarce.
 
     Args:
         config: of the run.
@@ -47,6 +47,9 @@ def share_cluster(
     wants_gpus = any(one.wants_cards for one in _everybody(config, participants, devices))
     if is_scarce and wants_gpus and not config.ray.gpus_per_shard:
         report_event(GpusShared(chosen.ray.gpus_per_shard))
+    cores = round(sum(machine.free_cpus for machine in available))
+    if own and config.site.starts_all and participants > cores and not chosen.ray.gpus_per_shard:
+        report_event(CoresShared(participants, cores))
     if own:
         chosen = dataclasses.replace(
             chosen, ray=dataclasses.replace(chosen.ray, placement_timeout_s=OWN_CLUSTER_TIMEOUT_S)

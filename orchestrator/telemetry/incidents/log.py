@@ -11,6 +11,7 @@ from typing import Any, ClassVar
 from actors.interface.status import Event
 from actors.run_events.base import RunEvent, Severity
 from actors.run_events.driver import (
+    CoresShared,
     NewcomerFailed,
     NewcomerStarted,
     ParticipantAnswers,
@@ -24,6 +25,7 @@ from actors.run_events.parameters import SnapshotRestored, StateFetched
 from actors.run_events.participant import (
     LeaveAnnounced,
     MessageRefused,
+    ProcessorsShort,
     ProcessRestarted,
     StageRequested,
     StageServed,
@@ -78,6 +80,7 @@ class Notices:
         self._unsettled: deque[Notice] = deque(maxlen=MAX_KNOWN)
         self._loading: dict[str, list[Notice]] = {}
         """Participant -> the notices that say what it lacks to load a checkpoint."""
+        self._shares_cores = False
 
     def take(self, at: float, event: Event) -> None:
         """Take an event."""
@@ -85,6 +88,9 @@ class Notices:
         if event.name in (SnapshotRestored.__name__, StateFetched.__name__):
             self._end_waits(at, event.participant)
         if event.severity == Severity.DETAIL or (_is_refusal(event) and self._is_expected(event)):
+            return
+        self._shares_cores |= event.name == CoresShared.__name__
+        if self._shares_cores and event.name == ProcessorsShort.__name__:
             return
         key = _key(event)
         known = self._known.get(key)

@@ -10,6 +10,7 @@ import pytest
 from orchestrator.cli.main import main
 from orchestrator.config.loading import load
 from orchestrator.config.run_config import ConfigError
+from orchestrator.installation.run_configs import RUN_CONFIGS
 from orchestrator.run.averaging_advice import AveragingWatch, expected_slow_averaging
 from orchestrator.run.reference import ReferenceStep
 from orchestrator.run.reference_driver import _commit_record
@@ -82,6 +83,12 @@ def test_a_run_over_slow_links_is_told_at_its_start_which_settings_help():
     homes = load(None, ["model.preset=125m", "mesh.profile=wan", "ray.gpus_per_shard=1"])
     assert "with uplinks of 20 Mbit/s" in expected_slow_averaging(homes, local=False).sentence
     assert not expected_slow_averaging(homes, local=True)
+
+
+def test_the_quickstart_is_too_short_for_that_advice():
+    file = str(RUN_CONFIGS / "quickstart.yaml")
+    assert not expected_slow_averaging(load(file, []), local=True)
+    assert expected_slow_averaging(load(file, ["train.steps=1000"]), local=True)
 
 
 @pytest.mark.parametrize(("work_s", "told"), [(7.9, 1), (8.1, 0)])

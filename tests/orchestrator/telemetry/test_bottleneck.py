@@ -10,6 +10,7 @@ import pytest
 from rich.console import Console
 
 from actors.interface.status import Event
+from actors.run_events.driver import CoresShared
 from actors.run_events.participant import ProcessorsShort, ProcessorWait
 from actors.steps.consensus.commit_record import StepProfile, add_profiles
 from orchestrator.telemetry.profile.bottleneck import Bottleneck, Limit, find_bottleneck
@@ -165,6 +166,14 @@ def test_a_shortage_is_told_once_and_is_the_bottleneck_if_it_lasts(short_s: floa
     bottleneck = report.to_dict()["bottleneck"]
     assert bottleneck["limit"] == limit and bottleneck["sentence"] in shown.getvalue()
     assert sum("short of processors" in one.sentence for one in report.incidents.finish(9.0)) == 1
+
+
+def test_a_simulation_that_shares_its_cores_says_so_without_a_warning():
+    report = Report("x", "tessera simulate")
+    report.add_event(Event.of(CoresShared(8, 2), 1.0, ""))
+    report.add_event(Event.of(ProcessorsShort("ann", "home"), 2.0, "ann"))
+    (told,) = report.incidents.finish(9.0)
+    assert told.severity == "info" and "8 participants share" in told.sentence
 
 
 def test_the_status_names_a_machine_that_is_short_of_processors() -> None:
