@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import os
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 from hypothesis import settings
@@ -23,6 +24,12 @@ settings.load_profile("tests")
 gc.set_threshold(50_000, 20, 20)  # simulated worlds make many short-lived objects, which reference counts free
 use_token()  # Ray reads its token when it is imported, and some test modules import it
 use_loopback()
+
+
+def pytest_ignore_collect(collection_path: Path) -> bool | None:
+    """`--rest` does not import the files without a long test, which takes each process half a minute."""
+    is_rest = os.environ.get(VARIABLE) == "rest"
+    return (is_rest and collection_path.match("test_*.py") and b"mark.long" not in collection_path.read_bytes()) or None
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

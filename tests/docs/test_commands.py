@@ -131,7 +131,7 @@ def test_every_command_line_works(page: Path, capfd: pytest.CaptureFixture[str])
     for block in blocks(page):
         if block.file:
             Path(block.file).write_text(block.text)
-        if block.language == "python":
+        if block.language == "python" and page.name != "README.md":  # test_installed.py trains with that example
             exec(block.text, {})
         for command in block.commands:
             try:
