@@ -22,6 +22,7 @@ from actors.interface.errors import reason
 from actors.interface.shard_needs import ShardNeeds
 from actors.interface.spec import NAMESPACE, ParticipantSpec
 from actors.shards.direct_channel import ChannelClosedError, DirectChannel
+from actors.shards.forking import shard_runtime_env
 from actors.shards.group import Array, BuiltStage, JobResult, ShardFailedError, ShardLostError
 from actors.shards.operations import WRITES, Answer, Operation, combine, rank_ranges
 from actors.shards.shard_actor import ShardActor
@@ -103,6 +104,7 @@ class RayShardGroup:
                 name=f"{spec.actor_name}/shard-{rank}{suffix}",
                 namespace=NAMESPACE,
                 num_gpus=spec.needs.gpus,
+                runtime_env=shard_runtime_env(spec),
                 scheduling_strategy=room.strategy(rank),
             )
             .remote(spec, rank, rendezvous)

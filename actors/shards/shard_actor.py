@@ -19,6 +19,7 @@ import ray
 
 from actors.interface.serving_setup import kept_channels
 from actors.shards import direct_channel
+from actors.shards.forking import HUGE_PAGES
 from actors.shards.group import BuiltStage, JobResult, ShardTimes
 from actors.shards.priority import lower_priority
 from actors.shards.processors import SPINS, serving_threads
@@ -85,7 +86,7 @@ class ShardActor:
 
     def build(self) -> BuiltStage:
         """Build the stage; return what this rank holds."""
-        os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")  # torch takes huge pages for large tensors: fewer faults
+        os.environ.setdefault(HUGE_PAGES, "1")
         gc.disable()  # importing torch and DeepSpeed makes a million objects that stay: a fifth of the time
         try:
             with self._explaining_memory():

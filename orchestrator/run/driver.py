@@ -492,8 +492,9 @@ def _start_cluster(config: RunConfig, terminal: int) -> LocalCluster:
 
     Ray gives its processes 30 s to start, which a busy machine may exceed, so it gets a second attempt.
     """
+    forks = config.site.starts_all and config.site.trains and participants_here(config) > 1
     with contextlib.suppress(RuntimeError):
-        return LocalCluster(config.ray.dashboard, config.ray.object_store_mb, terminal)
+        return LocalCluster(config.ray.dashboard, config.ray.object_store_mb, terminal, forks=forks)
     try:
         return LocalCluster(config.ray.dashboard, config.ray.object_store_mb, terminal)
     except RuntimeError as error:

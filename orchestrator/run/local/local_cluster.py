@@ -30,8 +30,9 @@ import psutil
 from actors.interface.errors import reason
 from actors.shards.priority import NO_MEMORY_MONITOR, NORMAL_PRIORITY, shard_environment
 from orchestrator.installation.import_path import ROOT
+from orchestrator.run.local.forked_workers import can_fork, start_servers, stop_servers, workers_forked
 from orchestrator.run.local.ray_privacy import private_api_server
-from orchestrator.run.local.ray_without_dashboard import only_what_actors_need
+from orchestrator.run.local.ray_without_dashboard import WITHOUT_STATISTICS, only_what_actors_need
 from sharding.measurement.amd import amd_cards
 from sharding.parts import REGISTERED
 
@@ -53,18 +54,20 @@ DRIVER_ENDED = (
 class LocalCluster:
     """A local Ray cluster, from the driver's side. It listens on 127.0.0.1 only."""
 
-    def __init__(self, dashboard: bool, object_store_mb: int, terminal: int = 2) -> None:
+    def __init__(self, dashboard: bool, object_store_mb: int, terminal: int = 2, *, forks: bool = False) -> None:
         """Start it. Raises RuntimeError with Ray's message if it does not start.
 
         Args:
             dashboard: start Ray's dashboard, too.
             object_store_mb: size of the object store.
             terminal: file descriptor for what the user must know if the driver dies; by default standard error.
+            forks: fork its workers where that is possible, which pays off with several participants.
         """
         use_loopback()
         self._temp = _make_private_folder()
         self.token = os.environ.get("RAY_AUTH_TOKEN", "")
         options = {"dashboard": dashboard, "object_store_mb": object_store_mb, "temp": self._temp, "terminal": terminal}
+        options["forks"] = forks and not dashboard and can_fork()  # the dashboard shows only children of a raylet
         self._process = subprocess.Popen(
             [sys.executable, "-P", "-m", "orchestrator.run.local.local_cluster", json.dumps(options)],
             stdin=subprocess.PIPE,
@@ -211,13 +214,17 @@ def gpu_count() -> int | None:
 def main() -> None:
     """Own a Ray cluster until standard input closes, and longer if the driver has died."""
     options: dict[str, Any] = json.loads(sys.argv[1])
+    if not options["dashboard"]:
+        os.environ.update(WITHOUT_STATISTICS | dict(os.environ))  # the fork servers read them when they import Ray
+    servers = start_servers(options["temp"]) if options.get("forks") else None
     import ray
 
     terminated = threading.Event()
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
         parts = contextlib.nullcontext() if options["dashboard"] else only_what_actors_need()
-        with private_api_server(Path(options["temp"], "home")), parts:
+        workers = workers_forked(options["temp"]) if servers else contextlib.nullcontext()
+        with private_api_server(Path(options["temp"], "home")), parts, workers:
             ray.init(
                 include_dashboard=options["dashboard"],
                 object_store_memory=options["object_store_mb"] << 20,
@@ -242,6 +249,8 @@ def main() -> None:
         _wait_for_participants(terminated)
         shutil.rmtree(options["temp"], ignore_errors=True)
     ray.shutdown()
+    if servers is not None:
+        stop_servers(servers)
 
 
 def _wait_for_participants(terminated: threading.Event) -> None:

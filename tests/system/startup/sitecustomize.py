@@ -24,25 +24,13 @@ def _opened(event: str, given: tuple[object, ...]) -> None:
         log.write(f"{mode or 'os'} {inside}\n")
 
 
-def _wait_for_a_fork(address: str, arguments: list[str]) -> None:
-    """Let the server run this command line with this process's streams, and end as its fork does."""
-    import json
-    import socket
-
-    with socket.socket(socket.AF_UNIX) as server:
-        server.connect(address)
-        socket.send_fds(server, [b"\0"], [0, 1, 2])
-        request = {"arguments": arguments, "cwd": os.getcwd(), "environment": dict(os.environ)}
-        server.sendall(json.dumps(request).encode() + b"\n")
-        code = int(server.recv(16) or 1)
-    os._exit(code if code >= 0 else 128 - code)
-
-
 if _address := os.environ.get("TESSERA_FORK_SERVER"):
+    from orchestrator.run.local.fork_client import run_in_fork
+
     if "forked" in sys._xoptions:
-        _wait_for_a_fork(_address, sys.orig_argv[3:])
+        run_in_fork(_address, sys.orig_argv[3:])
     elif sys.orig_argv[1:] and sys.orig_argv[1].endswith("default_worker.py"):
-        _wait_for_a_fork(_address, sys.orig_argv[1:])
+        run_in_fork(_address, sys.orig_argv[1:])
 sys.addaudithook(_opened)
 hide_if_asked()
 gc.set_threshold(50_000)  # these processes spend most of their life on imports
