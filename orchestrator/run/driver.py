@@ -492,9 +492,8 @@ def _start_cluster(config: RunConfig, terminal: int) -> LocalCluster:
 
     Ray gives its processes 30 s to start, which a busy machine may exceed, so it gets a second attempt.
     """
-    forks = config.site.starts_all and config.site.trains and participants_here(config) > 1
     with contextlib.suppress(RuntimeError):
-        return LocalCluster(config.ray.dashboard, config.ray.object_store_mb, terminal, forks=forks)
+        return LocalCluster(config.ray.dashboard, config.ray.object_store_mb, terminal, forks=config.site.trains)
     try:
         return LocalCluster(config.ray.dashboard, config.ray.object_store_mb, terminal)
     except RuntimeError as error:

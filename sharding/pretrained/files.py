@@ -27,7 +27,7 @@ SINGLE = "model.safetensors"
 INDEX = "model.safetensors.index.json"
 DIGITS = 32
 """Of a file's SHA-256 that a run keeps: 128 bits, since a ticket carries those of all files."""
-NOTED_FROM = 1 << 29
+NOTED_FROM = 1 << 26
 """The hashes of files with so many bytes are noted."""
 SEPARATOR = "-"
 

@@ -19,7 +19,13 @@ from orchestrator.data.corpus.files import read_whole, readable
 from orchestrator.data.corpus.formats import check_pointer
 from orchestrator.data.digest import digest
 from orchestrator.data.errors import DataError
-from orchestrator.data.tokens.tokenizer import DEFINITION_FILE, SETTINGS_FILE, TOOL_TEMPLATE, SubwordTokenizer
+from orchestrator.data.tokens.tokenizer import (
+    DEFINITION_FILE,
+    SETTINGS_FILE,
+    TOOL_TEMPLATE,
+    SubwordTokenizer,
+    fingerprint_of,
+)
 from sharding.pretrained.hub import CONFIG, PretrainedError, model_file
 
 ReadFile = Callable[[str], bytes | None]
@@ -55,8 +61,8 @@ class TokenizerFiles:
 
     def as_run_has_it(self, fingerprint: str) -> TokenizerFiles:
         """Return the `former` tokenizer if it has this fingerprint, and else the present one."""
-        former = replace(self, definition=self.former)
-        return former if self.former and fingerprint and former.parse().fingerprint == fingerprint else self
+        is_former = self.former and fingerprint and fingerprint_of(self.former) == fingerprint
+        return replace(self, definition=self.former) if is_former else self
 
     def identity(self) -> str:
         """Return a hash of the content."""

@@ -6,7 +6,7 @@ import json
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import cached_property
+from functools import cached_property, lru_cache
 from types import MappingProxyType
 from typing import Any, Protocol
 
@@ -139,10 +139,18 @@ class SubwordTokenizer:
         self._library.post_processor = None  # it adds nothing from here on, and would only take time
         ids = self._library.get_vocab(with_added_tokens=True).values()
         self.vocab_size = max(ids, default=-1) + 1
-        parsed = json.loads(definition)
-        self.fingerprint = digest("subwords", json.dumps(parsed, sort_keys=True))
-        self.unknown: int | None = parsed["model"].get("unk_id", self._first_known(parsed["model"].get("unk_token")))
+
+    @cached_property
+    def fingerprint(self) -> str:
+        """A hash of the definition that does not depend on its layout."""
+        return fingerprint_of(self._definition)
+
+    @cached_property
+    def unknown(self) -> int | None:
         """The id for text that the vocabulary does not have."""
+        model = json.loads(self._definition)["model"]
+        token: int | None = model.get("unk_id", self._first_known(model.get("unk_token")))
+        return token
 
     @cached_property
     def word_ends(self) -> str | None:
@@ -246,6 +254,12 @@ class SubwordTokenizer:
     def as_subwords(self) -> SubwordTokenizer:
         """Return itself."""
         return self
+
+
+@lru_cache(maxsize=2)  # a start asks several times, and each would take half a second
+def fingerprint_of(definition: str) -> str:
+    """Return the fingerprint of a tokenizer.json. Raises ValueError if it is not JSON."""
+    return digest("subwords", json.dumps(json.loads(definition), sort_keys=True))
 
 
 def _library_of(definition: str, name: str) -> Any:

@@ -1,4 +1,4 @@
-"""Lets a local Ray fork its workers, so that the participants of a simulation import their libraries only once.
+"""Lets a local Ray fork its workers, so that all processes of a machine import their libraries only once.
 
 There are two servers, because control processes stay without torch. Both import while Ray starts.
 """
@@ -24,6 +24,7 @@ from sharding.measurement.nvidia import find_driver
 CONTROL_MODULES = (
     *("ray._private.workers.default_worker", "ray.dag", "ray.experimental.channel", "ray.util.metrics"),
     *("actors.participant.mesh_actor", "actors.shards.shard_actor"),
+    *("orchestrator.run.participants.report", "orchestrator.data.samples.source"),  # a participant's spec names them
 )
 SHARD_MODULES = ("sharding.engine.engine", "sharding.generation.copies", "torch.distributed.checkpoint")
 WORKER_COMMAND = "--python_worker_command="

@@ -61,7 +61,7 @@ class LocalCluster:
             dashboard: start Ray's dashboard, too.
             object_store_mb: size of the object store.
             terminal: file descriptor for what the user must know if the driver dies; by default standard error.
-            forks: fork its workers where that is possible, which pays off with several participants.
+            forks: fork its workers where that is possible, so that a training starts sooner.
         """
         use_loopback()
         self._temp = _make_private_folder()

@@ -41,6 +41,7 @@ def only_what_actors_need() -> Iterator[None]:
     with (
         mock.patch.object(Node, "start_monitor", create=True),
         mock.patch.object(Node, "start_log_monitor", create=True),
+        mock.patch("ray._private.utils.get_dashboard_dependency_error", create=True),  # it imports the dashboard
         mock.patch.object(services, "start_ray_process", start),
     ):
         yield
