@@ -32,7 +32,9 @@ from actors.steps.pipeline.schedules import schedule_of
 from checkpoint.format.slices import TensorSlice
 from sharding.local_config import DeviceKind
 from sharding.measurement.stopwatch import Activity, Stopwatch
+from sharding.plan.partition import stage_parameters
 from sharding.sections import Sections
+from sharding.zero.heap import keep_small_heap
 
 if TYPE_CHECKING:
     import numpy as np
@@ -123,6 +125,7 @@ class ShardActor:
         if drafts and (small := load_draft_model(spec.serve.draft_model, self._local)) is not None:
             self._drafting = Drafting(self._generator, small, spec.model.vocab_size)
         engine = self._engine
+        keep_small_heap(stage_parameters(spec.model, spec.stage))
         self._shard, self._stopwatch = Shard(spec, self._rank, engine), engine.stopwatch
         state = tuple(TensorSlice.of(one) for one in engine.state_inventory())
         length, hash_, peak = engine.gradient_length, engine.parameter_hash(), engine.peak_flops()

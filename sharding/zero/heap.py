@@ -7,8 +7,10 @@ import ctypes
 
 MIN_PARAMETERS = 1 << 23
 """Smaller stages keep their heap: they would save little."""
-M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3
+M_TRIM_THRESHOLD, M_TOP_PAD, M_MMAP_THRESHOLD = -1, -2, -3
 """Parameters of glibc's `mallopt`."""
+THREAD_HEAP_BYTES = 64 << 20
+"""glibc returns the heap of a thread in pieces of this size, unless its padding is as large."""
 
 
 def keep_heap(most_free: int = 2**31 - 1) -> None:
@@ -20,6 +22,14 @@ def keep_heap(most_free: int = 2**31 - 1) -> None:
         libc = ctypes.CDLL(None)
         libc.mallopt(M_MMAP_THRESHOLD, 32 << 20)
         libc.mallopt(M_TRIM_THRESHOLD, most_free)
+
+
+def keep_small_heap(parameters: int) -> None:
+    """Let the shard of a small stage keep freed memory. Page faults would take a twentieth of its time on a CPU."""
+    if parameters < MIN_PARAMETERS:
+        keep_heap()
+        with contextlib.suppress(AttributeError):  # another C library
+            ctypes.CDLL(None).mallopt(M_TOP_PAD, THREAD_HEAP_BYTES)
 
 
 def trim_heap(parameters: int) -> None:
