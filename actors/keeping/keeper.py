@@ -156,25 +156,27 @@ class Keeper:
                     self._out.append(Send(peer, self._own))
                 self._announced[peer] = message
                 self._unread.add(peer)
-                self._plan(now)
+                self._plan(now, only_listings_changed=True)
             case ChunkRequest(name=name, chunk=chunk):
                 source = self._sources.get(name) if chunk >= 0 else None
                 self._out.append(Send(peer, page(message, b"")) if source is None else SendChunk(peer, message, source))
             case StateChunk() | ChunkPage() if message.name in self._downloads:
-                download, _ = self._downloads[message.name]
+                download, path = self._downloads[message.name]
                 download.take(now, peer, message.chunk, data)
                 self._request(now, download)
                 if message.name not in self._downloads:
-                    self._plan(now)
+                    self._plan(now, only_listings_changed=not path)
 
     # Fetching
 
-    def _plan(self, now: float) -> None:
+    def _plan(self, now: float, *, only_listings_changed: bool = False) -> None:
         """Begin the downloads that there is room for."""
         if self._own is None:
             return
-        for peer in sorted(self._unread & self._peers.keys()):
+        for peer in sorted(unread := self._unread & self._peers.keys()):
             self._read_listings(now, peer)
+        if only_listings_changed and unread <= self._unread:
+            return  # no peer's files are known better than before, and going through all of them is costly
         first, started = Kind.DATA, {path for _, path in self._downloads.values() if path} | self._writing.keys()
         large = sum(path.endswith(".distcp") for path in started)
         room = {True: MAX_DATA - large, False: MAX_SMALL - len(started) + large}

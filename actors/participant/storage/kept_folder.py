@@ -64,9 +64,16 @@ class KeptFolder:
         self._scanned = state if found.keys() == self.files.keys() else None
 
     def _paths(self) -> Iterator[str]:
-        for folder, _, names in os.walk(self.path):
-            below = f"{folder}/"[len(str(self.path)) + 1 :]
-            yield from (below + name for name in names)
+        """Yield what `os.walk` would find, without its further system call for each folder."""
+        root, folders = str(self.path), [""]
+        while folders:
+            below = folders.pop()
+            with contextlib.suppress(OSError), os.scandir(f"{root}/{below}") as entries:  # it may have been deleted
+                for entry in entries:
+                    if not entry.is_dir():
+                        yield below + entry.name
+                    elif not entry.is_symlink():
+                        folders.append(f"{below}{entry.name}/")
 
     def _note(self, path: str, place: Place, data: bytes) -> None:
         try:

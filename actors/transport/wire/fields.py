@@ -191,11 +191,15 @@ def _record(cls: type[Any], parents: tuple[type[Any], ...]) -> Converter:
     def pack(value: Any, budget: Budget) -> dict[str, Any]:
         if type(value) is not cls:
             raise _bad(cls.__name__, value)
-        return {
-            name: _named(inner.pack, name, getattr(value, name), budget)
-            for name, inner in inners.items()
-            if name in usual or getattr(value, name) != omitted[name]
-        }
+        packed = {}
+        try:
+            for name, inner in inners.items():
+                field = getattr(value, name)
+                if name in usual or field != omitted[name]:
+                    packed[name] = inner.pack(field, budget)
+        except WireError as error:
+            raise _in_field(name, error) from None
+        return packed
 
     def unpack(value: Any, budget: Budget) -> Any:
         if type(value) is not dict:
@@ -203,18 +207,20 @@ def _record(cls: type[Any], parents: tuple[type[Any], ...]) -> Converter:
         if not (usual <= value.keys() <= inners.keys() or (budget.other_version and value.keys() >= required)):
             wrong = sorted(str(key)[:40] for key in (value.keys() ^ usual) - omitted.keys())
             raise WireError("bad-field", f"{cls.__name__} has missing or unknown fields: {', '.join(wrong[:5])}")
-        return cls(
-            **{name: _named(inner.unpack, name, value[name], budget) for name, inner in inners.items() if name in value}
-        )
+        unpacked = {}
+        try:
+            for name, inner in inners.items():
+                if name in value:
+                    unpacked[name] = inner.unpack(value[name], budget)
+        except WireError as error:
+            raise _in_field(name, error) from None
+        return cls(**unpacked)
 
     return Converter(pack, unpack)
 
 
-def _named(convert: Convert, name: str, value: Any, budget: Budget) -> Any:
-    try:
-        return convert(value, budget)
-    except WireError as error:
-        raise WireError(error.reason, f"{name}: {error.detail}") from None
+def _in_field(name: str, error: WireError) -> WireError:
+    return WireError(error.reason, f"{name}: {error.detail}")
 
 
 def converter_for(annotation: Any, parents: tuple[type[Any], ...] = ()) -> Converter:

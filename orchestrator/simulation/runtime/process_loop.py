@@ -93,7 +93,7 @@ class ProcessLoop(asyncio.AbstractEventLoop):
     ) -> asyncio.Handle:
         """Schedule a callback for the current time."""
         handle = asyncio.Handle(callback, args, self, context)
-        self._kernel.after(0.0, self._run, handle)
+        self._kernel.at(self._kernel.now, self._run, handle)
         return handle
 
     def call_soon_threadsafe(
