@@ -21,7 +21,7 @@ scripts/bench families [--only FIGURE ...] [--family TYPE ...] [--table PAGE] [-
 scripts/bench serve [--only FIGURE ...] [--repeats N] [--json PATH]
 scripts/bench tickets [--json PATH] [section.key=value ...]
 scripts/bench club [--output FOLDER] [--json PATH]
-scripts/bench months [--seeds N] [--first K] [--jobs J] [--json PATH]
+scripts/bench months [--seeds N] [--first K] [--jobs J] [--plant FAULT] [--json PATH]
 scripts/bench soak [--steps N] [--output FOLDER] [--json PATH]
 scripts/bench local [--only FIGURE ...] [--json PATH]
 scripts/bench gpu [--preset PRESET ...] [--device cpu|pretended] [--json PATH]

@@ -7,10 +7,12 @@ import random
 import time
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import nullcontext
 
 from rich.console import Console
 
 from orchestrator.simulation.months.audit import audit
+from orchestrator.simulation.months.planted import FAULTS, planted
 from orchestrator.simulation.months.story import NAMES, PAIRS, story_of
 from orchestrator.simulation.months.world import Convicted, MonthsWorld, Stalled
 from orchestrator.simulation.seeds import many
@@ -24,6 +26,7 @@ def options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--seeds", type=int, default=500, help="the number of worlds")
     parser.add_argument("--first", type=int, help="the first seed; by default a random one")
     parser.add_argument("--jobs", type=int, default=2, help="the number of processes")
+    parser.add_argument("--plant", choices=FAULTS, help="a former fault to bring back; some worlds should then fail")
 
 
 def run(options: argparse.Namespace) -> dict[str, float]:
@@ -31,7 +34,8 @@ def run(options: argparse.Namespace) -> dict[str, float]:
     first = random.randrange(10**9) if options.first is None else options.first
     say = Console().out
     say(f"Seeds {first} to {first + options.seeds - 1}.")
-    counts, unbuilt = many(outcome, range(first, first + options.seeds), options.jobs, say)
+    with planted(options.plant) if options.plant else nullcontext():
+        counts, unbuilt = many(outcome, range(first, first + options.seeds), options.jobs, say)
     counts[BROKEN] += len(unbuilt)
     say(pair_table(counts))
     return {

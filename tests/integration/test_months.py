@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 from functools import partial
 
 import pytest
 
-from actors.steps.checks.records import Records
+from actors.accounting.tallies import OwnTallies
 from actors.steps.core import effects
-from actors.steps.durability.local_snapshots import LocalSnapshots
 from actors.steps.durability.messages import CheckpointAnnounced
 from benchmarks import months
 from orchestrator.simulation.months.audit import audit
+from orchestrator.simulation.months.planted import planted
 from orchestrator.simulation.months.seeds import play
 from orchestrator.simulation.months.story import Feature, Incident, Story, Trouble, story_of
 from orchestrator.simulation.months.world import MonthsWorld, Stalled
@@ -20,6 +21,7 @@ from orchestrator.simulation.trace import Violation
 
 pytestmark = pytest.mark.slow
 KEEPERS, BUCKET, LIARS = (frozenset({one}) for one in (Feature.KEEPERS, Feature.BUCKET, Feature.LIARS))
+SERVING = Story(0, (1, 1), BUCKET | {Feature.SERVING}, steps=12)
 long = partial(pytest.param, marks=pytest.mark.long)
 
 
@@ -42,7 +44,7 @@ def finish(world: MonthsWorld) -> None:
     audit(world)
 
 
-@pytest.mark.parametrize("seed", [13, 38, *map(long, range(13))])
+@pytest.mark.parametrize("seed", [13, 38, *map(long, range(14, 34))])
 def test_a_drawn_world_holds(seed):
     """In seeds 13 and 38, members once differed about whose store still fails, and nobody completed a checkpoint."""
     world = play(story_of(seed))
@@ -155,26 +157,23 @@ def test_a_store_that_fails_in_a_rollback_does_not_send_the_run_to_older_snapsho
     assert outage_in_a_rollback() == ((8, 6),)
 
 
-def test_the_world_finds_a_failure_of_the_store_that_is_remembered_for_good(monkeypatch):
-    monkeypatch.setattr(LocalSnapshots, "_may_fetch", lambda self, one: not self._context.saved.unusable_checkpoints)
-    with pytest.raises(Stalled):
+def test_the_world_finds_a_failure_of_the_store_that_is_remembered_for_good():
+    with planted("remembered-failure"), pytest.raises(Stalled):
         outage_in_a_rollback()
 
 
-def test_the_world_finds_unfinished_checkpoints_that_are_never_deleted(monkeypatch):
+def test_the_world_finds_unfinished_checkpoints_that_are_never_deleted():
     story = Story(0, (1, 1), BUCKET, (Incident(Trouble.STORE_OUTAGE, 1, (1,), 50),), checkpoint_interval=2)
     assert play(story).steps_lost == 0
-    monkeypatch.setattr("actors.participant.checkpoints.remove_abandoned", lambda *given: [])
-    with pytest.raises(Violation, match="unfinished checkpoints fill"):
+    with planted("unfinished-checkpoints"), pytest.raises(Violation, match="unfinished checkpoints fill"):
         play(story)
 
 
-def test_the_world_finds_a_sleeper_whose_inner_steps_are_held_against_it(monkeypatch):
+def test_the_world_finds_a_sleeper_whose_inner_steps_are_held_against_it():
     incidents = (Incident(Trouble.SLEEP, 11, (1,), 40), Incident(Trouble.POWER_CUT, 11, (0,), 20))
     story = Story(0, (1, 1), BUCKET | {Feature.LOCAL_STEPS, Feature.CHECKS}, incidents, "home.yaml")
     assert play(story).step >= 18
-    monkeypatch.setattr(Records, "_most_inner_steps", lambda self: len(self._context.plan.losses) + 2)
-    with pytest.raises(Stalled):
+    with planted("sleeper"), pytest.raises(Stalled):
         play(story)
 
 
@@ -189,16 +188,28 @@ def test_a_newcomer_that_comes_before_a_loss_is_noticed_takes_the_lost_stage():
 
 
 @pytest.mark.parametrize(
-    ("target", "finding"),
+    ("fault", "finding"),
     [
-        ("actors.participant.decision_archive.DecisionArchive.decided", "prove 0 of 2 steps"),
-        ("actors.participant.sealed_store.post_views", "named by no decision"),
+        ("lost-decisions", "prove 0 of 2 steps"),
+        ("lost-views", "named by no decision"),
     ],
 )
-def test_the_world_finds_missing_proofs(target, finding, monkeypatch):
-    monkeypatch.setattr(target, lambda *given: None)
-    with pytest.raises(Violation, match=finding):
+def test_the_world_finds_missing_proofs(fault, finding):
+    with planted(fault), pytest.raises(Violation, match=finding):
         play(Story(0, (1, 1), steps=2))
+
+
+@pytest.mark.parametrize("times", [0, 2])
+def test_the_world_finds_served_tokens_that_are_not_counted_once(times, monkeypatch):
+    count = OwnTallies.count
+    monkeypatch.setattr(OwnTallies, "count", lambda *given: all(count(*given) for _ in range(times)))
+    with pytest.raises(Violation, match="served tokens"):
+        play(SERVING)
+
+
+def test_the_served_tokens_of_a_home_that_loses_power_are_paid():
+    least, _ = play(replace(SERVING, incidents=(Incident(Trouble.POWER_CUT, 10, (1,), 5),))).clients.earned()
+    assert least["s0r0"] == least["s1r0"] >= 10 + 4
 
 
 def test_the_benchmark_counts_only_the_pairs_that_have_occurred(monkeypatch):

@@ -14,16 +14,18 @@ from checkpoint.format.manifest import Manifest
 from checkpoint.load import load_keys
 from checkpoint.storage.store import Store
 from orchestrator.ledger.ledger_file import Ledger, LedgerFile
+from orchestrator.ledger.serving_file import RunIdentity
 from orchestrator.ledger.shares_config import SharesConfig
-from orchestrator.run.missed_records import MissedDecisions
+from orchestrator.run.missed_records import MissedDecisions, SharedTallies
 from orchestrator.saved.best import best_checkpoint
 from orchestrator.shares import stored_runs
 from orchestrator.shares.division import shares_of
 from orchestrator.shares.lineage import lineage_of
+from orchestrator.simulation.months.clients import records_folder
 from orchestrator.simulation.months.world import MonthsWorld
 from orchestrator.simulation.runtime.numpy_engine import NumpyEngine
 from orchestrator.trustee.stored_runs import StoredRuns
-from orchestrator.verification import proven_run
+from orchestrator.verification import proven_run, served_tokens
 
 
 def audit(world: MonthsWorld) -> None:
@@ -31,11 +33,13 @@ def audit(world: MonthsWorld) -> None:
     url = str(world.folder / "together")
     for home in reversed(world.survivors):  # where files differ, those of the host count
         publish(home.folder, world.store(home))
+        SharedTallies(records_folder(home), world.store(home), RunIdentity.of(world.genesis)).publish()
         shutil.copytree(home.spec.checkpoint.url, url, dirs_exist_ok=True)
     runs = StoredRuns(Store.open(url), world.signatures)
     try:
         _open_model(world, runs, url)
-        with patch.object(proven_run, "is_signed", world.signatures.verify):
+        verify = world.signatures.verify
+        with patch.object(proven_run, "is_signed", verify), patch.object(served_tokens, "is_signed", verify):
             _pay(world, runs)
     except ValueError as error:
         raise world.violation(str(error)) from error
@@ -68,7 +72,7 @@ def _open_checkpoint(world: MonthsWorld, runs: StoredRuns, url: str, manifest: M
 
 
 def _pay(world: MonthsWorld, runs: StoredRuns) -> None:
-    """The signatures prove each step, and everybody is paid for the tokens that the world has seen committed."""
+    """The signatures prove each step, and everybody is paid for the tokens that it has trained and served."""
     folder, train = world.folder / "report", world.spec.train
     folder.mkdir()
     with closing(LedgerFile(folder)) as file:
@@ -79,6 +83,7 @@ def _pay(world: MonthsWorld, runs: StoredRuns) -> None:
     proven = proven_run.follow(ledger.genesis, ledger)
     if proven.problem or proven.steps != world.step:
         raise ValueError(f"the records prove {proven.steps} of {world.step} steps. {proven.problem}")
+    SharedTallies(folder, runs.store, RunIdentity.of(ledger.genesis)).fetch(again=False)
     found = stored_runs.StoredRuns()
     shares = shares_of(lineage_of(found, found.add(folder)).runs, SharesConfig(), lambda run, name, peer: name)
     worked = Counter[str]()
@@ -87,3 +92,6 @@ def _pay(world: MonthsWorld, runs: StoredRuns) -> None:
             worked[name] += len(counted) * train.microbatch_size * train.seq_len
     if (paid := Counter({one.name: one.trained_tokens for one in shares if one.share})) != worked:
         raise ValueError(f"the members are paid for {dict(paid)} tokens, but have computed {dict(worked)}")
+    least, most = world.clients.earned()
+    if not least <= (paid := Counter({one.name: one.served_tokens for one in shares if one.serving})) <= most:
+        raise ValueError(f"the members are paid for {dict(paid)} served tokens, not {dict(least)} to {dict(most)}")

@@ -139,9 +139,10 @@ def story_of(seed: int) -> Story:
 
 def _rare_incidents(rng: random.Random, homes: int, interval: int) -> Iterator[Incident]:
     """Draw what is common over months, but what independent troubles hardly ever produce within a few steps."""
-    one, other = rng.sample(range(homes), 2)
-    if rng.random() < 0.15:  # late in a round, one home keeps its inner steps and another one forgets them
-        yield Incident(Trouble.SLEEP, step := rng.choice([11, 17]), (one,), 40)
-        yield Incident(Trouble.POWER_CUT, step, (other,), 20)
+    one = rng.randrange(homes)
+    if rng.random() < 0.15:  # late in a round, one home keeps its inner steps and the leader forgets its plan
+        yield Incident(Trouble.SLEEP, step := rng.choice([10, 11, 11, 17]), (one,), 40)
+        others = tuple(other for other in range(homes) if other != one)
+        yield Incident(rng.choice([Trouble.SHUTDOWN, Trouble.POWER_CUT]), step, others, 20)
     if interval < CHECKPOINT_INTERVAL and rng.random() < 0.5:  # one home misses many checkpoints in a row
         yield Incident(Trouble.STORE_OUTAGE, 1, (one,), 60)

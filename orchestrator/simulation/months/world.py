@@ -15,8 +15,6 @@ from actors.interface.spec import ParticipantSpec, step_setup
 from actors.interface.status import RunPhase
 from actors.participant.runtime import ParticipantRuntime
 from actors.run_events.checks import WorkDisputed
-from actors.serving.events import Answered, Refused, Requested
-from actors.serving.requests import Request
 from actors.steps.consensus.level_order import LevelOrder
 from actors.steps.core import effects
 from actors.transport.wire.levels import NEWEST_LEVEL
@@ -25,6 +23,7 @@ from checkpoint.sealing.keys import PrivateKey
 from checkpoint.storage.store import Store
 from orchestrator.simulation.faults import WorldFault
 from orchestrator.simulation.membership.stub_crypto import StubCrypto
+from orchestrator.simulation.months.clients import Clients
 from orchestrator.simulation.months.disks import failing_disks
 from orchestrator.simulation.months.sealing import repeatable_sealing
 from orchestrator.simulation.months.story import LAST_STEP, Feature, Incident, Story, Trouble
@@ -40,12 +39,10 @@ STALL_S = 300.0
 """Without a fault, the next step has to follow within this time."""
 KILL_S = 90.0
 """A shutdown kills the processes that have not ended after this time."""
-REQUEST = Request((1, 2) * 5, 4)
-"""It repeats itself and is asked again and again, so it meets drafts and the prefix cache."""
 NEWCOMER = "new"
 MAX_UNFINISHED = 4
 """With more checkpoints that lack a manifest, a small store would be full for good."""
-NIGHT_S, REQUEST_S = 36_000.0, 7.0
+NIGHT_S = 36_000.0
 
 
 class Stalled(Violation):
@@ -66,8 +63,6 @@ class MonthsWorld(ClubWorld):
         self._full, self._cut_off = set[str](), set[str]()
         self._quiet_at = 0.0
         self._off_until: dict[str, float] = {}
-        self._requests: dict[tuple[object, float], Home] = {}
-        """Those without an answer, by the process that was asked and the time."""
         self._upgrades = any(one.trouble is Trouble.UPGRADE for one in story.incidents)
         self._upgraded = {NEWCOMER}
         with ExitStack() as stack:
@@ -86,11 +81,11 @@ class MonthsWorld(ClubWorld):
             super().__init__(story.seed, story.layout, spec, compute_s=COMPUTE_S, trace=Trace())
             self._replaced = stack.pop_all()
         self.founders, self.signatures = list(self.homes.values()), StubCrypto(self._secrets, "")
-        self.watch = self._note
+        self.watch, self.clients = self._note, Clients(self)
         if Feature.SPEEDS in story.features:
             self.speeds[self.founders[-1].name] = SPEEDUP
         if Feature.SERVING in story.features:
-            self.kernel.after(REQUEST_S, self._ask)
+            self.clients.start()
 
     def _add(self, name: str, stage: int, replica: int, **changes: Any) -> Home:
         model = replace(self.spec.model, pretrained="" if replica else self.pretrained)
@@ -147,7 +142,9 @@ class MonthsWorld(ClubWorld):
             if self.newest and (self.newest.convicted or self.newest.liars_removed):
                 raise Convicted(self.seed, "an honest member was removed for good", self.trace)
             self.check()
-            self._check_requests()
+            self.clients.check(STALL_S)
+            if self.clients.have_an_answer:
+                self.met.add(Feature.SERVING)
             if self.step > step:
                 step, advanced_at = self.step, self.now
             if self.step != looked_at:
@@ -242,24 +239,3 @@ class MonthsWorld(ClubWorld):
 
     def _has_kept_checkpoint(self) -> bool:
         return any(home.participant.context.saved.manifests for home in self.up() if home.participant)
-
-    def _ask(self) -> None:
-        """Send a request to some home, as its gateway would."""
-        self.kernel.after(REQUEST_S, self._ask)
-        home = self.kernel.rng.choice(self.founders)
-        if not (home.up and home.runtime and home.runtime.serving):
-            return
-        self._requests[key := (home.runtime, self.now)] = home
-
-        def receive(reply: object) -> None:
-            if is_answered := isinstance(reply, Answered) and reply.update.finish:
-                self.met.add(Feature.SERVING)
-            if is_answered or isinstance(reply, Refused):
-                del self._requests[key]
-
-        home.inside(home.runtime.serving.ask, lambda number: Requested(number, REQUEST), receive)
-
-    def _check_requests(self) -> None:
-        for (runtime, asked_at), home in self._requests.items():
-            if home.runtime is runtime and self.now - max(asked_at, home.since) > STALL_S:
-                raise self.violation(f"{home.name} has neither answered nor refused a request")

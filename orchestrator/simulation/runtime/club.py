@@ -130,7 +130,7 @@ class ClubWorld(RuntimeWorld):
         authority = _seeded_owner(self.folder / "authority", self.seed)
         members = tuple(Voter(home.peer, 0, home.name, home.spec.stage.index) for home in homes)
         signature = authority.sign(founding_text(spec.run_id, members)).hex()
-        genesis = Genesis(spec.run_id, members, authority.ca_pem.decode(), signature, shared)
+        genesis = self.genesis = Genesis(spec.run_id, members, authority.ca_pem.decode(), signature, shared)
         founders = tuple((one.peer_id, one.stage) for one in members)
         for home in homes:
             home.spec = replace(home.spec, config_hash=self.spec.config_hash, founders=founders)
