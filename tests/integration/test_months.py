@@ -208,7 +208,9 @@ def test_the_world_finds_served_tokens_that_are_not_counted_once(times, monkeypa
 
 
 def test_the_served_tokens_of_a_home_that_loses_power_are_paid():
-    least, _ = play(replace(SERVING, incidents=(Incident(Trouble.POWER_CUT, 10, (1,), 5),))).clients.earned()
+    with MonthsWorld(replace(SERVING, incidents=(Incident(Trouble.POWER_CUT, 10, (1,), 5),))) as world:
+        finish(world)
+        least, _ = world.clients.earned()
     assert least["s0r0"] == least["s1r0"] >= 10 + 4
 
 

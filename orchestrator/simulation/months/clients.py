@@ -74,15 +74,14 @@ class Clients:
         """
         least, most = Counter[str](), Counter[str]()
         for call in self._calls:
-            if call.witnesses:
-                exact = {hop.name: TOKENS - call.updates[0].cached_tokens for hop in call.updates[0].route}
-                if all(home.folder.exists() for home in call.witnesses):
-                    least.update(exact)
-                if call.is_undisturbed:
-                    most.update(exact)
-                    continue
-            for update in call.updates:
-                most.update({hop.name: TOKENS for hop in update.route})
+            exact = {hop.name: TOKENS - first.cached_tokens for first in call.updates[:1] for hop in first.route}
+            if call.witnesses and all(home.folder.exists() for home in call.witnesses):
+                least.update(exact)
+            if call.is_undisturbed:
+                most.update(exact)
+            else:
+                for update in call.updates:
+                    most.update({hop.name: TOKENS for hop in update.route})
         return least, most
 
     def _ask(self) -> None:
@@ -98,16 +97,16 @@ class Clients:
             call.has_ended = True
         elif isinstance(reply, Answered):
             call.updates.append(reply.update)
-            if reply.update.finish:
-                call.has_ended = True
+            call.has_ended = reply.update.finish is not None
+            if call.has_ended and len({update.route for update in call.updates}) == 1:
+                call.is_undisturbed = self._world.liveness.disturbed_at < call.asked_at
                 self._world.kernel.after(RECORDED_S, self._note_witnesses, call)
 
     def _note_witnesses(self, call: _Call) -> None:
         world, route = self._world, call.updates[0].route
         homes = (call.gateway, *(world.named(hop.name) for hop in route))
-        has_one_route = all(update.route == route for update in call.updates)
-        if has_one_route and all(home.up and home.since <= call.asked_at for home in homes):
-            call.witnesses, call.is_undisturbed = homes, world.liveness.disturbed_at < call.asked_at
+        if all(home.up and home.since <= call.asked_at for home in homes):
+            call.witnesses = homes
 
     def _collect(self) -> None:
         world = self._world
