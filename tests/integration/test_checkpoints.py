@@ -14,6 +14,7 @@ from checkpoint.storage.store import Store
 from orchestrator.simulation.runtime.world import RuntimeWorld
 from orchestrator.simulation.trace import Trace
 from sharding.config import ModelConfig
+from tests.effort import some_seeds
 from tests.integration.helpers import assert_trained, committed, spec
 
 LAYERS = ModelConfig("", vocab_size=11, hidden_size=4, num_layers=4, num_heads=1, num_kv_heads=1, intermediate_size=4)
@@ -31,7 +32,7 @@ def good(folder: Path) -> list[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", some_seeds(3))
 def test_kills_during_checkpoints_leave_no_incomplete_ones(tmp_path: Path, seed: int) -> None:
     """During each of three checkpoints another participant dies before its files are complete."""
     run = run_of(2, 2, 14, CheckpointConfig(url=str(tmp_path), interval=3, keep_last=9))

@@ -83,7 +83,7 @@ def test_a_checkpoint_that_counts_before_it_is_copied_is_found(monkeypatch):
     [
         (0, 1),
         (1, 1),
-        pytest.param(2, 1, marks=pytest.mark.long),
+        pytest.param(2, 1, marks=pytest.mark.large),
         *(pytest.param(seed, 7, marks=pytest.mark.large) for seed in range(3)),
     ],
 )

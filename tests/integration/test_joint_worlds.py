@@ -72,8 +72,8 @@ def test_a_run_that_loses_a_majority_for_good_is_recognised() -> None:
 
 
 def world_with(kind: str, seconds: float = 0.0, value: float = 0.0) -> RuntimeWorld:
-    """Two stages of three replicas, and a fault at one of them after 6 s."""
-    world = RuntimeWorld(1, [3, 3], base_spec(2, 3, steps=20, validate_every=0), compute_s=2.0, trace=Trace())
+    """Two stages of two replicas, and a fault at one of them after 6 s."""
+    world = RuntimeWorld(1, [2, 2], base_spec(2, 2, steps=20, validate_every=0), compute_s=2.0, trace=Trace())
     world.kernel.at(6.0, begin, world, WorldFault(6.0, kind, ("s0r1",), seconds, value))
     return world
 

@@ -20,7 +20,7 @@ from orchestrator.simulation.runtime.club import ClubWorld, club_spec
 
 NEW = OLD + 1
 pytestmark = pytest.mark.slow
-SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 3))]
+SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.large) for seed in range(1, 3))]
 
 
 @pytest.fixture

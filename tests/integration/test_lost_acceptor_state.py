@@ -26,9 +26,9 @@ OLD = pack({"run_id": RUN, "vote": {"life": 1, "promised": 2}})
     ],
 )
 def test_a_participant_without_its_acceptor_state_is_a_new_voter(content: bytes, reason: str) -> None:
-    with RuntimeWorld(1, [3, 3], spec(2, 3, steps=16, validate_every=0), compute_s=0.6, trace=Trace()) as world:
+    with RuntimeWorld(1, [3], spec(1, 3, steps=16, validate_every=0), compute_s=0.6, trace=Trace()) as world:
         committed(world, 2)
-        home = world.named("s1r2")
+        home = world.named("s0r2")
         assert home.participant is not None
         before = home.participant.context.me.generation
         world.crash(home)

@@ -27,8 +27,9 @@ __all__ = ["one_rank"]
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize(("interval", "bits"), [(1, 8), (4, 4)])
+@pytest.mark.parametrize(("interval", "bits"), [(1, 8), pytest.param(4, 4, marks=pytest.mark.large)])
 def test_all_invariants_hold_with_rounded_averages_and_random_faults(interval, bits):
+    """The drawn worlds of test_months.py have local steps with 4 bits, too."""
     count = by_effort(quick=1, usual=1, long=100)
     reached, broken = many(partial(seeds.one, interval=interval, bits=bits), range(count), os.cpu_count() or 2)
     assert not broken, broken[0]

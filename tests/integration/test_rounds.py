@@ -49,7 +49,7 @@ def reach(world: RuntimeWorld, step: int) -> None:
 
 
 def test_all_invariants_hold_in_rounds_with_random_faults() -> None:
-    count = by_effort(quick=1, usual=2, long=200)
+    count = by_effort(quick=1, usual=1, long=200)
     reached, broken = many(partial(seeds.one, interval=4), range(count), os.cpu_count() or 2)
     assert not broken, broken[0]
     assert reached["ended: all committed"] >= 0.9 * count

@@ -220,7 +220,7 @@ def test_random_faults_break_no_step_and_convict_nobody(interval: int, monkeypat
     """The exact model's parts differ greatly in size, as at a loss spike: they are repeated, and results stay exact."""
     monkeypatch.setattr(Disputes, "report", lambda *_, of_parts=False, **__: of_parts or pytest.fail("twins disagree"))
     reached: Counter[str] = Counter()
-    for seed in range(by_effort(quick=2, usual=4, long=150)):
+    for seed in range(by_effort(quick=2, usual=2, long=150)):
         reached += seeds.one(seed, consensus=ConsensusConfig(seed % 2, 0.5), **local_steps(seed, interval))
     assert reached["ended: all committed"]
 

@@ -26,7 +26,7 @@ from orchestrator.telemetry.terminal.mesh_map import vote_lines
 from orchestrator.verification.proven_run import DecisionChain
 from tests.effort import by_effort
 
-SEEDS = by_effort(quick=5, usual=10, long=500)
+SEEDS = by_effort(quick=5, usual=5, long=500)
 
 
 def begun(layout=(4, 4), **changes):

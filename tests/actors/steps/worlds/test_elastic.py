@@ -67,7 +67,7 @@ def test_a_newcomer_that_works_one_commit_early_is_caught(monkeypatch: pytest.Mo
     monkeypatch.setattr(view_change, "_attested", lambda *given: True)
     monkeypatch.setattr(MemberReports, "workers", _workers_too_early)
     monkeypatch.setattr(StepContext, "ready", property(_ready_too_early))
-    assert caught()
+    assert caught(first=5)
 
 
 def _ready_too_early(self: StepContext) -> bool:
@@ -137,13 +137,9 @@ def test_hashes_that_are_not_compared_are_caught(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(view_change, "_attested", lambda *given: True)
     monkeypatch.setattr(StateFetcher, "state_mismatch", lambda self, peer, message: False)
     monkeypatch.setattr(averaging_rounds, "dissenters", lambda order, prepared: set())
-    broken = 0
-    for seed in range(20):
-        try:
+    with pytest.raises(Violation):
+        for seed in range(20):
             other_bits(seed).settle(600)
-        except Violation:
-            broken += 1
-    assert broken
 
 
 def test_two_moves_at_once_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:

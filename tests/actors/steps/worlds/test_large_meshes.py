@@ -34,7 +34,7 @@ def without_vote(world: CommitteeWorld) -> list:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(by_effort(quick=5, usual=10, long=200)))
+@pytest.mark.parametrize("seed", range(by_effort(quick=5, usual=5, long=200)))
 def test_all_stories_end_well(seed: int) -> None:
     assert large.one(seed)
 

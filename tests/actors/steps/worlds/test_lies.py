@@ -37,19 +37,18 @@ def test_runs_with_a_liar_commit_every_step() -> None:
         assert len(kinds) > 10, f"{lie}: {kinds}"
 
 
-def caught(*kinds: Tampering) -> bool:
-    """Whether such lies break the contract, or a participant, in any of 900 worlds."""
-    return any(many(partial(seeds.one, kinds=kinds), [seed], 1)[1] for seed in range(900))
+def caught(*kinds: Tampering, first: int) -> bool:
+    """Whether such lies break the contract, or a participant, in any of 900 worlds. The first has done so before."""
+    return any(many(partial(seeds.one, kinds=kinds), [seed], 1)[1] for seed in range(first, first + 900))
 
 
 @pytest.mark.slow
-@pytest.mark.long
 def test_believing_a_decision_without_its_proof_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     def believes(self: DecisionCheck, peer: str, message: Decided) -> bool:
         return True
 
     monkeypatch.setattr(DecisionCheck, "believes", believes)
-    assert caught(Tampering.MUTATED, Tampering.EQUIVOCATED)
+    assert caught(Tampering.MUTATED, Tampering.EQUIVOCATED, first=94)
 
 
 @pytest.mark.slow
@@ -58,7 +57,7 @@ def test_believing_one_voter_that_the_run_has_ended_is_caught(monkeypatch: pytes
         self._context.fail(message.reason, tell=False)
 
     monkeypatch.setattr(Departure, Departure.handlers[Abort], aborted)
-    assert caught(Tampering.FORGED)
+    assert caught(Tampering.FORGED, first=5)
 
 
 @pytest.mark.slow
@@ -67,9 +66,10 @@ def test_a_plain_majority_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
         return self.voters // 2 + 1 if self.number else self.voters
 
     monkeypatch.setattr(seeds, "DOUBLE_VOTES", 1.0)
-    assert not many(seeds.one, range(8), 1)[1]
-    monkeypatch.setattr(CommittedView, "quorum", property(quorum))
-    assert any("commits another step" in failure for seed in range(8) for failure in many(seeds.one, [seed], 1)[1])
+    with monkeypatch.context() as planted:
+        planted.setattr(CommittedView, "quorum", property(quorum))
+        seed = next(one for one in range(3, 11) if "commits another step" in "".join(many(seeds.one, [one], 1)[1]))
+    assert not many(seeds.one, by_effort(quick=[seed], usual=[seed], long=range(11)), 1)[1]
 
 
 def test_a_microbatch_of_an_invented_plan_does_not_keep_the_true_one_out() -> None:

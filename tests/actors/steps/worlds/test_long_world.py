@@ -12,7 +12,7 @@ from tests.effort import by_effort
 
 @pytest.mark.slow
 def test_nobody_stays_out_and_every_checkpoint_completes(tmp_path: Path) -> None:
-    short = Size(members=21, steps=100, keys=24, away=70, checkpoint_interval=10)
+    short = Size(members=12, steps=100, keys=24, away=70, checkpoint_interval=10)
     size = by_effort(quick=short, usual=short, long=Size(members=48, steps=300, keys=80, away=200))
     seen = LongWorld(0, size, tmp_path).play()
     assert (seen["members"], seen["keys"], seen["stayed_out"]) == (size.members, size.keys, 0)

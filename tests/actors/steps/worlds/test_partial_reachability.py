@@ -11,6 +11,7 @@ import pytest
 from orchestrator.simulation.steps.seeds import names_of
 from orchestrator.simulation.steps.world import StepWorld
 from orchestrator.simulation.trace import Trace
+from tests.effort import some_seeds
 
 LAYOUTS = [(1, 2), (2, 1), (2, 2), (1, 2, 1), (2, 2, 2), (3, 3), (1, 3, 1), (2, 3)]
 Links = set[frozenset[str]]
@@ -53,7 +54,7 @@ def test_a_run_continues_if_some_member_reaches_a_quorum_and_a_route(seed: int) 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", some_seeds(12))
 def test_a_run_starts_if_some_member_reaches_all(seed: int) -> None:
     """One or two links never work. The first decision needs all members, so only such a member can lead."""
     rng = random.Random(f"start {seed}")

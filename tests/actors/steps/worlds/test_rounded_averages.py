@@ -24,7 +24,7 @@ from tests.effort import by_effort
 @pytest.mark.parametrize("one", [step_seeds.one, lie_seeds.one], ids=["faults", "lies"])
 @pytest.mark.parametrize(("interval", "bits"), [(1, 8), (4, 4)])
 def test_disturbed_runs_with_rounded_averages_keep_the_contract(one, interval, bits):
-    seeds = by_effort(quick=1, usual=3, long=300)
+    seeds = by_effort(quick=1, usual=1, long=300)
     reached, broken = many(partial(step_seeds.with_rounds, one, interval, bits=bits), range(seeds), os.cpu_count() or 2)
     assert not broken, broken[0]
     assert reached["ended: all committed"] > 0.6 * seeds

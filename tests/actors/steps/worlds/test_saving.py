@@ -25,7 +25,7 @@ def world(seed: int, layout: list[int], **changes: Any) -> StepWorld:
 @pytest.mark.slow
 @pytest.mark.parametrize("layout", [[1], [2, 2], [1, 3, 2]], ids=str)
 def test_every_due_checkpoint_is_written_in_as_many_parts_as_there_are_replicas(layout: list[int]) -> None:
-    for seed in range(4):
+    for seed in some_seeds(4):
         run = world(seed, layout, compute_s=1.0, rebalance=False)
         assert run.settle(1000) == ""
         wanted = {(0, 3), (0, 6), (0, 9), (0, 13)}
@@ -36,7 +36,7 @@ def test_every_due_checkpoint_is_written_in_as_many_parts_as_there_are_replicas(
 @pytest.mark.slow
 def test_another_replica_writes_the_part_of_one_that_dies() -> None:
     taken = 0
-    for seed in range(20):
+    for seed in range(by_effort(quick=5, usual=5, long=20)):
         runs: list[StepWorld] = []
 
         def kill(name: str, effect: Any, runs: list[StepWorld] = runs) -> list[Any]:

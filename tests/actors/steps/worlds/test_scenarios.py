@@ -22,9 +22,9 @@ from tests.actors.steps.worlds.stories import (
     Story,
     Stray,
 )
-from tests.effort import by_effort
+from tests.effort import by_effort, some_seeds
 
-SEEDS = range(8)
+SEEDS = some_seeds(8)
 
 
 def ends_well(world: StepWorld) -> bool:

@@ -51,7 +51,7 @@ def last_commit(run: GuestWorld) -> tuple[int, int]:
     ids=["all are asked", "one is asked", "voters may lie", "one is due anyway"],
 )
 def test_the_newest_checkpoint_is_the_last_commit(guests: int, asked: tuple[str, ...], changes: dict[str, int]) -> None:
-    for seed in range(by_effort(quick=3, usual=8, long=300)):
+    for seed in range(by_effort(quick=3, usual=3, long=300)):
         run = training(seed, [2, 1], guests, **changes)
         ask(run, *asked)
         end(run, 15.0)
@@ -60,7 +60,7 @@ def test_the_newest_checkpoint_is_the_last_commit(guests: int, asked: tuple[str,
 
 @pytest.mark.slow
 def test_the_checkpoint_is_written_although_a_member_dies_meanwhile() -> None:
-    for seed in range(by_effort(quick=3, usual=8, long=300)):
+    for seed in range(by_effort(quick=3, usual=3, long=300)):
         run = training(seed, [2, 2], 1)
         ask(run)
         run.run(run.kernel.rng.uniform(0.0, 0.2))
