@@ -146,3 +146,6 @@ def _rare_incidents(rng: random.Random, homes: int, interval: int) -> Iterator[I
         yield Incident(rng.choice([Trouble.SHUTDOWN, Trouble.POWER_CUT]), step, others, 20)
     if interval < CHECKPOINT_INTERVAL and rng.random() < 0.5:  # one home misses many checkpoints in a row
         yield Incident(Trouble.STORE_OUTAGE, 1, (one,), 60)
+    if rng.random() < 0.08:  # a home has to go back to a checkpoint while it cannot read the store
+        yield Incident(Trouble.POWER_CUT, step := CHECKPOINT_INTERVAL + 2, (one,), 5)
+        yield Incident(Trouble.STORE_OUTAGE, step, (one,), 90)
