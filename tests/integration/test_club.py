@@ -14,8 +14,10 @@ from orchestrator.simulation.trace import Trace, Violation
 pytestmark = pytest.mark.slow
 
 
-def club(layout):
-    return ClubWorld(0, layout, club_spec(len(layout), 400), compute_s=0.5, trace=Trace())
+def club(layout, **checkpoint):
+    spec = club_spec(len(layout), 60)
+    spec = replace(spec, checkpoint=replace(spec.checkpoint, **checkpoint))
+    return ClubWorld(0, layout, spec, compute_s=0.5, trace=Trace())
 
 
 def trains_on(world):
@@ -38,9 +40,7 @@ def test_shutdowns_lose_no_step(at_once):
 
 
 def test_a_power_cut_of_all_goes_back_to_the_checkpoint_without_waiting_for_anybody():
-    spec = club_spec(3, 400)
-    spec = replace(spec, checkpoint=replace(spec.checkpoint, interval=6))
-    with ClubWorld(0, (1, 1, 1), spec, compute_s=0.5, trace=Trace()) as world:
+    with club((1, 1, 1), interval=6) as world:
         world.until(lambda: world.step >= 8 and world.checkpoints(), 300)
         for home in world.up():
             world.crash(home, machine=True)
@@ -53,7 +53,7 @@ def test_a_power_cut_of_all_goes_back_to_the_checkpoint_without_waiting_for_anyb
 
 def every_manifest_has_its_copies(monkeypatch):
     """Look at all disks after each write, as after a power cut at that moment. Return the commits found each time."""
-    with club((1, 1, 1)) as world:
+    with club((1, 1, 1), interval=4) as world:
         put, found = Store._put_local, []
 
         def put_and_look(*given, **named):
@@ -61,7 +61,7 @@ def every_manifest_has_its_copies(monkeypatch):
             found.append({one.id.commit: world.copies(one) for one in world.checkpoints()})
 
         monkeypatch.setattr(Store, "_put_local", put_and_look)
-        world.until(lambda: found and 40 in found[-1], 900, "two checkpoints")
+        world.until(lambda: found and 8 in found[-1], 900, "two checkpoints")
     assert all(copies >= 2 for one in found for copies in one.values()), "a manifest precedes its copies"
     return found
 

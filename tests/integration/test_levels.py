@@ -36,7 +36,7 @@ def installed(monkeypatch):
 
 
 def club(seed, layout, interval=1):
-    spec = club_spec(2, 4000)
+    spec = club_spec(2, 200)
     train, averaging = replace(spec.train, num_microbatches=2), replace(spec.averaging, interval=interval)
     return ClubWorld(seed, layout, replace(spec, train=train, averaging=averaging), compute_s=2.0)
 
