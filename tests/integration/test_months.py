@@ -233,6 +233,25 @@ def test_a_leader_that_restarts_when_every_vote_is_needed_is_soon_followed_again
         world.until(lambda: world.newest.slot > slot, 90, "the next decision")
 
 
+@pytest.mark.parametrize("restarts", [1, long(2)])
+def test_the_others_soon_catch_up_with_the_ballot_of_a_restarted_leader_whose_stage_they_need(restarts):
+    with MonthsWorld(Story(0, (1, 3), BUCKET | LIARS, steps=9)) as world:
+        host = world.founders[0]
+        world.until(lambda: world.step >= 1, 100)
+        paxos = host.participant.context.paxos
+        world.until(lambda: paxos.view.ballot_owner(paxos.slot, 1).peer_id == host.peer, 100)
+        world.crash(world.homes[paxos.leader.peer_id], machine=True)
+        world.until(lambda: paxos.promised == 1, 100, "a ballot that is on the host's disk")
+        slot = world.newest.slot
+        for _ in range(restarts):
+            for home in world.founders:
+                world.crash(home, machine=True)
+                world.switch_on(home)
+            world.run(5)
+        assert host.participant.context.paxos.promised == 1 + 4 * restarts
+        world.until(lambda: world.newest.slot > slot, 120, "the next decision")
+
+
 def test_a_seed_replays_with_packed_rows_pairs_and_fetched_weights():
     features = BUCKET | {Feature.PACKING, Feature.PREFERENCE, Feature.FROZEN, Feature.CHECKS}
     first, second = (play(Story(0, (1, 2), features, steps=6, checkpoint_interval=3)) for _ in range(2))

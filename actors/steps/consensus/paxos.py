@@ -262,6 +262,11 @@ class PaxosInstance:
         if len(ballots) > self.view.tolerated:
             self._promise(ballots[self.view.tolerated])
 
+    @property
+    def voters_ahead(self) -> set[str]:
+        """Those that have rejected this member's ballot for a higher one, but are too few to be believed."""
+        return {peer for peer, ballot in self._rejected_by.items() if ballot > self.promised}
+
     # Proposer
 
     def start_prepare(self, ballot: int) -> Prepare:

@@ -330,6 +330,21 @@ class LedSlot:
         if self._stuck_heartbeats < STEP_DOWN_HEARTBEATS:
             return False
         missing = self.member_reports.missing_stages() if context.has_quorum else ()
-        if missing and leaves_rollback_to_others(context):
+        if (missing and leaves_rollback_to_others(context)) or self._needs_a_voter_ahead():
             return True
         return bool(self.member_reports.reached_by_others(missing or range(context.setup.stages)))
+
+    def _needs_a_voter_ahead(self) -> bool:
+        """Whether the pause may be for a voter that has promised a higher ballot, as a leader does after a restart.
+
+        It can never follow this leader, so the others have to catch up with it. A liar gains nothing by claiming that
+        for a missing stage, which already waits for each reachable replica that does not report.
+        """
+        context, reports = self.context, self.member_reports
+        if self.paused is None or not self.has_worked:
+            return False
+        ahead = (context.paxos.voters_ahead & context.peers.reachable) - reports.reports.keys()
+        if self.paused.reason is PauseReason.STAGE_MISSING:
+            missing = reports.missing_stages()
+            return any(one.peer_id in ahead and one.stage in missing for one in context.view.members)
+        return bool(ahead) and self.paused.reason in (PauseReason.NO_CORPUS, PauseReason.NO_ROUTE)

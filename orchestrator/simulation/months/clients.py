@@ -98,8 +98,9 @@ class Clients:
         elif isinstance(reply, Answered):
             call.updates.append(reply.update)
             call.has_ended = reply.update.finish is not None
-            if call.has_ended and len({update.route for update in call.updates}) == 1:
-                call.is_undisturbed = self._world.liveness.disturbed_at < call.asked_at
+            has_one_route = len({update.route for update in call.updates}) == 1
+            call.is_undisturbed = has_one_route and self._world.liveness.disturbed_at < call.asked_at
+            if call.has_ended and has_one_route:
                 self._world.kernel.after(RECORDED_S, self._note_witnesses, call)
 
     def _note_witnesses(self, call: _Call) -> None:
