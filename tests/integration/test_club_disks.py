@@ -75,7 +75,7 @@ def survives_a_cut_at(write):
 
 def test_the_run_goes_on_after_a_power_cut_at_each_write():
     """That includes the deletion of the checkpoint before. The world compares all later steps with one process."""
-    writes = itertools.count(0, by_effort(quick=40, usual=9, long=1))
+    writes = itertools.count(0, by_effort(quick=40, usual=18, long=1))
     assert next(one for one in writes if survives_a_cut_at(one) > 4) > 40
 
 

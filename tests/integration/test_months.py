@@ -44,9 +44,12 @@ def finish(world: MonthsWorld) -> None:
     audit(world)
 
 
-@pytest.mark.parametrize("seed", [13, 38, *map(long, range(14, 34))])
+@pytest.mark.parametrize("seed", [13, 38, long(480_051), *map(long, range(480_180, 480_198))])
 def test_a_drawn_world_holds(seed):
-    """In seeds 13 and 38, members once differed about whose store still fails, and nobody completed a checkpoint."""
+    """In seeds 13 and 38, members once differed about whose store still fails, and nobody completed a checkpoint.
+
+    In 480051, they waited for a restarted leader that was ahead of their ballots.
+    """
     world = play(story_of(seed))
     assert world.step >= story_of(seed).steps or 0 < world.step == world.newest.best.last_commit
 
@@ -233,8 +236,7 @@ def test_a_leader_that_restarts_when_every_vote_is_needed_is_soon_followed_again
         world.until(lambda: world.newest.slot > slot, 90, "the next decision")
 
 
-@pytest.mark.parametrize("restarts", [1, long(2)])
-def test_the_others_soon_catch_up_with_the_ballot_of_a_restarted_leader_whose_stage_they_need(restarts):
+def test_the_others_soon_catch_up_with_the_ballot_of_a_restarted_leader_whose_stage_they_need():
     with MonthsWorld(Story(0, (1, 3), BUCKET | LIARS, steps=9)) as world:
         host = world.founders[0]
         world.until(lambda: world.step >= 1, 100)
@@ -243,12 +245,12 @@ def test_the_others_soon_catch_up_with_the_ballot_of_a_restarted_leader_whose_st
         world.crash(world.homes[paxos.leader.peer_id], machine=True)
         world.until(lambda: paxos.promised == 1, 100, "a ballot that is on the host's disk")
         slot = world.newest.slot
-        for _ in range(restarts):
+        for _ in range(2):
             for home in world.founders:
                 world.crash(home, machine=True)
                 world.switch_on(home)
             world.run(5)
-        assert host.participant.context.paxos.promised == 1 + 4 * restarts
+        assert host.participant.context.paxos.promised == 1 + 2 * 4
         world.until(lambda: world.newest.slot > slot, 120, "the next decision")
 
 
