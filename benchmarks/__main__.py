@@ -13,6 +13,7 @@ scripts/bench hostile [--only flood|dials|memory|proofs|mutations] [--json PATH]
 scripts/bench homes [--run | --large] [--mbytes N] [--json PATH] [--repeats N]
 scripts/bench codecs [--short | --search] [--codec NAME] [--json PATH]
 scripts/bench averaging [--only scratch|finetuning|loopback] [--set averaging.key=value ...] [--json PATH]
+scripts/bench quality [--full] [--only TRAINING ...] [--minutes N] [--folder FOLDER] [--json PATH]
 scripts/bench drift [--codec NAME] [--json PATH]
 scripts/bench finetune [--only FIGURE ...] [--repeats N] [--json PATH]
 scripts/bench large [--only FIGURE ...] [--repeats N] [--json PATH]
@@ -54,6 +55,7 @@ from benchmarks.membership import processes
 from benchmarks.pipeline import command as pipeline
 from benchmarks.plan import command as plan
 from benchmarks.preference import command as preference
+from benchmarks.quality import command as quality
 from benchmarks.scale import command as scale
 from benchmarks.serve import command as serve
 from benchmarks.soak import command as soak
@@ -73,6 +75,7 @@ BENCHMARKS = {
     "wan": wan,
     "codecs": codecs,
     "averaging": averaging,
+    "quality": quality,
     "drift": drift,
     "finetune": finetune,
     "large": large,

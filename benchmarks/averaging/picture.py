@@ -14,6 +14,8 @@ from orchestrator.telemetry.page.markup import Markup, join, tag
 WIDTH, HEIGHT, TOP, BOTTOM = 900, 380, 32, 332
 LEFT, RIGHT = (56, 340), (500, 790)
 """Edges of the two charts."""
+Styles = Mapping[str, tuple[str, str]]
+"""The colour and the dashes of each curve."""
 STYLES = {arm.name: (colour, "5 3" if arm.share > 1 else "none") for arm, colour in zip(ARMS, COLOURS, strict=False)}
 
 
@@ -26,10 +28,17 @@ def draw_study(results: Results) -> Markup:
         if name != EXACT
     }
     curves = timed_curves(results, REPLICAS[0]).items()
-    timed = {name: [(seconds / 3600, loss) for seconds, loss in curve[1:]] for name, curve in curves}
+    return draw_curves(excess, {name: curve[1:] for name, curve in curves}, STYLES)
+
+
+def draw_curves(excess: Mapping[str, Curve], losses: Mapping[str, Curve], styles: Styles) -> Markup:
+    """Return a chart of the excess over the steps, beside one of the losses over the seconds."""
+    timed = {name: [(seconds / 3600, loss) for seconds, loss in curve] for name, curve in losses.items()}
     parts = [tag("rect", width=WIDTH, height=HEIGHT, fill="white")]
-    parts += _chart(excess, LEFT, "validation loss above that of exact averaging", "steps", lambda y: f"{100 * y:g} %")
-    parts += _chart(timed, RIGHT, "validation loss", "hours over home links", lambda y: f"{y:g}")
+    parts += _chart(
+        excess, styles, LEFT, "validation loss above that of exact averaging", "steps", lambda y: f"{100 * y:g} %"
+    )
+    parts += _chart(timed, styles, RIGHT, "validation loss", "hours over home links", lambda y: f"{y:g}")
     size = f"0 0 {WIDTH} {HEIGHT}"
     return tag(
         "svg", join(parts), xmlns="http://www.w3.org/2000/svg", viewBox=size, font_family="sans-serif", font_size="12"
@@ -37,7 +46,12 @@ def draw_study(results: Results) -> Markup:
 
 
 def _chart(
-    curves: Mapping[str, Curve], edges: tuple[int, int], title: str, unit: str, label: Callable[[float], str]
+    curves: Mapping[str, Curve],
+    styles: Styles,
+    edges: tuple[int, int],
+    title: str,
+    unit: str,
+    label: Callable[[float], str],
 ) -> list[Markup]:
     values = [y for curve in curves.values() for _, y in curve]
     up = Scale(*padded(min(values), max(values), zero=False), BOTTOM, TOP)
@@ -48,7 +62,7 @@ def _chart(
         parts.append(text(label(round(value, 6)), edges[0] - 8, up(value) + 4, "end"))
     label_y = 0.0
     for name, curve in sorted(curves.items(), key=lambda pair: -pair[1][-1][1]):
-        colour, dashes = STYLES[name]
+        colour, dashes = styles[name]
         points = " ".join(f"{across(x):.1f},{up(y):.1f}" for x, y in curve)
         parts.append(tag("polyline", points=points, fill="none", stroke=colour, stroke_dasharray=dashes))
         label_y = max(up(curve[-1][1]) + 4, label_y + LINE_HEIGHT)

@@ -24,6 +24,7 @@ from orchestrator.config.loading import load
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.layouts.forecasts import LayoutForecasts
 from orchestrator.planning.run_plan import configured_run
+from sharding.plan.rounds import Rounds
 
 REPLICAS = (2, 4)
 EXACT = "exact"
@@ -129,12 +130,17 @@ def _timed(result: Result, replicas: int, share: int) -> Curve:
     wan = [*COMMON, *SHAPED, f"layout.replicas={replicas}"]
     wan += [f"averaging.interval={averaging.interval}", f"averaging.bits={averaging.bits}"]
     config = load(None, [*wan, f"train.num_microbatches={load(None, wan).train.num_microbatches // share}"])
+    return over_home_links(config, result.config.rounds, result.curve)
+
+
+def over_home_links(config: RunConfig, rounds: Rounds, losses: Sequence[tuple[int, float]]) -> Curve:
+    """Replace the steps of (steps, loss) by the seconds that the planner predicts for a run with these rounds."""
     participants, layout = configured_run(config, lambda count: 0.0)
     planned = LayoutForecasts(config, participants).forecast(layout)
     step = planned.forecast
     step_s, round_s = step.seconds - step.averaging_s, step.averaging_s * planned.step.round_steps
-    ends = [one.stop for one in result.config.rounds.starting_at(0)]
-    return [(steps * step_s + sum(end <= steps for end in ends) * round_s, loss) for steps, loss in result.curve]
+    ends = [one.stop for one in rounds.starting_at(0)]
+    return [(steps * step_s + sum(end <= steps for end in ends) * round_s, loss) for steps, loss in losses]
 
 
 def time_ratio(ours: Curve, theirs: Curve) -> float:

@@ -97,7 +97,7 @@ def _train(task: Task, config: RunConfig, advance: Callable[[int], None]) -> Tra
     began, train, losses = time.process_time(), config.train, list[tuple[int, float]]()
     learner: Learner
     if config.averaging.has_local_steps:
-        learner = ReplicatedModel(config, _random_routes(config))
+        learner = ReplicatedModel(config, random_routes(config))
     else:
         learner = WholeModel(whole_model(config.model, train.seed), config.optimizer)
 
@@ -114,7 +114,7 @@ def _train(task: Task, config: RunConfig, advance: Callable[[int], None]) -> Tra
     return Training(losses.pop()[1], losses, time.process_time() - began)
 
 
-def _random_routes(config: RunConfig) -> Iterator[RoundRoutes]:
+def random_routes(config: RunConfig) -> Iterator[RoundRoutes]:
     """In a mesh, each hop chooses the next replica, so a microbatch does not keep to one copy of the model."""
     chance, names = random.Random(config.train.seed), [str(number) for number in range(config.layout.replicas)]
 

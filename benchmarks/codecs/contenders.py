@@ -28,11 +28,14 @@ CONTROLS = frozenset({BOTTLENECK, DENSE_WITH_IDS, SUBSPACE, SUBSPACE_QUANTIZED})
 
 
 class ConfiguredCodec:
-    """A codec that runs can use, at every boundary of a model."""
+    """A codec that runs can use, at every boundary of a model. With `ids_count`, its ratio includes the token ids."""
 
-    def __init__(self, whole: StageModule, model: ModelConfig, size: StudySize, codec: CodecConfig) -> None:
+    def __init__(
+        self, whole: StageModule, model: ModelConfig, size: StudySize, codec: CodecConfig, ids_count: bool = True
+    ) -> None:
         ids, dense = np.dtype(token_dtype(model.vocab_size)).itemsize, 2 * 2 * model.hidden_size
-        codec = dataclasses.replace(codec, ratio=dense / (dense / codec.ratio - ids))  # the ids count, too
+        if ids_count:
+            codec = dataclasses.replace(codec, ratio=dense / (dense / codec.ratio - ids))
         self._crossings = Crossings(whole, partition(model, STAGES), build_boundaries(codec, model, STAGES))
         forward, backward = (boundary_bytes_per_token(codec, model, way, size.seq_len) for way in Direction)
         self._bytes_per_token = ids + forward, backward

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Protocol
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -160,6 +160,37 @@ class UnfinishedError(Exception):
     """The time is over, and the state of the training is on the disk."""
 
 
+class Resumable(Protocol):
+    """Everything that a training changes."""
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return it as tensors in plain containers."""
+
+    def load_state_dict(self, saved: dict[str, Any]) -> None:
+        """Continue with what `state_dict` returned."""
+
+
+@dataclass(frozen=True)
+class WholeState:
+    """The `Resumable` of a training with one copy of the model."""
+
+    whole: StageModule
+    updates: torch.optim.Optimizer
+    codec: InsertedCodec
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the weights, the optimizer's moments, and what the codec has learned."""
+        moments = [dict(self.updates.state[one]) for one in _parameters(self.updates)]
+        return {"model": self.whole.state_dict(), "optimizer": moments, "codec": self.codec.state()}
+
+    def load_state_dict(self, saved: dict[str, Any]) -> None:
+        """Continue with what `state_dict` returned."""
+        self.whole.load_state_dict(saved["model"])
+        for moments, parameter in zip(saved["optimizer"], _parameters(self.updates), strict=True):
+            self.updates.state[parameter].update(moments)
+        self.codec.load(saved["codec"])
+
+
 @dataclass
 class Progress:
     """An unfinished training, on the disk."""
@@ -171,29 +202,26 @@ class Progress:
     seconds: float = 0.0
     losses: list[tuple[int, float]] = field(default_factory=list)
 
-    def load(self, whole: StageModule, updates: torch.optim.Optimizer, codec: InsertedCodec) -> None:
+    def restore(self, training: Resumable) -> None:
         """Continue an interrupted training, if there is one."""
         if self.path.exists():
             saved = torch.load(self.path, weights_only=True)
-            whole.load_state_dict(saved["model"])
-            for state, moment in zip(saved["optimizer"], _parameters(updates), strict=True):
-                updates.state[moment].update(state)
-            codec.load(saved["codec"])
+            training.load_state_dict(saved)
             self.step, self.seconds, self.losses = saved["step"], saved["seconds"], saved["losses"]
 
-    def save(self, whole: StageModule, updates: torch.optim.Optimizer, codec: InsertedCodec) -> None:
+    def store(self, training: Resumable) -> None:
         """Write the state in one piece."""
         partial = self.path.with_suffix(".new")
-        saved = {
-            "model": whole.state_dict(),
-            "optimizer": [dict(updates.state[one]) for one in _parameters(updates)],
-            "codec": codec.state(),
-            "step": self.step,
-            "seconds": self.seconds,
-            "losses": self.losses,
-        }
-        torch.save(saved, partial)
+        torch.save(training.state_dict() | {"step": self.step, "seconds": self.seconds, "losses": self.losses}, partial)
         partial.replace(self.path)
+
+    def load(self, whole: StageModule, updates: torch.optim.Optimizer, codec: InsertedCodec) -> None:
+        """Restore the training of a whole model."""
+        self.restore(WholeState(whole, updates, codec))
+
+    def save(self, whole: StageModule, updates: torch.optim.Optimizer, codec: InsertedCodec) -> None:
+        """Store the training of a whole model."""
+        self.store(WholeState(whole, updates, codec))
 
 
 def _parameters(updates: torch.optim.Optimizer) -> list[Tensor]:

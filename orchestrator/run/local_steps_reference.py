@@ -7,6 +7,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -19,6 +20,7 @@ from orchestrator.run.reference import ReferenceStep, train_steps
 from orchestrator.run.round_routes import RoundRoutes, Route
 from sharding.codecs.base import Known
 from sharding.codecs.boundary import build_boundaries
+from sharding.codecs.coefficients.prediction import Prediction
 from sharding.codecs.gradient_layout import gradient_layout
 from sharding.codecs.learning_steps import collects_sums
 from sharding.codecs.whole_model import Crossing
@@ -86,6 +88,10 @@ class _Replica:
         self._masters.publish()
         self.drop_gradients()
         return norm
+
+    def moments(self) -> list[dict[str, Any]]:
+        """Return the optimizer's own state of each parameter, not a copy."""
+        return [self._updates.state[one] for one in self._parameters]
 
     def drop_gradients(self) -> None:
         self._updates.zero_grad()
@@ -191,6 +197,27 @@ class ReplicatedModel:
                 replica.load(stage.start)
         for crossing in self._crossings:
             crossing.finish_step()
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the state between two rounds. It lacks Muon's momentum, and the calibration for a pretrained model."""
+        stages = [
+            (stage.start, stage.velocity, {name: one.moments() for name, one in stage.replicas.items()})
+            for stage in self._stages
+        ]
+        return {"stages": stages, "codec": [one.state for one in self._predictions()]}
+
+    def load_state_dict(self, saved: dict[str, Any]) -> None:
+        """Continue with what `state_dict` returned."""
+        for stage, (start, velocity, replicas) in zip(self._stages, saved["stages"], strict=True):
+            stage.start, stage.velocity, stage.replicas = start, velocity, {}
+            for name, moments in replicas.items():
+                for own, given in zip(stage.replica(name).moments(), moments, strict=True):
+                    own.update(given)
+        for prediction, learned in zip(self._predictions(), saved["codec"], strict=True):
+            prediction.load(learned)
+
+    def _predictions(self) -> list[Prediction]:
+        return [one.prediction for crossing in self._crossings for one in crossing.boundary.learners.values()]
 
     def weights(self) -> dict[str, Tensor]:
         """Return the trained parameters after the last round."""
