@@ -82,6 +82,9 @@ MAIN = (EXACT, HOME, FROZEN, ALONE)
 VARIANTS = (
     Arm("32-bits", ("averaging.bits=32",)),
     Arm("all-ids", all_ids=True),
+    Arm("outer-lr-1", ("averaging.outer_lr=1.0",)),
+    Arm("momentum-80", ("averaging.outer_momentum=0.8",)),
+    Arm("interval-8", ("averaging.interval=8",)),
 )
 """These change one part of `HOME`. They are trained only on request."""
 ARMS = {arm.name: arm for arm in (*MAIN, *VARIANTS)}

@@ -93,7 +93,7 @@ def _validation_steps(size: Size) -> set[int]:
 @torch.no_grad()
 def _validation_loss(learner: Learner, samples: torch.Tensor) -> float:
     total = 0.0
-    for some in samples.split(VALIDATED_AT_ONCE):
+    for some in torch.split(samples, VALIDATED_AT_ONCE):
         inputs, labels = some[:, :-1].contiguous(), some[:, 1:].contiguous()
         total += len(some) * mean_cross_entropy(learner.logits(inputs, labels, Coding.CODEC, None), labels).item()
     return total / len(samples)

@@ -36,6 +36,6 @@ def test_an_interrupted_training_ends_with_the_same_losses(arm, tmp_path, monkey
 def test_the_readme_has_the_loss_of_stored_trainings_with_the_shipped_settings():
     results = Results(SMALL, stored(STORED, SMALL))
     figures = results.figures()
-    assert figures["trainings_missing"] == 0 and figures["tokens_in_full_rounds"] > 0.5
+    assert figures["frozen_loss_excess"] > figures["home_loss_excess"] and figures["tokens_in_full_rounds"] > 0.5
     assert f"| {100 * figures['home_loss_excess']:.1f} % | `quality` |" in (ROOT / "README.md").read_text()
     assert "frozen" in results.plot()
