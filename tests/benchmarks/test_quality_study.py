@@ -24,6 +24,7 @@ def test_an_interrupted_training_ends_with_the_same_losses(arm, tmp_path, monkey
     (text := tmp_path / "text.txt").write_text(topics["types"])
     monkeypatch.setattr(training, "speeches", lambda: text)
     monkeypatch.setitem(ARMS, arm.name, arm)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     train_missing(tmp_path / "interrupted", TINY, [arm], deadline=0.0)
     assert not stored(tmp_path / "interrupted", TINY) and list(tmp_path.rglob("*.unfinished"))
     losses = []
