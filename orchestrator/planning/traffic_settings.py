@@ -18,6 +18,8 @@ RATIOS = (16.0, 64.0)
 """Of `transform` for a new model; those that `scripts/bench codecs` measures."""
 LOCAL_STEPS_EXCESS = {(2, 32): 0.007, (4, 32): 0.024}
 """(replicas, interval) -> loss above that with exact averaging, with 4 bits (`scripts/bench averaging`)."""
+FULL_ROUNDS_EXCESS = 0.03
+"""The same with two replicas and most tokens in rounds of 32 steps (`scripts/bench quality`)."""
 RATIO_EXCESS = {16.0: 0.033, 64.0: 0.036}
 """Loss above that without compression (`scripts/bench codecs`)."""
 
@@ -95,7 +97,8 @@ def loss_costs(config: RunConfig, stages: int, replicas: int) -> list[str]:
         more = "; expect more here" if replicas > near[0] or averaging.interval > near[1] else ""
         found.append(
             f"Local steps cost loss: {100 * LOCAL_STEPS_EXCESS[near]:.1f} % for a small model with {near[0]} replicas "
-            f"and interval {near[1]}{more}."
+            f"and interval {near[1]}{more}. Its rounds were short; a training in mostly full rounds lost "
+            f"{100 * FULL_ROUNDS_EXCESS:.0f} % with 2 replicas."
         )
     elif averaging.bits < 32 and replicas > 1:
         found.append(f"averaging.bits={averaging.bits} rounds the gradients, so runs differ slightly from exact ones.")
