@@ -493,7 +493,7 @@ def _start_cluster(config: RunConfig, terminal: int) -> LocalCluster:
     Ray gives its processes 30 s to start, which a busy machine may exceed, so it gets a second attempt.
     """
     with contextlib.suppress(RuntimeError):
-        return LocalCluster(config.ray.dashboard, config.ray.object_store_mb, terminal, forks=config.site.trains)
+        return LocalCluster(config.ray.dashboard, config.ray.object_store_mb, terminal, config.site.trains)
     try:
         return LocalCluster(config.ray.dashboard, config.ray.object_store_mb, terminal)
     except RuntimeError as error:

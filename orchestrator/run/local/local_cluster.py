@@ -54,7 +54,7 @@ DRIVER_ENDED = (
 class LocalCluster:
     """A local Ray cluster, from the driver's side. It listens on 127.0.0.1 only."""
 
-    def __init__(self, dashboard: bool, object_store_mb: int, terminal: int = 2, *, forks: bool = False) -> None:
+    def __init__(self, dashboard: bool, object_store_mb: int, terminal: int = 2, forks: bool = False) -> None:
         """Start it. Raises RuntimeError with Ray's message if it does not start.
 
         Args:
