@@ -124,7 +124,7 @@ class KnownReplicas:
             if not statuses:
                 return f"No replica of stage {stage} can be reached."
             if all(status.held < 0 for status in statuses):
-                return f"No replica of stage {stage} has loaded its weights yet."
+                return f"No replica of stage {stage} has loaded its weights yet. Try again in a minute."
         return ""
 
     def unserved_stage(self) -> str:

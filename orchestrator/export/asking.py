@@ -77,6 +77,8 @@ class Consent:
                 f"Checkpoint {manifest.id.folder} is sealed and needs {manifest.seal.needed}. Tell them the code of "
                 f"your request, {pending.request.code}, and that your key is {pending.recipient.fingerprint}."
             )
+            if self._kept is not None and manifest.seal.owner in manifest.seal.trustees:
+                self.say("The trustee called owner is the host.")
             self._ask(pending, store)
         if not pending.answers.is_complete:
             raise SealedError(
@@ -129,7 +131,7 @@ class Consent:
         except StoreError as error:
             raise TrusteeError(f"The store takes no request: {error} Ask by files, with --request FILE.") from None
         command = "tessera trustee approve" + " KEY STORE" * (self._kept is None)
-        self.say(f"Each runs `{command}`. Waiting up to {self.wait_s:g} s ...")
+        self.say(f"{pending.answers}. A trustee consents with `{command}`. Waiting up to {self.wait_s:g} s ...")
         deadline, said = time.monotonic() + self.wait_s, str(pending.answers)
         while not pending.answers.is_complete and time.monotonic() < deadline:
             time.sleep(LOCAL_POLL_S if store.is_local else REMOTE_POLL_S)

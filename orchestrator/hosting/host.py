@@ -126,6 +126,8 @@ def hosted_site(
         )
         for line in start_lines(started, notice, training.name):
             say(line)
+        if is_under_way:
+            say("If a friend's machine is lost for good, `tessera ticket --name NAME` lets somebody take over.")
         yield replace(started, mesh=mesh)
 
 

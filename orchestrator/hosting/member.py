@@ -11,7 +11,9 @@ from actors.participant.storage.participant_folder import LOCK
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.hosting.notice import Notice
 from orchestrator.run.local.run_claim import is_locked
-from orchestrator.trustee.members import who_can_open
+from orchestrator.telemetry.incidents.incident import names
+from orchestrator.trustee.key_folder import OWNER, folder_of
+from orchestrator.trustee.members import trustee_names, who_can_open
 from sharding.plan.layer_shares import LayerShares
 
 TAKE_OVER_S = 150.0
@@ -42,9 +44,18 @@ def start_lines(config: RunConfig, notice: Notice, name: str) -> Iterator[str]:
     founders = sorted(notice.founders, key=lambda one: one.stage)
     parts = [f"{one.name} (stage {one.stage}, {model.share(model.layers([one.stage])):.0%})" for one in founders]
     others = f" and {len(parts) - MAX_NAMED} more" if len(parts) > MAX_NAMED else ""
-    doing = "serves" if notice.serves else "trains"
-    yield f"This machine {doing} {notice.run_id} as {name}. First members: {', '.join(parts[:MAX_NAMED])}{others}."
+    doing, who = ("serves", "Members") if notice.serves else ("trains", "Founders")
+    yield f"This machine {doing} {notice.run_id} as {name}. {who}: {', '.join(parts[:MAX_NAMED])}{others}."
     if notice.chosen:
         yield "".join(filter(str.isprintable, notice.chosen))
     yield who_can_open(config.checkpoint, notice.host)
+    trustees = set(trustee_names(config.checkpoint, notice.host))
+    if name not in trustees:
+        yield f"{name} is no trustee, and is not asked before an export."
+    absent = trustees - {one.name for one in founders}
+    if notice.serves and absent:
+        yield (
+            f"If the key of {names(sorted(absent))} is lost for good, copy each other "
+            f"trustee's {folder_of(OWNER).parent} to a safe place now, or export the model."
+        )
     yield "Ctrl+C takes only this machine away, and the same command brings it back."

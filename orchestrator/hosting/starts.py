@@ -55,10 +55,12 @@ class Gathering:
         fixed = config.layout.stages if config.layout.stages > 1 else 0
         config = fitted_to(config, offers, self.given, stages=fixed)
         cut = cut_stages(config, offers, stages=fixed)
+        if (people := len({one.person for one in offers})) < expected:
+            come = f"{people} of the {expected} expected people {'has' if people == 1 else 'have'} come."
+            lack = cut if isinstance(cut, Shortfall) else Shortfall(1.0, "")
+            return replace(lack, sentence=f"{come} {lack.sentence}".strip())
         if isinstance(cut, Shortfall):
             return cut
-        if (people := len({one.person for one in offers})) < expected:
-            return Shortfall(1.0, f"{people} of the {expected} expected people have come.")
         stages = {peer: cut.stages[one.offer.name] for peer, one in present.items() if one.offer.name in cut.stages}
         keys: dict[str, str] = {}
         for peer in stages:
@@ -84,7 +86,7 @@ class Gathering:
                 held.add(peer, person, model.layers([stages[peer]]))
         if empty := [one for one in every if one not in stages.values()]:
             absent = sorted(set(self.training.invited()) - {one.offer.name for one in present.values()})
-            who = f" Not here: {names(absent)}." if absent else ""
+            who = f" Not ready to serve: {names(absent)}." if absent else ""
             sentence = f"The model is trained. Serving it needs a machine for stage {names(list(map(str, empty)))}."
             return Shortfall(model.share(model.layers(stages.values())), sentence + who)
         if len({present[peer].trustee for peer in stages} & set(config.checkpoint.trustees)) >= (

@@ -15,6 +15,7 @@ from pydantic import TypeAdapter
 
 from actors.participant.storage.state_dir import joined_folder, joined_folders
 from actors.transport.security.identity import Identity, Owner
+from actors.transport.tunnel.protocol import DEFAULT_PORT
 from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.local.active_runs import find_run
@@ -23,7 +24,7 @@ from orchestrator.run.participants.site_shares import site_group
 
 FILE, TICKETS, REVOKED = "training.json", "tickets.names", "revoked.names"
 """In the host's folder. The last two are folders with a file for each name, so that commands need no lock."""
-DEFAULT_NAME, DEFAULT_PORT = "host", 7470
+DEFAULT_NAME = "host"
 _NAME = re.compile("[A-Za-z][A-Za-z0-9-]{0,23}")
 
 

@@ -24,6 +24,7 @@ from orchestrator.shares.period import Counted, read_counted, save_statement
 from orchestrator.shares.statement import Statement
 from orchestrator.shares.stored_runs import StoredRun, StoredRuns
 from orchestrator.telemetry.config import TelemetryConfig
+from orchestrator.telemetry.report.folders import folder_of_run
 
 NOTABLE = 0.01
 """A smaller part of the work that lacks a neighbour's signature is usual after faults, and is not mentioned."""
@@ -125,7 +126,7 @@ def _find(runs: StoredRuns, places: Sequence[str]) -> tuple[StoredRun, Checkpoin
 
 def _folder(place: str) -> Path:
     path = Path(place).expanduser()
-    return path.parent if path.is_file() else path if path.is_dir() else Path(TelemetryConfig().output) / place
+    return path.parent if path.is_file() else path if path.is_dir() else folder_of_run(place)
 
 
 def _notes(lineage: Lineage) -> Iterator[str]:

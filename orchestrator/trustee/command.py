@@ -149,7 +149,7 @@ def _approve(folder: KeyFolder, source: str, options: argparse.Namespace, say: S
     if code and code not in [one.request.code for one in found]:
         raise TrusteeError(f"{source} has no open request {code[:40]}. Without --request, all are shown.")
     if not found:
-        say(f"No request waits for {key.name} there.")
+        say(f"No request waits for {key.name}. Only a model's trustees are asked, and each of them once.")
     approved = 0
     for one in (one for one in found if code in ("", one.request.code)):
         for line in one.lines():

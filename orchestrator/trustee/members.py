@@ -63,9 +63,14 @@ def hosted_trustees(settings: CheckpointConfig, founders: Sequence[str]) -> Chec
     return replace(settings, trustees=named or list(founders[:MAX_TRUSTEES]), owner=founders[0])
 
 
+def trustee_names(settings: CheckpointConfig, host: str) -> list[str]:
+    """Return the names by which the members know the trustees."""
+    return [host if one == settings.owner else key_name(one) for one in settings.trustees]
+
+
 def who_can_open(settings: CheckpointConfig, host: str) -> str:
-    """Return one sentence that says who can open the model, and which losses it survives."""
-    *first, last = [host if one == settings.owner else key_name(one) for one in settings.trustees]
+    """Return a line that says who can open the model, and which losses it survives."""
+    *first, last = trustee_names(settings, host)
     people = f"{', '.join(first)} and {last}" if first else last
     needed, spare = settings.trustees_needed, len(settings.trustees) - settings.trustees_needed
     who = f"Any {needed} of {people}" if spare else f"Only {people}"
@@ -77,7 +82,8 @@ def who_can_open(settings: CheckpointConfig, host: str) -> str:
     if not settings.keepers:
         return f"{opens}, and it survives the loss of {spare} of their keys, but not that of its store."
     disks = min(spare, settings.keepers - 1)
-    return f"{opens}, and it survives the loss of {'any one disk' if disks == 1 else f'{disks} disks'} at a time."
+    lost = "any one disk" if disks == 1 else f"{disks} disks"
+    return f"{opens}. While all of them have their keys, it survives the loss of {lost}."
 
 
 @contextlib.contextmanager

@@ -15,7 +15,7 @@ from orchestrator.ledger.genesis import Genesis, LedgerError, fingerprint
 from orchestrator.ledger.parts import LedgerParts
 from orchestrator.output.plain_names import visible
 from orchestrator.output.ranges import Ranges
-from orchestrator.telemetry.config import TelemetryConfig
+from orchestrator.telemetry.report.folders import folder_of_run
 from orchestrator.verification.contributions import Contribution, contributions, parameters_of
 from orchestrator.verification.convictions import unproven
 from orchestrator.verification.coverage import Coverage
@@ -73,7 +73,7 @@ def _folder(target: str) -> Path:
     path = Path(target)
     if path.name == "report.json":
         return path.parent
-    return path if path.is_dir() else Path(TelemetryConfig().output) / target
+    return path if path.is_dir() else folder_of_run(target)
 
 
 def _read(path: Path) -> str:

@@ -82,7 +82,7 @@ def test_friends_train_through_a_power_cut_and_then_serve_and_export_by_consent(
         assert json.loads(olga.said("outputs/club-serve/gateway.json"))["model"] == "club"
         check_daily_use(ada, "outputs/joined/Ada/club-serve")
         olga.run(*from_guide("verify"))
-        ada.run("verify", "outputs/joined/Ada/club")
+        ada.run(*from_guide("verify"))
         lines = olga.run(*from_guide("shares")).splitlines()
         assert [sum(one.name in line for line in lines) for one in friends.friends] == [1, 1, 1]
 

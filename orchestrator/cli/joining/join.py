@@ -59,11 +59,11 @@ from orchestrator.run.participants.guest_store import RESUME, STORE_SETTINGS, UR
 from orchestrator.run.participants.run_settings import SOURCE, check_free, may_share, with_own_source
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.run.resolve import resolve_data
+from orchestrator.telemetry.report.folders import JOINED_REPORTS
 from tessera import runs
 from tessera.consent import check_consent
 
-REPORTS = "outputs/joined"
-"""Reports of joined runs, so that the run's own driver may use the same working folder."""
+REPORTS = JOINED_REPORTS
 WHAT_IS_SENT = "Other participants get what this machine computes, and its address, speed and memory size."
 
 

@@ -119,7 +119,7 @@ class LineProgress:
         parts = [f"step {step + 1}{total}", f"loss {loss(step_loss)}"]
         if stats.last is None:  # the speed is known with the first commit
             return parts
-        left = [] if stats.remaining_s is None else [f"{duration(stats.remaining_s)} left"]
+        left = [f"{duration(stats.remaining_s)} left"] if stats.remaining_s else []
         return [*parts, f"{count(stats.tokens_per_s)} tokens/s", *traffic, *left]
 
     def event(self, event: Event) -> None:

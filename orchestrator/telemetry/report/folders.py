@@ -1,0 +1,17 @@
+"""Finds the folder of a report by the name of its run."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from orchestrator.telemetry.config import TelemetryConfig
+
+JOINED_REPORTS = "outputs/joined"
+"""Has a folder of reports for each guest, so that a run's own driver may use the same working folder."""
+
+
+def folder_of_run(run_id: str) -> Path:
+    """Return the folder of a run that was started or joined from the working folder. It may not exist."""
+    started = Path(TelemetryConfig().output) / run_id
+    joined = (guest / run_id for guest in sorted(Path(JOINED_REPORTS).glob("*")))
+    return next((one for one in (started, *joined) if one.is_dir()), started)
