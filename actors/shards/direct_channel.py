@@ -29,6 +29,8 @@ from actors.shards.group import ShardFailedError
 LENGTH = struct.Struct("<Q")
 SMALL = 32 << 10
 """Bytes of a message that a socket's buffer takes at once."""
+SEND_BUFFER = 2 << 20
+"""With the usual buffer, both processes wake each other five times for each megabyte."""
 
 
 class ChannelClosedError(Exception):
@@ -39,6 +41,11 @@ def _pieces(value: object) -> tuple[bytes, ...]:
     data = pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
     header = LENGTH.pack(len(data))
     return (header + data,) if len(data) <= SMALL else (header, data)
+
+
+def _enlarge_buffer(connection: socket.socket) -> None:
+    with contextlib.suppress(OSError):  # Linux takes the most that it allows, and other systems refuse
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER)
 
 
 def listen(target: object, *, overlaps: bool) -> str:
@@ -59,6 +66,7 @@ def listen(target: object, *, overlaps: bool) -> str:
     def serve() -> None:
         with server:
             connection, _ = server.accept()
+        _enlarge_buffer(connection)
         shutil.rmtree(folder, ignore_errors=True)
         with connection, ThreadPoolExecutor(1, "results") as writer, contextlib.suppress(OSError):
             for call in _read_ahead(connection) if overlaps else iter(partial(_read, connection), b""):
@@ -142,6 +150,7 @@ class DirectChannel(asyncio.BufferedProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """It is connected."""
         self._transport = cast(asyncio.Transport, transport)
+        _enlarge_buffer(transport.get_extra_info("socket"))
 
     def get_buffer(self, sizehint: int) -> memoryview:
         """Return the place of the next bytes."""

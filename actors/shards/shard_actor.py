@@ -9,6 +9,7 @@ import dataclasses
 import gc
 import importlib
 import os
+import sys
 import threading
 import time
 from contextlib import AbstractContextManager
@@ -88,7 +89,8 @@ class ShardActor:
 
     def build(self) -> BuiltStage:
         """Build the stage; return what this rank holds."""
-        os.environ.setdefault(HUGE_PAGES, "1")
+        if "torch" not in sys.modules:  # a fork has its huge pages already
+            os.environ.setdefault(HUGE_PAGES, "1")
         gc.disable()  # importing torch and DeepSpeed makes a million objects that stay: a fifth of the time
         try:
             with self._explaining_memory():

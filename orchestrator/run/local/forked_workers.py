@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from typing import Any
 from unittest import mock
 
-from actors.shards.forking import FORKS_SHARDS, HUGE_PAGES
+from actors.shards.forking import FORKS_SHARDS, huge_page_environment
 from orchestrator.run.local import fork_client, fork_server
 from sharding.measurement.amd import amd_cards
 from sharding.measurement.nvidia import find_driver
@@ -49,11 +49,8 @@ def start_servers(folder: str) -> subprocess.Popen[bytes]:
     with control, shard:
         sockets = [control.fileno(), shard.fileno()]
         command = [sys.executable, "-P", "-m", __name__, *map(str, sockets), fork_server.TITLE_ROOM]
-        environment = {
-            "OMP_NUM_THREADS": "1",
-            HUGE_PAGES: "1",
-            **os.environ,
-        }  # libraries read them when they are loaded
+        # Libraries read these variables when they are loaded, which is before a fork gets its own.
+        environment = {"OMP_NUM_THREADS": "1", **huge_page_environment(), **os.environ}
         return subprocess.Popen(
             command,
             stdin=subprocess.PIPE,

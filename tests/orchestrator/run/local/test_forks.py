@@ -10,6 +10,7 @@ import sys
 import psutil
 import pytest
 
+from actors.shards.forking import HUGE_PAGES, huge_page_environment
 from orchestrator.run.local import fork_client
 from orchestrator.run.local.fork_server import listen
 
@@ -76,3 +77,12 @@ def test_a_fork_and_its_client_end_together(server, ended):
         {"client": process.kill, "fork": fork.kill, "server": server.stdin.close}[ended]()
         fork.wait(600)
         assert process.wait(600) == (-9 if ended == "client" else 137)
+
+
+@pytest.mark.parametrize(
+    ("library", "variable"),
+    [(("glibc", "2.35"), "GLIBC_TUNABLES"), (("glibc", "2.9"), HUGE_PAGES), (("", ""), HUGE_PAGES)],
+)
+def test_torch_asks_for_huge_pages_only_where_the_c_library_cannot(library, variable, monkeypatch):
+    monkeypatch.setattr("platform.libc_ver", lambda: library)
+    assert list(huge_page_environment()) == [variable]
