@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 from orchestrator.config.loading import load
@@ -31,10 +32,13 @@ def run(given: argparse.Namespace) -> dict[str, float]:
     """Return the figures."""
     from benchmarks.averaging import loopback, picture, study, trainings  # they import torch
 
-    averaging = load(str(HOME_CONFIG), given.set).averaging
-    settings = [f"averaging.{name}={value}" for name, value in vars(averaging).items()]
+    home = load(str(HOME_CONFIG), given.set)
+    scratch = replace(
+        trainings.SCRATCH, settings=(*trainings.SCRATCH.settings, f"optimizer.beta2={home.optimizer.beta2}")
+    )
+    settings = [f"averaging.{name}={value}" for name, value in vars(home.averaging).items()]
     figures: dict[str, float] = {}
-    for part, task in (("scratch", trainings.SCRATCH), ("finetuning", trainings.FINETUNING)):
+    for part, task in (("scratch", scratch), ("finetuning", trainings.FINETUNING)):
         if part in given.only:
             given.folder.mkdir(parents=True, exist_ok=True)
             results = study.run_task(task, settings, given.folder)

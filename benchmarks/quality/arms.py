@@ -49,10 +49,14 @@ class Arm:
     """Whether the codec has a prediction for every token id. Runs have no setting for that."""
 
     def mesh_settings(self) -> list[str]:
-        """Return the settings of replicas, codec and averaging, which decide both its loss and its time."""
+        """Return the settings of replicas, codec and averaging, which decide both its loss and its time.
+
+        The controls get the `optimizer.beta2` of homes too, because it also lowers their loss.
+        """
         home = load(str(HOME_CONFIG))
         codec = [f"codec.name={home.codec.name}", f"codec.ratio={home.codec.ratio}"]
-        given = [f"layout.replicas={home.layout.replicas}", *codec, *home_averaging(), *self.changes]
+        given = [f"layout.replicas={home.layout.replicas}", f"optimizer.beta2={home.optimizer.beta2}"]
+        given += [*codec, *home_averaging(), *self.changes]
         return list({one.partition("=")[0]: one for one in given}.values())
 
     def settings(self, size: Size, seed: int) -> list[str]:
@@ -79,12 +83,19 @@ FROZEN = Arm("frozen", EXACT.changes, frozen=True)
 ALONE = Arm("alone", ("layout.replicas=1", *EVERY_STEP))
 """One replica of each stage trains all tokens. It has the codec, so its loss also shows what that costs by itself."""
 MAIN = (EXACT, HOME, FROZEN, ALONE)
+DEFAULTS = ("optimizer.beta2=0.95", "averaging.outer_lr=0.6")
+"""What a config gets that names only the interval and the bits."""
+DOUBLE_RATE = "optimizer.lr=0.006"
+"""A larger outer step acts like a higher learning rate. These arms show whether that explains the loss of `HOME`."""
 VARIANTS = (
-    Arm("32-bits", ("averaging.bits=32",)),
+    Arm("defaults", DEFAULTS),
+    Arm("defaults-32-bits", (*DEFAULTS, "averaging.bits=32")),
+    Arm("defaults-alone", (*DEFAULTS, *ALONE.changes)),
+    Arm("defaults-exact", (*DEFAULTS, *EXACT.changes)),
+    Arm("double-rate", (DOUBLE_RATE,)),
+    Arm("double-rate-exact", (DOUBLE_RATE, *EXACT.changes)),
+    Arm("default-outer-lr", DEFAULTS[1:]),
     Arm("all-ids", all_ids=True),
-    Arm("outer-lr-1", ("averaging.outer_lr=1.0",)),
-    Arm("momentum-80", ("averaging.outer_momentum=0.8",)),
-    Arm("interval-8", ("averaging.interval=8",)),
 )
-"""These change one part of `HOME`. They are trained only on request."""
+"""These show which part costs loss. They are trained only on request."""
 ARMS = {arm.name: arm for arm in (*MAIN, *VARIANTS)}

@@ -13,6 +13,7 @@ local:
 averaging:  # replicas take local steps, and average rarely; `tessera plan` finds the interval for your links
   interval: 32
   bits: 4
+  outer_lr: 0.8
 consensus:
   check_share: 0.02  # members check the work of others; with three replicas of a stage, one that cheats is removed
 mesh:
@@ -26,6 +27,7 @@ train:
 optimizer:
   lr: 0.002
   warmup_steps: 100
+  beta2: 0.99  # each replica's AdamW sees only its own tokens, so it has to remember more steps
 checkpoint:
   keep_model: true  # in outputs/models/; the last lines of the run say where
   interval: 128

@@ -16,6 +16,7 @@ local:
 averaging:  # exact averages in every step would take most of the time; `tessera plan` finds the interval for your links
   interval: 32
   bits: 4
+  outer_lr: 0.8
 consensus:
   check_share: 0.02  # members check the work of others; with three replicas of a stage, one that cheats is removed
 mesh:
@@ -29,6 +30,7 @@ train:
 optimizer:
   lr: 0.0004
   warmup_steps: 1000
+  beta2: 0.99  # each replica's AdamW sees only its own tokens, so it has to remember more steps
 checkpoint:
   # Homes share no folder. To keep the model, give every site the same bucket. None of them can read what is in it:
   # url: s3://bucket/folder

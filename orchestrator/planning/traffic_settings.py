@@ -18,8 +18,10 @@ RATIOS = (16.0, 64.0)
 """Of `transform` for a new model; those that `scripts/bench codecs` measures."""
 LOCAL_STEPS_EXCESS = {(2, 32): 0.007, (4, 32): 0.024}
 """(replicas, interval) -> loss above that with exact averaging, with 4 bits (`scripts/bench averaging`)."""
-FULL_ROUNDS_EXCESS = 0.03
-"""The same with two replicas and most tokens in rounds of 32 steps (`scripts/bench quality`)."""
+HOME_BETA2, HOME_OUTER_LR = 0.99, 0.8
+"""The values of `optimizer.beta2` and `averaging.outer_lr` in the shipped configs for homes."""
+FULL_ROUNDS_EXCESS, HOME_EXCESS = 0.03, 0.002
+"""What mostly full rounds cost two replicas, with the defaults and with those values (`scripts/bench quality`)."""
 RATIO_EXCESS = {16.0: 0.033, 64.0: 0.036}
 """Loss above that without compression (`scripts/bench codecs`)."""
 
@@ -97,9 +99,14 @@ def loss_costs(config: RunConfig, stages: int, replicas: int) -> list[str]:
         more = "; expect more here" if replicas > near[0] or averaging.interval > near[1] else ""
         found.append(
             f"Local steps cost loss: {100 * LOCAL_STEPS_EXCESS[near]:.1f} % for a small model with {near[0]} replicas "
-            f"and interval {near[1]}{more}. Its rounds were short; a training in mostly full rounds lost "
-            f"{100 * FULL_ROUNDS_EXCESS:.0f} % with 2 replicas."
+            f"and interval {near[1]}{more}."
         )
+        if config.optimizer.name == "adamw" and config.optimizer.beta2 < HOME_BETA2:
+            found[-1] += (
+                f" Try optimizer.beta2={HOME_BETA2} averaging.outer_lr={HOME_OUTER_LR}: in a small training with "
+                f"longer rounds, they lowered that cost from {100 * FULL_ROUNDS_EXCESS:.0f} % to "
+                f"{100 * HOME_EXCESS:.1f} %."
+            )
     elif averaging.bits < 32 and replicas > 1:
         found.append(f"averaging.bits={averaging.bits} rounds the gradients, so runs differ slightly from exact ones.")
     if _has_free_ratio(config) and stages > 1 and ratio >= RATIOS[0]:

@@ -39,4 +39,5 @@ def test_the_readme_has_the_loss_of_stored_trainings_with_the_shipped_settings()
     figures = results.figures()
     assert figures["frozen_loss_excess"] > figures["home_loss_excess"] and figures["tokens_in_full_rounds"] > 0.5
     assert f"| {100 * figures['home_loss_excess']:.1f} % | `quality` |" in (ROOT / "README.md").read_text()
+    assert figures["trainings_missing"] == 0 and figures["home_loss_excess"] < 0.02
     assert "frozen" in results.plot()
