@@ -24,7 +24,7 @@ from orchestrator.shares.period import Counted, read_counted, save_statement
 from orchestrator.shares.statement import Statement
 from orchestrator.shares.stored_runs import StoredRun, StoredRuns
 from orchestrator.telemetry.config import TelemetryConfig
-from orchestrator.telemetry.report.folders import folder_of_run
+from orchestrator.telemetry.report_folders import folder_of_run
 
 NOTABLE = 0.01
 """A smaller part of the work that lacks a neighbour's signature is usual after faults, and is not mentioned."""

@@ -15,7 +15,7 @@ from orchestrator.ledger.genesis import Genesis, LedgerError, fingerprint
 from orchestrator.ledger.parts import LedgerParts
 from orchestrator.output.plain_names import visible
 from orchestrator.output.ranges import Ranges
-from orchestrator.telemetry.report.folders import folder_of_run
+from orchestrator.telemetry.report_folders import folder_of_run
 from orchestrator.verification.contributions import Contribution, contributions, parameters_of
 from orchestrator.verification.convictions import unproven
 from orchestrator.verification.coverage import Coverage

@@ -31,7 +31,7 @@ from tests.docs.pages import GUIDES, REFERENCE, ROOT, blocks, examples, tessera_
 from tests.orchestrator.export.runs import base_model
 
 NEED_THE_HUB = ("finetune.yaml", "club.yaml")
-OTHER_PROGRAMS = ("aws", "docker", "kubectl", "launchctl", "pip", "systemctl")
+OTHER_PROGRAMS = ("aws", "curl", "docker", "kubectl", "launchctl", "pip", "systemctl")
 FOLDERS = ("cluster_configs", "docs", "scripts")
 
 

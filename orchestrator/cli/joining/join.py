@@ -59,7 +59,7 @@ from orchestrator.run.participants.guest_store import RESUME, STORE_SETTINGS, UR
 from orchestrator.run.participants.run_settings import SOURCE, check_free, may_share, with_own_source
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.run.resolve import resolve_data
-from orchestrator.telemetry.report.folders import JOINED_REPORTS
+from orchestrator.telemetry.report_folders import JOINED_REPORTS
 from tessera import runs
 from tessera.consent import check_consent
 

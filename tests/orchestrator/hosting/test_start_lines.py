@@ -13,7 +13,7 @@ from orchestrator.hosting.settings import DEFAULTS
 from orchestrator.hosting.starts import Gathering
 from orchestrator.hosting.training import Training
 from orchestrator.planning.offers import Offer
-from orchestrator.telemetry.report.folders import folder_of_run
+from orchestrator.telemetry.report_folders import folder_of_run
 
 STORED = Path(__file__).parent / "format_1"
 NOTICE = stored_notice(STORED, (STORED / "authority.crt").read_bytes())
