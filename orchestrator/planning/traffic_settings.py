@@ -101,7 +101,7 @@ def loss_costs(config: RunConfig, stages: int, replicas: int) -> list[str]:
             f"Local steps cost loss: {100 * LOCAL_STEPS_EXCESS[near]:.1f} % for a small model with {near[0]} replicas "
             f"and interval {near[1]}{more}."
         )
-        if config.optimizer.name == "adamw" and config.optimizer.beta2 < HOME_BETA2:
+        if config.optimizer.name == "adamw" and config.optimizer.beta2 < HOME_BETA2 and not config.model.is_pretrained:
             found[-1] += (
                 f" Try optimizer.beta2={HOME_BETA2} averaging.outer_lr={HOME_OUTER_LR}: in a small training with "
                 f"longer rounds, they lowered that cost from {100 * FULL_ROUNDS_EXCESS:.0f} % to "

@@ -106,7 +106,7 @@ def render_status(status: MeshStatus) -> RenderableType:
         parts.append(Text(line, "dim" if is_within(most.share, most.limit) else "yellow"))
     if status.without_stand_in:
         stages = _first([str(stage) for stage in status.without_stand_in])
-        parts.append(Text(f"because of that limit, only a newcomer could take over stage {stages}", "dim"))
+        parts.append(Text(f"because of the share limit, only a newcomer could take over stage {stages}", "dim"))
     parts += device_lines(status)
     other = sorted(member.name for member in status.participants if not member.data_ok)
     if other:
