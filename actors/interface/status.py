@@ -225,3 +225,7 @@ class MeshStatus:
     """Timeline and step as one number, as a pardon names them."""
     without_stand_in: tuple[int, ...] = ()
     """The stages with at most one replica that no member of another stage may take over, because of the share limit."""
+    copies: tuple[int, ...] = ()
+    """If members keep the checkpoints: for each stage, how many people who are present have it in the newest one."""
+    copies_commit: int = 0
+    """The commit of that checkpoint."""

@@ -8,7 +8,9 @@ from functools import cached_property
 
 from actors.keeping.listing import Files, Kind, Place, place_of
 from checkpoint.config import CheckpointConfig
+from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
+from checkpoint.kept import data_files
 
 MAX_UNFINISHED = 2
 """Checkpoints without a manifest that stay: the one that is being copied, and one that a stop may add."""
@@ -50,6 +52,10 @@ class RunState:
     """The checkpoints and stages that this member is to load."""
     best: CheckpointId | None = None
     """The checkpoint with the lowest validation loss. It is kept and repaired like the newest one."""
+    whole: CheckpointId | None = None
+    """The newest one, up to `newest`, of which the members that are present have every file."""
+    damaged: Collection[str] = ()
+    """The files that this member has found damaged. It fetches them again without waiting for a repair."""
 
 
 def checkpoints_with(kind: Kind, disks: Collection[Disk]) -> set[CheckpointId]:
@@ -57,8 +63,27 @@ def checkpoints_with(kind: Kind, disks: Collection[Disk]) -> set[CheckpointId]:
     return set().union(*(disk.checkpoints[kind] for disk in disks))
 
 
+def stage_copies(manifest: Manifest, disks: Collection[Disk]) -> tuple[int, ...]:
+    """Return for each stage of a checkpoint how many people have its rarest file. With no 0, the checkpoint is whole.
+
+    A data file counts only beside the index that the manifest names, since it was verified with that index.
+    """
+    copies = []
+    for stage in manifest.stages:
+        counts = []
+        for part in stage.parts:
+            index = f"{manifest.id.stage(stage.stage)}/{part.index_file}"
+            able = [one for one in disks if index in one.files and one.files[index].digest.hex() == part.index.digest]
+            counts += [len(people_with([path], able)) for path in (index, *data_files(manifest.id, stage.stage, part))]
+        copies.append(min(counts, default=0))
+    return tuple(copies)
+
+
 def live_checkpoints(disks: Collection[Disk], run: RunState, rules: CheckpointConfig) -> set[CheckpointId]:
-    """Return the checkpoints that are copied, and that nobody deletes."""
+    """Return the checkpoints that are copied, and that nobody deletes.
+
+    While the newest one is not whole, that includes all back to one that is, since the run may have to return there.
+    """
     complete = {id for id in checkpoints_with(Kind.MANIFEST, disks) if run.may_exist(id)}
     begun = {id for id in checkpoints_with(Kind.INDEX, disks) if run.may_exist(id)}
     settled = sorted(id for id in complete if run.newest is not None and id <= run.newest)
@@ -66,6 +91,7 @@ def live_checkpoints(disks: Collection[Disk], run: RunState, rules: CheckpointCo
     every = 0 if rules.keep_hours else rules.keep_every_n
     return {
         *settled[-rules.keep_last :],
+        *(id for id in settled if run.whole is None or id >= run.whole),
         *(id for id in settled if every and id.commit % every == 0),
         *[id for id in later if id in complete][-rules.keep_last :],
         *later[-MAX_UNFINISHED:],
@@ -118,10 +144,10 @@ def wanted_files(
             yield path, place
     wished, complete = checkpoints_with(Kind.WISH, [own]), checkpoints_with(Kind.MANIFEST, disks.values())
     needed = [one for one in parts if one.checkpoint in wished or (one.checkpoint, one.stage) in run.needed]
-    open_ = [
-        one for one in parts if one.checkpoint not in complete or (repairs and one.checkpoint in (run.newest, run.best))
-    ]
+    repaired = (run.newest, run.whole, run.best) if repairs else ()
+    open_ = [one for one in parts if one.checkpoint not in complete or one.checkpoint in repaired]
     kept = [one for one in reversed(open_) if me in keepers_of(parts[one], disks, rules.keepers)]
-    for place in dict.fromkeys([*needed, *kept]):
+    mended = [one for one in parts if any(path in run.damaged for path in parts[one])]
+    for place in dict.fromkeys([*needed, *kept, *mended]):
         if f"{place.part}.index.json" in own.files:  # its hashes verify the data
             yield from ((path, place) for path in parts[place] if path not in own.files)

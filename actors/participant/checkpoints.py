@@ -80,6 +80,9 @@ class RunCheckpoints:
         """List the checkpoints that have all their files; `CheckpointsListed` answers, unless the store fails."""
         try:
             found = await asyncio.to_thread(_listed, self.spec.checkpoint.url, _policy(self.spec))
+            if (keeping := self.keeping) is not None:
+                usable = tuple(place for place in found.found if not keeping.is_given_up(CheckpointId(*place)))
+                found = events.CheckpointsListed(usable, tuple(one for one in found.manifests if one[:2] in usable))
             if self.sealed is not None and self.spec.mesh.hosted:
                 await self.sealed.announce_signed(found.manifests)
         except Exception as error:

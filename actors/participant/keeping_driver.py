@@ -13,10 +13,10 @@ from typing import Any
 import numpy as np
 
 from actors.interface.spec import ParticipantSpec
-from actors.keeping.choice import RunState, live_checkpoints, people_with
-from actors.keeping.keeper import Keeper, Scanned, SendChunk, StoreFile
+from actors.keeping.choice import Disk, RunState, checkpoints_with, live_checkpoints, people_with, stage_copies
+from actors.keeping.keeper import REPAIR_S, Keeper, Scanned, SendChunk, StoreFile
 from actors.keeping.listing import Kind, place_of
-from actors.participant.storage.kept_folder import KeptFolder
+from actors.participant.storage.kept_folder import KeptFolder, Spared
 from actors.participant.stored_proofs import last_before_gap
 from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import CopiesNotKept, CopyDamaged
@@ -39,6 +39,14 @@ STRAGGLERS_S = 10.0
 """The time that the last members have to fetch a manifest before the run may end."""
 FULL_S = 60.0
 """After a write has failed, the member takes no data files for at least this long."""
+VERIFY_S, VERIFY_BYTES_PER_S = 3600.0, 250e3
+"""All files are read again after this time, or so much later that the disk reads no more than this on average."""
+ASKED_S = 60.0
+"""A file is verified whenever a member begins to fetch it, but not twice within this time. So a receiver that has got
+a damaged copy needs no message to complain."""
+ALL_HERE_S = 60.0
+"""If the newest checkpoint stays incomplete for this long although all members are present, the run gives it up for an
+older one that is whole. While a member is away, it waits as long as before a repair."""
 
 
 @dataclass(frozen=True)
@@ -89,6 +97,20 @@ class KeepingDriver:
         """What the keeper was last told of the folder and the run."""
         self._tidied: object = None
         self._problem, self._full_until, self._lacked = "", -math.inf, 0
+        self._continues = not spec.serve.only
+        self._doubted: set[str] = set()
+        """The files that the next look verifies again."""
+        self._asked_at: dict[str, float] = {}
+        self._verified_at = self._now()
+        self._damaged: set[str] = set()
+        """The files that were deleted because they were wrong, and are not back yet."""
+        self._whole: list[CheckpointId] = []
+        """The run's checkpoints of which the members that are present have every file, the newest first."""
+        self._fallback: CheckpointId | None = None
+        """The newest of them that has not diverged, while the newest checkpoint is not whole."""
+        self._fallback_since = math.inf
+        self.copies: tuple[CheckpointId, tuple[int, ...]] | None = None
+        """The newest checkpoint, and for each stage how many people who are present have it."""
 
     def handle(self, event: object) -> None:
         """Take any event of the participant."""
@@ -100,11 +122,20 @@ class KeepingDriver:
                     chunks = _Chunks(source if isinstance(source, bytes) else self._folder.path / source)
                     answer = StateChunk(request.part, 0, request.chunk, request.name)
                     self._send(to, answer, ChunkOf(chunks, request.chunk))
+                    if isinstance(source, str) and not request.chunk:
+                        self._verify_asked(source)
                 case StoreFile():
                     self._arrived.append(effect)
                     self.wake()
                 case effects.Notify(news):
                     self._report(news)
+
+    def _verify_asked(self, path: str) -> None:
+        now = self._now()
+        self._asked_at = {one: at for one, at in self._asked_at.items() if now < at + ASKED_S}
+        if path not in self._asked_at:
+            self._asked_at[path] = now
+            self._doubted.add(path)
 
     def wake(self) -> None:
         """Look at the folder now, because something was written into it."""
@@ -128,61 +159,109 @@ class KeepingDriver:
         best = context.best.checkpoint if context.best else None
         run = RunState(max(named, default=None), self._may_exist, tuple(self._needed), best)
         arrived, self._arrived = self._arrived, []
+        folder.doubt(self._due_for_verification())
         problem = await asyncio.to_thread(self._work, arrived, named, run)
+        self._fallback_since = min(self._fallback_since, self._now()) if self._fallback else math.inf
         if problem:
             self._full_until = self._now() + FULL_S
             if problem != self._problem:
                 self._report(CopiesNotKept(self._name, problem))
         self._problem = problem or (self._problem if self._lacked or self._now() < self._full_until else "")
         while folder.damaged:
+            self._damaged.add(folder.damaged[-1])
             self._report(CopyDamaged(folder.damaged.pop(), (self._name,)))
-        state = dict(folder.files), bool(self._problem), run.newest, run.needed, context.step_id
+        if self._damaged:
+            kept = tuple(id.folder for id in folder.manifests)
+            self._damaged = {path for path in self._damaged - folder.files.keys() if path.startswith(kept)}
+        run = replace(run, whole=next(iter(self._whole), None), damaged=frozenset(self._damaged))
+        state = dict(folder.files), bool(self._problem), run.newest, run.whole, run.needed, context.step_id
         if arrived or state != self._told:
             self._told = state
             self.handle(Scanned(*state[:2], run, tuple(one.path for one in arrived)))
 
+    def _due_for_verification(self) -> Collection[str]:
+        files, due = self._folder.files, self._doubted
+        self._doubted = set()
+        waited_s = self._now() - self._verified_at
+        if waited_s < VERIFY_S or waited_s < sum(blob.size for blob in files.values()) / VERIFY_BYTES_PER_S:
+            return due
+        self._verified_at = self._now()
+        return files.keys()
+
     def _may_exist(self, id: CheckpointId) -> bool:
         resumed = self._rules.resumed
-        return id <= resumed if resumed is not None else self._context.may_exist((id.timeline, id.commit))
+        if resumed is not None and (id <= resumed or not self._continues):
+            return id <= resumed
+        return self._context.may_exist((id.timeline, id.commit))
 
     def _work(self, arrived: Sequence[StoreFile], named: dict[CheckpointId, str], run: RunState) -> str:
         """Write, delete and verify, in a thread. Return why the disk does not take something, if so."""
         folder, problem = self._folder, ""
         for one in arrived:
             try:
-                self._add(one, run)
+                self._add(one, named, run)
             except (StoreError, OSError) as error:
                 problem, self._lacked = str(error).rstrip("."), len(one.data)
         try:
             folder.scan(named)
             folders = {path.partition("/")[0] for path in folder.files}
-            is_here = run.newest is not None and run.newest.manifest in folder.files
-            if self._tidied != (state := (run.newest, is_here, folders, self._lacked)):
+            self._count_copies(run)
+            if self._tidied != (state := (run.newest, self._whole, folders, self._lacked)):
                 self._tidied = state
-                self._tidy(run, is_short=folder.room() <= self._lacked)
+                self._tidy(named, run, is_short=folder.room() <= self._lacked)
+                older = [] if run.newest in self._whole else self._whole
+                self._fallback = next((id for id in folder.good() if id in older), None) if older else None
             if self._lacked and folder.room() > self._lacked:
                 self._lacked = 0
         except (StoreError, OSError) as error:
             problem = str(error).rstrip(".")
         return problem
 
-    def _add(self, one: StoreFile, run: RunState) -> None:
+    def _add(self, one: StoreFile, named: Collection[CheckpointId], run: RunState) -> None:
         """The quota does not keep a member from loading its own stage, nor from taking a proof or a request."""
         place, folder = place_of(one.path), self._folder
         assert place is not None
         if len(one.data) > folder.room():
-            self._tidy(run, is_short=True)
+            self._count_copies(run)
+            self._tidy(named, run, is_short=True)
         is_small = place.kind is not Kind.DATA and len(one.data) < folder.room() + (64 << 20)
         folder.add(one.path, one.data, within_quota=not (is_small or (place.checkpoint, place.stage) in run.needed))
 
-    def _tidy(self, run: RunState, *, is_short: bool) -> None:
-        """A member that is short of room keeps the data of the newest complete checkpoint only."""
-        rules, disks = self._rules, list(self._keeper.disks.values())
-        policy = RetentionPolicy(rules.keep_last, rules.keep_every_n, rules.keep_hours * 3600.0)
-        provable = set(last_before_gap(self._folder.store, self._context.setup.run_id))
-        self._folder.tidy(policy, run.newest, provable | live_checkpoints(disks, run, rules))
-        if is_short and run.newest is not None:
-            self._folder.drop_data(run.newest, provable | live_checkpoints(disks, run, replace(rules, keep_last=1)))
+    def _disks(self) -> list[Disk]:
+        """Return those of the members that are present. This member's is as new as its last scan."""
+        disks, me = dict(self._keeper.disks), self._context.me.peer_id
+        if disks[me].files != self._folder.files:
+            disks[me] = replace(disks[me], files=dict(self._folder.files))
+        return list(disks.values())
+
+    def _count_copies(self, run: RunState) -> None:
+        disks, newest = self._disks(), run.newest
+        settled = {id: one for id, one in self._folder.manifests.items() if newest and id <= newest}
+        copies = {id: stage_copies(one, disks) for id, one in settled.items() if run.may_exist(id)}
+        self._whole = sorted((id for id in copies if all(copies[id])), reverse=True)
+        self.copies = (newest, copies[newest]) if newest is not None and newest in copies else None
+
+    def _tidy(self, named: Collection[CheckpointId], run: RunState, *, is_short: bool) -> None:
+        """A member that is short of room keeps the data of the newest whole checkpoint only."""
+        rules, folder, disks = self._rules, self._folder, self._disks()
+        run = replace(run, whole=next(iter(self._whole), None))
+        provable = set(last_before_gap(folder.store, self._context.setup.run_id))
+        spared = Spared(run.whole, provable | live_checkpoints(disks, run, rules), rules.first_timeline, rules.resumed)
+        folder.drop_attempts(spared, {*named, *filter(run.may_exist, checkpoints_with(Kind.MANIFEST, disks))})
+        folder.tidy(RetentionPolicy(rules.keep_last, rules.keep_every_n, rules.keep_hours * 3600.0), spared)
+        if is_short:
+            fewest = live_checkpoints(disks, run, replace(rules, keep_last=1))
+            folder.drop_data(replace(spared, live=provable | fewest))
+
+    def is_given_up(self, id: CheckpointId) -> bool:
+        """Whether the run should return to an older checkpoint, because files of this one have long been missing."""
+        fallback, context = self._fallback, self._context
+        if fallback is None or id <= fallback:
+            return False
+        decision = context.decision
+        expected = (peer for peer in decision.assignments if not decision.is_barred(peer))
+        patience_s = ALL_HERE_S if all(peer in self._keeper.disks for peer in expected) else REPAIR_S
+        return self._now() >= self._fallback_since + patience_s
 
     # Waiting for copies
 

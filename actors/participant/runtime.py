@@ -527,4 +527,4 @@ class ParticipantRuntime:
 
     def status(self) -> MeshStatus:
         """Return the state of the whole run as this participant sees it."""
-        return describe_run(self, self.protocol)
+        return describe_run(self, self.protocol, self.keeping.copies if self.keeping is not None else None)

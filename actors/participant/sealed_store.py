@@ -192,7 +192,10 @@ class SealedStore:
             self.tell(answer)
 
     async def _is_copied(self, store: Store, id: CheckpointId, named: str, is_awaited: Callable[[], bool]) -> bool:
-        """Fetch this stage's files from the members that keep them. Return False if the protocol is to ask again."""
+        """Fetch this stage's files from the members that keep them. Return False if the protocol is to ask again.
+
+        Raises CheckpointError if nobody has them, and an older checkpoint is whole.
+        """
         if (keeping := self.keeping) is None:
             return True
         stage, clock = self.context.me.stage, asyncio.get_running_loop().time
@@ -206,6 +209,8 @@ class SealedStore:
                         stages = (await asyncio.to_thread(load_named_manifest, store, id, named)).stages
                         paths += [f"{id.stage(one.stage)}/{part.index_file}" for one in stages for part in one.parts]
                         paths += [path for part in stages[stage].parts for path in data_files(id, stage, part)]
+                if id != self.spec.checkpoint.resumed and keeping.is_given_up(id) and not keeping.is_offered(paths):
+                    raise CheckpointError(f"no member that is present has a good copy of stage {stage} of {id.folder}.")
                 if not is_told and clock() - began > QUIET_S and not keeping.is_offered(paths):
                     is_told = True
                     self.report(KeepersAwaited(self.spec.name, id.commit, stage))

@@ -24,6 +24,7 @@ from actors.steps.core.stage_assignment import without_stand_in
 from actors.steps.core.step_state import StepContext
 from actors.steps.protocol import StepProtocol
 from actors.transport.wire.values import LinkState
+from checkpoint.format.names import CheckpointId
 from sharding.plan.partition import StageSpec, partition, share, stage_parameters
 
 MAX_EVENTS_SHOWN = 20
@@ -49,8 +50,10 @@ class DescribedRuntime(Protocol):
         """Return how far the run is here."""
 
 
-def describe_run(runtime: DescribedRuntime, protocol: StepProtocol | None) -> MeshStatus:
-    """Return the state of the whole run; `protocol` is None before the run has begun."""
+def describe_run(
+    runtime: DescribedRuntime, protocol: StepProtocol | None, kept: tuple[CheckpointId, tuple[int, ...]] | None = None
+) -> MeshStatus:
+    """Return the state of the whole run; `protocol` is None before it has begun. `kept`: `KeepingDriver.copies`."""
     spec = runtime.spec
     core = runtime.gossip.core
     changes = protocol.context.proofs.view_changes if protocol else ()
@@ -108,6 +111,8 @@ def describe_run(runtime: DescribedRuntime, protocol: StepProtocol | None) -> Me
         checkpoint=None if saved == NO_CHECKPOINT else saved,
         level=protocol.context.decision.level if protocol and protocol.started else 0,
         member_levels=_levels(protocol.context) if protocol else {},
+        copies=kept[1] if kept else (),
+        copies_commit=kept[0].commit if kept else 0,
     )
 
 

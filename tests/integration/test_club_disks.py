@@ -9,12 +9,15 @@ import stat
 from dataclasses import replace
 
 import pytest
+from rich.console import Console
 
+from actors.participant import keeping_driver
 from actors.run_events.participant import StateDropped
 from actors.steps.core.effects import Notify
 from orchestrator.simulation.runtime.club import ClubWorld, club_spec
 from orchestrator.simulation.runtime.process_loop import ProcessKilledError
 from orchestrator.simulation.trace import Trace
+from orchestrator.telemetry.terminal.mesh_map import render_status
 from tests.effort import by_effort
 
 pytestmark = pytest.mark.slow
@@ -127,3 +130,64 @@ def test_sites_with_different_stores_say_so_before_the_first_step(tmp_path):
         world.may_end = True
         world.until(lambda: all(home.runtime and home.runtime.failure for home in world.up()), 60)
         assert "do not see the same checkpoint.url" in world.up()[0].runtime.failure and world.step == 0
+
+
+def whole(world):
+    return [one.id.commit for one in world.checkpoints() if world.copies(one)]
+
+
+def flip_a_bit(path):
+    data = bytearray(path.read_bytes())
+    data[len(data) // 2] ^= 1
+    path.write_bytes(data)
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+def test_the_club_goes_on_from_restored_folders_that_alone_have_a_whole_checkpoint(is_full):
+    """It is older than all that the newest decision names."""
+    with club() as world:
+        lost = list(world.homes.values())[:2]
+        world.until(lambda: saved(world) and world.step > 2, 300)
+        copies = [world.back_up(home) for home in lost]
+        world.until(lambda: saved(world) >= 12 and world.step > 12, 300)
+        for home, copy in zip(lost, copies, strict=True):
+            world.restore(home, copy)
+            home.spec = replace(home.spec, limits=replace(home.spec.limits, disk_gb=1e-9 * is_full))
+        assert whole(world) == [2]
+        for home in lost:
+            world.switch_on(home)
+        world.run(30)
+        assert whole(world) == [2]
+        world.until(lambda: world.step == 3, 300, "a step after the restored checkpoint")
+        assert world.newest.rollbacks[-1][1] == 2
+
+
+def test_the_club_returns_to_an_older_checkpoint_if_the_last_copy_of_a_stage_is_damaged():
+    with club() as world:
+        world.until(lambda: saved(world) == 4 and world.step > 4, 300)
+        world.wipe(world.named("s1r0"))
+        (path,) = world.folder.glob("*/kept.checkpoints/t0000-c0000000004/stage-0001/*-00000.distcp")
+        flip_a_bit(path)
+        world.arrive("new", mesh=replace(world.spec.mesh, stage=1))
+        world.until(lambda: not path.exists(), 120, "a verification because of the newcomer's request")
+        world.until(lambda: any(one.runtime.status().copies[1:2] == (0,) for one in world.up()), 30, "the status")
+        world.until(lambda: world.step == 3, 900, "a step after the older checkpoint")
+        assert world.newest.rollbacks[-1][1] == 2
+
+
+def test_keepers_find_and_repair_damage_in_files_that_nobody_asks_for(monkeypatch):
+    monkeypatch.setattr(keeping_driver, "VERIFY_S", 60.0)
+    with club() as world:
+        world.until(lambda: saved(world) == 4 and world.step > 4, 300)
+        home = world.named("s0r0")
+        world.shut_down(next(one for one in world.up() if not list(one.folder.rglob("stage-0000/*.distcp"))))
+        good = {path: path.read_bytes() for path in home.folder.rglob("t0000-c0000000002/stage-0000/*")}
+        for path in good:
+            flip_a_bit(path)
+        world.until(lambda: all(one.exists() and one.read_bytes() == good[one] for one in good), 120, "the repair")
+        assert len(good) > 1 and "damaged" in said(home)
+        status = home.runtime.status()
+        assert sorted(status.copies) == [1, 1, 2]
+        console = Console(width=200, record=True)
+        console.print(render_status(status))
+        assert f"checkpoint {saved(world)} with the people who are here: stage 0: 2, " in console.export_text()

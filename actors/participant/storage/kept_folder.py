@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import time
 from collections.abc import Collection, Iterator, Mapping
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from actors.keeping.listing import MAX_FILE_BYTES, Blob, Kind, Place, place_of
-from checkpoint.catalog import CheckpointState, checkpoint_ids, inspect
+from checkpoint.catalog import CheckpointState, catalog, checkpoint_ids
 from checkpoint.format.errors import StoreError
 from checkpoint.format.hashing import block_digests
 from checkpoint.format.manifest import Manifest, parse_manifest
@@ -21,6 +22,24 @@ from checkpoint.storage.store import Store
 
 SCAN_BYTES = 512 << 20
 """The data that one scan verifies. After a restart, small files are thus listed long before all data is read."""
+
+
+@dataclass(frozen=True)
+class Spared:
+    """What a member knows when it makes room. `KeptFolder.replaced` turns that into what it may delete."""
+
+    whole: CheckpointId | None
+    """The newest checkpoint of the run of which the members that are present have every file."""
+    live: Collection[CheckpointId]
+    """The checkpoints that stay in any case."""
+    first_timeline: int = 0
+    """Of the run. Checkpoints of earlier timelines were written by other runs."""
+    resumed: CheckpointId | None = None
+    """The checkpoint with which the run has begun."""
+
+    def continues(self, id: CheckpointId) -> bool:
+        """Whether a checkpoint is the run's own, or one that has led to its beginning."""
+        return id.timeline >= self.first_timeline or (self.resumed is not None and id <= self.resumed)
 
 
 class KeptFolder:
@@ -42,26 +61,73 @@ class KeptFolder:
         self._scanned: object = None
         """What the last scan has found, if it left nothing to do."""
         self._index: tuple[Blob, PartIndex] | None = None
+        self._doubted: set[str] = set()
+        """The listed files that are to be read again."""
+
+    @property
+    def manifests(self) -> dict[CheckpointId, Manifest]:
+        """The manifests that the last scan has verified."""
+        return {id: one for id, (one, _) in self._manifests.items() if id.manifest in self.files}
+
+    def doubt(self, paths: Collection[str]) -> None:
+        """Let the next scans read these files again, and delete those that have changed."""
+        self._doubted |= self.files.keys() & paths
 
     def scan(self, named: Mapping[CheckpointId, str]) -> None:
-        """Verify new files. `named` has the hashes of the run's own manifests, which overrule what is on the disk."""
+        """Verify new files and doubted ones. `named` has the hashes of the run's manifests, which overrule the disk."""
+        budget = self._verify_again(SCAN_BYTES)
         state = set(self._paths()), dict(named)
         if state == self._scanned:
             return
         found = {path: place for path in state[0] if (place := place_of(path)) is not None}
         self.files = {path: blob for path, blob in self.files.items() if path in found}
-        budget = SCAN_BYTES
-        for path in sorted(sorted(found.keys() - self.files.keys(), reverse=True), key=lambda one: found[one].kind):
-            place = found[path]
-            if budget > 0 and (place.kind is not Kind.DATA or f"{place.part}.index.json" in self.files):
-                with contextlib.suppress(FileNotFoundError):
-                    data = (self.path / path).read_bytes()
-                    budget -= len(data)
-                    self._note(path, place, data)
+        new = sorted(sorted(found.keys() - self.files.keys(), reverse=True), key=lambda one: found[one].kind)
+        budget = self._verify_new({path: found[path] for path in new if found[path].kind is not Kind.DATA}, budget)
         self._manifests = {id: one for id, one in self._manifests.items() if id.manifest in self.files}
-        for id in named.keys() & self._manifests.keys():
-            self._follow(*self._manifests[id], named[id])
+        for id, (manifest, digest) in self._manifests.items():
+            if id in named or (named and id < max(named)):
+                self._follow(manifest, digest, named.get(id, digest))
+        data = [path for path in new if found[path].kind is Kind.DATA]
+        self._verify_new({path: found[path] for path in data if f"{found[path].part}.index.json" in self.files}, budget)
         self._scanned = state if found.keys() == self.files.keys() else None
+
+    def _verify_new(self, places: Mapping[str, Place], budget: int) -> int:
+        """Verify files until they exceed a budget of bytes, and return what is left of it."""
+        for path, place in places.items():
+            if budget > 0 and (data := self._read(path)) is not None:
+                budget -= len(data)
+                self._note(path, place, data)
+        return budget
+
+    def _verify_again(self, budget: int) -> int:
+        """Verify doubted files until they exceed a budget of bytes, and return what is left of it."""
+        while self._doubted and budget > 0:
+            self._doubted.remove(path := max(self._doubted))
+            if path in self.files and (data := self._read(path)) is not None:
+                budget -= len(data)
+                if Blob.of(data) != self.files[path]:  # it is judged like a new one: a part may be written again
+                    self._judge_again(path)
+        return budget
+
+    def _judge_again(self, path: str) -> None:
+        place = place_of(path)
+        if place is not None and place.kind in (Kind.DATA, Kind.INDEX, Kind.MANIFEST):
+            del self.files[path]
+        else:
+            self._discard(path)
+        self._scanned = None
+
+    def _read(self, path: str) -> bytes | None:
+        """Return a file's content; None if it is gone. One with a bad sector is deleted, so that it is fetched anew."""
+        try:
+            return (self.path / path).read_bytes()
+        except FileNotFoundError:
+            return None
+        except OSError as error:
+            if error.errno != errno.EIO:
+                raise
+            self._discard(path)
+            return None
 
     def _paths(self) -> Iterator[str]:
         """Yield what `os.walk` would find, without its further system call for each folder."""
@@ -85,7 +151,8 @@ class KeptFolder:
                 manifest = parse_manifest(data)
                 self._manifests[place.checkpoint] = replace(manifest, id=place.checkpoint), manifest.digest
         except (ValueError, IndexError):
-            self._discard(path)
+            if place.kind is not Kind.DATA or f"{place.part}.index.json" not in self._wrong_indexes(place.checkpoint):
+                self._discard(path)
         else:
             if len(data) <= MAX_FILE_BYTES:
                 self.files[path] = Blob.of(data)
@@ -104,13 +171,18 @@ class KeptFolder:
             self.store.delete([manifest.id.manifest])
             del self.files[manifest.id.manifest]
             return
-        for stage in manifest.stages:
-            for part in stage.parts:
-                path = f"{manifest.id.stage(stage.stage)}/{part.index_file}"
-                if path in self.files and self.files[path].digest.hex() != part.index.digest:
-                    self._discard(path)
-                    stem = path.removesuffix(".index.json")
-                    self.files = {name: blob for name, blob in self.files.items() if not name.startswith(stem)}
+        for path in self._wrong_indexes(manifest.id):
+            self._discard(path)
+            stem = path.removesuffix(".index.json")
+            self.files = {name: blob for name, blob in self.files.items() if not name.startswith(stem)}
+
+    def _wrong_indexes(self, id: CheckpointId | None) -> list[str]:
+        """Return the indexes that contradict their manifest. Good data must not be deleted because of such a one."""
+        if id is None or id not in self._manifests:
+            return []
+        stages = self._manifests[id][0].stages
+        named = {f"{id.stage(one.stage)}/{part.index_file}": part.index.digest for one in stages for part in one.parts}
+        return [path for path, one in named.items() if path in self.files and self.files[path].digest.hex() != one]
 
     def _discard(self, path: str) -> None:
         self.store.delete([path])
@@ -131,20 +203,49 @@ class KeptFolder:
         self._scanned = None
         self.store.create(path, data)
 
-    def tidy(self, policy: RetentionPolicy, newest: CheckpointId | None, live: Collection[CheckpointId]) -> None:
-        """Delete abandoned checkpoints. Delete old ones, too, if the `newest` of the run is complete here."""
-        ids = checkpoint_ids(self.store)
-        for id in ids:
-            if id not in live and live and id < max(live) and not self.store.exists(id.manifest):
-                self.store.delete_folder(id.folder)
-        if newest is not None and inspect(self.store, newest).state is CheckpointState.GOOD:
-            clean_up(self.store, policy, time.time(), busy={*live, *(id for id in ids if id >= newest)})
+    # Making room
 
-    def drop_data(self, newest: CheckpointId, live: Collection[CheckpointId]) -> None:
-        """Delete the data files of the checkpoints before the `newest` that are not `live`."""
+    def replaced(self, spared: Spared) -> set[CheckpointId]:
+        """Return the checkpoints whose data may be deleted: a newer one of the same lineage is whole on the disks.
+
+        A manifest alone replaces nothing, since the disks that had its data may be lost.
+        """
+        older = (id for id in checkpoint_ids(self.store) if spared.whole is not None and id < spared.whole)
+        return {id for id in older if spared.continues(id) and id not in spared.live}
+
+    def good(self) -> list[CheckpointId]:
+        """Return the checkpoints that have all their small files here and have not diverged, the newest first."""
+        return [one.id for one in catalog(self.store) if one.state is CheckpointState.GOOD]
+
+    def tidy(self, policy: RetentionPolicy, spared: Spared) -> None:
+        """Delete the replaced checkpoints that the policy does not keep."""
+        if replaced := self.replaced(spared):
+            for id in replaced:
+                if not self.store.exists(id.manifest):
+                    self.store.delete_folder(id.folder)
+            clean_up(self.store, policy, time.time(), busy=set(checkpoint_ids(self.store)) - replaced)
+
+    def drop_data(self, spared: Spared) -> None:
+        """Delete the data files of all replaced checkpoints, but for the last one before the training has diverged."""
+        replaced = self.replaced(spared)
+        if replaced and spared.whole is not None:
+            replaced -= set([id for id in self.good() if id <= spared.whole][:1])
         for path in list(self.files):
             place = place_of(path)
-            id = place.checkpoint if place is not None and place.kind is Kind.DATA else None
-            if id is not None and id < newest and id not in live:
+            if place is not None and place.kind is Kind.DATA and place.checkpoint in replaced:
                 self.store.delete([path])
                 del self.files[path]
+
+    def drop_attempts(self, spared: Spared, completed: Collection[CheckpointId]) -> None:
+        """Delete what the run has begun to write and has given up, so that failed attempts do not fill the disk.
+
+        Args:
+            spared: as for `replaced`.
+            completed: the checkpoints that the run has named, or of which a member that is present has a manifest.
+        """
+        if completed and spared.whole is None:  # a member that is away may have the manifest of the only whole one
+            return
+        for id in checkpoint_ids(self.store):
+            is_given_up = id not in spared.live and id not in completed and any(id < one for one in spared.live)
+            if is_given_up and id.timeline >= spared.first_timeline and not self.store.exists(id.manifest):
+                self.store.delete_folder(id.folder)

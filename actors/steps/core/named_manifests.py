@@ -12,8 +12,9 @@ HASH_BYTES = 32
 
 
 def known_manifests(context: StepContext) -> dict[tuple[int, int], bytes]:
-    """Return (timeline, commit) -> hash: what the newest decision names, and what members have announced."""
-    known = context.saved.manifests | {(timeline, commit): one for timeline, commit, one in context.decision.manifests}
+    """Return (timeline, commit) -> hash: what the newest decision names, and what members have announced or keep."""
+    named = {(timeline, commit): one for timeline, commit, one in context.decision.manifests}
+    known = context.saved.older_manifests | context.saved.manifests | named
     return {place: known[place] for place in sorted(known) if context.may_exist(place)}
 
 

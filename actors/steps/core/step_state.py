@@ -186,6 +186,8 @@ class SavedStates:
     """When that was."""
     manifests: dict[tuple[int, int], bytes] = field(default_factory=dict)
     """The newest sealed checkpoints that members have announced -> hash of the manifest."""
+    older_manifests: dict[tuple[int, int], bytes] = field(default_factory=dict, kw_only=True)
+    """Those before them that this member keeps in its own folder. A rollback can name one of them again."""
     validated: tuple[int, float] = field(default=(-1, math.inf), kw_only=True)
     """The `step_id` and the loss of the newest validation that the leader has told of."""
     announced: tuple[int, int] = field(default=NO_CHECKPOINT, kw_only=True)

@@ -608,6 +608,9 @@ class CheckpointSaver(Part):
             claimed = set(event.manifests if is_own else self._claimed.values())
             for timeline, commit, manifest in sorted(set(event.manifests) & claimed):
                 note_manifest(context, (timeline, commit), manifest)
+            if is_own:  # decisions name only the last few, of which none may be whole
+                oldest = min(context.saved.manifests, default=NO_CHECKPOINT)
+                context.saved.older_manifests = {one[:2]: one[2] for one in event.manifests if one[:2] < oldest}
             found = tuple(place for place, one in known_manifests(context).items() if (*place, one) in event.manifests)
         context.saved.listed_at = context.now
         context.saved.listed_checkpoints = tuple(place for place in found if context.may_exist(place))

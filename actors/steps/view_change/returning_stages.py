@@ -57,6 +57,8 @@ class ReturningStages(LostStageWatch):
             failures = (one.unusable_checkpoints.get(f"{source[0]}/{source[1]}") for one in reports.reports.values())
             if not any(one and one.damaged for one in failures):  # members keep trying a store that fails
                 return False
+            if context.setup.checkpoint.keepers and context.saved.listed_at < self._since:
+                return False  # only a new listing shows which older checkpoint is whole
         other = checkpoint_rollback(context, reports, queue, lost)
         return isinstance(other, NoRollback) or other.step <= rollback.step
 

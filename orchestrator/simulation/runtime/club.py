@@ -192,6 +192,18 @@ class ClubWorld(RuntimeWorld):
         home.gone = True
         shutil.rmtree(home.folder)
 
+    def back_up(self, home: Home) -> Path:
+        """Copy a home's state folder, and return the copy."""
+        copy = self.folder / "backups" / f"{home.name}-{self.now:.3f}"
+        shutil.copytree(home.folder, copy)
+        return copy
+
+    def restore(self, home: Home, copy: Path) -> None:
+        """Switch a home off, and replace its state folder by a copy."""
+        self.wipe(home)
+        shutil.copytree(copy, home.folder)
+        self.invariants.not_saved(home.peer)  # its vote may be older than what it has sent
+
     def checkpoints(self) -> list[Manifest]:
         """Return those that any home has a manifest of, the newest first."""
         entries = (one for home in self.homes.values() for one in catalog(self.store(home)))

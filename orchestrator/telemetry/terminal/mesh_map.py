@@ -107,7 +107,7 @@ def render_status(status: MeshStatus) -> RenderableType:
     if status.without_stand_in:
         stages = _first([str(stage) for stage in status.without_stand_in])
         parts.append(Text(f"because of the share limit, only a newcomer could take over stage {stages}", "dim"))
-    parts += device_lines(status)
+    parts += [*_copies(status), *device_lines(status)]
     other = sorted(member.name for member in status.participants if not member.data_ok)
     if other:
         names = ", ".join(shorten(name, 40) for name in other)
@@ -127,6 +127,16 @@ def render_status(status: MeshStatus) -> RenderableType:
     if status.events:
         parts += [Text(), *_events(status)]
     return Group(*parts)
+
+
+def _copies(status: MeshStatus) -> list[Text]:
+    """Return the line that says how many people have each stage of the newest checkpoint, if members keep it."""
+    if not status.copies:
+        return []
+    fewest = min(status.copies)
+    counts = ", ".join(f"stage {stage}: {copies}" for stage, copies in enumerate(status.copies))
+    line = f"copies of checkpoint {status.copies_commit} with the people who are here: {counts}"
+    return [Text(line, "dim" if fewest > 1 else "yellow" if fewest else "bold red")]
 
 
 def _without_usual_refusals(status: MeshStatus) -> MeshStatus:
