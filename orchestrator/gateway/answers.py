@@ -18,14 +18,15 @@ from actors.serving.requests import (
     ServingState,
     Update,
 )
+from orchestrator.export.text_stream import TextDecoder
 from orchestrator.gateway.answer_parts import AnswerParts
-from orchestrator.gateway.answer_text import AnswerText
+from orchestrator.gateway.answer_text import StopStrings
 from orchestrator.gateway.bodies import MAX_CHOICES, Body, ChatBody, CompletionBody
 from orchestrator.gateway.chat_formats import ChatFormat
 from orchestrator.gateway.conversations import conversation_ids
 from orchestrator.gateway.errors import ApiError
 from orchestrator.gateway.logprobs import ScoredToken
-from orchestrator.gateway.schemas import grammar_of
+from orchestrator.gateway.schemas import grammar_of, pushes_into_reasoning, with_reasoning
 from orchestrator.gateway.tool_calls import ToolCall
 from orchestrator.gateway.vocabulary import Vocabulary
 from sharding.generation.batch import SEEDS as SEEDS
@@ -33,6 +34,8 @@ from sharding.generation.batch import Score, seed_of
 
 COMPLETION_TOKENS, CHAT_TOKENS = 16, 1024
 """Of an answer, unless the client says. The first is OpenAI's."""
+SPACE_TOKENS = 2
+"""So many tokens of space may precede the mark that opens the reasoning."""
 
 
 @dataclass(frozen=True)
@@ -163,9 +166,13 @@ async def _choice(
     model: ServedModel, vocabulary: Vocabulary, body: Body, request: Request, index: int
 ) -> AsyncGenerator[Piece, None]:
     writer = _Writer(vocabulary, body, request, index)
+    cached = request.max_tokens + len(request.prompt)
+    if pushes_into_reasoning(body, request.grammar):
+        reasons, cached = await _begins_to_reason(model, vocabulary, request)
+        request = replace(request, grammar=with_reasoning(request.grammar, reasons=reasons))
     async with aclosing(model.generate(request)) as updates:
         async for update in updates:
-            piece = writer.piece(update)
+            piece = writer.piece(update if update.cached_tokens <= cached else replace(update, cached_tokens=cached))
             if piece.finish is not None:
                 break
             yield piece
@@ -174,50 +181,91 @@ async def _choice(
     yield piece  # after the stages were told, so that they do not go on while a client is slow
 
 
+async def _begins_to_reason(model: ServedModel, vocabulary: Vocabulary, request: Request) -> tuple[bool, int]:
+    """Let the model begin without its grammar. Return whether it opens its reasoning, and the cached tokens.
+
+    The same seed draws the same tokens later, and the stages keep the prompt's cache for the answer itself.
+    """
+    assert vocabulary.form.reasoning is not None
+    opener = vocabulary.form.reasoning.opener
+    most = min(request.max_tokens, len(vocabulary.tokenizer.encode_with_offsets(opener)[0]) + SPACE_TOKENS)
+    free = replace(request, grammar=b"", max_tokens=most, score_from=0, alternatives=0)
+    async with aclosing(model.generate(free)) as stream:
+        updates = [update async for update in stream]
+    text = vocabulary.decode_with_marks([token for update in updates for token in update.ids])
+    return text.lstrip().startswith(opener), sum(update.cached_tokens for update in updates)
+
+
 class _Writer:
     """Turns the updates of one choice into its pieces."""
 
     def __init__(self, vocabulary: Vocabulary, body: Body, request: Request, index: int) -> None:
-        self._vocabulary, self._body, self._request, self._index = vocabulary, body, request, index
-        self._echo, self._echoed_ids = "", tuple[int, ...]()
+        self._vocabulary = vocabulary
+        self._body = body
+        self._request = request
+        self._index = index
+        self._echo = ""
+        self._echoed_ids: tuple[int, ...] = ()
+        special = vocabulary.special_ids if body.stop else {}
         if isinstance(body, ChatBody):
-            form, is_reasoning = vocabulary.form, vocabulary.opens_reasoning(request.prompt)
+            form = vocabulary.form
             tools = {tool.name: tool.parameters for tool in body.callable_tools(has_tools=form.has_tools)}
-            self._text = AnswerText(
-                vocabulary.decode_with_marks, body.stop, request.prompt * body.continue_final_message
+            hidden = {name: token for name, token in special.items() if name not in vocabulary.mark_ids}
+            self._stops = StopStrings(body.stop, hidden)
+            self._decoder = TextDecoder(vocabulary.decode_with_marks, request.prompt * body.continue_final_message)
+            self._parts = AnswerParts(
+                form,
+                tools,
+                is_reasoning=vocabulary.opens_reasoning(request.prompt),
+                is_parallel=body.parallel_tool_calls,
+                stops=self._stops,
             )
-            self._parts = AnswerParts(form, tools, is_reasoning=is_reasoning, is_parallel=body.parallel_tool_calls)
             return
         decode = vocabulary.tokenizer.decode
-        before = request.prompt if isinstance(body, CompletionBody) else ()
-        self._text, self._parts = AnswerText(decode, body.stop, before), AnswerParts(ChatFormat(), {})
+        self._stops = StopStrings(body.stop, special)
+        self._decoder = TextDecoder(decode, request.prompt if isinstance(body, CompletionBody) else ())
+        self._parts = AnswerParts(ChatFormat(), {}, stops=self._stops)
         if isinstance(body, CompletionBody) and body.echo:
             prompt = body.prompt[index // body.n]
-            self._echo, self._echoed_ids = prompt if isinstance(prompt, str) else decode(prompt), request.prompt
+            self._echo = prompt if isinstance(prompt, str) else decode(prompt)
+            self._echoed_ids = request.prompt
 
     def piece(self, update: Update) -> Piece:
-        text, written, ids = self._text, self._echo, list[int]()
+        ids = []
+        found = []
         for token in () if self._body.limit == 0 else update.ids:
-            if not text.is_stopped:
+            if not self._parts.is_complete:
                 ids.append(token)
-                written += text.add(token)
+                found.append(self._parts.add(self._decoder.add(token) + self._stops.stand_ins.get(token, "")))
         if update.finish is not None:
-            written += text.rest()
-        parts = self._parts.add(written, is_last=text.is_stopped or update.finish is not None)
-        finish = Finish.STOP if text.is_stopped or self._parts.is_complete else update.finish
+            found.append(self._parts.add(self._decoder.rest(), is_last=True, is_cut=update.finish is Finish.LENGTH))
+        finish = Finish.STOP if self._parts.is_complete else update.finish
         if finish is Finish.STOP and self._parts.has_called:
             finish = Finish.TOOL_CALLS
-        scored = self._scored(ids, update.scores) if self._request.score_from else ()
-        self._echo, self._echoed_ids, route = "", (), tuple(hop.name for hop in update.route)
-        more = parts.reasoning, parts.calls, scored, update.cached_tokens
-        return Piece(self._index, parts.content, tuple(ids), route, update.commit, finish, *more)
+        piece = Piece(
+            self._index,
+            self._echo + "".join(parts.content for parts in found),
+            tuple(ids),
+            tuple(hop.name for hop in update.route),
+            update.commit,
+            finish,
+            "".join(parts.reasoning for parts in found),
+            tuple(call for parts in found for call in parts.calls),
+            self._scored(ids, update.scores) if self._request.score_from else (),
+            update.cached_tokens,
+        )
+        self._echo = ""
+        self._echoed_ids = ()
+        return piece
 
     def _scored(self, ids: Sequence[int], scores: Sequence[Score]) -> tuple[ScoredToken, ...]:
         text_of = self._vocabulary.token_text
         scored = [ScoredToken(text_of(token)) for token in self._echoed_ids[:1]]
         for token, score in zip((*self._echoed_ids[1:], *ids), scores, strict=False):
             alternatives = tuple((text_of(other), logprob) for other, logprob in score.alternatives)
-            scored.append(ScoredToken(text_of(token), score.logprob, score.is_likeliest, alternatives))
+            listed = (token, *(other for other, _ in score.alternatives)) if isinstance(self._body, ChatBody) else ()
+            raw = tuple(map(self._vocabulary.token_bytes, listed))
+            scored.append(ScoredToken(text_of(token), score.logprob, score.is_likeliest, alternatives, raw))
         return tuple(scored)
 
 

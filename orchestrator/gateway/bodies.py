@@ -22,7 +22,7 @@ from pydantic import (
 
 from actors.serving.requests import MAX_ALTERNATIVES, MAX_BIASES, MAX_END_IDS
 from orchestrator.gateway.errors import ApiError
-from orchestrator.gateway.foreign_fields import translated
+from orchestrator.gateway.foreign_fields import as_sent, translated
 
 MAX_CHOICES = 64
 """Answers to one request: prompts times `n`."""
@@ -115,6 +115,8 @@ class Body(_Fields):
     repeat_last_n: Annotated[Integer, Field(ge=-1, lt=1 << 31)] = -1
     stop_token_ids: Annotated[list[Count], Field(max_length=MAX_END_IDS // 2)] = []
     structured_outputs: StructuredOutputs = StructuredOutputs()
+    constraint_field: str = "response_format"
+    """The name under which the client has sent `structured_outputs`, for messages."""
     cache_prompt: bool = True
     cache_salt: Annotated[str, Field(max_length=256)] = ""
     max_drafts: Count | None = None
@@ -304,6 +306,7 @@ def read_body(kind: type[B], content: bytes) -> B:
         first = error.errors(include_input=False)[0]
         path = [part for part in first["loc"] if "[" not in str(part)]  # without the members of a union
         field = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in path).lstrip(".")[:200]
+        field = as_sent(field, given)
         if first["type"] == "missing":
             raise ApiError(f"The request has no `{field}`.", "missing_required_parameter", field) from None
         why = first["msg"].removeprefix("Value error, ")

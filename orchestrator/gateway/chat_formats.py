@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Any
 
 from orchestrator.data.errors import DataError
 from orchestrator.data.tokens.chat_template import ChatTemplate
@@ -28,6 +29,8 @@ class ReasoningFormat:
     opener: str
     closer: str
     before_answer: str = ""
+    has_headers: bool = False
+    """Whether an answer consists of messages, each with a header that names its channel and its recipient."""
 
 
 PLAIN_CALLS = CallFormat()
@@ -50,10 +53,13 @@ REASONING_FORMATS = {
     "think>": ReasoningFormat("<think>", "</think>"),
     "[THINK]": ReasoningFormat("[THINK]", "[/THINK]"),
     "<|channel|>": ReasoningFormat(
-        "<|channel|>analysis<|message|>", "<|end|><|start|>assistant", "<|channel|>final<|message|>"
+        "<|channel|>analysis<|message|>", "<|end|><|start|>assistant", "<|channel|>final<|message|>", has_headers=True
     ),
     "<|channel>": ReasoningFormat("<|channel>thought", "<channel|>"),
 }
+HEADER_MARKS = ("<|start|>", "<|channel|>", "<|constrain|>", "<|message|>")
+MESSAGE_ENDS = ("<|end|>", "<|call|>", "<|return|>")
+"""These are gpt-oss's."""
 _PROBE = {"name": "probed_tool", "description": "", "parameters": {"type": "object", "properties": {}}}
 
 
@@ -65,21 +71,42 @@ class ChatFormat:
     """Whether its template shows it the tools."""
     calls: CallFormat = PLAIN_CALLS
     reasoning: ReasoningFormat | None = None
+    has_parallel_calls: bool = True
+    """Whether its template writes all calls of an earlier message. Some write only the first, or refuse a second."""
+    has_text_beside_reasoning: bool = True
+    """Whether its template takes an earlier message that has text, reasoning and a call."""
 
     @staticmethod
     def of(template: ChatTemplate) -> ChatFormat:
         """Return the format of the model that has this template."""
-        try:
-            text = template.render([{"role": "user", "content": "?"}], tools=[{"type": "function", "function": _PROBE}])
-        except DataError:
-            text = ""
-        has_tools = "probed_tool" in text
-        calls = next((one for mark, one in CALL_FORMATS.items() if has_tools and mark in template.source), PLAIN_CALLS)
+        has_tools = "probed_tool" in _probed(template)
+        source = (template.tool_source or template.source) if has_tools else ""
+        calls = next((one for mark, one in CALL_FORMATS.items() if mark in source), PLAIN_CALLS)
         reasoning = next((one for mark, one in REASONING_FORMATS.items() if mark in template.source), None)
-        return ChatFormat(has_tools, calls, reasoning)
+        first = _probed_call("firstcall")
+        has_calls = "firstcall" in _probed(template, content="", tool_calls=[first])
+        is_parallel = "othercall" in _probed(template, content="", tool_calls=[first, _probed_call("othercall")])
+        takes_all = bool(_probed(template, content="a", thinking="b", reasoning_content="b", tool_calls=[first]))
+        return ChatFormat(has_tools, calls, reasoning, is_parallel or not has_calls, takes_all or not has_calls)
 
     @property
     def marks(self) -> str:
         """A text that has the names of all tokens which a parser must see."""
-        calls, reasoning = self.calls, vars(self.reasoning).values() if self.reasoning else ()
-        return " ".join((*calls.openers, calls.closer, calls.forced, calls.inner, *reasoning))
+        marks = [*self.calls.openers, self.calls.closer, self.calls.forced, self.calls.inner]
+        if reasoning := self.reasoning:
+            marks += [reasoning.opener, reasoning.closer, reasoning.before_answer]
+            marks += [*HEADER_MARKS, *MESSAGE_ENDS] if reasoning.has_headers else []
+        return " ".join(marks)
+
+
+def _probed_call(name: str) -> dict[str, Any]:
+    return {"id": name, "type": "function", "function": {"name": name, "arguments": {}}}
+
+
+def _probed(template: ChatTemplate, **answer: Any) -> str:
+    """Return what the template writes for a question with a tool and this answer, or nothing if it refuses."""
+    messages = [{"role": "user", "content": "?"}, *([{"role": "assistant", **answer}] if answer else [])]
+    try:
+        return template.render(messages, tools=[{"type": "function", "function": _PROBE}])
+    except DataError:
+        return ""

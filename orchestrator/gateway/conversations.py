@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import json
+from collections import deque
+from collections.abc import Iterator
 from typing import Any
 
 from orchestrator.gateway.bodies import ChatBody, EarlierCall, Turn
+from orchestrator.gateway.chat_formats import ChatFormat
 from orchestrator.gateway.errors import ApiError
 from orchestrator.gateway.vocabulary import Vocabulary
 
@@ -19,7 +22,7 @@ def conversation_ids(body: ChatBody, vocabulary: Vocabulary, context: int) -> li
     """Return the ids of the prompt. Raises ApiError."""
     has_tools = vocabulary.form.has_tools
     tools = [one.model_dump(exclude={"strict"}) for one in body.callable_tools(has_tools=has_tools)]
-    messages = list(map(_with_calls, body.messages)) if has_tools else _as_text(body.messages)
+    messages = _with_tools(body.messages, vocabulary.form) if has_tools else _as_text(body.messages)
     if tools and not has_tools:
         listed = "\n".join(json.dumps(tool, ensure_ascii=False) for tool in tools)
         messages[-1]["content"] += f"\n\n{CALL_REQUEST}\n{listed}"
@@ -63,6 +66,41 @@ def _message(turn: Turn) -> dict[str, Any]:
 def _with_calls(turn: Turn) -> dict[str, Any]:
     calls = [{"id": call.id, "type": "function", "function": _function(call)} for call in turn.tool_calls]
     return _message(turn) | ({"tool_calls": calls} if calls else {})
+
+
+def _with_tools(turns: list[Turn], form: ChatFormat) -> list[dict[str, Any]]:
+    """Bring whatever the gateway has returned into a form that the template takes."""
+    if not form.has_text_beside_reasoning:
+        turns = list(map(_with_one_text, turns))
+    return list(map(_with_calls, turns if form.has_parallel_calls else _one_call_each(turns)))
+
+
+def _with_one_text(turn: Turn) -> Turn:
+    if not (turn.tool_calls and turn.content and turn.reasoning_content):
+        return turn
+    text = f"{turn.reasoning_content}\n\n{turn.content}"
+    return turn.model_copy(update={"content": text, "reasoning_content": ""})
+
+
+def _one_call_each(turns: list[Turn]) -> Iterator[Turn]:
+    """Give each call a turn of its own, which its result follows."""
+    waiting = deque(turns)
+    while waiting:
+        turn = waiting.popleft()
+        if len(turn.tool_calls) < 2:
+            yield turn
+            continue
+        results = []
+        while waiting and waiting[0].role == "tool":
+            results.append(waiting.popleft())
+        ids = {call.id for call in turn.tool_calls}
+        for call in turn.tool_calls:
+            yield turn.model_copy(update={"tool_calls": [call]})
+            turn = turn.model_copy(update={"content": "", "reasoning_content": ""})
+            own = [at for at, one in enumerate(results) if one.tool_call_id == call.id or one.tool_call_id not in ids]
+            if own:
+                yield results.pop(own[0])
+        yield from results
 
 
 def _as_text(turns: list[Turn]) -> list[dict[str, Any]]:

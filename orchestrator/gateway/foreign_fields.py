@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from typing import Any
 
 from orchestrator.gateway.errors import ApiError
@@ -80,7 +81,21 @@ def translated(given: dict[str, Any], *, is_chat: bool) -> dict[str, Any]:
     given |= {name: ours for name, (theirs, ours) in _WITHOUT_LIMIT.items() if given.get(name) == theirs}
     _translate_reasoning(given)
     renamed = {ours: given[theirs] for theirs, ours in ALIASES.items() if theirs in given}
-    return renamed | given | {"structured_outputs": _constraint(given)}
+    return renamed | given | {"structured_outputs": _constraint(given), "constraint_field": _constraint_field(given)}
+
+
+def as_sent(field: str, given: dict[str, Any]) -> str:
+    """Return the name under which a client has sent this field of a translated body."""
+    if field.startswith("structured_outputs") and _constraint_field(given) != "structured_outputs":
+        return _constraint_field(given)
+    first = re.split(r"[.\[]", field)[0]
+    aliases = [theirs for theirs, ours in ALIASES.items() if ours == first and given.get(theirs) is not None]
+    return aliases[-1] + field.removeprefix(first) if aliases and given.get(first) is None else field
+
+
+def _constraint_field(given: dict[str, Any]) -> str:
+    usual = "text.format" if isinstance(given.get("text"), dict) and given["text"].get("format") else "response_format"
+    return next((name for name in (*_CONSTRAINTS, "structured_outputs") if given.get(name)), usual)
 
 
 def _translate_reasoning(given: dict[str, Any]) -> None:

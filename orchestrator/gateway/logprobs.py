@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import accumulate
+from itertools import accumulate, zip_longest
 from typing import Any
 
 from orchestrator.export.text_stream import INCOMPLETE
@@ -21,15 +21,22 @@ class ScoredToken:
     logprob: float | None = None
     is_likeliest: bool = False
     alternatives: tuple[tuple[str, float], ...] = ()
+    raw: tuple[bytes, ...] = ()
+    """The bytes of the token, and then those of each alternative. A part of a character has no text of its own."""
 
 
 def chat_logprobs(tokens: Sequence[ScoredToken]) -> dict[str, Any]:
     """Return those of a chat completion."""
 
-    def entry(text: str, logprob: float | None) -> dict[str, Any]:
-        return {"token": text, "logprob": logprob, "bytes": None if INCOMPLETE in text else list(text.encode())}
+    def entry(text: str, logprob: float | None, raw: bytes | None) -> dict[str, Any]:
+        raw = raw or (None if INCOMPLETE in text else text.encode())
+        return {"token": text, "logprob": logprob, "bytes": None if raw is None else list(raw)}
 
-    content = [entry(t.text, t.logprob) | {"top_logprobs": [entry(*one) for one in t.alternatives]} for t in tokens]
+    content = []
+    for token in tokens:
+        scores = ((token.text, token.logprob), *token.alternatives)
+        own, *others = (entry(score[0], score[1], raw) for score, raw in zip_longest(scores, token.raw))
+        content.append(own | {"top_logprobs": others})
     return {"content": content, "refusal": None}
 
 

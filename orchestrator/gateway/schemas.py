@@ -12,14 +12,19 @@ from llguidance import LLMatcher
 from actors.serving.requests import MAX_GRAMMAR
 from orchestrator.gateway.bodies import Body, ChatBody, Function
 from orchestrator.gateway.errors import ApiError
+from orchestrator.gateway.schema_size import written_size
 from orchestrator.gateway.vocabulary import Vocabulary
+from sharding.generation.grammars import MAX_SYMBOLS, parser_limits
 
 MAX_REFERENCES = 256
 """`$ref`s in the schemas of one request. The library follows them by recursion."""
+MAX_PARTS = 50_000
+"""Of the schemas of one request, as `written_size` counts them."""
 _LAYOUT = {"whitespace_flexible": False, "item_separator": ", ", "key_separator": ": "}
 """If it may, a small model can write spaces until `max_tokens`."""
 _SIMPLE_OBJECT = {"type", "properties", "required", "title", "description", "$defs", "$schema"}
 _ANY = "(?s:.*)"
+_MAY_REASON = "start: reasoning? "
 
 
 def grammar_of(body: Body, vocabulary: Vocabulary, *, is_reasoning: bool = False) -> bytes:
@@ -27,10 +32,11 @@ def grammar_of(body: Body, vocabulary: Vocabulary, *, is_reasoning: bool = False
 
     is_reasoning: whether the prompt has opened the model's reasoning, which is always free text.
     """
-    answer, field = _answer_rule(body), "response_format"
+    answer = _answer_rule(body)
+    field = body.constraint_field if answer else "tools"
     rules = ["start: answer", f"answer: {answer}"] if answer else []
     if isinstance(body, ChatBody):
-        rules, field = _chat_rules(body, vocabulary, answer, is_reasoning), field if answer else "tools"
+        rules = _chat_rules(body, vocabulary, answer, is_reasoning)
     if not (grammar := "\n".join(rules).encode(errors="replace")):
         return b""
     if len(grammar) > MAX_GRAMMAR or grammar.count(b'"$ref"') > MAX_REFERENCES:
@@ -38,11 +44,35 @@ def grammar_of(body: Body, vocabulary: Vocabulary, *, is_reasoning: bool = False
             f"The schemas that an answer must follow may have {MAX_GRAMMAR >> 10} KiB and {MAX_REFERENCES} references."
         )
         raise ApiError(text, param=field)
-    is_wrong, said = LLMatcher.validate_grammar_with_warnings(grammar.decode())
-    if is_wrong:
-        why = re.sub(r"^at \d+\(\d+\): ", "", said[0].strip().splitlines()[0])[:200].rstrip(".:")
+    if why := _why_refused(body, grammar, vocabulary):
         raise ApiError(f"An answer cannot be made to follow `{field}`: {why}.", param=field)
     return grammar
+
+
+def _why_refused(body: Body, grammar: bytes, vocabulary: Vocabulary) -> str:
+    tools = body.callable_tools(has_tools=vocabulary.form.has_tools) if isinstance(body, ChatBody) else []
+    schemas = [body.structured_outputs.json_schema or {}, *({"type": "object", **tool.parameters} for tool in tools)]
+    too_large = f"with its references written out, it has more than {MAX_PARTS:,} parts"
+    if sum(map(written_size, schemas)) > MAX_PARTS:
+        return too_large
+    is_wrong, said = LLMatcher.validate_grammar_with_warnings(grammar.decode(), limits=parser_limits())
+    if not is_wrong:
+        return ""
+    why = re.sub(r"^at \d+\(\d+\): ", "", said[0].strip().splitlines()[0])[:200].rstrip(".:")
+    if "number of symbols" in why:
+        return f"its grammar has more than {MAX_SYMBOLS:,} symbols"
+    return too_large if "schema too large" in why else why
+
+
+def pushes_into_reasoning(body: Body, grammar: bytes) -> bool:
+    """Whether the grammar leaves so few other beginnings that a model which would not reason may open its reasoning."""
+    is_narrow = bool(body.structured_outputs.model_fields_set) or (isinstance(body, ChatBody) and body.must_call)
+    return is_narrow and grammar.startswith(_MAY_REASON.encode())
+
+
+def with_reasoning(grammar: bytes, *, reasons: bool) -> bytes:
+    """Return such a grammar with the choice made."""
+    return grammar.replace(_MAY_REASON.encode(), b"start: reasoning " if reasons else b"start: ", 1)
 
 
 def _answer_rule(body: Body) -> str:
@@ -50,7 +80,8 @@ def _answer_rule(body: Body) -> str:
     if wanted.regex is not None:
         return _regex(wanted.regex)
     if wanted.choice is not None:
-        return " | ".join(json.dumps(one, ensure_ascii=False) for one in wanted.choice)
+        # As one terminal, they are one item for the parser.
+        return "CHOICE\nCHOICE: " + " | ".join(json.dumps(one, ensure_ascii=False) for one in wanted.choice)
     return "" if wanted.json_schema is None else _json(wanted.json_schema)
 
 
@@ -86,13 +117,16 @@ def _chat_rules(body: ChatBody, vocabulary: Vocabulary, answer: str, is_reasonin
         choices.append(f"{_literal(reasoning.before_answer, vocabulary) if reasoning else ''} answer")
         if tools and not answer and any(mark in vocabulary.mark_ids for mark in form.calls.openers[:1]):
             choices.append(f"answer {choices[0]}")  # many models say what they are about to do
-    thought = ""
+    start = "start: "
     if reasoning is not None:
         closer = _literal(reasoning.closer, vocabulary)
         is_token = closer.startswith("<")
         rules.append(f"thought: /{_ANY}/ {closer}" if is_token else f"thought[lazy]: /{_ANY}/ {closer}")
-        thought = "thought SPACE?" if is_reasoning else f"({_literal(reasoning.opener, vocabulary)} thought SPACE?)?"
-    return [f"start: {thought} ({' | '.join(choices)})", *rules]
+        space = "SPACE?" if answer or body.must_call else ""  # free text can begin with it, too
+        opener = "" if is_reasoning else f"{space} {_literal(reasoning.opener, vocabulary)}"
+        rules.append(f"reasoning: {opener} thought SPACE?")
+        start = "start: reasoning " if is_reasoning else _MAY_REASON
+    return [f"{start}({' | '.join(choices)})", *rules]
 
 
 def _call_rules(number: int, tool: Function, vocabulary: Vocabulary) -> str:

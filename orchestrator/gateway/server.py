@@ -177,6 +177,9 @@ class Gateway:
             has_schema = body.structured_outputs.model_fields_set or (isinstance(body, ChatBody) and body.tools)
             requests = encode() if is_small and not has_schema else await asyncio.to_thread(encode)
             reply = (ResponsesReply if kind is ResponsesBody else Reply)(self._offer.names[0], body, requests)
+            if len(requests) > (most := self._offer.max_requests):
+                text = f"The request asks for {len(requests)} answers, and this gateway works on {most} at most"
+                raise ApiError(f"{text}: ask for fewer at a time.", param="n" if body.n > 1 else "prompt")
             with self._counted(len(requests) - 1):
                 async with contextlib.aclosing(pieces_of(self._offer.model, vocabulary, body, requests)) as pieces:
                     if body.stream:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import contextlib
 import json
 import re
@@ -12,14 +11,46 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from orchestrator.gateway.argument_types import typed
+from orchestrator.gateway.literals import Scanner, unique
+
 Schemas = Mapping[str, Mapping[str, Any]]
 """The name of each tool that was offered -> the schema of its arguments."""
 _Calls = Iterator[tuple[str, Any]]
-_NAME = re.compile(r"(?:<function=|call:)?([\w.-]+)")
-_TAGGED = re.compile(
-    r"<parameter=([^>]*)>\n?(.*?)\n?</parameter>|<arg_key>([^<]*)</arg_key>\s*<arg_value>(.*?)</arg_value>", re.DOTALL
+_NAME = re.compile(r"[\w.-]+")
+_KEYWORD = re.compile(r"[^\s=,()'\"]+")
+_BEFORE_JSON = re.compile(
+    r"([\w.-]+)\s*(?:\[CALL_ID\]\w*)?(?:\[ARGS\]|(?:<\|channel\|>\w+)?\s*(?:<\|constrain\|>)?\w*<\|message\|>)?\s*(?=\{)"
 )
-_JSON = json.JSONDecoder(strict=False)
+_ARGUMENTS = ("arguments", "parameters", "args", "input")
+_BESIDE_ARGUMENTS = frozenset(("name", "id", "type", "index"))
+_JSON = json.JSONDecoder(strict=False, object_pairs_hook=unique)
+
+
+@dataclass(frozen=True)
+class _Tags:
+    """A notation that has each value between tags. A value ends only where the next one or the call's end follows."""
+
+    head: re.Pattern[str]
+    key: re.Pattern[str]
+    value_end: re.Pattern[str]
+    end: re.Pattern[str]
+    padding: str = ""
+
+
+_QWEN_TAGS = _Tags(
+    re.compile(r"\s*<function=([\w.-]+)>"),
+    re.compile(r"<parameter=([^<>]*)>"),
+    re.compile(r"</parameter>\s*(?=<parameter=|</function>\s*(?:\Z|<function=))"),
+    re.compile(r"</function>\s*"),
+    "\n",
+)
+_GLM_TAGS = _Tags(
+    re.compile(r"([\w.-]+)"),
+    re.compile(r"<arg_key>([^<]*)</arg_key>\s*<arg_value>"),
+    re.compile(r"</arg_value>\s*(?=<arg_key>|\Z)"),
+    re.compile(r"\Z"),
+)
 
 
 def _new_id() -> str:
@@ -37,13 +68,16 @@ class ToolCall:
     id: str = field(default_factory=_new_id, compare=False)
 
 
-def read_calls(text: str, tools: Schemas) -> list[ToolCall]:
-    """Return the calls in a text. There are none unless all are complete, and name tools that were offered."""
+def read_calls(text: str, tools: Schemas, *, is_closed: bool = True) -> list[ToolCall]:
+    """Return the calls that are all of a text. There are none unless all are complete, and name offered tools.
+
+    is_closed: whether a closing mark has followed the text. GLM's notation has no end of its own.
+    """
     text = text.strip()
-    for notation in (_json_calls(text), _named_call(text, tools), _python_calls(text)):
-        with contextlib.suppress(
-            ValueError, SyntaxError, LookupError, TypeError, AttributeError, RecursionError, MemoryError
-        ):
+    notations = [_json_calls(text, tools), _named_json(text), _gemma_call(text), _python_calls(text)]
+    notations += [_tagged_calls(text, tools, tags) for tags in (_QWEN_TAGS, _GLM_TAGS)[: 1 + is_closed]]
+    for notation in notations:
+        with contextlib.suppress(ValueError, LookupError, TypeError, RecursionError):
             calls = list(notation)
             if calls and all(name in tools and isinstance(values, dict) for name, values in calls):
                 return [
@@ -52,49 +86,84 @@ def read_calls(text: str, tools: Schemas) -> list[ToolCall]:
     return []
 
 
-def _json_calls(text: str) -> _Calls:
+def _json_calls(text: str, tools: Schemas) -> _Calls:
     """Read objects with a name and arguments, in a list or one after the other."""
     while text:
         found, end = _JSON.raw_decode(text)
-        for call in found if isinstance(found, list) else [found]:
-            values = call.get("arguments", call.get("parameters", {}))
-            yield call["name"], _JSON.decode(values) if isinstance(values, str) else values
+        for call in found if isinstance(found, list) and found else [found]:
+            yield _json_call(call, tools)
         text = text[end:].lstrip(string.whitespace + ";,")
 
 
-def _named_call(text: str, tools: Schemas) -> _Calls:
-    """Read a name that is followed by tags, by JSON, or by Gemma's variant of JSON."""
-    if (found := _NAME.match(text)) is None:
-        return
-    name, rest = found[1], text[found.end() :]
-    if text.startswith("call:"):
-        parts = enumerate(rest.split('<|"|>'))
-        quoted = (json.dumps(one) if at % 2 else re.sub(r"(?<=[{,])\s*([\w.-]+):", r'"\1":', one) for at, one in parts)
-        yield name, _JSON.decode("".join(quoted))
-    elif text == name or rest.endswith(("</function>", "</arg_value>")):
-        schemas, pairs = tools[name].get("properties", {}), ((a or c, b or d) for a, b, c, d in _TAGGED.findall(rest))
-        yield name, {key: _typed(value, schemas.get(key, {})) for key, value in pairs}
-    else:
-        yield name, _JSON.decode(rest[rest.index("{") :])
+def _json_call(call: object, tools: Schemas) -> tuple[str, Any]:
+    if not isinstance(call, dict):
+        raise ValueError("it is no object")
+    others = [key for key in call if key not in _BESIDE_ARGUMENTS]
+    if others == ["function"] and "name" not in call:
+        return _json_call(call["function"], tools)
+    if call.get("type", "function") not in ("function", "tool_use", "tool_call"):
+        raise ValueError("its type may be an argument")
+    if call.keys() <= {"name", "type"} and not tools[call["name"]].get("required"):
+        return call["name"], {}
+    if len(others) != 1 or others[0] not in _ARGUMENTS:
+        raise ValueError("its arguments are missing, or it has more than those")
+    values = call[others[0]]
+    return call["name"], _JSON.decode(values) if isinstance(values, str) else values
 
 
-def _typed(text: str, schema: Mapping[str, Any]) -> Any:
-    """Between tags, only the schema tells the text "12" from the number."""
-    types = str([one.get("type") for one in (schema, *schema.get("anyOf", ()))])
-    if "string" not in types or ("null" in types and text in ("null", "None")):
-        with contextlib.suppress(ValueError):
-            return _JSON.decode({"True": "true", "False": "false", "None": "null"}.get(text, text))
-    return text
+def _named_json(text: str) -> _Calls:
+    """Read a name that is followed by JSON, with only the marks of Mistral or gpt-oss between them."""
+    if found := _BEFORE_JSON.match(text):
+        yield found[1], _JSON.decode(text[found.end() :])
 
 
-class _JsonNames(ast.NodeTransformer):
-    def visit_Name(self, node: ast.Name) -> ast.Constant:
-        return ast.Constant({"true": True, "false": False, "null": None}[node.id])
+def _gemma_call(text: str) -> _Calls:
+    scanner = Scanner(text)
+    scanner.expect("call:")
+    name = scanner.match(_NAME)
+    values = scanner.value()
+    if scanner.is_at_end:
+        yield name, values
 
 
 def _python_calls(text: str) -> _Calls:
-    """Read calls with keyword arguments, in a list or one in each line."""
-    lines: list[Any] = ast.parse(text).body
-    for call in (one for line in lines for one in getattr(line.value, "elts", [line.value])):
-        values = {one.arg: ast.literal_eval(_JsonNames().visit(one.value)) for one in call.keywords}
-        yield ast.unparse(call.func), None if call.args or None in values else values
+    """Read calls with keyword arguments, in a list or one after the other."""
+    scanner = Scanner(text)
+
+    def argument() -> tuple[str, Any]:
+        if not (name := scanner.match(_KEYWORD)):
+            raise ValueError("an argument has no name")
+        scanner.expect("=")
+        return name, scanner.value()
+
+    def call() -> tuple[str, Any]:
+        name = scanner.match(_NAME)
+        scanner.expect("(")
+        return name, unique(scanner.items(argument, ")"))
+
+    while not scanner.is_at_end:
+        yield from scanner.items(call, "]") if scanner.take("[") else [call()]
+        scanner.match(re.compile("[,;]"))
+
+
+def _tagged_calls(text: str, tools: Schemas, tags: _Tags) -> _Calls:
+    while text:
+        head = _found(tags.head.match(text))
+        text = text[head.end() :].lstrip()
+        pairs = []
+        while key := tags.key.match(text):
+            end = _found(tags.value_end.search(text, key.end()))
+            value = text[key.end() : end.start()].removeprefix(tags.padding).removesuffix(tags.padding)
+            if tags.key.search(value):
+                raise ValueError("a value was not closed, or other text stands between two values")
+            name = key[1].strip()
+            pairs.append((name, typed(name, value, tools[head[1]])))
+            text = text[end.end() :]
+        text = text[_found(tags.end.match(text)).end() :]
+        yield head[1], unique(pairs)
+
+
+def _found(match: re.Match[str] | None) -> re.Match[str]:
+    if match is None:
+        raise ValueError("a tag is missing")
+    return match

@@ -16,6 +16,7 @@ from orchestrator.data.errors import DataError
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.prompts import PromptEncoder
 from orchestrator.data.tokens.tokenizer import restore
+from orchestrator.export.text_stream import INCOMPLETE
 from orchestrator.gateway.bodies import Body
 from orchestrator.gateway.chat_formats import ChatFormat
 from orchestrator.gateway.errors import ApiError
@@ -104,6 +105,19 @@ class Vocabulary:
         """Return the text that a token has within a text. Some tokenizers drop a space at the beginning."""
         alone, twice = (self.tokenizer.decode([token] * times, special=True) for times in (1, 2))
         return twice[len(alone) :]
+
+    def token_bytes(self, token: int) -> bytes:
+        """Return the bytes of a token, which may be a part of a character. They are empty if they are not known."""
+        if INCOMPLETE in self.tokenizer.decode([token], special=True):
+            return self._encoder.subwords.partial_bytes(token)
+        return self.token_text(token).encode()
+
+    @cached_property
+    def special_ids(self) -> dict[str, int]:
+        """The names and ids of the special tokens, which a decoded text leaves out."""
+        subwords = self._encoder.subwords
+        named = zip(subwords.special_names, subwords.special_ids, strict=True)
+        return {name: token for name, token in named if name and not self.tokenizer.decode([token])}
 
     def opens_reasoning(self, prompt: Sequence[int]) -> bool:
         """Whether the model goes on within its reasoning after this prompt."""

@@ -5,14 +5,30 @@ from __future__ import annotations
 import json
 import zlib
 from collections.abc import Sequence
+from functools import lru_cache, partial
 
 import numpy as np
-from llguidance import LLMatcher, LLTokenizer, TokenizerWrapper
+from llguidance import LLMatcher, LLParserLimits, LLTokenizer, TokenizerWrapper
 
 from sharding.generation.batch import Array
 
 MAX_UNPACKED = 128 << 20
 """The bytes of a tokenizer's files at most. Those of large vocabularies have about 30 MB."""
+MAX_SYMBOLS = 50_000
+"""Of a compiled grammar. The largest schemas without references that a request may have stay below it."""
+KEPT_GRAMMARS = 8
+"""So many compiled grammars are kept, for the other answers of their requests and for later ones."""
+
+
+def parser_limits(symbols: int = MAX_SYMBOLS) -> LLParserLimits:
+    """Return the limits of llguidance. Those of a step are so high that a grammar which compiles can be followed."""
+    return LLParserLimits(
+        max_grammar_size=symbols,
+        max_items_in_row=2 * MAX_SYMBOLS,
+        step_max_items=10 * MAX_SYMBOLS,
+        step_lexer_fuel=4_000_000,
+        verbose_errors=False,
+    )
 
 
 class _Bytes:
@@ -38,13 +54,30 @@ def grammar_tokenizer(packed: bytes) -> LLTokenizer:
         raise ValueError(str(error)) from None
 
 
+def _compiled(tokenizer: LLTokenizer, grammar: bytes) -> LLMatcher:
+    # Gateways of earlier releases accept larger grammars.
+    return LLMatcher(tokenizer, grammar.decode(errors="replace"), log_level=0, limits=parser_limits(10 * MAX_SYMBOLS))
+
+
+class Grammars:
+    """Compiles each grammar once for a tokenizer."""
+
+    def __init__(self, tokenizer: LLTokenizer) -> None:
+        self._compiled = lru_cache(KEPT_GRAMMARS)(partial(_compiled, tokenizer))
+
+    def matcher(self, grammar: bytes) -> LLMatcher:
+        """Return a matcher for one answer."""
+        return self._compiled(grammar).deep_copy()
+
+
 class Constraint:
     """Says which tokens may come next in one answer. Without a tokenizer, none may."""
 
-    def __init__(self, tokenizer: LLTokenizer | None, grammar: bytes, vocab_size: int) -> None:
-        text = grammar.decode(errors="replace")
-        self._matcher = None if tokenizer is None else LLMatcher(tokenizer, text, log_level=0)
-        self._size, self._consumed = vocab_size, 0
+    def __init__(self, tokenizer: LLTokenizer | Grammars | None, grammar: bytes, vocab_size: int) -> None:
+        grammars = Grammars(tokenizer) if isinstance(tokenizer, LLTokenizer) else tokenizer
+        self._matcher = None if grammars is None else grammars.matcher(grammar)
+        self._size = vocab_size
+        self._consumed = 0
 
     def allowed(self, answer: list[int], drafts: Sequence[int]) -> list[Array]:
         """Return a mask of the vocabulary for the token after the answer, and for that after each draft.

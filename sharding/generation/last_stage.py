@@ -15,12 +15,11 @@ from typing import Any
 
 import numpy as np
 import torch
-from llguidance import LLTokenizer
 from torch import Tensor
 
 from sharding.codecs.shared_memory import on_device
 from sharding.generation.batch import NO_MATCH, NO_TOKEN, Array, Batch, BatchResult, Computed, NewSequence
-from sharding.generation.grammars import Constraint, grammar_tokenizer
+from sharding.generation.grammars import Constraint, Grammars, grammar_tokenizer
 from sharding.generation.layers import CachedLayers, Span
 from sharding.generation.scores import SCORED_ROWS, read_score, score_table
 from sharding.generation.token_choice import chosen_on_device, penalize
@@ -52,19 +51,19 @@ class LastStage:
     def __init__(self, layers: CachedLayers, vocab_size: int, device: str) -> None:
         self._layers, self._vocab_size, self._device = layers, vocab_size, device
         self._answers: dict[int, _Answer] = {}
-        self._tokenizer: LLTokenizer | None = None
+        self._grammars: Grammars | None = None
 
     def follow(self, batch: Batch) -> None:
         """Forget the sequences that a batch frees, and take those that it opens."""
         if batch.tokenizer:
             try:
-                self._tokenizer = grammar_tokenizer(batch.tokenizer)
+                self._grammars = Grammars(grammar_tokenizer(batch.tokenizer))
             except ValueError as error:
                 log.warning("Answers cannot follow a schema with this model's tokenizer: %s", error)
         for slot in batch.freed:
             del self._answers[slot]
         for new in batch.opened:
-            constraint = Constraint(self._tokenizer, new.grammar, self._vocab_size) if new.grammar else None
+            constraint = Constraint(self._grammars, new.grammar, self._vocab_size) if new.grammar else None
             self._answers[new.slot] = _Answer(new, constraint)
 
     def choose(self, weights: Any, spans: Sequence[Span], x_RD: Tensor) -> Computed:

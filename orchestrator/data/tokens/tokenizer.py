@@ -6,7 +6,7 @@ import json
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import cached_property, lru_cache
+from functools import cache, cached_property, lru_cache
 from types import MappingProxyType
 from typing import Any, Protocol
 
@@ -91,17 +91,21 @@ class ByteTokenizer:
 
     def as_subwords(self) -> SubwordTokenizer:
         """Return a byte-level BPE without merges, in which the id of a byte is its value."""
-        # That format writes a visible byte as its character, and the others as U+0100 and the following ones.
-        alphabet = sorted(tokenizers.pre_tokenizers.ByteLevel.alphabet())
-        visible = {ord(character): character for character in alphabet if ord(character) < 256}
-        others = iter(alphabet[len(visible) :])
-        names = [visible.get(byte) or next(others) for byte in range(256)]
-        vocabulary = {name: byte for byte, name in enumerate([SEPARATORS[0], *names[1:]])}
+        vocabulary = {name: byte for byte, name in enumerate([SEPARATORS[0], *_byte_names()[1:]])}
         library = tokenizers.Tokenizer(tokenizers.models.BPE(vocabulary, [], unk_token=SEPARATORS[0]))
         library.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False, use_regex=False)
         library.decoder = tokenizers.decoders.ByteLevel()
         library.add_special_tokens([SEPARATORS[0]])
         return SubwordTokenizer(library.to_str(), "bytes")
+
+
+@cache
+def _byte_names() -> str:
+    """A byte-level BPE writes a visible byte as its character, and the others as U+0100 and the following ones."""
+    alphabet = sorted(tokenizers.pre_tokenizers.ByteLevel.alphabet())
+    visible = {ord(character): character for character in alphabet if ord(character) < 256}
+    others = iter(alphabet[len(visible) :])
+    return "".join(visible.get(byte) or next(others) for byte in range(256))
 
 
 class SubwordTokenizer:
@@ -202,6 +206,13 @@ class SubwordTokenizer:
         if self.separator is not None:
             named["eos_token"] = self._library.id_to_token(self.separator)
         return {key: token for key, token in named.items() if self._library.token_to_id(token) is not None}
+
+    def partial_bytes(self, token: int) -> bytes:
+        """Return the bytes of a token that has a part of a character, or nothing if its name does not tell them."""
+        name = self._library.id_to_token(token) or ""
+        if re.fullmatch("<0x[0-9A-Fa-f]{2}>", name):
+            return bytes.fromhex(name[3:5])
+        return bytes(map(_byte_names().index, name)) if set(name) <= set(_byte_names()) else b""
 
     def with_special_tokens(self) -> Any:
         """Return a tokenizer of the library that reads the names of special tokens as those, and adds none."""
