@@ -10,6 +10,7 @@ from typing import Any
 
 from orchestrator.data.corpus.field_paths import matching_names
 from orchestrator.data.corpus.learning_marks import LEARNS, MEDIA, SKIPS, is_empty, marks_in
+from orchestrator.data.corpus.printed_values import looks_like_turns
 from orchestrator.data.corpus.reading import too_deep
 from orchestrator.data.corpus.tool_calls import described_tool, drop_undeclared_nulls, parsed
 from orchestrator.data.corpus.turns import (
@@ -201,11 +202,12 @@ class _RowReader:
         if not pairs:
             raise NullError(f"has nothing in '{next(name for name in _TURN_LISTS if name in row)}'; add its turns")
         question, answer = next((pair for pair in pairs if row[pair[1]] is not None), pairs[0])
-        if question == "instruction":
+        is_alpaca = question == "instruction" and not any(turns_in(row[name]) for name in (question, answer))
+        if is_alpaca:
             prompt = [new_turn("user", read_text(self._take(question), f"'{question}'"))]
         else:
             prompt = self._side(question, "user")
-        completion = [self._cell(answer, "assistant")] if question == "instruction" else self._side(answer, "assistant")
+        completion = [self._cell(answer, "assistant")] if is_alpaca else self._side(answer, "assistant")
         if [turn["role"] for turn in prompt] != ["user"]:
             return prompt, completion
         if completion[0]["role"] == "user" and completion[0]["content"] == prompt[0]["content"]:
@@ -216,7 +218,7 @@ class _RowReader:
 
     def _side(self, name: str, role: str) -> list[Turn]:
         """Return a prompt or a completion, which is a text, a turn or a list of turns."""
-        value = parsed_list(self._take(name))
+        value = printed_turns(self._take(name), name)
         given = value if isinstance(value, list) else [value]
         if any(isinstance(one, Mapping) and ("role" in one or "from" in one) for one in given):
             return read_turns(given, name, self._remarks)
@@ -242,6 +244,16 @@ class _RowReader:
         """Return the text of the first of these optional fields that has any."""
         given = (name for name in names if self._row.get(name) is not None and self._row[name] == self._row[name])
         return next((text for name in given if (text := read_text(self._take(name), f"'{name}'")).strip()), "")
+
+
+def printed_turns(value: object, name: str) -> object:
+    """Return the turn or the list that a table's cell has; any other value as it is. Raises BadRowError."""
+    if not (isinstance(value, str) and looks_like_turns(value)):
+        return parsed_list(value)
+    found = parsed(value)
+    if isinstance(found, str):
+        raise BadRowError(f"has printed turns in '{name}' that cannot be read; write them as a JSON array")
+    return found if isinstance(found, list) or turns_in([found]) else value
 
 
 def parsed_list(value: object) -> object:

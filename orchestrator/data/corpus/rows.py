@@ -49,10 +49,13 @@ def has_document(names: Collection[Any], field: str) -> bool:
     return bool(matching_names(names, field) or roots_of(names, field)) or has_conversation(list(names))
 
 
-def documents_in(row: object, field: str, place: str, notes: Notes) -> Iterator[Document]:
-    """Yield the document of a row, or count the row as one without text. Raises DataError."""
+def documents_in(row: object, field: str, place: str, notes: Notes, *, is_table: bool = False) -> Iterator[Document]:
+    """Yield the document of a row, or count the row as one without text. Raises DataError.
+
+    `is_table` says that the row is from a format whose cells are all texts.
+    """
     try:
-        documents = _pair(row, place) if field == PAIR_FIELD else (document_in(row, field, place),)
+        documents = _pair(row, place, is_table) if field == PAIR_FIELD else (document_in(row, field, place),)
     except LeftOutError as error:
         notes.add(Topic.SKIPPED, str(error), os.path.basename(place))
         return
@@ -79,9 +82,10 @@ def table_documents(
         yield from documents_in(without_filled_keys(row), field, place, notes)
 
 
-def _pair(row: object, place: str) -> tuple[Document, ...]:
+def _pair(row: object, place: str, is_table: bool) -> tuple[Document, ...]:
     try:
-        return (b"",) if row is None or (isinstance(row, Mapping) and _is_blank(row)) else pair_in(row, place)
+        is_blank = row is None or (isinstance(row, Mapping) and _is_blank(row))
+        return (b"",) if is_blank else pair_in(row, place, is_table=is_table)
     except NullTextError:
         return (b"",)
 

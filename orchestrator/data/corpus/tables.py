@@ -69,7 +69,7 @@ def table_documents(stream: BinaryIO, field: str, path: str, reading: Reading) -
             reading.notes.add(Topic.SKIPPED, "repeating a header", f"{file}, line {line_number}")
         else:
             row = dict(zip(header.names, cells, strict=False))
-            yield from documents_in(row, field, f"{path}, line {line_number}", reading.notes)
+            yield from documents_in(row, field, f"{path}, line {line_number}", reading.notes, is_table=True)
 
 
 def begins_like_table(beginning: bytes, field: str) -> bool:

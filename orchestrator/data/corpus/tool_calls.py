@@ -5,31 +5,26 @@ That is the form of transformers: `{"type": "function", "function": {"name": ...
 
 from __future__ import annotations
 
-import ast
 import json
-import warnings
 from collections.abc import Mapping
 from typing import Any
+
+from orchestrator.data.corpus.printed_values import printed_value
 
 _ARGUMENTS = ("arguments", "args", "parameters", "input")
 _SCHEMAS = ("input_schema", "inputSchema")
 
 
 def parsed(value: object, brackets: str = "[{") -> Any:
-    """Return the list or object that a text has as JSON, or as Python writes it; any other value as it is."""
+    """Return the list or object that a text has as JSON, or as Python or numpy print it; else the value itself."""
     if not (isinstance(value, str) and value.lstrip().startswith(tuple(brackets))):
         return value
-    for parse in (json.loads, _python_literal):
+    for parse in (json.loads, printed_value):
         try:
             return parse(value.strip())
         except (ValueError, TypeError, SyntaxError, RecursionError, MemoryError):
             continue
     return value
-
-
-def _python_literal(text: str) -> object:
-    with warnings.catch_warnings(action="ignore"):  # Python warns about odd escapes in users' text
-        return ast.literal_eval(text)
 
 
 def calls_in(value: object) -> list[dict[str, Any]]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from itertools import pairwise
 from typing import Any
 
 from orchestrator.data.corpus.learning_marks import is_empty, marks_in, medium_in
@@ -163,6 +164,10 @@ def read_text(value: object, where: str) -> str:
             raise BadRowError(f"has a part without the key 'text' in {where}; give its text that name")
         if not isinstance(part, str) and not (isinstance(part, Mapping) and _text_key(part)):
             raise BadRowError(f"has a part that is no text, such as an image, in {where}; take it out")
+    for one, other in pairwise(value):
+        # Lines or sentences of one text have a space between them.
+        if isinstance(one, str) and isinstance(other, str) and one[-1:].strip() and other[:1].strip():
+            raise BadRowError(f"has several texts in {where}; choose one or join them")
     return "".join(part if isinstance(part, str) else part[_text_key(part)] for part in value)
 
 
