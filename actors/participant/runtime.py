@@ -47,6 +47,7 @@ from actors.participant.status_snapshot import describe_run
 from actors.participant.step_driver import StepDriver
 from actors.participant.storage.stable_storage import StableStorage
 from actors.run_events.participant import ProcessRestarted, StageRequested, StageServed, StateInDoubt
+from actors.run_events.storage import VoteCopied
 from actors.serving.messages import ServingMessage
 from actors.shards.profiler import StepProfiler
 from actors.shards.supervisor import MakeShards, ShardSupervisor, describe_failure
@@ -130,7 +131,13 @@ class ParticipantRuntime:
         self._clock, self._crypto = clock, crypto
         folder = Path(spec.folder) if spec.folder else None
         self._storage = StableStorage(
-            folder, spec.run_id, spec.name, event_log.add, spec.checkpoint.first_timeline, newest_level
+            folder,
+            spec.run_id,
+            spec.name,
+            event_log.add,
+            spec.checkpoint.first_timeline,
+            newest_level,
+            notices_copies=spec.mesh.hosted,
         )
         self._first_stage = spec.stage.index
         """With which the run has begun; -1 for a participant that joins."""
@@ -262,6 +269,9 @@ class ParticipantRuntime:
         spec, state, credential = self.spec, self._acceptor_state, self._crypto.credential
         own = self.gossip.core.record  # gossip raises its generation above that of a process with a wrong clock
         generation = state.generation if state is not None else own.generation
+        if state is not None and self._storage.is_copy and not state.decision.finished:
+            generation = max(own.generation, generation + 1)  # see `CopiedVote`
+            self.log.add(VoteCopied(spec.name))
         group, ticket = self._crypto.group(credential), self._crypto.ticket(credential)
         protocol = StepProtocol(
             replace(step_setup(spec), group=group, ticket=ticket, newest_level=own.level),

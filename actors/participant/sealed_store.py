@@ -85,7 +85,7 @@ class SealedStore:
     def _posts(self) -> bool:
         context = self.context
         if context.view.member(context.me.peer_id) is None:  # it catches up, and may be the only one with the store
-            return not (context.setup.hosted or context.setup.ticket) and has_store(context, context.me.peer_id)
+            return not (context.setup.members_return or context.setup.ticket) and has_store(context, context.me.peer_id)
         here = (one.peer_id for one in context.view.members if one.peer_id in context.peers.reachable)
         able = (peer for peer in here if self.keeping is not None or has_store(context, peer))
         return context.me.peer_id in islice(able, POSTERS)

@@ -118,7 +118,7 @@ def describe_run(
 
 def _levels(context: StepContext) -> dict[str, int | None]:
     """After a restart, only earlier views have the names of those who are away."""
-    earlier = context.proofs.view_changes if context.setup.hosted else ()
+    earlier = context.proofs.view_changes if context.setup.members_return else ()
     names = {member.peer_id: member.name for one in earlier for member in one.decision.members}
     return {names.get(peer) or context.name(peer): level for peer, level in member_levels(context).items()}
 

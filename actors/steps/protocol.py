@@ -36,6 +36,7 @@ from actors.steps.leadership.leader_phase import LeaderPhase
 from actors.steps.leadership.quorum import Quorum
 from actors.steps.member.absent_voters import AbsentVoters
 from actors.steps.member.acceptor import PaxosAcceptor
+from actors.steps.member.copied_vote import CopiedVote
 from actors.steps.member.decision_log import DecisionLog
 from actors.steps.member.departure import Departure
 from actors.steps.member.details_transfer import DetailsTransfer, is_about_details
@@ -71,7 +72,7 @@ class StepProtocol:
         signatures: signs the votes of this participant, and checks those of others.
         owner_signed: whether the run's owner has signed a removal of voters.
         memory: bytes that this machine has for a stage, 0 where it is not known.
-        vote: what an earlier process had on disk; `me` must have the same generation.
+        vote: what an earlier process had on disk; `me` has the same generation, or a later one if it is a copy.
         spare: whether this participant follows a stage without working, as long as others work.
         arrange: see `Dispatcher`.
         profile: returns what this participant has spent its time on since it was last called.
@@ -110,7 +111,7 @@ class StepProtocol:
         self._leader = leader = Leader(context, saver)
         election = LeaderElection(context, leader, quorum)
         report = SelfReport(context, worker)
-        pauses = [PauseSnapshots(context)] if setup.hosted else []
+        pauses = [PauseSnapshots(context)] if setup.members_return else []
         departure = GoingAway(context, report, *pauses) if pauses else Departure(context, report)
         decisions = DecisionLog(context, leader, departure)
         follower = PlanFollower(context, worker, origin, averaging, report, election, traffic, profile)
@@ -120,6 +121,7 @@ class StepProtocol:
         joiner_check = JoinerCheck(context, leader, election)
         parts = (quorum, saver, decisions, leader, election, report, worker, origin, follower, stage_state, averaging)
         others = (LocalSnapshots(context), fetcher, provider, departure, acceptor, joiner_check, AbsentVoters(context))
+        is_copy = vote is not None and vote.generation < me.generation
         more = (
             RunStop(context, saver, leader),
             weights,
@@ -128,6 +130,7 @@ class StepProtocol:
             EmptyStages(context),
             Upgrades(context, leader),
             *pauses,
+            *([CopiedVote(context, leader, election, quorum, report)] if is_copy else []),
         )
         transfers = (RosterTransfer(context), DetailsTransfer(context))
         self.forwarder = Forwarder(context, signatures, RULES)

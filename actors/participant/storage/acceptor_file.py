@@ -1,6 +1,7 @@
 """The votes of a participant on its disk: a Paxos acceptor's promises and accepted values outlive its process.
 
     vote              the state, replaced with each promise and vote
+    vote.stamp-...    in a hosted run: shows that the vote is no copy; see `vote_stamp.py`
     vote.views/SLOT   one of the last changes of view, written once
     vote.views/roster-DIGEST   a roster, whole or as a change of another, written once
 
@@ -21,6 +22,7 @@ from typing import Any
 
 import msgpack
 
+from actors.participant.storage.vote_stamp import VoteStamp
 from actors.steps.consensus.acceptor_state import AcceptorState, Proposal
 from actors.steps.consensus.decision import NO_ROSTER, Decision
 from actors.steps.consensus.proof import ProvenDecision
@@ -79,9 +81,13 @@ class AcceptorFile:
         path: of the file.
         run_id: the state of another run is ignored.
         newest_level: of this release.
+        stamps: whether copies of the file are to be noticed.
     """
 
-    def __init__(self, path: Path, run_id: str, newest_level: int = NEWEST_LEVEL) -> None:
+    def __init__(self, path: Path, run_id: str, newest_level: int = NEWEST_LEVEL, *, stamps: bool = False) -> None:
+        self._stamp = VoteStamp(path) if stamps else None
+        self.is_copy = False
+        """Whether the state that was read last is from a copied or restored file, so that it may be an old one."""
         self._newest_level = newest_level
         self._path, self._run_id = path, run_id
         self._views = path.with_name(f"{path.name}.views")
@@ -139,9 +145,11 @@ class AcceptorFile:
         plain = {"format": FORMAT, "run_id": self._run_id, "state": converter.pack(value, Budget(sys.maxsize))}
         if isinstance(value, AcceptorState) and (level := max(one.level for one in _decisions(value))) > FIRST_LEVEL:
             plain["level"] = level  # beside the state, which an earlier release may be unable to decode
-        data = msgpack.packb(plain)
-        with atomic_write(path) as file:
-            file.write(_digest(data) + data)
+        stamp = self._stamp if path == self._path else None
+        data = msgpack.packb(plain | ({"stamped": True} if stamp else {}))
+        digest = _digest(data)
+        with stamp.writing(digest) if stamp else contextlib.nullcontext(), atomic_write(path) as file:
+            file.write(digest + data)
 
     def read(self) -> AcceptorState | None:
         """Return the state of an earlier process, None if there is none of this run. Raises AcceptorFileError."""
@@ -196,16 +204,21 @@ class AcceptorFile:
                 raise AcceptorNewerError(f"a later release of Tessera has written {path}. Install that one again")
             if found not in (FORMAT, WHOLE_FORMAT):
                 raise AcceptorLostError(f"{path} has format {found}, and this Tessera reads format {FORMAT}")
+            if (stamp := self._stamp) is not None and path == self._path:
+                self.is_copy = not (stamp.is_in_place(digest) if plain.get("stamped") else stamp.looks_in_place())
             value = converter.unpack(plain.get("state"), Budget(sys.maxsize))
             if found == WHOLE_FORMAT:
                 return _with_decisions(value, lambda one: replace(one, signed_whole=True))
             return _with_decisions(value, lambda one: self._restored(one, rosters))
+        except OSError as error:
+            raise AcceptorLostError(f"{path} cannot be read: {error}") from None
         except (WireError, ValueError, TypeError, AttributeError, RecursionError) as error:
             raise AcceptorLostError(f"{path} is damaged: {error}") from None
 
     def delete(self) -> None:
         """Delete the state, because its owner has left the run."""
         self._path.unlink(missing_ok=True)
+        VoteStamp(self._path).delete()
         fsync_folder(self._path.parent)
         shutil.rmtree(self._views, ignore_errors=True)
         self._written, self._chains = None, {}

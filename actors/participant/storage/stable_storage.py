@@ -58,6 +58,7 @@ class StableStorage:
         report: called with events for the user.
         first_timeline: of the run. What an earlier one has left is deleted.
         newest_level: of this release.
+        notices_copies: whether people restore and move the folder, as they do in a hosted run.
     """
 
     def __init__(
@@ -68,9 +69,13 @@ class StableStorage:
         report: Callable[[RunEvent], None],
         first_timeline: int = 0,
         newest_level: int = NEWEST_LEVEL,
+        *,
+        notices_copies: bool = False,
     ) -> None:
         self._name, self._report = name, report
-        self._acceptor = AcceptorFile(folder / ACCEPTOR, run_id, newest_level) if folder is not None else None
+        self._acceptor = None
+        if folder is not None:
+            self._acceptor = AcceptorFile(folder / ACCEPTOR, run_id, newest_level, stamps=notices_copies)
         self._began = folder / BEGAN if folder is not None else None
         self._begun = self._reported = False
         self._unsaved: AcceptorState | None = None
@@ -84,6 +89,11 @@ class StableStorage:
     def stale(self) -> bool:
         """Whether the disk lacks the newest acceptor state."""
         return self._unsaved is not None
+
+    @property
+    def is_copy(self) -> bool:
+        """Whether `acceptor_state` has returned that of a copied or restored file, which may have forgotten votes."""
+        return self._acceptor is not None and self._acceptor.is_copy
 
     @property
     def began(self) -> bool:

@@ -78,6 +78,11 @@ class PaxosInstance:
             self.promised, self._accepted, self._endorsed = vote.promised, vote.accepted, vote.endorsed
             self.remove_voters(frozenset(vote.removed))
 
+    def resume_as(self, generation: int) -> None:
+        """Vote as an earlier generation again, of which this process has a copy; see `CopiedVote`."""
+        self._generation = generation
+        self.unsaved = True
+
     def acceptor_state(self, restart_count: int) -> AcceptorState:
         """Return what has to be on disk before an answer is sent."""
         return AcceptorState(

@@ -64,6 +64,9 @@ class Hooks:
     def claim_refused(self, peer: str, message: object, wrong: str) -> None:
         """A peer has said something that cannot be true: `wrong` says why."""
 
+    def vote_resumed(self) -> None:
+        """A voter whose vote counted as lost uses it again."""
+
     def decided(self, change: DecisionChange) -> None:
         """A decision was taken: update what is held. No part acts on the next slot before all have done so."""
 

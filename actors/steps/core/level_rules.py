@@ -25,7 +25,7 @@ def member_levels(context: StepContext) -> dict[str, int | None]:
     """
     decision, here = context.decision, context.peers.reachable
     assigned = (peer for peer in decision.assignments if not decision.is_barred(peer))
-    expected = (peer for peer in assigned if context.setup.hosted or peer in here or peer in context.view.peers)
+    expected = (peer for peer in assigned if context.setup.members_return or peer in here or peer in context.view.peers)
     return {peer: newest_level(context, peer) if peer in here else None for peer in expected}
 
 

@@ -113,7 +113,7 @@ class StepSetup(StepSections):
     ticket: str = ""
     """The ticket with which this participant has come; empty for none."""
     hosted: bool = False
-    """Whether members switch off and come back; see `MeshConfig.hosted`."""
+    """See `MeshConfig.hosted`. The protocol asks for the properties that follow from it."""
     newest_level: int = NEWEST_LEVEL
     """That of this release. What a participant sends and computes depends only on `Decision.level`."""
     trains: bool = True
@@ -132,6 +132,21 @@ class StepSetup(StepSections):
     on_stage_lost = Alias[LostStagePolicy]("train.on_stage_lost")
     max_grad_norm = Alias[float]("optimizer.max_grad_norm")
     liars = Alias[int]("consensus.liars")
+
+    @property
+    def members_return(self) -> bool:
+        """Whether members switch off for hours, and come back with their stages, votes and disks."""
+        return self.hosted
+
+    @property
+    def host_may_stop(self) -> bool:
+        """Whether the word of a member without a ticket stops the run, also while that member has no vote."""
+        return self.hosted
+
+    @property
+    def orders_checkpoints(self) -> bool:
+        """Whether the leader orders a checkpoint that is needed, again and again, instead of doing without it."""
+        return self.hosted
 
     @property
     def rounds(self) -> Rounds:

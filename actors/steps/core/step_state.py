@@ -109,6 +109,8 @@ class KnownPeers:
     """Tickets with which peers have come, by their certificates; none for those that the owner has invited itself."""
     generations: dict[str, int] = field(default_factory=dict)
     """Newest generation of each peer that asked to be admitted."""
+    slots: dict[str, int] = field(default_factory=dict, kw_only=True)
+    """Reachable peer -> the slot after which it has last asked for decisions."""
     stores: dict[str, bool] = field(default_factory=dict)
     """Whether a peer can use the checkpoint store, if it has said so; see `store_access.py`."""
     stopping: frozenset[str] = frozenset()
@@ -501,6 +503,7 @@ class StepContext:
         self.peers.reachable.discard(peer)
         self.peers.presumed.discard(peer)
         self.peers.answered.pop(peer, None)
+        self.peers.slots.pop(peer, None)
         self.peers.contacts.pop(peer, None)
         self.plan.interrupted.add(peer)
         if not self.finished:

@@ -164,7 +164,7 @@ class CheckpointSaver(Part):
 
     def shards_ready(self, event: events.ShardsReady) -> None:
         """A checkpoint that was written before a night may be in no decision, and all have forgotten it."""
-        if self._context.setup.hosted and self._context.setup.checkpoint_interval:
+        if self._context.setup.members_return and self._context.setup.checkpoint_interval:
             self._lists_again = True
             self._context.out.append(effects.ListCheckpoints())
 
@@ -258,7 +258,8 @@ class CheckpointSaver(Part):
     def ordered(self, peer: str, message: SaveOrdered) -> None:
         """Begin the checkpoint anew, since a member that has restarted knows nothing of an earlier attempt."""
         context = self._context
-        if not context.setup.hosted or (peer, message.slot) != (context.leader.peer_id, context.decision.slot):
+        is_leaders = (peer, message.slot) == (context.leader.peer_id, context.decision.slot)
+        if not (context.setup.orders_checkpoints and is_leaders):
             context.ignore("an order for a checkpoint that is not the leader's")
         elif context.setup.checkpoint_interval:
             self.forget()
@@ -379,7 +380,7 @@ class CheckpointSaver(Part):
             self._report_part(now, part)
         elif (*now.place, part) not in self._writing:
             context.out.append(effect)
-            if context.setup.hosted:
+            if context.setup.orders_checkpoints:
                 self._writing[*now.place, part] = effect
 
     def _write_again(self, now: CheckpointProgress) -> None:

@@ -93,6 +93,11 @@ class Leader(Part):
         else:
             self.begin_slot(None)
 
+    def continue_slot(self) -> None:
+        """Take part in a slot that an earlier process of this generation may have led."""
+        self._restarted = True
+        self.slot_begun()
+
     def begin_slot(self, ballot: int | None) -> None:
         """Begin a slot, and lead it if `ballot` is given."""
         context = self._context
@@ -206,7 +211,11 @@ class Leader(Part):
     @on_message(ReportUpdate)
     def report_update(self, sender: str, message: ReportUpdate) -> None:
         """A member reports what it holds."""
-        if self._context.view.is_admitted(sender, message.report.generation):
+        context, generation = self._context, message.report.generation
+        if context.view.is_admitted(sender, generation):
+            if context.setup.members_return and context.peers.generations.pop(sender, -1) > generation:
+                self.admission_queue.forget(sender)  # see `CopiedVote`
+                context.everyone.vote_resumed()
             if message.averaging:
                 self._phase.averaging_advances(sender, message)
             self._continue(self._phase.report(sender, message.report))
@@ -256,9 +265,10 @@ class Leader(Part):
 
     def peer_lost(self, peer: str) -> None:
         """Its work has to be done by others."""
-        if self._context.setup.hosted:  # its next process has the same generation, but other wishes and another state
+        if self._context.setup.members_return:  # its next process has other wishes, and may have another folder
             self.admission_queue.leaving.pop(peer, None)
             self.admission_queue.forget(peer)
+            self._context.peers.generations.pop(peer, None)
         self.peers_changed()
 
     def peer_forgotten(self, peer: str) -> None:

@@ -205,7 +205,7 @@ class LedSlot:
         self.planner = Planner(context, self.member_reports)
         self.averaging = AveragingRounds(context, self.member_reports)
         self.broadcast = LeaderBroadcast(context)
-        self.lost_stage = (ReturningStages if context.setup.hosted else LostStageWatch)(context)
+        self.lost_stage = (ReturningStages if context.setup.members_return else LostStageWatch)(context)
         self.paused: Pause | None = None
         self.proposal: Decision | None = None
         """The decision to vote on."""
@@ -245,7 +245,7 @@ class LedSlot:
     @property
     def is_spent(self) -> bool:
         """Whether work on this step would be lost with a member. Nobody waits for the end of a hosted run's pause."""
-        if self.paused is not None and self.context.setup.hosted:
+        if self.paused is not None and self.context.setup.members_return:
             return False
         return self.planner.planned or bool(self.member_reports.counted.ever_counted)
 

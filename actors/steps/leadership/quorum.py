@@ -91,6 +91,10 @@ class Quorum(Part):
         """Its vote may be missing."""
         self.review()
 
+    def vote_resumed(self) -> None:
+        """There may be a quorum with it."""
+        self.review()
+
     def peer_up(self, peer: str) -> None:
         """It may have missed the removal."""
         for removal in self._context.proofs.removals if self._context.view.removed else ():

@@ -23,8 +23,9 @@ class SwitchOffs:
     def going(self) -> set[str]:
         """The members that switch off, and are still here."""
         context = self._context
-        asked = self._slot.admission_queue.leaving.keys() & context.view.peers if context.setup.hosted else set()
-        return asked & context.peers.reachable
+        if not context.setup.members_return:
+            return set()
+        return self._slot.admission_queue.leaving.keys() & context.view.peers & context.peers.reachable
 
     def saves_first(self) -> bool:
         """Pause for a checkpoint if a stage loses its last member, while an earlier one may return before it."""

@@ -173,7 +173,7 @@ class WorkPhase(Phase):
         if self._validated_at is None:
             self._validated_at = context.now
         saver = self._checkpoint_saver
-        can_order = setup.hosted and setup.checkpoint_interval > 0
+        can_order = setup.orders_checkpoints and setup.checkpoint_interval > 0
         is_over = saver.order(self._slot.member_reports.workers()) if can_order else saver.settled
         if is_over or context.now >= self._validated_at + self._save_limit_s():
             return True
@@ -192,7 +192,7 @@ class WorkPhase(Phase):
         A hosted run never ends without it: its members come back, and make room on their disks.
         """
         context = self._context
-        if context.setup.hosted and context.setup.checkpoint_interval:
+        if context.setup.orders_checkpoints and context.setup.checkpoint_interval:
             context.timeouts.after(context.now, ("saving",), context.setup.heartbeat_s, "")
             return self._checkpoint_saver.order(self._slot.member_reports.workers())
         left = context.times.decided_at + self._save_limit_s() - context.now

@@ -41,7 +41,8 @@ class AbsentVoters(Part):
 
     @property
     def _timeout_s(self) -> float:
-        return (HOSTED_TIMEOUTS if self._context.setup.hosted else ABSENT_TIMEOUTS) * self._context.setup.min_timeout_s
+        setup = self._context.setup
+        return (HOSTED_TIMEOUTS if setup.members_return else ABSENT_TIMEOUTS) * setup.min_timeout_s
 
     def _is_absent(self, peer: str) -> bool:
         """Before the first decision, the founders of a run are awaited for as long as they need."""

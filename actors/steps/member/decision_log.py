@@ -58,6 +58,8 @@ class DecisionLog(Part):
         If it is ahead of this one, it is asked back: when this one asked, it may have had no link to it yet.
         """
         stores = self._context.peers.stores
+        if peer in self._context.peers.reachable:
+            self._context.peers.slots[peer] = message.slot
         if message.has_store is not None and stores.get(peer) != message.has_store and not self._context.finished:
             stores[peer] = message.has_store
             self._context.everyone.stores_changed()

@@ -52,14 +52,14 @@ class Departure(Part):
         """
         context, view = self._context, self._context.view
         member = view.member(peer)
-        if context.setup.hosted and message.stopped and not is_guest(context, peer):  # the host, with a vote or not
+        if context.setup.host_may_stop and message.stopped and not is_guest(context, peer):
             context.fail(message.reason, stopped=True, tell=False)
             return
         if member is None:
             context.ignore("the end of the run, from a participant without a vote")
             return
         replaceable = message.alone and (
-            context.setup.hosted or (view.number > 0 and len(view.replicas(member.stage)) > 1)
+            context.setup.members_return or (view.number > 0 and len(view.replicas(member.stage)) > 1)
         )
         only_itself = (message.alone or message.stopped) and peer in context.decision.tickets.values()
         has_no_say = view.is_outside_committee(peer) and view.number > 0 and not message.stopped

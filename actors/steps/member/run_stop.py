@@ -113,7 +113,7 @@ class RunStop(Part):
             context.ignore("a guest that wants to stop the run")
             return
         if context.view.member(peer) is None:
-            if not context.setup.hosted:
+            if not context.setup.host_may_stop:
                 context.ignore("a participant without a vote that wants to stop the run")
                 return
             self._saver.peer_up(peer)  # checkpoints are announced only to members
@@ -121,7 +121,7 @@ class RunStop(Part):
             since, gone = context.now - context.setup.min_timeout_s, context.peers.gone
             self._askers = {one: at for one, at in self._askers.items() if at >= since and one not in gone}
         self._askers[peer], self._words[peer] = context.now, (replace(message, reason=self._reason), context.now)
-        if len(self._askers) <= context.view.tolerated and not context.setup.hosted:
+        if len(self._askers) <= context.view.tolerated and not context.setup.host_may_stop:
             return
         context.peers.stopping = frozenset(self._askers)
         if not context.timeouts.is_running(("stop",)):
@@ -170,7 +170,7 @@ class RunStop(Part):
         if not self._is_asked:  # the others' Abort may be lost
             if self._askers.keys() <= context.peers.gone.keys() or timeouts > limit + 1:
                 context.fail(self._reason, stopped=True, tell=False)
-            elif context.setup.hosted and self._is_host_back():
+            elif context.setup.host_may_stop and self._is_host_back():
                 self._go_on()
             return
         unreachable = self._unreachable_stages()
@@ -180,7 +180,7 @@ class RunStop(Part):
             self._end(f"no replica of stage {', '.join(map(str, unreachable))} with a store can be reached")
         elif timeouts > limit:
             self._end(f"it was not complete within {limit * setup.min_timeout_s:.0f} s")
-        elif timeouts > 1 and not (context.peers.stopping and (context.paxos.is_admitted or not setup.hosted)):
+        elif timeouts > 1 and not (context.peers.stopping and (context.paxos.is_admitted or not setup.host_may_stop)):
             self._end("too few voters were asked to stop the run")
         else:
             self._announce()

@@ -49,6 +49,7 @@ class SelfReport(Part):
         followed = context.plan.last_order[:2] == (context.paxos.slot, context.paxos.promised)
         unreachable = self.unreachable()
         self._missed = frozenset(unreachable)
+        may_restore = context.setup.members_return and not context.held.built  # its disk may have the commit
         return MemberReport(
             context.me.generation,
             context.held.commit if context.held.applying is None else context.held.applying.commit,
@@ -61,7 +62,7 @@ class SelfReport(Part):
             context.held.parameter_hash if context.held.commit >= 0 and context.held.applying is None else "",
             context.rollback_candidates,
             context.saved.newest_checkpoint,
-            context.held.restoring or (context.setup.hosted and not context.held.built),  # its disk may have the commit
+            context.held.restoring or may_restore,
             {
                 f"{timeline}/{commit}": why
                 for (timeline, commit), why in list(context.saved.unusable_checkpoints.items())[-MOST_TOLD:]
@@ -238,7 +239,7 @@ class SelfReport(Part):
         """Whether no voter serves this stage. Then a participant that holds its parameters must not leave, voter or
         not. In a hosted run it takes them along, and brings them back."""
         context = self._context
-        if context.setup.hosted:
+        if context.setup.members_return:
             return False
         return context.held.commit >= 0 and not [m for m in context.view.replicas(context.me.stage) if m != context.me]
 

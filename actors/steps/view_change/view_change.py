@@ -11,7 +11,7 @@ from actors.run_events.base import RunEvent
 from actors.run_events.leadership import LiarRemoved
 from actors.run_events.planning import ReplicaMoved, ReplicaStandsIn, ReplicaSucceeds, StageAssigned
 from actors.run_events.shares import WishIgnored
-from actors.steps.consensus.committed_view import FEWEST_VOTERS, Voter
+from actors.steps.consensus.committed_view import Voter
 from actors.steps.consensus.decision import Decision
 from actors.steps.consensus.evidence import Evidence
 from actors.steps.consensus.membership_messages import AdmissionRequest
@@ -29,7 +29,7 @@ from actors.steps.core.stage_assignment import (
 )
 from actors.steps.core.step_state import StepContext
 from actors.steps.core.store_access import has_store, without_store
-from actors.steps.core.voter_choice import has_reachable_quorum, lacks_committee, new_member, with_voters
+from actors.steps.core.voter_choice import fewest_voters, has_reachable_quorum, lacks_committee, new_member, with_voters
 from actors.steps.planning.member_reports import MemberReports
 from actors.steps.view_change.admission_queue import AdmissionQueue, StageDenial
 from actors.steps.view_change.empty_stages import stages_to_restore, stand_in
@@ -112,11 +112,8 @@ class _Draft:
 
     @property
     def _may_shrink(self) -> bool:
-        """A hosted run keeps three voters through the night, so that it depends on no single disk.
-
-        Any two of them are a quorum, and a single home has no model to train.
-        """
-        return not self._context.setup.hosted or len(self.members) > FEWEST_VOTERS
+        """Whether a member that is away may lose its vote. See `fewest_voters` for a run whose members return."""
+        return not self._context.setup.members_return or len(self.members) > fewest_voters(self._context)
 
     def convict(self) -> tuple[Evidence, ...]:
         """Remove one participant whose work is proven wrong; return the evidence."""
@@ -169,7 +166,7 @@ class _Draft:
                 groups = tuple(sorted((*groups, (peer, group))))
             drafted = replace(self.shares, assignments=self.assignments, tickets=tickets, groups=groups)
             chooses = not ticket or context.setup.layout.guests_choose_stage
-            if context.setup.hosted:
+            if context.setup.members_return:
                 empty = [stage for stage, speed in strength.items() if not speed]
                 replaces = wanted.preferred_stage in empty
                 is_needed = replaces or (wanted.preferred_stage < 0 and bool(empty))
@@ -208,7 +205,7 @@ class _Draft:
             others = [other for other in reports.workers() if other in self.members and other != peer]
             served = any(reports.stage_of(other) == member.stage for other in others)
             is_replaced = served and any(reports.reports[other].data_ok for other in others)
-            if self._may_shrink if self._context.setup.hosted else is_replaced:
+            if self._may_shrink if self._context.setup.members_return else is_replaced:
                 del self.members[peer]
 
     def succeed(self) -> None:
@@ -216,7 +213,7 @@ class _Draft:
         view, waiting = self._context.view, self._admission_queue
         leaving = {peer for peer, generation in waiting.leaving.items() if view.is_admitted(peer, generation)}
         found = successor(self._context, self._member_reports.workers(), leaving)
-        if found is not None and not self._context.setup.hosted:
+        if found is not None and not self._context.setup.members_return:
             peer, leaver = found
             stage = self.members[leaver].stage
             del self.members[peer]

@@ -219,5 +219,8 @@ def install_renewal(identity: Identity, renewal: bytes) -> None:
         extends = False
     if not extends:
         raise IdentityError("it does not extend this participant's ticket")
+    if new.not_valid_before_utc > datetime.now(UTC):  # it would replace a certificate that works
+        begins = f"{new.not_valid_before_utc:%Y-%m-%d}"
+        raise IdentityError(f"it is valid only from {begins}: the clock of this machine or of the owner's is wrong")
     chain = b"".join(one.public_bytes(serialization.Encoding.PEM) for one in (own, new))
     identity.install(chain, identity.ca_path.read_bytes())

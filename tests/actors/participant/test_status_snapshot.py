@@ -71,7 +71,7 @@ class Context:
     plan = SimpleNamespace(losses=())
     step = step_id = 7
     decision = SimpleNamespace(convicted=(), newest_checkpoint=(0, 4), assignments={}, level=10)
-    setup = SimpleNamespace(hosted=False)
+    setup = SimpleNamespace(members_return=False)
     peers = SimpleNamespace(reachable=())
     disputes = MappingProxyType({})
     name = str

@@ -83,6 +83,17 @@ def test_only_the_owner_extends_a_ticket_and_it_stays_the_same(owner: Owner, tmp
         install_renewal(bob, renewal)
 
 
+def test_a_renewal_from_a_clock_that_is_ahead_does_not_replace_a_valid_certificate(
+    owner: Owner, tmp_path: Path
+) -> None:
+    bob = joined(owner, tmp_path / "bob", Voucher.issue(owner, "bob", RUN, 90))
+    with made_days_ago(-60):
+        early = renewal_for(owner, RunCrypto(bob, RUN).credential, datetime.now(UTC) + timedelta(60), 0.5)
+    with pytest.raises(IdentityError, match="clock"):
+        install_renewal(bob, early)
+    assert accepted(bob)
+
+
 def test_a_process_shows_its_renewed_certificate_without_a_restart(
     owner: Owner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

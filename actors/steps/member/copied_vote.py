@@ -1,0 +1,97 @@
+"""What a participant does whose vote is from a copied or restored folder.
+
+The copy may be older than what its owner has promised, and the original may still be in use. So it counts as a lost
+vote: the process is a new generation, which a quorum of the others admits.
+
+If too many folders are copies, there is no such quorum. A copy then takes its old seat again, but only while every
+voter is present and none knows a later decision. The copies do so in turn, and stop as soon as there is a quorum. That
+quorum needs every vote that is no copy, so it finds whatever one of those has accepted.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+
+from actors.run_events.storage import VoteResumed
+from actors.steps.consensus.leader_messages import ReportUpdate
+from actors.steps.consensus.messages import DecisionRequest
+from actors.steps.core.part import Part, on_timer
+from actors.steps.core.step_state import StepContext
+from actors.steps.leadership.leader import Leader
+from actors.steps.leadership.leader_election import LeaderElection
+from actors.steps.leadership.quorum import Quorum
+from actors.steps.member.self_report import SelfReport
+
+TURN_HEARTBEATS = 4
+"""The time between the turns of two copies. With less, both take their seats before they have heard of each other."""
+
+
+class CopiedVote(Part):
+    """Only a process that has started with a copied vote has this part."""
+
+    def __init__(
+        self, context: StepContext, leader: Leader, election: LeaderElection, quorum: Quorum, self_report: SelfReport
+    ) -> None:
+        super().__init__(context)
+        self._leader = leader
+        self._election = election
+        self._quorum = quorum
+        self._self_report = self_report
+        self._stuck_since = math.inf
+        """Since when all voters have been here with the same decision, and yet without a quorum."""
+
+    def slot_begun(self) -> None:
+        """Keep looking for as long as the view has the earlier generation of this participant."""
+        self._stuck_since = math.inf
+        self._look_later()
+
+    def peer_lost(self, peer: str) -> None:
+        """It may return with another decision."""
+        self._stuck_since = math.inf
+
+    def _look_later(self) -> None:
+        context = self._context
+        if context.me.peer_id in context.restarted_voters():
+            context.timeouts.after(context.now, ("copied",), context.setup.heartbeat_s, "")
+
+    @on_timer("copied")
+    def look(self, timer: str, text: str) -> None:
+        """Take the old seat if it is this participant's turn."""
+        context = self._context
+        if context.me.peer_id in context.restarted_voters() - context.view.removed and self._is_stuck():
+            self._stuck_since = min(self._stuck_since, context.now)
+            turns = sum(one.peer_id <= context.me.peer_id for one in context.view.voting)
+            if context.now >= self._stuck_since + turns * TURN_HEARTBEATS * context.setup.heartbeat_s:
+                self._resume()
+        else:
+            self._stuck_since = math.inf
+        self._look_later()
+
+    def _is_stuck(self) -> bool:
+        """Whether no quorum can admit this participant, although nobody is missing who could know more."""
+        context = self._context
+        slot = context.decision.slot
+        voters = {one.peer_id for one in context.view.voting} - context.view.removed
+        if context.has_quorum or not voters <= context.peers.reachable:
+            return False
+        others = (voters | (context.decision.assignments.keys() & context.peers.reachable)) - {context.me.peer_id}
+        unknown = sorted(peer for peer in others if context.peers.slots.get(peer) != slot)
+        for peer in unknown:
+            context.send(peer, DecisionRequest(slot + 1))  # one that has no later decision asks back, with its slot
+            context.send(peer, DecisionRequest(slot))  # the true one comes last, since the peer remembers it
+        return not unknown
+
+    def _resume(self) -> None:
+        context = self._context
+        seat = context.view.member(context.me.peer_id)
+        assert seat is not None
+        context.me = replace(context.me, generation=seat.generation)
+        context.paxos.resume_as(seat.generation)
+        context.notify(VoteResumed(context.me.name))
+        # Every member takes a report of the seat's generation as the word that its vote is back.
+        context.send_members(ReportUpdate(context.paxos.slot, context.paxos.promised, self._self_report.report()))
+        self._self_report.slot_begun()
+        self._quorum.review()
+        self._leader.continue_slot()
+        self._election.slot_begun()
