@@ -63,7 +63,7 @@ def test_the_original_of_a_moved_folder_has_no_vote_any_more():
         olga, ada, bo = world.homes.values()
         train(world, olga, ada, bo)
         original = olga.folder.rename(world.folder / "old laptop")
-        shutil.copytree(original, olga.folder)
+        shutil.copytree(original, olga.folder, dirs_exist_ok=True)
         train(world, olga, ada, bo)
         train(world, olga, ada)
         shutil.rmtree(olga.folder)

@@ -88,7 +88,7 @@ class CheckpointProgress:
     """It is written because the run stops, not because its interval has passed."""
     began: float = 0.0
     is_interrupted: bool = False
-    """One of its holders was lost meanwhile."""
+    """One of its holders was lost meanwhile, or this participant has not followed it from its beginning."""
     failures: int = 0
     """How many of the parts in `asked` the store has refused since they were last begun."""
 
@@ -281,6 +281,7 @@ class CheckpointSaver(Part):
         """If a due commit will not be in the shards, others write this participant's part."""
         context = self._context
         if self._due is not None and context.held.applying is None and not context.ready:
+            self._due.is_interrupted = True  # it was away, and may have missed that the checkpoint has failed
             self.shards_lost()
 
     def _place(self, commit: int) -> tuple[int, int]:

@@ -57,6 +57,8 @@ class Leader(Part):
         self._phase: Phase = Idle(self._slot)
         self._restarted = context.process.restart_count > 0
         """Whether an earlier process may have led the slot already: then a higher ballot is needed."""
+        self._may_assume = not self._restarted
+        """Whether its slots begin without work. An earlier process may have planned the first that this one leads."""
         self._carried: MemberReports | None = None
         """What it knew in the slot before, if that has only changed members or assignments."""
         self.stepped_down_at = -math.inf
@@ -109,7 +111,7 @@ class Leader(Part):
             return
         prepare = context.paxos.start_prepare(ballot)
         self._schedule_heartbeat()
-        if ballot == 0 and context.decision.details is not None:
+        if ballot == 0 and context.decision.details is not None and self._may_assume:
             self._slot.member_reports.assume()
             self._continue(LeaderPhase.WORK)
             return
@@ -143,6 +145,7 @@ class Leader(Part):
                 return GatherPhase(self._slot)
             case LeaderPhase.WORK:
                 self._slot.has_worked = True
+                self._may_assume = True
                 return WorkPhase(self._slot, self._checkpoint_saver)
             case LeaderPhase.AVERAGE:
                 return AveragePhase(self._slot)

@@ -201,7 +201,7 @@ class ClubWorld(RuntimeWorld):
     def restore(self, home: Home, copy: Path) -> None:
         """Switch a home off, and replace its state folder by a copy."""
         self.wipe(home)
-        shutil.copytree(copy, home.folder)
+        shutil.copytree(copy, home.folder, dirs_exist_ok=True)  # a thread of the dead process may still write
         self.invariants.not_saved(home.peer)  # its vote may be older than what it has sent
 
     def checkpoints(self) -> list[Manifest]:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from actors.run_events.leadership import ProposalAdopted, StepPaused
-from actors.steps.consensus.acceptor_state import Proposal
+from actors.steps.consensus.acceptor_state import AcceptorState, Proposal
 from actors.steps.consensus.leader_messages import Heartbeat, Plan, ReadyToCommit, StartAveraging
 from actors.steps.consensus.messages import Accept, Accepted, Decided, Prepare, Promise
 from actors.steps.core.effects import Committed, SaveAcceptorState
@@ -258,3 +258,12 @@ def test_in_view_0_all_members_must_answer_and_the_first_decision_names_their_ge
     assert (proposal.decision.view_number, proposal.decision.assignments) == (1, {"a": (0,), "b": (0,), "c": (0,)})
     desk.hear("b", Accepted(3, 0, 4))
     assert sent(desk.hear("c", Accepted(3, 0, 7)), Decided), "and all must vote"
+
+
+def test_a_restarted_leader_asks_what_members_hold_also_right_after_a_commit() -> None:
+    """Its earlier process may have planned this slot, so that a member has counted and taken inner steps."""
+    before = decision_of(ABC, slot=4, step=2)
+    desk = Desk("a", before, held=-1, vote=AcceptorState(1, 0, 5, 0, None, before), stages=1)
+    effects = desk.hear("b", Decided(commit_of(ABC)))
+    assert [to for to, _ in sent(effects, Prepare)] == ["b", "c"] and not sent(effects, Plan)
+    assert sent(lead(desk, {"b": report_of(counted=[0]), "c": report_of()}), Plan)

@@ -11,6 +11,7 @@ from actors.steps.consensus.membership_messages import AdmissionRequest, LeaveRe
 from actors.steps.consensus.messages import Accept, Decided, DecisionRequest
 from actors.steps.core import effects, events
 from actors.steps.leadership.leader_phase import LeaderPhase
+from actors.steps.member.going_away import SNAPSHOT_S
 from tests.actors.steps.support.builders import (
     Desk,
     decision_of,
@@ -182,3 +183,13 @@ def test_a_leader_that_the_next_leader_lets_go_proposes_nothing_more() -> None:
     desk.hear("b", Decided(decision_of(voters(b=0, c=0, d=0), slot=8, view=3)))
     assert desk.core.leader_phase is LeaderPhase.IDLE
     assert not sent(desk.lose("c"), Accept)
+
+
+@pytest.mark.parametrize("is_written", [True, False])
+def test_a_member_that_switches_off_waits_for_its_snapshot_but_not_for_ever(is_written: bool) -> None:
+    desk = leaving(up="", hosted=True)
+    assert not gone(desk.begun + desk.wait(SNAPSHOT_S / 2))
+    if is_written:
+        desk.give(events.SnapshotsListed(frozenset({(0, 3)})))
+    assert gone(desk.wait(1.0)) == is_written
+    assert is_written or gone(desk.wait(SNAPSHOT_S / 2))
