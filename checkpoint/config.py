@@ -64,6 +64,13 @@ class CheckpointConfig:
     each machine. 0: all participants share one store. `tessera host` sets it."""
     resumed_best: str = ""
     """The best step of the training before the resumed checkpoint, as JSON. The launcher sets it."""
+    pinned: list[str] = field(default_factory=list)
+    """The folders of checkpoints that are never deleted. A club pins the last one of each version."""
+
+    @property
+    def pinned_ids(self) -> set[CheckpointId]:
+        """The checkpoints that `pinned` names."""
+        return {id for folder in self.pinned if (id := CheckpointId.parse(folder)) is not None}
 
     @property
     def best_before(self) -> BestStep | None:

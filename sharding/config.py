@@ -185,6 +185,9 @@ class OptimizerConfig:
     """Steps of linear warm-up. With model.pretrained, the default is a twentieth of train.steps, at most 100."""
     min_lr_ratio: Annotated[float, Interval(ge=0, le=1)] = 0.1
     """Final learning rate of the cosine schedule, relative to the peak."""
+    schedule_start: Annotated[int, Interval(ge=0, le=1_000_000_000)] = 0
+    """The updates before the schedule begins. To warm up and decay anew after a resume, set it to the updates of the
+    checkpoint. `tessera host --continue` does so."""
 
 
 AVERAGING_BITS = (32, 16, 8, 4)

@@ -77,4 +77,5 @@ def serving_setup(run: ParticipantSections) -> ServingSetup:
         has_base=has_base(run),
         bits=row_bits(run),
         scores=score_rules(run),
+        is_published=bool(run.serve.published),
     )

@@ -38,6 +38,8 @@ BYTES_PER_PARAMETER = 20
 """Memory of a stage: weights, gradient, two moments and the accumulator in fp32. Activations need more."""
 BYTES_PER_FROZEN = 4
 """A frozen parameter has nothing but its value."""
+STATES = "states"
+"""The folder with a participant's snapshots."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -123,7 +125,7 @@ class ParticipantSpec(ParticipantSections):
     @property
     def states_folder(self) -> Path:
         """Where its snapshots are, once it has a folder."""
-        return Path(self.folder) / "states"
+        return Path(self.folder) / STATES
 
     @cached_property
     def codec_steps(self) -> CodecSteps:

@@ -96,6 +96,7 @@ def live_checkpoints(disks: Collection[Disk], run: RunState, rules: CheckpointCo
         *[id for id in later if id in complete][-rules.keep_last :],
         *later[-MAX_UNFINISHED:],
         *checkpoints_with(Kind.WISH, disks),
+        *rules.pinned_ids,
         *(id for id, _ in run.needed),
         *([run.best] if run.best else []),
     }
@@ -144,7 +145,7 @@ def wanted_files(
             yield path, place
     wished, complete = checkpoints_with(Kind.WISH, [own]), checkpoints_with(Kind.MANIFEST, disks.values())
     needed = [one for one in parts if one.checkpoint in wished or (one.checkpoint, one.stage) in run.needed]
-    repaired = (run.newest, run.whole, run.best) if repairs else ()
+    repaired = (run.newest, run.whole, run.best, *rules.pinned_ids) if repairs else ()
     open_ = [one for one in parts if one.checkpoint not in complete or one.checkpoint in repaired]
     kept = [one for one in reversed(open_) if me in keepers_of(parts[one], disks, rules.keepers)]
     mended = [one for one in parts if any(path in run.damaged for path in parts[one])]

@@ -327,6 +327,7 @@ def _clean_up(spec: ParticipantSpec, store: Store, newest: CheckpointId, kept: C
     others = {one.id for one in found if one.manifest is not None and one.manifest.run != spec.run_id}
     if not spec.site.starts_all and spec.checkpoint.resumed:  # a site that restarts reads its manifest
         others.add(spec.checkpoint.resumed)
+    others |= spec.checkpoint.pinned_ids
     if spec.checkpoint.is_sealed:
         others.update(last_before_gap(store, spec.run_id))
     return len(clean_up(store, policy, time.time(), busy={newest, *kept, *others}).removed)

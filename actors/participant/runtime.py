@@ -40,6 +40,7 @@ from actors.participant.decision_history import DecisionHistory
 from actors.participant.effect_executor import EffectExecutor
 from actors.participant.event_log import EventLog
 from actors.participant.keeping_driver import KeepingDriver
+from actors.participant.published_version import PublishedVersion
 from actors.participant.same_store import check_marks, leave_mark, needs_same_store
 from actors.participant.sealed_store import SealedStore
 from actors.participant.serving_driver import ServingDriver, ServingParts
@@ -48,6 +49,7 @@ from actors.participant.step_driver import StepDriver
 from actors.participant.storage.stable_storage import StableStorage
 from actors.run_events.participant import ProcessRestarted, StageRequested, StageServed, StateInDoubt
 from actors.run_events.storage import VoteCopied
+from actors.serving.config import PublishedCheckpoint
 from actors.serving.messages import ServingMessage
 from actors.shards.profiler import StepProfiler
 from actors.shards.supervisor import MakeShards, ShardSupervisor, describe_failure
@@ -197,6 +199,7 @@ class ParticipantRuntime:
             self.transport, self._peers, self.shards, event_log, self.accounts.handle, self.accounts.vocabulary
         )
         self.serving = ServingDriver(spec, parts, clock, self._broken, device) if spec.serve.answers else None
+        self._published: PublishedVersion | None = None
         self._faults = make_faults(spec, self)
         endpoint.receiver.connect(
             Destinations(self.gossip, self._peers, self._admission, self._current_step_id, self.handle)
@@ -301,6 +304,10 @@ class ParticipantRuntime:
             checkpoints.sealed = SealedStore(
                 spec, context, sign, self.handle, report, self._spawn, keeping=self.keeping
             )
+            if (published := PublishedCheckpoint.parse(spec.serve.published)) is not None:
+                self._published = PublishedVersion(
+                    spec, published, checkpoints.sealed, self.shards, self._spawn, report, self._steps_settled
+                )
         executor = EffectExecutor(
             self.gossip,
             self._peers,
@@ -346,7 +353,10 @@ class ParticipantRuntime:
 
     def _steps_settled(self) -> None:
         if self.serving is not None and self._steps is not None:
-            self.serving.follow(self._steps.protocol.context)
+            context = self._steps.protocol.context
+            if self._published is not None:
+                self._published.follow(context)
+            self.serving.follow(context, self._published)
 
     def _from_shards(self, event: events.Event) -> None:
         if isinstance(event, events.PartSaved) and self.keeping is not None:

@@ -14,6 +14,7 @@ from actors.participant.keeping_driver import KeepingDriver
 from actors.participant.stored_proofs import PROOF, StoredProof, manifest_text, packed, post_proof, post_views
 from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import KeepersAwaited, ProofNotStored, TrusteesAwaited
+from actors.serving.config import PublishedCheckpoint
 from actors.steps.consensus.decision import NamedManifest
 from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.core import effects, events
@@ -65,8 +66,8 @@ class SealedStore:
     _posted_slot: int = -1
     _posting: asyncio.Lock = field(default_factory=asyncio.Lock)
     _fetches: int = 0
-    _answers: Answers | None = None
-    """To the newest request, which new shards need not repeat."""
+    _answers: dict[bool, Answers] = field(default_factory=dict)
+    """To the newest request, which new shards need not repeat. The key says whether it is for `serve.published`."""
 
     # Proofs
 
@@ -170,17 +171,20 @@ class SealedStore:
         def is_awaited() -> bool:
             return number == self._fetches and self.context.timeouts.is_running(("fetch",))
 
+        def is_needed() -> bool:
+            return is_awaited() and self.context.step == effect.commit
+
         place, settings = (effect.timeline, effect.commit), self.spec.checkpoint
         named = settings.resume_manifest if effect.first else known_manifests(self.context).get(place, b"").hex()
         answer: events.Event = events.KeysNotGiven()
         try:
             store = await asyncio.to_thread(Store.open, settings.resume if effect.first else settings.url)
-            if not await self._is_copied(store, CheckpointId(*place), named, is_awaited):
+            if not await self._is_copied(store, CheckpointId(*place), named, is_needed):
                 if is_awaited():
                     self.tell(answer)
                 return
             manifest = await asyncio.to_thread(load_named_manifest, store, CheckpointId(*place), named)
-            keys = () if manifest.seal is None else await self._keys(store, manifest, effect.first, is_awaited)
+            keys = () if manifest.seal is None else await self._keys(store, manifest, effect.first, is_needed)
             if keys is not None and is_awaited():
                 load(replace(effect, manifest=named, keys=keys))
                 return
@@ -190,6 +194,19 @@ class SealedStore:
             answer = events.CheckpointUnusable(*place, str(error), damaged=not isinstance(error, SealedError))
         if is_awaited():
             self.tell(answer)
+
+    async def published_keys(
+        self, published: PublishedCheckpoint, is_awaited: Callable[[], bool]
+    ) -> tuple[bytes, ...] | None:
+        """Get the files and the keys of this stage of `serve.published`. Raises CheckpointError.
+
+        Returns None if they have not come in time, or are not awaited any more.
+        """
+        store = await asyncio.to_thread(Store.open, self.spec.checkpoint.resume)
+        if not await self._is_copied(store, published.id, published.manifest, is_awaited):
+            return None
+        manifest = await asyncio.to_thread(load_named_manifest, store, published.id, published.manifest)
+        return await self._keys(store, manifest, False, is_awaited, is_published=True)
 
     async def _is_copied(self, store: Store, id: CheckpointId, named: str, is_awaited: Callable[[], bool]) -> bool:
         """Fetch this stage's files from the members that keep them. Return False if the protocol is to ask again.
@@ -201,7 +218,7 @@ class SealedStore:
         stage, clock = self.context.me.stage, asyncio.get_running_loop().time
         began, paths, is_told = clock(), [id.manifest], False
         with keeping.needing(id, stage):
-            while is_awaited() and self.context.step == id.commit and clock() - began < COPY_S:
+            while is_awaited() and clock() - began < COPY_S:
                 if keeping.has(paths) and len(paths) > 1:
                     return True
                 if keeping.has(paths):
@@ -209,7 +226,9 @@ class SealedStore:
                         stages = (await asyncio.to_thread(load_named_manifest, store, id, named)).stages
                         paths += [f"{id.stage(one.stage)}/{part.index_file}" for one in stages for part in one.parts]
                         paths += [path for part in stages[stage].parts for path in data_files(id, stage, part)]
-                if id != self.spec.checkpoint.resumed and keeping.is_given_up(id) and not keeping.is_offered(paths):
+                # A club that only serves starts again with an earlier checkpoint. A training cannot change its start.
+                has_way_back = self.spec.serve.only or id != self.spec.checkpoint.resumed
+                if has_way_back and keeping.is_given_up(id) and not keeping.is_offered(paths):
                     raise CheckpointError(f"no member that is present has a good copy of stage {stage} of {id.folder}.")
                 if not is_told and clock() - began > QUIET_S and not keeping.is_offered(paths):
                     is_told = True
@@ -218,21 +237,27 @@ class SealedStore:
         return False
 
     async def _keys(
-        self, store: Store, manifest: Manifest, first: bool, is_awaited: Callable[[], bool]
+        self,
+        store: Store,
+        manifest: Manifest,
+        first: bool,
+        is_awaited: Callable[[], bool],
+        *,
+        is_published: bool = False,
     ) -> tuple[bytes, ...] | None:
         """Return None if the run has gone on, or if a rollback is to ask again. Raises CheckpointError."""
         context, clock, limit_s = self.context, asyncio.get_running_loop().time, self.spec.checkpoint.trustee_timeout_s
         layers = LayerShares.of(self.spec.model, self.spec.layout).layers([context.me.stage])
         wanted = (await asyncio.to_thread(load_keys, store, manifest)).of_layers(layers)
-        answers = self._answers
+        answers = self._answers.get(is_published)
         if answers is not None and (answers.wanted != wanted or (answers.refusals and not answers.is_complete)):
             answers = None
         began, told = clock(), ""
         begins_run = first and not (context.decision.rollbacks or self.spec.mesh.hosted)  # hosted runs wait for people
-        while is_awaited() and context.step == manifest.id.commit:
+        while is_awaited():
             waited_s = clock() - began
             if answers is None and context.proofs.newest.votes and (first or context.view.member(context.me.peer_id)):
-                answers = self._answers = await self._ask(store, manifest, wanted)
+                answers = self._answers[is_published] = await self._ask(store, manifest, wanted)
             if answers is not None:
                 with contextlib.suppress(StoreError):  # the next look may reach it
                     await asyncio.to_thread(answers.collect, store)

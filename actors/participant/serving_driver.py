@@ -6,7 +6,7 @@ import asyncio
 import math
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import count
 
@@ -15,6 +15,7 @@ from actors.interface.serving_setup import serving_setup
 from actors.interface.spec import ParticipantSpec
 from actors.messaging.peer_links import MeshTransport, PeerLinks
 from actors.participant.event_log import EventLog
+from actors.participant.published_version import PublishedVersion
 from actors.participant.storage.spent_scores import StoredSpentScores
 from actors.serving import events as serving
 from actors.serving.protocol import ServingProtocol
@@ -102,8 +103,13 @@ class ServingDriver:
 
     # Events
 
-    def follow(self, context: StepContext) -> None:
-        """Take over what the step protocol knows. Call it when all effects of its last event are carried out."""
+    def follow(self, context: StepContext, published: PublishedVersion | None = None) -> None:
+        """Take over what the step protocol knows. Call it when all effects of its last event are carried out.
+
+        Args:
+            context: of the step protocol.
+            published: the weights that answer in place of the last commit, if any.
+        """
         held, member = context.held, context.view.member(context.me.peer_id)
         is_member = member is not None and member.stage == context.me.stage and context.paxos.is_admitted
 
@@ -120,6 +126,9 @@ class ServingDriver:
             context.finished or self._parts.log.ended_at is not None,
             context.decision.level,
         )
+        if published is not None:
+            loaded = published.version if published.is_loaded else -1
+            situation = replace(situation, newest=published.version, held=loaded, is_changing=False)
         if situation != self.protocol.context.situation:
             self.handle(situation)
 

@@ -184,3 +184,13 @@ class CopyDamaged(RunEvent):
     path: str
     holders: tuple[str, ...]
     template = "the copy of {path} at {holders} is damaged, and is not used"
+
+
+@event("checkpoint", Severity.WARNING)
+class PublishedNotLoaded(RunEvent):
+    """A participant that trains cannot load the checkpoint that is to answer meanwhile. It tries again."""
+
+    participant: str
+    commit: int
+    reason: str
+    template = "{participant} cannot answer requests with the model of step {commit} yet: {reason}"

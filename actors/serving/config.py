@@ -3,13 +3,33 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Annotated, Literal
+from typing import Annotated, Literal, NamedTuple
 
 from annotated_types import Interval, Unit
 
+from checkpoint.format.names import CheckpointId
+
 AUTO, NO_API = "auto", "none"
-SHARED_SERVE_SETTINGS = ("only", "while_training", "max_context", "kept_channels", "codec")
+SHARED_SERVE_SETTINGS = ("only", "while_training", "max_context", "kept_channels", "codec", "published")
 """Those that the run decides. Each machine chooses the others."""
+
+
+class PublishedCheckpoint(NamedTuple):
+    """The content of `serve.published`."""
+
+    id: CheckpointId
+    manifest: str
+    """The hash of its manifest."""
+
+    def __str__(self) -> str:
+        return f"{self.id.folder}/{self.manifest}"
+
+    @staticmethod
+    def parse(text: str) -> PublishedCheckpoint | None:
+        """Read what `str` has returned. Any other text gives None."""
+        folder, _, manifest = text.partition("/")
+        id = CheckpointId.parse(folder)
+        return PublishedCheckpoint(id, manifest) if id is not None and manifest.isalnum() else None
 
 
 @dataclass(frozen=True)
@@ -58,6 +78,9 @@ class ServeConfig:
     codec: Literal["dense", "run", "int8", "int4"] = "dense"
     """How activations travel. `dense`: exactly. `int8` and `int4` let a prompt cross a slow link in about a half or a
     quarter of the time of bf16, and change answers slightly. `run`: as in the training, with int8 for `transform`."""
+    published: str = ""
+    """The checkpoint that answers in place of the last commit, with `while_training`. A club sets it to its finished
+    version."""
 
     @property
     def answers(self) -> bool:

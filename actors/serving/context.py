@@ -45,6 +45,13 @@ class ServingSetup:
     bits: int = 0
     """See `Batch`."""
     scores: ScoreRules = field(default_factory=ScoreRules)
+    is_published: bool = False
+    """Whether one checkpoint gives all answers, although the run trains."""
+
+    @property
+    def copies_commits(self) -> bool:
+        """Whether answers come from copies of the newest commits, which replicas make on demand."""
+        return self.trains and not self.is_published
 
 
 @dataclass

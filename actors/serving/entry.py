@@ -193,7 +193,7 @@ class Entry:
     def _ask(self) -> None:
         self._asked_versions = {answer.version for answer in self.answers.values()}
         hops = {peer for answer in self._by_number.values() if answer.attempt for peer in answer.attempt.opened.route}
-        versions = self._asked_versions if self._context.setup.trains else ()
+        versions = self._asked_versions if self._context.setup.copies_commits else ()
         self._replicas.ask(versions, hops, min(self._by_number, default=self._number))
 
     def _place(self, answer: Answer) -> None:
@@ -203,7 +203,7 @@ class Entry:
         is_queued = answer.queued_at is not None  # a link that breaks for a second must not empty the queue
         patience = TIMEOUT_TICKS if answer.ids or is_queued or answer.lacks_tokenizer else PATIENCE_TICKS
         is_late = waited > patience or answer.attempts >= MAX_ROUTES
-        is_unkept = context.setup.trains and answer.version not in self._asked_versions
+        is_unkept = context.setup.copies_commits and answer.version not in self._asked_versions
         if not answer.round and (is_unkept or replicas.awaited(answer.version, replicas.round + 1)):
             self._ask()
             answer.round = replicas.round

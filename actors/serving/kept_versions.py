@@ -22,14 +22,14 @@ class KeptVersions:
         situation = self._context.situation
         if situation.held < 0 or situation.stage < 0 or situation.has_ended:
             return ()
-        return self._copies if self._context.setup.trains else (situation.held,)
+        return self._copies if self._context.setup.copies_commits else (situation.held,)
 
     def update(self, wanted: Collection[int], in_use: Collection[int]) -> None:
         """Drop and make copies. That of the last commit stays for the next request."""
         context, held = self._context, self._context.situation.held
         if not context.situation.is_built:
             self._copies = ()
-        if not (context.setup.trains and context.situation.is_built):
+        if not (context.setup.copies_commits and context.situation.is_built):
             return
         copies = tuple(one for one in self._copies if one in in_use or (held >= 0 and (one in wanted or one == held)))
         can_copy = held >= 0 and not context.situation.is_changing and len(copies) < MAX_VERSIONS

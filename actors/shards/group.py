@@ -8,6 +8,7 @@ from typing import Any, Protocol
 
 import numpy.typing as npt
 
+from actors.serving.config import PublishedCheckpoint
 from actors.shards.operations import Answer, Operation
 from actors.steps.core.shard_jobs import Job
 from checkpoint.format.slices import TensorSlice
@@ -91,6 +92,9 @@ class GeneratingGroup(Protocol):
 
     def keep_versions(self, versions: tuple[int, ...]) -> Awaitable[None]:
         """Start to copy and drop weights, in its turn among the operations; see `KeepVersions`."""
+
+    def load_published(self, version: int, checkpoint: PublishedCheckpoint, keys: tuple[bytes, ...]) -> Awaitable[str]:
+        """Start to read a checkpoint's weights as this version. The result says why that has failed, or is empty."""
 
 
 class ShardGroup(Protocol):

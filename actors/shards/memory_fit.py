@@ -72,7 +72,8 @@ def participant_memory(spec: ParticipantSpec) -> MemoryEstimate:
     caches = min(serve.cache_mb << 20, serve.max_requests * max_context(spec) * per_token)
     state = sum(one.state for one in spec.model.measured(spec.stage.layers))
     caches += (serve.max_requests + MAX_PARKED_STATES) * state
-    return serving_memory(spec, spec.stage, caches, on_gpu=on_gpu, training=training, copies=MAX_VERSIONS)
+    copies = 1 if serve.published else MAX_VERSIONS
+    return serving_memory(spec, spec.stage, caches, on_gpu=on_gpu, training=training, copies=copies)
 
 
 def stage_memory(

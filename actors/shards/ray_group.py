@@ -21,6 +21,7 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 from actors.interface.errors import reason
 from actors.interface.shard_needs import ShardNeeds
 from actors.interface.spec import NAMESPACE, ParticipantSpec
+from actors.serving.config import PublishedCheckpoint
 from actors.shards.direct_channel import ChannelClosedError, DirectChannel
 from actors.shards.forking import shard_runtime_env
 from actors.shards.group import Array, BuiltStage, JobResult, ShardFailedError, ShardLostError
@@ -176,6 +177,12 @@ class RayShardGroup:
         async with self._order:
             calls = self._call_all("keep_versions", versions)
         await self._answers(calls)
+
+    async def load_published(self, version: int, checkpoint: PublishedCheckpoint, keys: tuple[bytes, ...]) -> str:
+        """Read a checkpoint's weights for answers, and return why that has failed."""
+        async with self._order:
+            calls = self._call_all("load_published", version, checkpoint, keys)
+        return next(filter(None, await self._answers(calls)), "")
 
     async def _shared_vector(self, operation: Operation) -> Float32 | None:
         """Return the vector that the shards write or read in an operation, if any."""

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 import ray
 
 from actors.interface.serving_setup import kept_channels
+from actors.serving.config import PublishedCheckpoint
 from actors.shards import direct_channel
 from actors.shards.forking import HUGE_PAGES
 from actors.shards.group import BuiltStage, JobResult, ShardTimes
@@ -27,6 +28,7 @@ from actors.shards.processors import SPINS, serving_threads
 from actors.shards.recompute import cost_of
 from actors.shards.shard import Shard
 from actors.shards.shared_vectors import MappedVectors, SharedPart
+from actors.shards.storage.part_saver import load_published
 from actors.steps.core.effects import ApplyUpdate, ExportGradient, Recompute
 from actors.steps.core.shard_jobs import JobKind
 from actors.steps.pipeline.schedules import schedule_of
@@ -161,6 +163,12 @@ class ShardActor:
         """Copy and drop weights for answers."""
         with self._explaining_memory(), self._stopwatch.during(Activity.OTHER):
             self._generator.keep(versions)
+
+    def load_published(self, version: int, checkpoint: PublishedCheckpoint, keys: tuple[bytes, ...]) -> str:
+        """Read a checkpoint's weights for answers, and return why that has failed."""
+        with self._explaining_memory(), self._stopwatch.during(Activity.OTHER):
+            copy = self._generator.empty_copy(version)
+            return "" if copy is None else load_published(copy, self._spec, checkpoint, keys)
 
     def listen(self) -> str:
         """Take the calls without a concurrency group over a socket from now on; see `direct_channel.listen`."""

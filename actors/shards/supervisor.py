@@ -22,6 +22,7 @@ from actors.run_events.participant import (
     DevicesChosen,
 )
 from actors.run_events.storage import SnapshotDamaged, SnapshotNotSaved
+from actors.serving.config import PublishedCheckpoint
 from actors.shards.group import BuiltStage, GeneratingGroup, ShardGroup, ShardLostError
 from actors.shards.operations import Operation, Outcome, SnapshotFailed, StateWritten
 from actors.shards.profiler import StepProfiler
@@ -321,6 +322,19 @@ class ShardSupervisor:
             await running
 
         self._spawn(finish(), self._number - 1)
+
+    async def load_published(self, version: int, checkpoint: PublishedCheckpoint, keys: tuple[bytes, ...]) -> str:
+        """Let the shards read a checkpoint's weights for answers. Return why that has failed, or an empty text."""
+        problem = "its shards have ended"
+        group = self._group
+
+        async def load() -> None:
+            nonlocal problem
+            problem = await cast(GeneratingGroup, group).load_published(version, checkpoint, keys)
+
+        if group is not None:
+            await asyncio.wait([self._spawn(load(), self._number - 1)])
+        return problem
 
     def execute(self, operation: Operation) -> None:
         """Start an operation; an event answers it, see `effects`."""

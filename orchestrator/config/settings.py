@@ -19,13 +19,14 @@ from annotated_types import Interval, Unit
 from orchestrator.config.run_config import RunConfig
 
 _RESULTS = {
-    "data": "fingerprint tokenizer_hash num_ids",
-    "checkpoint": "first_sample first_timeline held_out owner training resume_manifest resumed_best keepers",
+    "data": "fingerprint tokenizer_hash num_ids kept_tokens",
+    "checkpoint": "first_sample first_timeline held_out owner training resume_manifest resumed_best keepers pinned",
     "codec": "calibration_steps",
     "train": "held_out_pairs scoring_steps auto_seq_len auto_warmup",
     "model": "pretrained_hash added_tokens adapter_hash architecture layer_costs transformers_version "
     "published_4bit block_hash block_sizes block_flops block_activations",
-    "serve": "kept_channels",
+    "serve": "kept_channels published",
+    "telemetry": "folder_suffix",
     "mesh": "joins trusted_decision hosted has_ticket contacts",
 }
 RESULTS = frozenset(f"{section}.{name}" for section, names in _RESULTS.items() for name in names.split())

@@ -92,6 +92,8 @@ class DataConfig:
     packing: bool = False
     """Put several conversations into each training sample, in place of padding. Each sees only itself. A step then has
     more of them. Pairs are never packed, nor the data of a resumed run that has begun without it."""
+    kept_tokens: str = ""
+    """A folder with a copy of the sources' token ids, which is read in their place. A club's host sets it."""
 
     def sources(self) -> list[tuple[DataConfig, float]]:
         """Return the settings of each source as if it were the only one, with its weight."""

@@ -62,7 +62,7 @@ def data_lines(found: DataDescription, config: RunConfig, asked: TrainConfig | N
 
 def _training_lines(found: DataDescription, config: RunConfig) -> list[str]:
     train = config.train
-    samples = train.steps * train.num_microbatches * train.microbatch_size
+    samples = (train.steps - config.optimizer.schedule_start) * train.num_microbatches * train.microbatch_size
     if not found.parts:
         return _source_lines(found, config.data.sources()[0][0].source, samples, config)
     lines = [f"Training data: {count(found.tokens)} tokens of {len(found.parts)} sources."]
@@ -94,7 +94,7 @@ def _source_lines(found: DataDescription, source: str, samples: float, config: R
                 f"cut does not teach the model to end. Set train.seq_len=auto, or {counts.longest - 1} for all of them."
             )
     if passes > MAX_PASSES and source != EXAMPLE_FACTS:  # those are meant to be learned by heart
-        steps = int(train.steps * MAX_PASSES / passes)
+        steps = int((train.steps - config.optimizer.schedule_start) * MAX_PASSES / passes)
         fewer = f"train.steps={steps}" if steps else "smaller steps (train.num_microbatches, train.microbatch_size)"
         lines.append(
             f"Warning: with {_passes(passes)}, the model may learn the data by heart. For at most {MAX_PASSES}, use "

@@ -65,6 +65,7 @@ MEANINGS = {
     ("optimizer", "schedule"): SCHEDULE,
     ("optimizer", "warmup_steps"): SCHEDULE,
     ("optimizer", "min_lr_ratio"): SCHEDULE,
+    ("optimizer", "schedule_start"): SCHEDULE,
     ("train", "seed"): "the samples come in another order, so some are repeated in this epoch and others left out",
 }
 """What it means to resume with another value."""

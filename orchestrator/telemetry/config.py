@@ -33,3 +33,5 @@ class TelemetryConfig:
     prompts: list[str] = field(default_factory=list, hash=False)
     """A run that finishes and keeps its model prints what it writes for these, and what a pretrained model wrote
     before. The driver loads the whole model for that, as `tessera generate` does."""
+    folder_suffix: str = ""
+    """Follows the run id in the name of the report's folder. A club gives one to each run after its first."""

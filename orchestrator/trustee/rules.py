@@ -70,6 +70,7 @@ def granted_layers(
     known: Holdings,
     asker: str,
     checkpoint: NamedManifest,
+    published: NamedManifest | None = None,
 ) -> frozenset[int] | Refusal:
     """Return the layers of a checkpoint whose keys a participant gets: those of its stage.
 
@@ -82,12 +83,16 @@ def granted_layers(
         known: what was held before: by the checkpoint's run, and by the trustee's record.
         asker: peer id.
         checkpoint: that it asks for.
+        published: the checkpoint that answers while the run trains. Members get it at any step.
     """
     returns = decision.resumed_from == checkpoint[:2] and checkpoint in decision.manifests
-    if decision.step != checkpoint[1] or not (returns or checkpoint == start):
+    continues = decision.step == checkpoint[1] and (returns or checkpoint == start)
+    if not continues and checkpoint != published:
         return Refusal("the decision does not continue from this checkpoint")
     layers = model.layers(decision.assignments.get(asker, ())[-1:])
-    is_present = decision.view.member(asker) is not None or (checkpoint == start and not decision.rollbacks)
+    is_present = decision.view.member(asker) is not None or (
+        continues and checkpoint == start and not decision.rollbacks
+    )
     if not layers or not is_present or decision.is_barred(asker):
         return Refusal("the decision gives this participant no stage")
     why = refusal(decision, model, known, asker, layers)

@@ -164,7 +164,8 @@ class Trustee:
         start = (settings.resume_timeline or 0, settings.first_commit, bytes.fromhex(settings.resume_manifest))
         model = replace(run.model, shares=terms.layer_shares, limit=share_limit(run.model))
         with self._folder.given(terms) as given:
-            layers = granted_layers(decision, start, model, Holdings(before, given.entries), request.asker, checkpoint)
+            known = Holdings(before, given.entries)
+            layers = granted_layers(decision, start, model, known, request.asker, checkpoint, run.published)
             if isinstance(layers, Refusal):
                 return layers
             group = group_of(decision, request.asker)

@@ -12,7 +12,8 @@ from functools import cached_property
 from pydantic import TypeAdapter
 
 from actors.participant.stored_proofs import PROOF, StoredProof, manifest_text, view_prefix
-from actors.steps.consensus.decision import Decision
+from actors.serving.config import PublishedCheckpoint
+from actors.steps.consensus.decision import Decision, NamedManifest
 from actors.steps.consensus.membership_messages import RemoveVoters, removal_text
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision, Signatures
 from actors.steps.consensus.timeline import timeline_of
@@ -74,6 +75,12 @@ class StoredRun:
         settings = self.genesis.settings
         model = TypeAdapter(ModelConfig).validate_python(settings.get("model"))
         return LayerShares.of(model, TypeAdapter(LayoutConfig).validate_python(settings.get("layout")))
+
+    @property
+    def published(self) -> NamedManifest | None:
+        """Its `serve.published`. Raises ValueError."""
+        found = PublishedCheckpoint.parse(str(self.genesis.settings.get("serve", {}).get("published", "")))
+        return None if found is None else (found.id.timeline, found.id.commit, bytes.fromhex(found.manifest))
 
     def proves(self, proven: ProvenDecision) -> bool:
         """Whether a quorum of a view that follows from the first one has signed a decision. Raises StoreError."""

@@ -2,16 +2,36 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 import numpy as np
+from torch import Tensor
 
 from sharding.engine.engine import StageEngine
+from sharding.engine.named_state import MODEL, StateSlice, tensor_name
 from sharding.generation.batch import Batch, Computed
 from sharding.generation.decoder import StageDecoder
 from sharding.generation.generic_layers import StageWeights, weights_class
 from sharding.model.initial_values import InitialValues
+
+
+class LoadedCopy:
+    """Takes the trained parameters of a checkpoint as an engine takes its state. Each rank reads for itself."""
+
+    def __init__(self, weights: StageWeights) -> None:
+        self._weights = weights
+        self._names = {tensor_name(MODEL, name): name for name in weights.trained}
+
+    def state_inventory(self) -> tuple[StateSlice, ...]:
+        """Return the whole tensors that it needs."""
+        shapes = {tensor: self._weights.slices[name].shape for tensor, name in self._names.items()}
+        return tuple(StateSlice(tensor, "float32", shape, (0,) * len(shape), shape) for tensor, shape in shapes.items())
+
+    def load_named_state(self, tensors: Iterable[tuple[StateSlice, Tensor]]) -> None:
+        """Take them."""
+        for address, whole in tensors:
+            self._weights.load(self._names[address.name], whole)
 
 
 class CommitCopies:
@@ -44,6 +64,12 @@ class CommitCopies:
                 for name, whole in self._engine.full_parameters():
                     if weights is not None:
                         weights.load(name, whole)
+
+    def empty_copy(self, version: int) -> LoadedCopy | None:
+        """Keep only this version, and return what takes its parameters. None on a rank that does not compute."""
+        self._copies = {}
+        weights = self._copies[version] = self._new_weights() if self._computes else None
+        return None if weights is None else LoadedCopy(weights)
 
     def _new_weights(self) -> StageWeights:
         spec = self._engine.spec

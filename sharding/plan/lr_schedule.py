@@ -13,11 +13,13 @@ def learning_rate(config: OptimizerConfig, step: int, total_steps: int) -> float
     """Return the learning rate of update `step` (0-based) of `total_steps`.
 
     The rate rises linearly over warmup_steps updates, from lr / warmup_steps. Then it is constant, or falls along half
-    a cosine to min_lr_ratio * lr at the last step (Loshchilov & Hutter, arXiv 1608.03983), and stays there. Raises
-    ValueError for an unknown schedule.
+    a cosine to min_lr_ratio * lr at the last step (Loshchilov & Hutter, arXiv 1608.03983), and stays there. All of
+    that begins at update schedule_start. Raises ValueError for an unknown schedule.
     """
     if config.schedule not in SCHEDULES:
         raise ValueError(f"optimizer.schedule = {config.schedule!r} is unknown; use one of {', '.join(SCHEDULES)}.")
+    step = max(0, step - config.schedule_start)
+    total_steps -= config.schedule_start
     if step < config.warmup_steps:
         return config.lr * (step + 1) / config.warmup_steps
     if config.schedule == "constant":

@@ -13,7 +13,9 @@ import time
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from typing import Any
 
+from actors.interface.spec import ParticipantSpec
 from actors.limits.upload_meter import UploadMeter
+from actors.serving.config import PublishedCheckpoint
 from actors.shards.storage.live_tensors import LiveTensors
 from checkpoint.catalog import inspect
 from checkpoint.commit import finalize_stage
@@ -185,6 +187,21 @@ def load_checkpoint(
         yield from _with_empty_averages(reader, inventory)
 
     engine.load_named_state(tensors() if reads else None)
+
+
+def load_published(copy: Any, spec: ParticipantSpec, checkpoint: PublishedCheckpoint, keys: Sequence[bytes]) -> str:
+    """Read a stage's parameters into a copy that answers requests. Return why that has failed, or an empty text.
+
+    The copy has `state_inventory` and `load_named_state`, as an engine does.
+    """
+    place = spec.checkpoint.resume, checkpoint.id.timeline, checkpoint.id.commit
+    try:
+        load_checkpoint(
+            copy, place, spec.stage.index, spec.layout.stages, reads=True, named=checkpoint.manifest, keys=keys
+        )
+    except CheckpointError as error:  # the training does not need this checkpoint, so its shards go on
+        return describe(error)
+    return ""
 
 
 def _with_empty_averages(reader: Reader, inventory: Iterable[SliceLike]) -> Iterator[tuple[Any, Any]]:

@@ -100,6 +100,10 @@ class Planner:
     def _validates(self) -> bool:
         """Whether a validation is due at one of the round's steps. It has the weights with which the round begins."""
         setup, step = self._context.setup, self._context.step
+        steps = setup.codec_steps
+        # A new schedule begins with the loss of the model that it starts from, for comparison with its last one.
+        if setup.validate_every and 0 < setup.optimizer.schedule_start == steps.updates_before(step):
+            return not steps.prepares(step)
         if not self.round.is_local:
             return setup.codec_steps.validates(step, setup.validate_every, closing=self.closing)
         return is_due(setup.validate_every, setup.codec_steps.updates_before(step), self.round.length)

@@ -7,11 +7,13 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass
+from functools import partial
 
 import numpy as np
 
 from actors.interface.token_source import Int32
 from actors.steps.core.setup import TrainConfig
+from orchestrator.data.stored.kept_tokens import ValidationSet
 from orchestrator.data.stored.place import in_background, side_by_side
 from orchestrator.data.tokens.id_store import Tokens
 
@@ -44,6 +46,8 @@ class Microbatches(ABC):
 
     def __init__(self, train: TrainConfig, begin: FirstSample, *, is_remote: bool) -> None:
         self._train, self._begin, self.is_remote = train, begin, is_remote
+        self.validation_set: ValidationSet | None = None
+        """The rows of an earlier training, which take the place of the held-out samples."""
         self._ahead = _ReadAhead(self._read, train.steps) if is_remote else None
 
     @abstractmethod
@@ -70,7 +74,10 @@ class Microbatches(ABC):
 
     def _read(self, step: int, index: int) -> Int32:
         begin, train = self._begin, self._train
-        sample, first = self.validation_sample, index * train.microbatch_size
+        sample = self.validation_sample
+        first = index * train.microbatch_size
+        if self.validation_set is not None:
+            sample = partial(self.validation_set.sample, seq_len=train.seq_len)
         if step != _VALIDATION:
             sample = self.train_sample
             first += begin.sample + (step - begin.step) * train.num_microbatches * train.microbatch_size

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field, replace
 from fractions import Fraction
 from functools import cached_property
 from itertools import islice
+from pathlib import Path
 
 import numpy as np
 
@@ -16,6 +17,7 @@ from actors.interface.token_source import TokenSourceOpener
 from actors.steps.core.setup import TrainConfig
 from orchestrator.data.config import NO_CORPUS, DataConfig
 from orchestrator.data.corpus.pairs import PAIR_FIELD, no_pair
+from orchestrator.data.digest import digest
 from orchestrator.data.errors import DataError
 from orchestrator.data.fingerprint import data_fingerprint, mixed_fingerprint, with_packing, with_validation
 from orchestrator.data.notes import Notes
@@ -30,6 +32,7 @@ from orchestrator.data.samples.packing import PackedSamples
 from orchestrator.data.samples.pairs import PairSamples, plan_pairs
 from orchestrator.data.samples.permutation import Permutation
 from orchestrator.data.samples.windows import plan_windows
+from orchestrator.data.stored.kept_tokens import ValidationSet, find_kept
 from orchestrator.data.stored.opening import CorpusIds, checked_tokenizer, leaving_out_copies, open_ids
 from orchestrator.data.stored.shards import find_shards
 from orchestrator.data.tokens.id_store import Tokens, TokenSequence
@@ -302,6 +305,11 @@ class MixedTokens(Microbatches):
         return [tokens.corpus.ids for tokens in self._sources]
 
     @property
+    def sources(self) -> list[CorpusTokens]:
+        """The samples of each source."""
+        return self._sources
+
+    @property
     def tokenizer(self) -> Tokenizer:
         """That of all sources, with the chat template of the conversations."""
         return min(self._sources, key=lambda tokens: tokens.every_token_counts).tokenizer
@@ -362,6 +370,8 @@ class OpenTokens:
         """The same; `on_build` is called before a corpus is tokenised, which may take long."""
         if self.data.validation:
             return self._with_validation(on_build)
+        if self.data.kept_tokens and (rows := ValidationSet.load(Path(self.data.kept_tokens))) is not None:
+            return self._with_validation_set(rows, on_build)
         if self.train.validate_every and not self.data.holdout:
             raise DataError(
                 f"data.holdout is 0, but train.validate_every is {self.train.validate_every}: set data.holdout above 0 "
@@ -369,12 +379,16 @@ class OpenTokens:
             )
         if self.train.has_pairs:
             return self._pairs(self.corpora(on_build)[0])
+        return self._next_tokens(on_build)
+
+    def _next_tokens(self, on_build: Callable[[], None], held: Sequence[Passage] = ()) -> CorpusTokens | MixedTokens:
+        """`held`: the text that is held out wherever a source has it."""
         sources = self.data.sources()
         if len(sources) == 1:
-            return self._one(sources[0][0], self.begin, on_build)
+            return self._one(sources[0][0], self.begin, on_build, held)
         shares = shares_of([weight for _, weight in sources])
         parts = [
-            (data.source, share, self._one(data, FirstSample(), on_build))
+            (data.source, share, self._one(data, FirstSample(), on_build, held))
             for (data, _), share in zip(sources, shares, strict=True)
         ]
         _check_mix([(name, tokens.corpus) for name, _, tokens in parts])
@@ -390,6 +404,7 @@ class OpenTokens:
         with _about_validation():
             is_learned = data.tokenizer == "bpe" or not isinstance(found[0], Tokenised)
             is_text = is_learned and find_shards(own.source) is None and found[0].tokenizer_hash != "bytes"
+            is_text &= find_kept(own) is None
             held = tokenise_like(found[0].tokenizer, own, on_build) if is_text else open_ids(own, on_build)
         if held.tokenizer_hash != found[0].tokenizer_hash:
             raise DataError(f"data.validation '{own.source}' has the ids of another tokenizer than the training data.")
@@ -416,6 +431,17 @@ class OpenTokens:
         )
         return tokens
 
+    def _with_validation_set(self, rows: ValidationSet, on_build: Callable[[], None]) -> CorpusTokens | MixedTokens:
+        whole = OpenTokens(replace(self.data, holdout=0.0), self.train, replace(self.begin, held_out=""))
+        tokens = whole._next_tokens(on_build, [Passage(*one) for one in rows.held_out])
+        tokens.validation_set = rows
+        tokens.fingerprint = with_validation(tokens.fingerprint, digest(rows.name))
+        tokens.every_token_counts = False  # the rows may be padded
+        tokens.description = replace(
+            tokens.description, fingerprint=tokens.fingerprint, validation_windows=len(rows.rows)
+        )
+        return tokens
+
     def _pairs(self, corpus: CorpusIds) -> PairTokens:
         data, train = self.data, self.train
         if corpus.index is None or not isinstance(corpus, Tokenised) or corpus.record.has_given_ids:
@@ -425,7 +451,9 @@ class OpenTokens:
             train = replace(train, pairs=planned.train // 2, held_out_pairs=planned.validation // 2)
         return PairTokens(corpus, planned, train, self.begin, data=data)
 
-    def _one(self, data: DataConfig, begin: FirstSample, on_build: Callable[[], None]) -> CorpusTokens:
+    def _one(
+        self, data: DataConfig, begin: FirstSample, on_build: Callable[[], None], held: Sequence[Passage] = ()
+    ) -> CorpusTokens:
         corpus = open_ids(data, on_build)
         planned, copies = self._planned(corpus, data), Copies(corpus.record.copies)
         open_once = leaving_out_copies(corpus, data)
@@ -435,6 +463,8 @@ class OpenTokens:
                 planned, corpus, copies = self._planned(once, data), once, replace(copies, left_out=True)
         if begin.held_out:
             planned = with_held_out(planned, begin.held_out, corpus.record.tokens)
+        if held and (ranges := CorpusTokens(corpus, planned, self.train, begin, data=data).locate(held)):
+            planned = with_held_out(planned, ranges, corpus.record.tokens)
         tokens = CorpusTokens(corpus, planned, self.train, begin, data=data, copies=copies)
         if data.packing:
             tokens.pack()

@@ -12,6 +12,7 @@ from orchestrator.data.corpus.saved_dataset import SavedDataset
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes
 from orchestrator.data.stored.bin_ids import open_bin_ids
+from orchestrator.data.stored.kept_tokens import find_kept, kept_name, kept_without_copies
 from orchestrator.data.stored.saved_ids import open_saved_ids
 from orchestrator.data.stored.shards import Shards, find_shards
 from orchestrator.data.tokens.tokenised import Tokenised, TokenizerChoice, tokenise, without_copies
@@ -22,6 +23,8 @@ CorpusIds = Tokenised | Shards
 
 def open_ids(config: DataConfig, on_build: Callable[[], None] = lambda: None) -> CorpusIds:
     """Return the ids of `config.source`. `on_build` is called before work that may take long. Raises DataError."""
+    if (kept := find_kept(config)) is not None:
+        return kept
     if (shards := find_shards(config.source)) is not None:
         return shards
     notes = Notes()
@@ -37,6 +40,9 @@ def leaving_out_copies(corpus: CorpusIds, config: DataConfig) -> Callable[[], Co
     """Return what opens the corpus with only the first one of equal documents; None if that is not possible."""
     if isinstance(corpus, Shards):
         return corpus.without_copies if corpus.manifest.without_copies else None
+    if config.kept_tokens and corpus.key == kept_name(config):  # its source may be another one by now
+        once = kept_without_copies(corpus, config)
+        return None if once is None else lambda: once
     return None if corpus.record.has_given_ids else lambda: without_copies(corpus, config)
 
 

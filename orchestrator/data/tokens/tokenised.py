@@ -101,13 +101,18 @@ def tokenise(corpus: Corpus, notes: Notes, config: DataConfig, on_build: Callabl
 
 def without_copies(whole: Tokenised, config: DataConfig, on_build: Callable[[], None] = lambda: None) -> Tokenised:
     """Return the corpus that has only the first one of equal documents, with the same tokenizer. Raises DataError."""
-    key = digest(whole.key, "without copies")
+    key = key_without_copies(whole.key)
 
     def build() -> None:
         documents = enumerate(documents_of(open_corpus(config), config, Notes(), whole.tokenizer))
         _build(not_copies(documents, whole.repeats), whole.tokenizer, Notes(), config, key)
 
     return replace(cached(cache_folder(config), key, Notes(), on_build, build), notes=whole.notes)
+
+
+def key_without_copies(key: str) -> str:
+    """Return the key of what `without_copies` makes of the corpus with this key."""
+    return digest(key, "without copies")
 
 
 def documents_of(
@@ -148,6 +153,11 @@ def cached(folder: Path, key: str, left: Notes, on_build: Callable[[], None], bu
                 log.warning("cached corpus is damaged, building it again: %s", miss)
         build()
         return _load(folder, key, left)
+
+
+def load_tokenised(folder: Path, key: str) -> Tokenised:
+    """Return the corpus with this key in a folder. Raises CacheMissError."""
+    return _load(folder, key, Notes())
 
 
 def _load(folder: Path, key: str, left: Notes) -> Tokenised:

@@ -32,8 +32,8 @@ Watch = Callable[[RunConfig, Path, Telemetry], None]
 
 
 def report_folder(config: RunConfig, suffix: str = "") -> Path:
-    """Return the folder for the report files of a run. A hosted run keeps its id when it goes on to serve."""
-    suffix += "-serve" * (config.mesh.hosted and not config.site.trains)
+    """Return the folder for the report files of a run. All runs of a club have the same id."""
+    suffix += config.telemetry.folder_suffix or "-serve" * (config.mesh.hosted and not config.site.trains)
     return Path(config.telemetry.output) / f"{config.run_id}{suffix}"
 
 

@@ -14,11 +14,12 @@ import numpy.typing as npt
 
 from actors.interface.seal_terms import seal_terms
 from actors.interface.spec import ParticipantSpec
+from actors.serving.config import PublishedCheckpoint
 from actors.shards.group import BuiltStage, JobResult, ShardLostError, ShardTimes
 from actors.shards.operations import WRITES, Answer, Operation
 from actors.shards.recompute import cost_of
 from actors.shards.shard import Shard
-from actors.shards.storage.part_saver import checkpoint_state, describe, encode
+from actors.shards.storage.part_saver import checkpoint_state, describe, encode, load_published
 from actors.steps.core import effects, events
 from actors.steps.core.shard_jobs import Job, JobKind
 from actors.steps.pipeline.schedules import schedule_of
@@ -205,6 +206,17 @@ class NumpyShardGroup:
             self._versions = {one: self._versions.get(one) or self.engine.values() for one in versions}
 
         return self._do(EXPORT_S, keep)
+
+    def load_published(self, version: int, checkpoint: PublishedCheckpoint, keys: tuple[bytes, ...]) -> Awaitable[str]:
+        """Read a checkpoint's weights for generation, through an engine that does nothing else."""
+
+        def load() -> str:
+            reader = NumpyEngine(self._spec, 0)
+            problem = load_published(reader, self._spec, checkpoint, keys)
+            self._versions = {version: reader.values()}
+            return problem
+
+        return self._do(EXPORT_S, load)
 
     def generate(self, batch: Batch) -> Awaitable[Computed]:
         """Start a batch. The model has no attention, so it needs no cache, and it chooses the likeliest token."""

@@ -1,0 +1,113 @@
+"""A copy of a training's token ids outside the cache, with which it goes on whatever happens to its sources.
+
+    <name>.tokens, <name>.json    as in the cache, for each source; `kept_name` is the name
+    validation.json               the rows that are validated on, if they are those of an earlier training
+
+`data.kept_tokens` names the folder. Token shards and `.bin` files are not copied: they are made to stay as they are.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from dataclasses import dataclass, replace
+from functools import cached_property
+from pathlib import Path
+
+import numpy as np
+from pydantic import TypeAdapter
+
+from checkpoint.storage.atomic_file import atomic_write
+from orchestrator.data.config import DataConfig
+from orchestrator.data.digest import digest
+from orchestrator.data.errors import DataError
+from orchestrator.data.tokens import id_store
+from orchestrator.data.tokens.tokenised import Tokenised, cache_folder, key_without_copies, load_tokenised
+
+VALIDATION = "validation.json"
+
+
+def kept_name(config: DataConfig) -> str:
+    """Return the name of the files of one source."""
+    return digest("kept", config.source)
+
+
+def find_kept(config: DataConfig) -> Tokenised | None:
+    """Return the kept ids of one source, or None if there are none. Raises DataError if they are damaged."""
+    return _load(config, kept_name(config))
+
+
+def kept_without_copies(whole: Tokenised, config: DataConfig) -> Tokenised | None:
+    """The same for the corpus that has only the first one of equal documents."""
+    found = _load(config, key_without_copies(whole.key))
+    return None if found is None else replace(found, notes=whole.notes)
+
+
+def _load(config: DataConfig, key: str) -> Tokenised | None:
+    if not config.kept_tokens:
+        return None
+    try:
+        return load_tokenised(Path(config.kept_tokens), key)
+    except id_store.CacheMissError as miss:
+        if miss.damaged:
+            raise DataError(f"the kept tokens of data.source '{config.source}' are damaged: {miss}.") from None
+        return None
+
+
+def keep_ids(corpus: Tokenised, config: DataConfig, folder: Path) -> None:
+    """Put the ids of one source from the cache into a folder, unless they are not from there. Raises OSError."""
+    name = kept_name(config)
+    for cached, kept in ((corpus.key, name), (key_without_copies(corpus.key), key_without_copies(name))):
+        for source, target in zip(
+            id_store.paths(cache_folder(config), cached), id_store.paths(folder, kept), strict=True
+        ):
+            if corpus.key and source.exists() and not target.exists():
+                _link_or_copy(source, target)
+
+
+def _link_or_copy(source: Path, target: Path) -> None:
+    """The cache replaces its files and never writes into them, so a link is as good as a copy."""
+    try:
+        os.link(source, target)
+    except OSError:
+        with source.open("rb") as file, atomic_write(target) as copy:
+            shutil.copyfileobj(file, copy)
+
+
+@dataclass(frozen=True)
+class ValidationSet:
+    """The samples on which a training has validated, so that later trainings can be compared with it."""
+
+    rows: list[list[int]]
+    """Token ids, with `~id` where a token does not count. They have no padding."""
+    held_out: list[tuple[int, int, str]]
+    """The `Passage` of each held-out text. Later data may have it too, and must not train on it."""
+
+    @cached_property
+    def name(self) -> str:
+        """A hash of the rows."""
+        return digest(json.dumps(self.rows))[:12]
+
+    def sample(self, number: int, seq_len: int) -> id_store.Tokens:
+        """Return a row with shape [T + 1]. After the last row, no token counts."""
+        row = np.full(seq_len + 1, ~0, np.int32)
+        if number < len(self.rows):
+            ids = self.rows[number][: seq_len + 1]
+            row[: len(ids)] = ids
+        return row
+
+    def save(self, folder: Path) -> None:
+        """Write it into a folder. Raises OSError."""
+        with atomic_write(folder / VALIDATION) as file:
+            file.write(TypeAdapter(ValidationSet).dump_json(self))
+
+    @staticmethod
+    def load(folder: Path) -> ValidationSet | None:
+        """Return the one in a folder, or None. Raises DataError if it is damaged."""
+        try:
+            return TypeAdapter(ValidationSet).validate_json((folder / VALIDATION).read_bytes())
+        except FileNotFoundError:
+            return None
+        except (OSError, ValueError):
+            raise DataError(f"{folder / VALIDATION} is damaged. Restore it from a backup.") from None
