@@ -8,7 +8,7 @@
 Importing this package imports neither torch nor Ray, and no call does: each one works in a child process.
 """
 
-from tessera.api import export, generate, host, load_config, plan, reference, simulate, train
+from tessera.api import backup, export, generate, host, load_config, plan, reference, restore, simulate, train, versions
 from tessera.callbacks import Callback, Event, Result, Step, StopRun
 from tessera.errors import CheckpointError, ConfigError, RunError, TesseraError
 from tessera.registry import register
@@ -23,6 +23,7 @@ __all__ = [
     "Step",
     "StopRun",
     "TesseraError",
+    "backup",
     "export",
     "generate",
     "host",
@@ -30,6 +31,8 @@ __all__ = [
     "plan",
     "reference",
     "register",
+    "restore",
     "simulate",
     "train",
+    "versions",
 ]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import json
 import os
@@ -11,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 from tessera.callbacks import Callback, CallbackList, Result, Step
 from tessera.child_process import call
-from tessera.errors import ConfigError
+from tessera.errors import ConfigError, StartAgainError
 
 if TYPE_CHECKING:
     from orchestrator.config.run_config import RunConfig
@@ -57,14 +58,39 @@ def host(
     relay: str = "",
     callbacks: Callbacks = (),
     progress: bool = False,
+    continues: bool = False,
+    from_version: int = 0,
+    serve_version: int = 0,
+    abandon: bool = False,
 ) -> Result:
     """Start this machine's part of a training and gather the others, as `tessera host` does with the same options.
 
     The call returns when the training has ended. The same call continues a training, and serves one that has ended.
+    The last four arguments are `--continue`, `--from`, `--serve` and `--abandon`.
     KeyboardInterrupt and `StopRun` take only this machine away. Raises ConfigError and RunError.
     """
     options = {"name": name, "expect": expect, "port": port, "address": address, "relay": relay}
-    return _run("host", config, overrides, callbacks, progress, options=options)
+    options |= {"continues": continues, "start": from_version, "serves": serve_version, "abandons": abandon}
+    listed = list(callbacks) if isinstance(callbacks, Iterable) else [callbacks]
+    while True:  # a host who catches up with her club starts again, as her command does
+        with contextlib.suppress(StartAgainError):
+            return _run("host", config, overrides, listed, progress, options=options)
+
+
+def versions(run_id: str = "") -> list[dict[str, Any]]:
+    """Return the versions of a club's model, as `tessera versions --json` prints them. Raises ConfigError."""
+    found: list[dict[str, Any]] = call("versions", {"run_id": run_id})
+    return found
+
+
+def backup(file: Place) -> None:
+    """Write this person's keys and clubs into a file, as `tessera backup` does. Raises ConfigError."""
+    call("backup", {"file": os.fspath(file)})
+
+
+def restore(file: Place) -> None:
+    """Bring back what this machine lacks of such a file, as `tessera restore` does. Raises ConfigError."""
+    call("restore", {"file": os.fspath(file)})
 
 
 def reference(
@@ -107,6 +133,7 @@ def export(
     dtype: Literal["auto", "original", "fp32", "bf16", "fp16"] = "auto",
     overwrite: bool = False,
     base: Place = "",
+    version: int = 0,
 ) -> Path:
     """Write a model as a folder that transformers loads, and return that folder. Raises CheckpointError.
 
@@ -118,9 +145,10 @@ def export(
         dtype: `auto` is that of the pretrained model if it loses nothing, and else fp32.
         overwrite: replace the model in a folder that is not empty.
         base: where the pretrained model is now.
+        version: of a club's model, if `checkpoint` is the club's name; 0 for the one that answers.
     """
     options = {"folder": os.fspath(folder), "adapter": adapter, "dtype": dtype, "overwrite": overwrite}
-    return Path(call("export", _model(checkpoint, commit, base) | options))
+    return Path(call("export", _model(checkpoint, commit, base) | options | {"version": version}))
 
 
 def generate(

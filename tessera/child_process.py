@@ -188,13 +188,15 @@ class _Child:
 
     def value(self, log: Path) -> Any:
         """Return what the job has returned, or raise what has ended it."""
-        if self._result is not None:
+        if self._result is not None and self._answer != {"starts_again": True}:
             self._callbacks.tell(self._result)
         if self._interrupts:
             raise self._interrupts[0]
         if self._callbacks.error is not None:
             raise self._callbacks.error
         match self._answer:
+            case {"starts_again": True}:
+                raise errors.StartAgainError
             case {"value": value}:
                 return self._result or value
             case {"error": kind, "message": message, "traceback": trace}:

@@ -31,3 +31,7 @@ class RunError(TesseraError):
 
 class CheckpointError(TesseraError):
     """A checkpoint cannot be read, or its model cannot be written or run."""
+
+
+class StartAgainError(TesseraError):
+    """A host's process has ended so that another one takes part in the club's later run. No caller sees it."""

@@ -14,6 +14,7 @@ from rich.file_proxy import FileProxy
 
 from actors.interface.status import Event as ReportedEvent
 from actors.interface.status import MeshStatus
+from actors.run_events.driver import CheckpointSkipped
 from actors.steps.consensus.commit_record import CommitRecord
 from checkpoint.catalog import CheckpointState, catalog
 from checkpoint.storage.store import Store
@@ -115,6 +116,8 @@ class Watcher:
         """Whether a step was committed. From then on, the run soon follows `stop`."""
         self.failure = ""
         """Why the run has failed, or lacks its report or its final checkpoint."""
+        self.damaged = ""
+        """The folder of a checkpoint that the run could not use."""
 
     def watch(self, config: RunConfig, folder: Path, telemetry: Telemetry) -> None:
         """Become an output of a run that begins."""
@@ -155,6 +158,8 @@ class Watcher:
 
     def event(self, event: ReportedEvent) -> None:
         """Take an event."""
+        if event.name == CheckpointSkipped.__name__:
+            self.damaged = str(event.data["checkpoint"])
         self._tell(
             Event(event.kind, event.detail, event.participant, cast(Any, event.severity), event.time, event.data)
         )

@@ -17,7 +17,7 @@ import socket
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import IO, Any, cast
 
@@ -26,7 +26,6 @@ from rich.console import Console
 from actors.interface.errors import problem, reason
 from orchestrator.config.loading import as_settings, given_keys, load
 from orchestrator.config.run_config import RunConfig
-from orchestrator.hosting.settings import DEFAULTS
 from orchestrator.output.standard_streams import FILE_WIDTH
 from orchestrator.run.participants.names import run_name
 from orchestrator.saved.format_1 import resumes_format_1
@@ -34,7 +33,7 @@ from sharding.parts import PartError
 from tessera import runs
 from tessera.callbacks import CallbackList, Event, Result, Step
 from tessera.child_process import FOLDER_PREFIX
-from tessera.errors import RunError
+from tessera.errors import RunError, StartAgainError
 from tessera.own_parts import for_planning, prepared
 
 MAX_WAITING = 100_000
@@ -140,14 +139,18 @@ def _plan(caller: Caller, participants: str, tokens: float, **settings: Any) -> 
     return plain(plan_json(make_plan(config, participants, tokens, settings["arguments"], _given(**settings))))
 
 
-def _export(caller: Caller, place: str, commit: int | None, base: str, folder: str, **options: Any) -> object:
+def _export(
+    caller: Caller, place: str, commit: int | None, base: str, folder: str, version: int = 0, **options: Any
+) -> object:
     from orchestrator.export.export import DTYPES, export_model
     from orchestrator.export.new_folder import local_folder
     from orchestrator.export.saved_model import with_saved_model
+    from orchestrator.hosting.membership import checkpoint_place
 
     if options["dtype"] not in DTYPES:
         raise ValueError(f"dtype={options['dtype']!r} must be one of {', '.join(DTYPES)}.")
     path = local_folder(folder)
+    place = checkpoint_place(place, version, commit)
     with_saved_model(place, commit, base, lambda saved: export_model(saved, path, **options), caller.warn)
     return path
 
@@ -163,11 +166,32 @@ def _generate(
     return "".join(model.stream(prompt, max_tokens=max_tokens, sampling=Sampling(**sampling)))
 
 
+def _versions(caller: Caller, run_id: str) -> object:
+    from orchestrator.hosting.membership import versions_json
+
+    return versions_json(run_id)
+
+
+def _backup(caller: Caller, file: str) -> object:
+    from orchestrator.hosting.backup import write_backup
+
+    return write_backup(Path(file).expanduser())
+
+
+def _restore(caller: Caller, file: str) -> object:
+    from orchestrator.hosting.backup import restore_backup
+
+    return restore_backup(Path(file).expanduser()).clubs
+
+
 JOBS: dict[str, Callable[..., object]] = {
     "load_config": _load_config,
     "plan": _plan,
     "export": _export,
     "generate": _generate,
+    "versions": _versions,
+    "backup": _backup,
+    "restore": _restore,
 }
 """Those that do not train."""
 
@@ -176,7 +200,12 @@ def _train(caller: Caller, request: Mapping[str, Any]) -> None:
     """Raises ValueError, and RunError."""
     command, settings = request["job"], request["arguments"]
     options = settings.pop("options", None)
-    config = _config(caller, **settings, defaults=DEFAULTS if options else None)
+    if options:
+        from orchestrator.hosting.host import loaded_for_host
+
+        config = loaded_for_host(lambda defaults: _config(caller, **settings, defaults=defaults))
+    else:
+        config = _config(caller, **settings)
     caller.send(callbacks=config.telemetry.callbacks)
     config = prepared(config)
     if command == "train" and not config.ray.address:
@@ -186,25 +215,43 @@ def _train(caller: Caller, request: Mapping[str, Any]) -> None:
     width, height = request["terminal"] or (FILE_WIDTH, None)
     file, is_quiet = cast(IO[str], caller), not request["progress"]
     console = Console(file=file, force_terminal=bool(request["terminal"]), width=width, height=height, quiet=is_quiet)
-    with _hosted(config, options, console, _given(**settings)) if options else contextlib.nullcontext(config) as config:
-        if runs.run(command, config, _command_line(command, **settings), console, caller.watcher) == 1:
-            raise RunError(caller.watcher.failure)
+    command_line = _command_line(command, **settings)
+    if options:
+        code = _host(config, options, _given(**settings), command_line, console, caller.watcher)
+    else:
+        code = runs.run(command, config, command_line, console, caller.watcher)
+    if code == 1:
+        raise RunError(caller.watcher.failure)
 
 
-@contextlib.contextmanager
-def _hosted(
-    config: RunConfig, options: Mapping[str, Any], console: Console, given: frozenset[str]
-) -> Iterator[RunConfig]:
+def _host(
+    config: RunConfig,
+    options: Mapping[str, Any],
+    given: frozenset[str],
+    command_line: str,
+    console: Console,
+    watcher: runs.Watcher,
+) -> int:
+    """Take part in one run of a club, and return the exit code. Raises StartAgainError if the club is in another."""
     from orchestrator.doctor.device_proof import check_own_devices
-    from orchestrator.hosting.host import HostOptions, hosted_site, training_of
+    from orchestrator.hosting.host import HostCommand, HostOptions, replace_command, training_of
+    from orchestrator.hosting.life_events import RunEnded
+    from orchestrator.run.interrupts import INTERRUPTED
     from orchestrator.run.local.join_lock import only_join
 
     runs.check_command("host", config)
-    training = training_of(config, HostOptions(**options))
+    asked = HostOptions(**options)
+    training = training_of(config, asked)
+    if asked.changes_version:
+        replace_command(config, training, asked, given, console)
     with only_join(training.folder) as note:
         check_own_devices(config, console)
-        with hosted_site(config, training, options["expect"], console, note, given) as started:
-            yield started
+        command = HostCommand(config, training, asked, console, note, given)
+        with command.site() as started, command.watching(watcher.stop):
+            code = runs.run("host", started, command_line, console, watcher)
+        if command.ended(RunEnded(runs.OUTCOMES[code], INTERRUPTED.is_set(), watcher.damaged)) and code:
+            raise StartAgainError
+    return code
 
 
 def _command_line(command: str, path: str | None, layers: Sequence[Mapping[str, Any]], arguments: list[str]) -> str:
@@ -229,6 +276,8 @@ def main() -> None:
         else:
             _train(caller, request)
             caller.answer(value=None)
+    except StartAgainError:
+        caller.answer(starts_again=True)
     except KeyboardInterrupt:
         caller.answer(error="RunError", message="The run was stopped before it began.", traceback="")
     except Exception as error:

@@ -30,6 +30,7 @@ from actors.steps.core.effects import ExportGradient
 from actors.steps.core.shard_jobs import COUNTED, Job, JobKind, Purpose
 from actors.steps.pipeline.schedules import schedule_of
 from checkpoint.format.errors import CheckpointError, DivergedError, StoreError
+from checkpoint.format.names import ascii_name
 from sharding.plan.pairs import NO_TALLY, REFERENCE_LOSS, PairTally
 from sharding.plan.partition import trained_parameters
 
@@ -459,6 +460,6 @@ class Shard:
         part, parts, several = operation.part, operation.parts, self._spec.local.world_size > 1
         if self._rank == 0:
             place = (self._spec.checkpoint.url, operation.timeline, operation.commit)
-            self._saver.begin(place, self._spec.stage.index, part, parts, self._spec.name, copy=several)
+            self._saver.begin(place, self._spec.stage.index, part, parts, ascii_name(self._spec.name), copy=several)
         elif several:
             self._saver.contribute(part, parts)

@@ -9,6 +9,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 from dataclasses import dataclass, field
 
@@ -19,6 +20,17 @@ DCP_METADATA = ".metadata"
 MAX_TIMELINE, MAX_COMMIT, MAX_STAGES, MAX_PARTS, MAX_FILES = 9999, 10**10 - 1, 10_000, 10_000, 100_000
 _FOLDER = re.compile(r"([ht])([0-9]{4})-c([0-9]{10})")
 WRITER_NAME = re.compile(r"[A-Za-z0-9_-]{1,64}")
+NAME_CHARACTERS = r"\w\u0300-\u036f\u064b-\u065f\u0900-\u0eff"
+"""For a character class: the letters and digits of all scripts, and the marks that some of them write vowels with."""
+PARTICIPANT_NAME = re.compile(rf"[{NAME_CHARACTERS}-]{{1,64}}")
+
+
+def ascii_name(name: str, longest: int = 64) -> str:
+    """Return a name for a store's files and for certificates' URIs: in Punycode, or as a hash if it is long."""
+    if name.isascii():
+        return name
+    coded = f"xn--{name.encode('punycode').decode()}"
+    return coded if len(coded) <= longest else f"xn--{hashlib.blake2b(name.encode(), digest_size=12).hexdigest()}"
 
 
 @dataclass(frozen=True, order=True)

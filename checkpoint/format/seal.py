@@ -9,6 +9,7 @@ from typing import Any
 
 from checkpoint.format.hashing import DIGEST_BYTES, digest
 from checkpoint.format.holdings import MAX_LAYERS
+from checkpoint.format.names import NAME_CHARACTERS
 from checkpoint.format.strict_json import Fields, JsonObject, MalformedError, encode
 
 SEALED_VERSION = 3
@@ -17,7 +18,7 @@ MAX_TRUSTEES = 32
 TAG_BYTES = 16
 """Each encrypted block is this much longer than its values."""
 SEALED_SHARE_BYTES = 64
-KEY_NAME = re.compile(r"[A-Za-z0-9_-]{1,32}")
+KEY_NAME = re.compile(rf"[{NAME_CHARACTERS}-]{{1,32}}")
 PUBLIC_KEY = re.compile(rf"({KEY_NAME.pattern})\.tk1([a-z2-7]{{109}})")
 """A name, and the keys with a checksum."""
 _PLACE = re.compile(

@@ -70,3 +70,11 @@ class SnapshotFolder:
                 match = _NAME.fullmatch(path.name)
                 if match is not None and int(match[1]) != self.stage:
                     delete_large_file(path)
+
+
+def delete_snapshots_from(folder: Path, timeline: int) -> None:
+    """Delete the snapshots of all stages that have this timeline or a later one. Raises OSError."""
+    for path in folder.glob("*.state"):
+        match = _NAME.fullmatch(path.name)
+        if match is not None and int(match[2]) >= timeline:
+            delete_large_file(path)

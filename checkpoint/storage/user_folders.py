@@ -6,24 +6,27 @@ import os
 import re
 from pathlib import Path
 
+from checkpoint.format.names import NAME_CHARACTERS
 from checkpoint.storage.written_paths import UnusableFolderError as UnusableFolderError
 from checkpoint.storage.written_paths import meant_path
 
 MAX_NAME = 64
 """Characters. Certificates allow no longer name."""
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]*")
+_PERSON = re.compile(rf"[^\W_][{NAME_CHARACTERS}.-]*")
 
 
-def checked_name(name: str, what: str) -> str:
+def checked_name(name: str, what: str, *, is_person: bool = False) -> str:
     """Return `name`, which becomes one part of a path and cannot lead out of its folder.
 
     Args:
         name: of a run or participant.
         what: how the user knows it, for the message.
+        is_person: whether it may have letters of any script, as the name of a participant may.
 
     Raises UnusableFolderError.
     """
-    if len(name) > MAX_NAME or not _NAME.fullmatch(name):
+    if len(name) > MAX_NAME or not (_PERSON if is_person else _NAME).fullmatch(name):
         raise UnusableFolderError(
             f"{what} {name[:80]!r} cannot name a folder. Use up to {MAX_NAME} letters, digits, dots, hyphens and "
             "underscores, and begin with a letter or digit."

@@ -40,6 +40,8 @@ def argument_parser() -> argparse.ArgumentParser:
     _add_init(commands)
     _add_config(commands)
     _add_host(commands)
+    _add_versions(commands)
+    _add_backup_and_restore(commands)
     _add_relay(commands)
     _add_training_commands(commands)
     _add_data(commands)
@@ -156,6 +158,7 @@ def _add_host(commands: Subcommands) -> None:
         "host",
         "Train a model with friends, and then serve it. This machine holds one part; the others come with tickets.",
         "tessera host --config my-runs/club.yaml --name Olga --expect 3 --address olga.example.org",
+        "tessera host --config my-runs/club.yaml --continue data.source=more.jsonl train.steps=60",
         "tessera host --config my-runs/club.yaml --config mine.yaml --service",
     )
     _add_config_arguments(host)
@@ -178,9 +181,49 @@ def _add_host(commands: Subcommands) -> None:
         help="name or address at which friends reach that port (default: this machine's address)",
     )
     host.add_argument(
+        "--continue",
+        dest="continues",
+        action="store_true",
+        help="train the next version with these settings and data, unless the newest one has them",
+    )
+    host.add_argument(
+        "--from",
+        dest="start",
+        type=int,
+        default=0,
+        metavar="VERSION",
+        help="train on from this version (default: the one that answers)",
+    )
+    host.add_argument("--serve", dest="serves", type=int, default=0, metavar="VERSION", help="let this version answer")
+    host.add_argument(
+        "--abandon", dest="abandons", action="store_true", help="give up the version that is being trained"
+    )
+    host.add_argument(
         "--service", action="store_true", help="print a systemd or launchd file that hosts after each start"
     )
     host.add_argument("--verbose", action="store_true", help="print every event as each participant reports it")
+
+
+def _add_versions(commands: Subcommands) -> None:
+    text = "List the versions of a club's model, with their data and their validation losses."
+    versions = _add(commands, "versions", text, "tessera versions", "tessera versions club --json")
+    complete_with(versions.add_argument("run", nargs="?", default="", help=RUN_HELP), complete_run)
+    versions.add_argument("--json", action="store_true", help="print JSON")
+
+
+def _add_version_choice(command: argparse.ArgumentParser, default: str) -> None:
+    command.add_argument(
+        "--version", type=_above_zero(int), default=0, metavar="N", help=f"of a club's model (default: {default})"
+    )
+
+
+def _add_backup_and_restore(commands: Subcommands) -> None:
+    for name, text in (
+        ("backup", "Write your keys, and all that this machine has of its clubs, into one file."),
+        ("restore", "Bring a backup back, on this machine or on another one. It replaces nothing that is here."),
+    ):
+        command = _add(commands, name, text, f"tessera {name} /media/usb/club.backup")
+        command.add_argument("file", metavar="FILE", help="the backup")
 
 
 def _add_relay(commands: Subcommands) -> None:
@@ -353,6 +396,9 @@ def _add_ticket_and_join(commands: Subcommands) -> None:
     )
     ticket.add_argument(
         "--source", default="", metavar="URL", help="also print a line that installs Tessera from this git URL or wheel"
+    )
+    ticket.add_argument(
+        "--renew", action="store_true", help="for the club's machine with this --name, whose ticket has ended"
     )
     ticket.add_argument("--site", default="", metavar="NAME", help="count it for the share of this site (owner only)")
     ticket.add_argument("--owner", default="", metavar="FOLDER", help=OWNER_HELP)
@@ -557,6 +603,7 @@ def _add_checkpoint_choice(command: argparse.ArgumentParser, more: str = "", *, 
         metavar="N",
         help="the checkpoint of this step (default: the best one, or else the newest)",
     )
+    _add_version_choice(command, "the one that answers")
     command.add_argument(
         "--base", default="", metavar="MODEL", help="where model.pretrained is now: a folder, or a name on the Hub"
     )
@@ -742,6 +789,7 @@ def _add_verify(commands: Subcommands) -> None:
     verify.add_argument(
         "--owner", default="", metavar="FILE", help="the run owner's certificate, ca.pem (default: accept any owner)"
     )
+    _add_version_choice(verify, "the newest")
     verify.add_argument("--json", action="store_true", help="print JSON")
 
 
@@ -785,6 +833,7 @@ def _add_shares(commands: Subcommands) -> None:
     shares.add_argument("--payees", default="", metavar="FILE", help="CSV with the columns participant and payee")
     shares.add_argument("--save", default="", metavar="FILE", help="keep this statement in a new file, for --since")
     shares.add_argument("--since", default="", metavar="FILE", help="count only tokens served after that statement")
+    _add_version_choice(shares, "the newest, with all that have led to it")
     shares.add_argument("--no-later", action="store_true", help="leave out runs that have trained on from RUN")
     form = shares.add_mutually_exclusive_group()
     for name in ("csv", "json"):

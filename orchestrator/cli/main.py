@@ -52,7 +52,19 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _run(options: argparse.Namespace, command_line: str, console: Console) -> int:
     """Run the chosen subcommand. Each is imported on use: Ray must be imported after its token is set."""
+    if options.command in ("export", "eval", "generate"):
+        from orchestrator.cli.versions import choose_version
+
+        choose_version(options)
     match options.command:
+        case "versions":
+            from orchestrator.cli.versions import show_versions
+
+            return show_versions(options.run, as_json=options.json, console=console)
+        case "backup" | "restore":
+            from orchestrator.cli.backup import backup_command, restore_command
+
+            return (backup_command if options.command == "backup" else restore_command)(options.file, console)
         case "init":
             return _write_run_configs(Path(options.folder), console)
         case "completion":
@@ -163,17 +175,18 @@ def _run(options: argparse.Namespace, command_line: str, console: Console) -> in
 
             return keys_command(options, console)
         case "shares":
+            from orchestrator.cli.versions import share_places
             from orchestrator.shares.command import show_shares
             from orchestrator.shares.division import read_amount
 
             amount = None if options.amount is None else read_amount(options.amount, options.decimals)
             return show_shares(
-                options.runs,
+                share_places(options.runs, options.version),
                 console,
                 amount=amount,
                 payees=options.payees,
                 form=options.form,
-                later=not options.no_later,
+                later=not (options.no_later or options.version),
                 since=options.since,
                 save=options.save,
             )
@@ -182,9 +195,12 @@ def _run(options: argparse.Namespace, command_line: str, console: Console) -> in
 
             return serve_command(options, command_line, console)
         case "verify":
+            from orchestrator.cli.versions import verified_folder
             from orchestrator.verification.command import verify_run
 
-            return verify_run(options.run, options.owner, as_json=options.json, console=console)
+            return verify_run(
+                verified_folder(options.run, options.version), options.owner, as_json=options.json, console=console
+            )
         case _:
             from orchestrator.cli.config_commands import run_config_command
 

@@ -10,9 +10,20 @@ from collections.abc import Iterator
 GROUPS = {
     "For whoever prepares a training": ("init", "config", "data", "tokenize", "plan", "simulate", "reference"),
     "For the owner, who starts a run": ("host", "ticket", "relay", "stop", "train", "invite"),
-    "For everybody who takes part": ("join", "doctor", "status", "pause", "resume", "leave", "trustee", "completion"),
+    "For everybody who takes part": (
+        "join",
+        "doctor",
+        "status",
+        "pause",
+        "resume",
+        "leave",
+        "trustee",
+        "backup",
+        "restore",
+        "completion",
+    ),
     "For the owner of a long run": ("renew", "revoke", "delegate", "remove-voters", "pardon", "upgrade"),
-    "For those who use the model": ("generate", "serve", "keys", "eval", "export", "checkpoints"),
+    "For those who use the model": ("generate", "versions", "serve", "keys", "eval", "export", "checkpoints"),
     "For those who check or pay for the work": ("verify", "shares"),
 }
 _PAGE_HEAD = """# Commands

@@ -50,6 +50,8 @@ class Offer:
     """Raises ApiError while it is not there."""
     max_requests: int = 64
     """Answers under way; further requests are refused."""
+    until_started: Callable[[], Awaitable[None]] | None = None
+    """Lets a request wait, for a limited time, while the run starts."""
 
 
 class Gateway:
@@ -172,6 +174,8 @@ class Gateway:
             self._check_name(body.model)
             if (grant := request.headers.get(GRANT_HEADER)) and grant.isascii():
                 body = body.model_copy(update={"grant": grant})
+            if self._offer.until_started is not None:
+                await self._offer.until_started()
             vocabulary, state = self._offer.vocabulary(), await self._recent_state()
             encode = partial(requests_of, body, vocabulary, state.max_context, caller.account, state, caller.key_hash)
             has_schema = body.structured_outputs.model_fields_set or (isinstance(body, ChatBody) and body.tools)

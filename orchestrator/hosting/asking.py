@@ -7,31 +7,40 @@ import socket
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
-from dataclasses import dataclass
 
 from actors.steps.consensus.decision import REFERENCE
 from actors.transport.connections.address import split_address
 from actors.transport.gossip.gossip_connection import FrameKind
 from actors.transport.security.tls import client_context, peer_id_of
 from actors.transport.wire.errors import WireError
+from checkpoint.compat.moved import deprecated
 from orchestrator.config.run_config import ConfigError
 from orchestrator.doctor.greeting import TIMEOUT_S, Greeter, frame, read_frame
+from orchestrator.hosting.guest_life import WATCH_S as WATCH_S
+from orchestrator.hosting.life_events import Answer as Answer
 from orchestrator.hosting.lobby import REFUSED
-from orchestrator.hosting.notice import Notice
-
-WATCH_S = 10.0
-"""The time between two questions of a guest whose run makes no progress."""
+from orchestrator.hosting.notice import Correction, Notice
 
 
-@dataclass(frozen=True)
-class Answer:
-    """A notice as it has arrived."""
+def ask_all(greeter: Greeter, addresses: Sequence[str], request: bytes = b"") -> tuple[Answer, ...]:
+    """Return the notices at these addresses. Raises ConfigError if the host refuses the application in `request`."""
+    pool = ThreadPoolExecutor(max(1, len(addresses)))
+    answers = []
+    try:
+        for call in as_completed([pool.submit(_ask, greeter, address, request) for address in addresses]):
+            if (answer := call.result()) is not None:
+                answers.append(answer)
+                if answer.decision or not answer.notice.founders:  # the host itself, so dead addresses cost no time
+                    break
+        return tuple(answers)
+    finally:
+        pool.shutdown(wait=False)
 
-    address: str
-    notice: Notice
-    signed: bytes
-    decision: str
-    """The decision from which a newcomer checks all later ones. Only the host's own participant is believed in this."""
+
+def correct(greeter: Greeter, address: str, correction: Correction) -> None:
+    """Show the own notice to a member that has an older one."""
+    with contextlib.suppress(ConfigError):  # a host of release 4eb6c0eb takes it for a faulty application
+        _ask(greeter, address, correction.to_bytes())
 
 
 def ask(greeter: Greeter, addresses: Sequence[str], known: Notice | None, request: bytes = b"") -> Answer | None:
@@ -39,18 +48,8 @@ def ask(greeter: Greeter, addresses: Sequence[str], known: Notice | None, reques
 
     Raises ConfigError if the host refuses the application in `request`.
     """
-    pool, best = ThreadPoolExecutor(max(1, len(addresses))), None
-    try:
-        for call in as_completed([pool.submit(_ask, greeter, address, request) for address in addresses]):
-            answer = call.result()
-            if answer is None or (known is not None and known.replaces(answer.notice)):
-                continue
-            if answer.decision or not answer.notice.founders:  # the host itself, so dead addresses cost no time
-                return answer
-            best = answer if best is None or answer.notice.replaces(best.notice) else best
-        return best
-    finally:
-        pool.shutdown(wait=False)
+    answers = (one for one in ask_all(greeter, addresses, request) if known is None or not known.replaces(one.notice))
+    return max(answers, key=lambda one: one.rank, default=None)
 
 
 def _ask(greeter: Greeter, address: str, request: bytes) -> Answer | None:
@@ -82,11 +81,13 @@ def _ask(greeter: Greeter, address: str, request: bytes) -> Answer | None:
 def watched(
     greeter: Greeter, addresses: Sequence[str], known: Notice, progress: Callable[[], int], end: Callable[[], None]
 ) -> Iterator[threading.Event]:
-    """Call `end` when the host has a later notice, as after a night in which the others have finished the training.
+    """Deprecated: call `end` when the host has a later notice. `GuestLife` decides that for the commands.
 
     Nobody is asked while the number that `progress` returns changes. Yields an event that is set with the call.
     """
-    is_over, is_replaced = threading.Event(), threading.Event()
+    deprecated("watched")
+    is_over = threading.Event()
+    is_replaced = threading.Event()
 
     def watch() -> None:
         before = progress()

@@ -1,45 +1,79 @@
-"""Makes the site of a host: from the stored notice if its run has begun, and otherwise by gathering people."""
+"""The host's side of a club on a real machine: her folder, her lobby, and the config of her site."""
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import Any
 
 from rich.console import Console
 
 from actors.limits.allowance import LEAVE
 from actors.membership.state.statements import revocation
 from actors.messaging.gossip_driver import save_revocations
-from actors.participant.storage.stable_storage import has_begun
+from actors.participant.decision_archive import publish
 from actors.transport.connections.address import join_address
-from checkpoint.catalog import CheckpointState, catalog
 from checkpoint.storage.store import Store
 from orchestrator.config.home_threads import with_most_cores
+from orchestrator.config.loading import as_settings
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.export.base_model import base_name
-from orchestrator.hosting.lobby import Present, gather
-from orchestrator.hosting.member import start_lines, take_over_folder
+from orchestrator.hosting import life_events as life
+from orchestrator.hosting.backup import remember_command
+from orchestrator.hosting.goals import Goal, Refusal, Wish, next_goal
+from orchestrator.hosting.host_life import HostLife
+from orchestrator.hosting.life_driver import LifeDriver
+from orchestrator.hosting.life_events import Present
+from orchestrator.hosting.lobby import LOOK_S, LobbyPort, left_corrections
+from orchestrator.hosting.member import end_command, start_lines, take_over_folder
+from orchestrator.hosting.next_version import NextVersion, check_continuable
 from orchestrator.hosting.notice import Application, Notice, stored_notice, write_founders
+from orchestrator.hosting.phase import Phase, VersionState, version_of
 from orchestrator.hosting.port import SilentPort, bound_host, opened_port, with_port
 from orchestrator.hosting.settings import (
+    DEFAULTS,
     as_noticed,
     asked_settings,
+    changed_settings,
     check_hostable,
     check_new_store,
     check_unchanged,
+    settings_hash,
     with_own_store,
 )
-from orchestrator.hosting.starts import Gathering, serving_config
+from orchestrator.hosting.standing import (
+    Standing,
+    damaged_checkpoints,
+    forget_damaged,
+    keep_notice,
+    mark_damaged,
+    mark_finished,
+    newest_timeline,
+    standing_of,
+)
+from orchestrator.hosting.starts import Gathering, later_serving_config
 from orchestrator.hosting.training import DEFAULT_NAME, Training, checked_person, person_group
+from orchestrator.hosting.version_data import (
+    data_name,
+    drop_old_data,
+    empty_data_folder,
+    keep_data,
+    name_validation,
+    text_hash,
+    with_version_data,
+)
+from orchestrator.hosting.version_results import host_standing
 from orchestrator.planning.offers import Shortfall, own_offer
+from orchestrator.run.local.join_lock import running_join
 from orchestrator.run.participants.report import check_report_folder, report_folder
+from orchestrator.run.participants.run_settings import flat
 from orchestrator.run.resolve import resolve_data
 from orchestrator.telemetry.lobby import Arrival, LobbyDisplay, LobbyView
-from orchestrator.trustee.key_folder import OWNER, KeyFolder
+from orchestrator.trustee.sealed_run import owner_key
+from orchestrator.trustee.stored_runs import StoredRuns
 
 
 @dataclass(frozen=True)
@@ -54,6 +88,16 @@ class HostOptions:
     """`host` or `host:port` at which friends reach this machine."""
     relay: str = ""
     """`host` or `host:port` of the `tessera relay` at which they reach it instead."""
+    continues: bool = False
+    """This one and the next three are those of `Wish`."""
+    start: int = 0
+    serves: int = 0
+    abandons: bool = False
+
+    @property
+    def changes_version(self) -> bool:
+        """Whether the command may ask for another run than the one that is under way."""
+        return bool(self.continues or self.start or self.serves or self.abandons)
 
 
 def training_of(config: RunConfig, options: HostOptions) -> Training:
@@ -61,13 +105,59 @@ def training_of(config: RunConfig, options: HostOptions) -> Training:
     check_hostable(config)
     if options.expect < 0 or options.expect == 1:
         raise ConfigError(f"--expect {options.expect} has to be at least 2: it counts you, too.")
+    if min(options.start, options.serves) < 0:
+        raise ConfigError("Versions count from 1. `tessera versions` lists them.")
     training = Training.find(config.run_id) or Training(config.run_id, checked_person(options.name or DEFAULT_NAME))
-    if options.name not in ("", training.name):
+    if options.name and checked_person(options.name) != training.name:
         raise ConfigError(
             f"This machine hosts {config.run_id} as {training.name}: leave --name out to go on, or choose another "
             "run_id for a new training."
         )
     return with_port(training, config.mesh, options.port, options.address, options.relay)
+
+
+def wish_of(config: RunConfig, options: HostOptions, *, is_restarted: bool = False) -> Wish:
+    """Return what a command asks for. It reads the data, and tokenises them if they are new."""
+    return Wish(
+        settings_hash(asked_settings(config)),
+        text_hash(config),
+        data_name(config.data),
+        continues=options.continues or bool(options.start),
+        start=options.start,
+        serves=options.serves,
+        abandons=options.abandons,
+        is_restarted=is_restarted,
+    )
+
+
+def loaded_for_host(load: Callable[[Mapping[str, Any]], RunConfig]) -> RunConfig:
+    """Return a host's config with the revision of the model that her club has begun with. Raises ConfigError.
+
+    Args:
+        load: returns the config of the command, given the defaults of its settings.
+    """
+    config = load(DEFAULTS)
+    training = Training.find(config.run_id)
+    notice = stored_notice(training.folder, training.owner().ca_pem) if training is not None else None
+    if notice is None or not notice.founders or notice.settings.get("model.pretrained") != config.model.pretrained:
+        return config
+    revision = notice.settings.get("model.revision", "")
+    # The Hub may have another config.json by now.
+    return load({**DEFAULTS, "model.revision": revision}) if revision not in ("", config.model.revision) else config
+
+
+def replace_command(
+    config: RunConfig, training: Training, options: HostOptions, given: frozenset[str], console: Console
+) -> None:
+    """End the host's command that is running, if this one asks for another run. Raises ValueError, OSError.
+
+    A command that would be refused leaves the running one alone.
+    """
+    if running_join(training.folder) is None:
+        return
+    if HostCommand(config, training, options, console, lambda text: None, given).asks_for_another_run():
+        console.print("The command that hosts the club now ends first.", highlight=False)
+        end_command(training.folder)
 
 
 @contextlib.contextmanager
@@ -79,106 +169,264 @@ def hosted_site(
     note: Callable[[str], None],
     given: frozenset[str] = frozenset(),
 ) -> Iterator[RunConfig]:
-    """Yield the config with which the host's driver starts. Raises ValueError, OSError.
+    """Yield the config with which the host's driver starts; see `HostCommand`. Raises ValueError, OSError."""
+    with HostCommand(config, training, HostOptions(expect=expect), console, note, given).site() as started:
+        yield started
+
+
+class HostCommand:
+    """Carries out the effects of `HostLife`. Its methods raise ValueError and OSError.
 
     Args:
         config: the user's, with the defaults of a host.
         training: whose folder this process has locked.
-        expect: see `HostOptions`.
+        options: of the command.
         console: shows who has come.
         note: tells other commands what this one waits for.
         given: see `Gathering`.
+        is_restarted: see `Wish`.
     """
-    config = with_most_cores(config, given)
-    say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
-    folder, owner, asked = training.folder, training.owner(), asked_settings(config)
-    check_report_folder(report_folder(config))
-    config, notice = with_own_store(config, folder), stored_notice(folder, owner.ca_pem)
-    is_under_way, is_trained = _progress(config, training, notice)
-    if is_under_way or is_trained:
-        check_unchanged(training, asked)
-    else:
-        check_new_store(config)
-    take_over_folder(folder, say)
-    with opened_port(training, config.mesh, say) as contacts:
-        if training.invited() and training.contacts and training.contacts[0] not in contacts:
-            say(f"Earlier tickets name another address. Friends add this to their command: --address {contacts[0]}")
-        training = replace(training, contacts=contacts, asked=asked)
-        training.save()
-        if notice is None or not is_under_way:
-            number = notice.number + 1 if notice else 1
-            draft = _for_serving(config, notice, number) if notice and is_trained else resolve_data(config, console)
-            with LobbyDisplay(config.telemetry, console) as display:
-                notice = _gathered(Gathering(training, number, draft, given), config, expect, display, note)
-            config = replace(config, telemetry=replace(config.telemetry, live_page_port=display.port))
-        write_founders(folder, notice)
-        revoked = [revocation(config.run_id, name, owner.sign) for name in training.revoked()]
-        save_revocations(folder / training.name, revoked)
-        started = as_noticed(config, notice)
+
+    def __init__(
+        self,
+        config: RunConfig,
+        training: Training,
+        options: HostOptions,
+        console: Console,
+        note: Callable[[str], None],
+        given: frozenset[str] = frozenset(),
+        *,
+        is_restarted: bool = False,
+    ) -> None:
+        config = with_most_cores(config, given)
+        check_report_folder(report_folder(config))
+        self._training = training
+        self._folder = training.folder
+        self._owner = training.owner()
+        self._expect = options.expect
+        self._console = console
+        self._say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
+        self._note = note
+        self._given = given
+        self._asked = asked_settings(config)
+        self._own_settings = {key: value for key, value in flat(as_settings(config)) if key in given}
+        self._config = with_own_store(config, self._folder)
+        self._wish = wish_of(config, options, is_restarted=is_restarted)
+        self._driver = LifeDriver(HostLife(self._wish), self._execute)
+        self._lobby_stack = contextlib.ExitStack()
+        self._lobby: LobbyPort | None = None
+        self._display: LobbyDisplay | None = None
+        self._gathering: Gathering | None = None
+        self._own: Present = {}
+        """The host's own application."""
+        self._silence = SilentPort(training)
+        self._started: Notice | None = None
+        self._stop: Callable[[], None] = lambda: None
+        self._restarts = False
+
+    @contextlib.contextmanager
+    def site(self) -> Iterator[RunConfig]:
+        """Wait until a run can start, and yield its config. `tessera stop` ends the wait with KeyboardInterrupt."""
+        standing = self._inspect()
+        self._check(standing)
+        take_over_folder(self._folder, self._say)
+        training = self._training
+        with opened_port(training, self._config.mesh, self._say) as contacts:
+            if training.invited() and training.contacts and training.contacts[0] not in contacts:
+                self._say(
+                    f"Earlier tickets name another address. Friends add this to their command: --address {contacts[0]}"
+                )
+            asked = training.asked if _has_history(standing) else self._asked
+            self._training = replace(training, contacts=contacts, asked=asked)
+            self._training.save()
+            self._silence = SilentPort(self._training)
+            with self._lobby_stack:
+                self._driver.tell(life.Inspected(self._inspect()))
+                while self._started is None:
+                    self._wait_in_lobby()
+            if not self._wish.is_restarted and self._is_config_of(self._started):
+                remember_command(self._folder, ["host"], self._own_settings)
+            yield self._site_config(self._started)
+
+    def _is_config_of(self, notice: Notice) -> bool:
+        """Whether a command without options would accept this config."""
+        is_known = self._wish.settings in {one.settings for one in notice.versions}
+        return is_known or not changed_settings(self._training, self._asked)
+
+    @contextlib.contextmanager
+    def watching(self, stop: Callable[[], None]) -> Iterator[None]:
+        """While the run lasts, call `stop` if the club turns out to be in a later one."""
+        self._stop = stop
+        with self._driver.in_background(lambda: [*left_corrections(self._folder, self._owner.ca_pem), life.Tick()]):
+            yield
+
+    def ended(self, end: life.RunEnded) -> bool:
+        """Store how the run has ended, and return whether the command has to start again."""
+        self._driver.tell(end)
+        return self._restarts
+
+    def asks_for_another_run(self) -> bool:
+        """Whether the command would not go on with the stored run. It changes nothing."""
+        standing = self._inspect()
+        self._check(standing)
+        goal = next_goal(standing, self._wish)
+        if isinstance(goal, Refusal):
+            raise ConfigError(goal.reason)
+        return isinstance(goal, Goal)
+
+    def _check(self, standing: Standing) -> None:
+        """Refuse a config that does not fit the club, before anything is changed."""
+        training = self._training
+        if not _has_history(standing):
+            check_new_store(self._config)
+        elif self._wish.continues:
+            check_continuable(training.asked, self._asked, training.run_id)
+        elif not self._wish.is_restarted and self._wish.settings not in {one.settings for one in standing.versions}:
+            check_unchanged(training, self._asked)
+
+    def _wait_in_lobby(self) -> None:
+        time.sleep(LOOK_S)
+        if (self._folder / LEAVE).exists():
+            raise KeyboardInterrupt
+        for event in [*(self._lobby.events(self._training.revoked()) if self._lobby else ()), life.Tick()]:
+            self._driver.tell(event)
+
+    # Effects
+
+    def _execute(self, effect: life.Effect) -> life.Event | None:
+        match effect:
+            case life.Inspect():
+                return life.Inspected(self._inspect())
+            case life.Draft(goal):
+                return life.Drafted(self._draft(goal))
+            case life.Plan(present):
+                return life.Planned(self._plan(present))
+            case life.Keep(notice, signed, has_begun):
+                participant = self._folder / self._training.name
+                keep_notice(
+                    self._folder, participant, notice, signed or notice.signed(self._owner), has_begun=has_begun
+                )
+            case life.MarkFinished(notice):
+                mark_finished(self._folder, notice)
+            case life.MarkDamaged(checkpoint):
+                mark_damaged(self._folder, checkpoint)
+            case life.Publish(notice):
+                self._publish(notice)
+            case life.ShowLobby(present, lack):
+                self._show(present, lack)
+            case life.CloseLobby():
+                self._lobby_stack.close()
+                self._lobby = None
+                self._note("")
+            case life.StartRun(notice):
+                self._started = notice
+            case life.StopRun():
+                self._stop()
+            case life.End(restarts):
+                self._restarts = restarts
+            case life.Say(text):
+                self._say(text)
+            case life.Refuse(text):
+                raise ConfigError(text)
+        return None
+
+    def _inspect(self) -> Standing:
+        folder = self._folder
+        store = Store.open(self._config.checkpoint.url)
+        notice = stored_notice(folder, self._owner.ca_pem)
+        standing = standing_of(folder, folder / self._training.name, notice)
+        if notice is None:
+            return standing
+        if standing.has_finished:  # the closing decision has the last loss
+            publish(folder / self._training.name, store)
+        last_commit = as_noticed(self._config, notice).total_steps if notice.phase is Phase.TRAINING else 0
+        wish = self._wish
+        named = version_of(notice.versions, 0 if wish.is_restarted else wish.serves)
+        forget_damaged(folder, named.damaged if named else ())
+        return host_standing(standing, StoredRuns(store), last_commit, damaged_checkpoints(folder))
+
+    def _draft(self, goal: Goal) -> Notice:
+        notice = stored_notice(self._folder, self._owner.ca_pem)
+        config = self._config
+        version = goal.in_training
+        if version is None:
+            assert notice is not None
+            config = later_serving_config(config, notice, goal)
+        else:
+            if version.number == 1:
+                kept = empty_data_folder(self._folder, 1)
+                config = keep_data(resolve_data(config, self._console), self._folder, kept)
+                version = replace(version, steps=config.train.steps)
+            else:
+                assert notice is not None
+                changed = frozenset(changed_settings(self._training, self._asked))
+                next_version = NextVersion(config, self._given, changed, notice, goal, self._folder)
+                config, version = next_version.resolved(self._console)
+            version = replace(version, validation=name_validation(config, self._folder, version.number))
+            goal = replace(goal, versions=(*goal.versions[:-1], version))
+        self._gathering = Gathering(self._training, goal.number, config, self._given, goal)
+        name = self._training.name
+        offer = own_offer(replace(self._config, model=config.model), name)
+        own = Application("", str(owner_key(config.checkpoint).key.public), offer, newest_timeline(self._folder))
+        self._own = {self._training.identity().peer_id: own.named(name, person_group(name))}
+        return self._gathering.draft()
+
+    def _plan(self, guests: Present) -> Notice | Shortfall:
+        assert self._gathering is not None
+        outcome = self._gathering.start({**self._own, **guests}, self._expect)
+        self._note(outcome.sentence.rstrip(".") if isinstance(outcome, Shortfall) else "")
+        return outcome
+
+    def _publish(self, notice: Notice) -> None:
+        signed = notice.signed(self._owner)
+        if self._lobby is None:
+            config = self._config
+            self._display = self._lobby_stack.enter_context(LobbyDisplay(config.telemetry, self._console))
+            self._config = replace(config, telemetry=replace(config.telemetry, live_page_port=self._display.port))
+            host = bound_host(self._training, config.mesh)
+            self._lobby = self._lobby_stack.enter_context(LobbyPort(self._training, host, signed))
+        self._lobby.publish(signed, is_founded=bool(notice.founders))
+
+    def _show(self, guests: Present, lack: Shortfall | None) -> None:
+        assert self._gathering is not None
+        assert self._display is not None
+        training = self._training
+        model = self._gathering.config.model
+        offers = [one.offer for one in (*self._own.values(), *guests.values())]
+        arrivals = tuple(Arrival(x.name, x.device, x.memory_bytes, x.flops, x.up_mbps) for x in offers)
+        awaited = tuple(name for name in training.invited() if name not in {one.name for one in offers})
+        covered = lack.covered if lack else 1.0
+        missing = lack.sentence if lack else ""
+        if advice := self._silence.advice(time.monotonic(), awaited=len(awaited), present=len(guests)):
+            missing = f"{missing} {advice}"
+        named = base_name(model) if model.is_pretrained else "a new model"
+        self._display.show(LobbyView(training.run_id, named, training.contacts[0], arrivals, awaited, covered, missing))
+
+    def _site_config(self, notice: Notice) -> RunConfig:
+        training = self._training
+        write_founders(self._folder, notice)
+        revoked = [revocation(training.run_id, name, self._owner.sign) for name in training.revoked()]
+        save_revocations(self._folder / training.name, revoked)
+        started = as_noticed(self._config, notice)
+        if (version := notice.in_training) is not None:
+            started = with_version_data(started, self._folder, version, self._config.data)
+            drop_old_data(self._folder, version.number)
         mesh = replace(
             started.mesh,
-            invitation_dir=str(folder),
+            invitation_dir=str(self._folder),
             participants=[training.name],
-            contacts=[contacts[0]],
-            listen=join_address(bound_host(training, config.mesh), training.port),
-            advertise=contacts[0],
+            contacts=[training.contacts[0]],
+            listen=join_address(bound_host(training, self._config.mesh), training.port),
+            advertise=training.contacts[0],
             relay=training.address if training.is_relayed else "",
         )
         for line in start_lines(started, notice, training.name):
-            say(line)
-        if is_under_way:
-            say("If a friend's machine is lost for good, `tessera ticket --name NAME` lets somebody take over.")
-        yield replace(started, mesh=mesh)
+            self._say(line)
+        if self._gathering is None:
+            self._say("If a friend's machine is lost for good, `tessera ticket --name NAME` lets somebody take over.")
+        return replace(started, mesh=mesh)
 
 
-def _progress(config: RunConfig, training: Training, notice: Notice | None) -> tuple[bool, bool]:
-    """Return whether the run of a notice is under way, and whether the training has ended.
-
-    The first decision needs an answer of every founder. So until the host has voted, it may gather people again.
-    """
-    if notice is None or not notice.founders:
-        return False, notice is not None and notice.serves
-    started = as_noticed(config, notice)
-    has_voted = has_begun(training.folder / training.name, started.checkpoint.first_timeline)
-    if notice.serves:
-        return has_voted, True
-    found = catalog(Store.open(config.checkpoint.url))
-    good = [one.manifest for one in found if one.state is CheckpointState.GOOD and one.manifest is not None]
-    is_trained = any(one.id.commit == started.total_steps or one.ends_early for one in good)
-    return (has_voted or bool(found)) and not is_trained, is_trained
-
-
-def _for_serving(config: RunConfig, notice: Notice, number: int) -> RunConfig:
-    trained = as_noticed(config, notice)
-    return serving_config(replace(config, model=trained.model, local=trained.local), number)
-
-
-def _gathered(
-    gathering: Gathering, config: RunConfig, expect: int, display: LobbyDisplay, note: Callable[[str], None]
-) -> Notice:
-    """Wait for the others, and return the notice that starts the run. `tessera stop` raises KeyboardInterrupt."""
-    training, draft = gathering.training, gathering.config
-    offer = own_offer(replace(config, model=draft.model), training.name)
-    own = Application("", str(KeyFolder.load_or_create(OWNER).key.public), offer)
-    here = {training.identity().peer_id: own.named(training.name, person_group(training.name))}
-    model = base_name(draft.model) if draft.model.is_pretrained else "a new model"
-    silence = SilentPort(training)
-
-    def decide(guests: Present) -> Notice | Shortfall:
-        present = {**here, **guests}
-        outcome = gathering.start_training(present, expect) if draft.site.trains else gathering.start_serving(present)
-        note(outcome.sentence.rstrip(".") if isinstance(outcome, Shortfall) else "")
-        return outcome
-
-    def show(guests: Present, lack: Shortfall | None) -> None:
-        if (training.folder / LEAVE).exists():
-            raise KeyboardInterrupt
-        offers = [one.offer for one in (own, *guests.values())]
-        arrivals = tuple(Arrival(x.name, x.device, x.memory_bytes, x.flops, x.up_mbps) for x in offers)
-        awaited = tuple(name for name in training.invited() if name not in {one.name for one in offers})
-        covered, missing = (lack.covered, lack.sentence) if lack else (1.0, "")
-        if advice := silence.advice(time.monotonic(), awaited=len(awaited), present=len(guests)):
-            missing = f"{missing} {advice}"
-        display.show(LobbyView(config.run_id, model, training.contacts[0], arrivals, awaited, covered, missing))
-
-    return asyncio.run(gather(training, bound_host(training, config.mesh), gathering.draft(), decide, show))
+def _has_history(standing: Standing) -> bool:
+    """Whether the club's first training has begun, so that its settings cannot change any more."""
+    return standing.has_begun or any(one.state is not VersionState.TRAINING for one in standing.versions)

@@ -4,18 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import threading
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Self
 
 from actors.messaging.receiver import Receiver
+from actors.participant.storage.state_dir import CORRECTION, CORRECTIONS
 from actors.transport.connections.profile import PROFILES
 from actors.transport.security.credentials import RunCrypto
 from actors.transport.tcp import TcpTransport
 from actors.transport.wire.schema import MessageRegistry
-from checkpoint.format.names import WRITER_NAME
+from checkpoint.compat.moved import deprecated
+from checkpoint.format.names import PARTICIPANT_NAME
 from checkpoint.sealing.keys import PublicKey
-from orchestrator.hosting.notice import Application, Notice, store_notice
+from orchestrator.hosting import life_events as life
+from orchestrator.hosting.life_events import Present as Present
+from orchestrator.hosting.notice import Application, Correction, Notice, store_notice
 from orchestrator.hosting.training import Training
 from orchestrator.planning.offers import Shortfall
 
@@ -26,9 +33,6 @@ LOOK_S = 0.2
 MAX_WAITING = 256
 REFUSED = b"refused\n"
 """Begins an answer that has a reason in place of a notice."""
-
-Present = Mapping[str, Application]
-"""The machines that wait, by peer id, in the order in which they came."""
 
 
 @dataclass(frozen=True)
@@ -61,7 +65,7 @@ class Lobby:
             return "it cannot read what this machine reports. Install the host's version of Tessera"
         crypto = self._crypto
         name, ticket = crypto.certified_name(credential) or "", crypto.ticket(credential)
-        if not (crypto.certified(peer_id, credential) and ticket and WRITER_NAME.fullmatch(name)):
+        if not (crypto.certified(peer_id, credential) and ticket and PARTICIPANT_NAME.fullmatch(name)):
             return "this ticket is not valid. Ask for another one"
         if self._is_revoked(name):
             return "this ticket was taken back. Ask for another one"
@@ -84,6 +88,114 @@ class Lobby:
         return name in self.revoked or name.partition("_")[0] in self.revoked
 
 
+class LobbyPort:
+    """Listens at the training's port, in a thread, while the block lasts. Entering it raises OSError.
+
+    Args:
+        training: of this machine.
+        host: to bind.
+        signed: the notice with which it answers at first.
+    """
+
+    def __init__(self, training: Training, host: str, signed: bytes) -> None:
+        self._training = training
+        self._host = host
+        self._signed = signed
+        self._is_founded = False
+        self._identity = training.identity()
+        self._lobby = Lobby(RunCrypto(self._identity, training.run_id))
+        self._lock = threading.Lock()
+        self._news: dict[str, life.Event] = {}
+        """The newest event of each peer, so that no peer can fill the host's memory."""
+        self._present: Present | None = None
+        self._loop = asyncio.new_event_loop()
+        self._thread = threading.Thread(target=self._loop.run_forever, name="lobby", daemon=True)
+        self._transport: TcpTransport | None = None
+
+    def __enter__(self) -> Self:
+        self._thread.start()
+        try:
+            asyncio.run_coroutine_threadsafe(self._listen(), self._loop).result()
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        asyncio.run_coroutine_threadsafe(self._close(), self._loop).result()
+        self._loop.call_soon_threadsafe(self._loop.stop)
+        self._thread.join()
+        self._loop.close()
+
+    async def _listen(self) -> None:
+        training = self._training
+        receiver = Receiver(lambda event: log.info("%s", event.sentence))
+        transport = self._transport = TcpTransport(
+            self._identity, training.run_id, MessageRegistry(), receiver, PROFILES["wan"], gossip=receiver.gossip
+        )
+        transport.gossip.notice = self._answer
+        await transport.listen(self._host, training.port)
+        if training.is_relayed:
+            transport.listen_at_relay(training.address)
+
+    async def _close(self) -> None:
+        if self._transport is not None:
+            await self._transport.close()
+        left = asyncio.all_tasks() - {asyncio.current_task()}
+        for task in left:
+            task.cancel()
+        await asyncio.gather(*left, return_exceptions=True)
+
+    def _answer(self, peer_id: str, request: bytes) -> bytes:
+        with self._lock:
+            if request.startswith(CORRECTION):
+                if (event := read_correction(request, self._identity.ca_path.read_bytes())) is not None:
+                    self._news[peer_id] = event
+            elif request and (why := self._lobby.report(time.monotonic(), peer_id, request)):
+                return REFUSED + why.encode()
+            elif request and self._is_founded:
+                self._news[peer_id] = life.Told(peer_id)
+            return b"\n" + self._signed
+
+    def publish(self, signed: bytes, *, is_founded: bool) -> None:
+        """Answer with this notice from now on."""
+        with self._lock:
+            self._signed = signed
+            self._is_founded = is_founded
+
+    def events(self, revoked: Collection[str]) -> list[life.Event]:
+        """Return what has happened since the last call. The names that are `revoked` are refused from now on."""
+        with self._lock:
+            events = list(self._news.values())
+            self._news.clear()
+            self._lobby.revoked = revoked
+            present = self._lobby.present(time.monotonic())
+        if present != self._present:
+            self._present = present
+            events.append(life.Arrivals(present))
+        return events
+
+
+def read_correction(request: bytes, authority: bytes) -> life.Corrected | None:
+    """Return the event of a member's `Correction`; None unless the host has signed its notice."""
+    try:
+        correction = Correction.parse(request)
+        signed = correction.signed.encode()
+        return life.Corrected(Notice.parse(signed, authority), signed, correction.has_decided)
+    except ValueError as error:
+        log.warning("A member has shown a notice that cannot be used: %s", error)
+        return None
+
+
+def left_corrections(folder: Path, authority: bytes) -> list[life.Corrected]:
+    """Take those that members have left with the host's participant. Raises OSError."""
+    events = []
+    for path in (folder / CORRECTIONS).glob("[0-9a-f]*"):
+        events.append(read_correction(path.read_bytes(), authority))
+        path.unlink()
+    return list(filter(None, events))
+
+
 async def gather(
     training: Training,
     host: str,
@@ -91,56 +203,19 @@ async def gather(
     decide: Callable[[Present], Notice | Shortfall],
     show: Callable[[Present, Shortfall | None], None],
 ) -> Notice:
-    """Listen at the training's port until the run can start. Store its notice, tell the founders, and return it.
-
-    Args:
-        training: of this machine.
-        host: to bind.
-        draft: the notice for those who wait.
-        decide: returns the notice with founders, or what is missing. It is called in a thread, after each change.
-        show: displays who waits and what is missing. It ends the wait by raising an error.
-
-    Raises OSError, and the errors of `decide`.
-    """
-    identity, owner = training.identity(), training.owner()
-    lobby, signed, told = Lobby(RunCrypto(identity, training.run_id)), draft.signed(owner), set[str]()
-    store_notice(training.folder, signed)
-
-    def answer(peer_id: str, request: bytes) -> bytes:
-        if request and (why := lobby.report(time.monotonic(), peer_id, request)):
-            return REFUSED + why.encode()
-        if request:
-            told.add(peer_id)
-        return b"\n" + signed
-
-    receiver = Receiver(lambda event: log.info("%s", event.sentence))
-    transport = TcpTransport(
-        identity, training.run_id, MessageRegistry(), receiver, PROFILES["wan"], gossip=receiver.gossip
-    )
-    transport.gossip.notice = answer
-    try:
-        await transport.listen(host, training.port)
-        if training.is_relayed:
-            transport.listen_at_relay(training.address)
-        present: Present = {}
-        outcome = await asyncio.to_thread(decide, present)
-        while isinstance(outcome, Shortfall):
-            if outcome.sentence != draft.missing:
-                draft = replace(draft, missing=outcome.sentence)
-                signed = draft.signed(owner)
-            show(present, outcome)
-            await asyncio.sleep(LOOK_S)
-            lobby.revoked = training.revoked()
-            if (now_present := lobby.present(time.monotonic())) != present:
-                present = now_present
-                outcome = await asyncio.to_thread(decide, present)
+    """Deprecated: listen until `decide` returns a notice with founders, and store and return it. See `HostLife`."""
+    deprecated("gather")
+    owner = training.owner()
+    present: Present = {}
+    with LobbyPort(training, host, draft.signed(owner)) as port:
+        while isinstance(outcome := await asyncio.to_thread(decide, present), Shortfall):
+            port.publish(replace(draft, missing=outcome.sentence).signed(owner), is_founded=False)
+            while not (arrivals := [one for one in port.events(training.revoked()) if isinstance(one, life.Arrivals)]):
+                show(present, outcome)
+                await asyncio.sleep(LOOK_S)
+            present = arrivals[0].present
         store_notice(training.folder, outcome.signed(owner))
-        signed, told = outcome.signed(owner), {identity.peer_id}
+        port.publish(outcome.signed(owner), is_founded=True)
         show(present, None)
-        for _ in range(round(ABSENT_S / LOOK_S)):  # whoever misses it gets it from the host's participant
-            await asyncio.sleep(LOOK_S)
-            if told >= {one.peer_id for one in outcome.founders}:
-                break
-        return outcome
-    finally:
-        await transport.close()
+        await asyncio.sleep(ABSENT_S)
+    return outcome

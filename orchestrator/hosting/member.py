@@ -10,6 +10,7 @@ from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT
 from actors.participant.storage.participant_folder import LOCK
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.hosting.notice import Notice
+from orchestrator.run.local.join_lock import running_join
 from orchestrator.run.local.run_claim import is_locked
 from orchestrator.telemetry.incidents.incident import names
 from orchestrator.trustee.key_folder import OWNER, folder_of
@@ -38,6 +39,39 @@ def take_over_folder(folder: Path, say: Callable[[str], None]) -> None:
             (folder / name).unlink(missing_ok=True)
 
 
+def end_command(folder: Path) -> None:
+    """Let the command that runs in a member's folder save its state and end, and wait for that. Raises ConfigError."""
+    deadline = time.monotonic() + TAKE_OVER_S
+    (folder / LEAVE).touch()
+    while (other := running_join(folder)) is not None:
+        if time.monotonic() > deadline:
+            raise ConfigError(f"{other.sentence} It has not ended within {TAKE_OVER_S:.0f} s: end it yourself.")
+        time.sleep(0.2)
+
+
+def printable(text: str) -> str:
+    """Return a text of the host without what a terminal would take for a command."""
+    return "".join(filter(str.isprintable, text))
+
+
+def version_lines(notice: Notice) -> Iterator[str]:
+    """Yield which version a run trains and which one answers, once the club has more than its first."""
+    version = notice.in_training
+    if version is not None and version.parent:
+        answers = f" Version {notice.answering} answers meanwhile." if notice.settings.get("serve.published") else ""
+        steps = f"{version.steps:,} steps on from version {version.parent}"
+        yield printable(f"Version {version.number} trains {steps}, with {version.changes}.{answers}")
+    elif version is None and len(notice.versions) > 1:
+        yield f"Version {notice.answering} answers. `tessera versions` lists all."
+    for one in notice.versions:
+        if one.damaged:
+            what = f"uses its earlier checkpoint {one.checkpoint}" if one.is_usable else "cannot be used"
+            yield printable(
+                f"No member has had a whole copy of version {one.number}, so it {what}. After somebody has restored a "
+                f"backup, `tessera host --serve {one.number}` tries again."
+            )
+
+
 def start_lines(config: RunConfig, notice: Notice, name: str) -> Iterator[str]:
     """Yield what a member should know at each start: who holds what, who can open the model, and how to go away."""
     model = LayerShares.of(config.model, config.layout)
@@ -46,8 +80,9 @@ def start_lines(config: RunConfig, notice: Notice, name: str) -> Iterator[str]:
     others = f" and {len(parts) - MAX_NAMED} more" if len(parts) > MAX_NAMED else ""
     doing, who = ("serves", "Members") if notice.serves else ("trains", "Founders")
     yield f"This machine {doing} {notice.run_id} as {name}. {who}: {', '.join(parts[:MAX_NAMED])}{others}."
+    yield from version_lines(notice)
     if notice.chosen:
-        yield "".join(filter(str.isprintable, notice.chosen))
+        yield printable(notice.chosen)
     yield who_can_open(config.checkpoint, notice.host)
     trustees = set(trustee_names(config.checkpoint, notice.host))
     if name not in trustees:

@@ -10,6 +10,7 @@ from typing import Any
 
 from actors.participant.storage.state_dir import KEPT
 from checkpoint.catalog import checkpoint_ids
+from checkpoint.format.hashing import digest
 from checkpoint.kept import mark_kept
 from checkpoint.storage.run_claims import check_writable
 from checkpoint.storage.store import Store
@@ -19,6 +20,7 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.validation import validated
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.hosting.notice import Notice
+from orchestrator.hosting.phase import pinned_checkpoints
 from orchestrator.hosting.training import Training
 from orchestrator.run.participants.run_settings import flat, is_decided
 from orchestrator.trustee.members import check_hosted_trustees
@@ -40,7 +42,10 @@ def check_hostable(config: RunConfig) -> None:
     """Raise ConfigError for a setting that has no meaning in a hosted training."""
     unusable = {
         "mesh.invitation_dir": (config.mesh.invitation_dir, "friends come with tickets"),
-        "checkpoint.resume": (config.checkpoint.resume, "the same command continues a hosted training"),
+        "checkpoint.resume": (
+            config.checkpoint.resume,
+            "the same command continues a hosted training, and --continue trains its next version",
+        ),
         "serve.only": (config.serve.only, "the model is served when its training has ended"),
         "data.source=none": (config.data.source == NO_CORPUS, "the host needs the text"),
     }
@@ -80,9 +85,22 @@ def asked_settings(config: RunConfig) -> dict[str, Any]:
     return plain
 
 
+def settings_hash(asked: Mapping[str, Any]) -> str:
+    """Return `Version.settings`. Defaults are left out, so that a release with a new setting gives the same hash."""
+    defaults = asked_settings(RunConfig())
+    own = {key: value for key, value in asked.items() if value != defaults.get(key)}
+    return digest(json.dumps(own, sort_keys=True).encode())[:16]
+
+
+def changed_settings(training: Training, asked: Mapping[str, Any]) -> list[str]:
+    """Return the keys of the `asked_settings` that differ from those of the club's first training."""
+    first = asked_settings(RunConfig()) | training.asked if training.asked else {}
+    return [key for key, value in first.items() if asked.get(key, value) != value]
+
+
 def check_unchanged(training: Training, asked: Mapping[str, Any]) -> None:
     """Raise ConfigError if a repeated command asks for another training than the one that has begun."""
-    changed = [key for key, value in training.asked.items() if asked.get(key, value) != value]
+    changed = [key for key in changed_settings(training, asked) if key in training.asked]
     if "model.transformers_version" in changed and (version := training.asked["model.transformers_version"]):
         raise ConfigError(
             f"The training {training.run_id} has begun with a model in transformers {version}: to go on, keep that "
@@ -97,8 +115,8 @@ def check_unchanged(training: Training, asked: Mapping[str, Any]) -> None:
         key = min(changed, key=lambda one: one.startswith("optimizer."))  # some of those follow from others
         raise ConfigError(
             f"The training {training.run_id} has begun with {key}={training.asked[key]}, and now the config has "
-            f"{asked[key] if asked[key] != '' else 'none'}: set it back to go on, or choose another run_id for a new "
-            "training."
+            f"{asked[key] if asked[key] != '' else 'none'}: set it back to go on. Once it has ended, --continue "
+            "trains its next version with other settings."
         )
 
 
@@ -106,13 +124,29 @@ def as_noticed(config: RunConfig, notice: Notice) -> RunConfig:
     """Return the host's config with all that a notice decides. Raises ConfigError."""
     given = {key: value for key, value in flat(as_dict(config)) if not is_decided(key)}
     given |= {key: value for key, value in notice.settings.items() if is_decided(key)}
-    given |= {"data.fingerprint": notice.data.fingerprint, "data.tokenizer_hash": notice.data.tokenizer_hash}
-    if notice.settings.get("model.pretrained") == config.model.pretrained:  # the Hub may have a later commit by now
+    given = with_noticed_sources(given, notice) | {"data.fingerprint": notice.data.fingerprint}
+    if notice.serves:
+        given |= {"data.source": NO_CORPUS, "data.mix": []}
+    return with_club_store(validated(verbatim(given)), notice, config.checkpoint.url)
+
+
+def with_noticed_sources(settings: Mapping[str, Any], notice: Notice) -> dict[str, Any]:
+    """Return a host's settings, by keys, with the model and the tokenizer of a notice, and with room for her stage."""
+    given = {**settings, "data.tokenizer_hash": notice.data.tokenizer_hash}
+    if notice.settings.get("model.pretrained") == given["model.pretrained"]:  # the Hub may have a later commit by now
         given |= {key: notice.settings.get(key, "") for key in ("model.revision", "data.tokenizer_revision")}
-    if notice.in_bf16 and config.local.dtype == "model":
+    if notice.in_bf16 and given["local.dtype"] == "model":
         given["local.dtype"] = "auto"
     given["local.activation_checkpointing"] |= notice.recomputes
-    if notice.serves:
-        given |= {"data.source": NO_CORPUS, "data.mix": [], "checkpoint.url": ""}
-        given["checkpoint.resume"] = config.checkpoint.url
-    return validated(verbatim(given))
+    return given
+
+
+def with_club_store(config: RunConfig, notice: Notice, url: str) -> RunConfig:
+    """Return a member's config with her place of the club's store, the pinned checkpoints, and the report's folder."""
+    store = replace(
+        config.checkpoint,
+        url="" if notice.serves else url,
+        resume="" if config.checkpoint.resume_commit is None else url,
+        pinned=pinned_checkpoints(notice.versions),
+    )
+    return replace(config, checkpoint=store, telemetry=replace(config.telemetry, folder_suffix=notice.report))

@@ -1,9 +1,10 @@
-"""Decides with whom a hosted run starts: the training with those who have come, serving with those who have trained."""
+"""Decides with whom a club's run starts: the first one with those who have come, later ones with those who return."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import Any
 
 from actors.interface.serving_setup import with_codec
 from actors.membership.view import Member
@@ -13,8 +14,11 @@ from checkpoint.storage.store import Store
 from orchestrator.config.checks import check
 from orchestrator.config.loading import as_yaml
 from orchestrator.config.run_config import RunConfig
-from orchestrator.hosting.lobby import Present
-from orchestrator.hosting.notice import Notice
+from orchestrator.hosting.goals import Goal
+from orchestrator.hosting.life_events import Present
+from orchestrator.hosting.notice import Notice, run_hash, with_first_version
+from orchestrator.hosting.phase import Phase, version_of
+from orchestrator.hosting.settings import as_noticed
 from orchestrator.hosting.training import Training
 from orchestrator.planning.fitting import choice_sentence
 from orchestrator.planning.offers import Shortfall, cut_stages, fitted_to
@@ -43,11 +47,19 @@ class Gathering:
     """Resolved, but without what depends on those who come."""
     given: frozenset[str] = frozenset()
     """The keys of the settings that the user has set. The planner may choose others."""
+    goal: Goal | None = None
+    """Has the versions. Without one, the notices are those of a first training, or of serving its model."""
 
     def draft(self) -> Notice:
         """Return the notice for those who wait."""
         settings = replace(self.config.checkpoint, trustees=[], threshold=0)  # names of keys mean nothing to others
         return self._notice(replace(self.config, checkpoint=settings))
+
+    def start(self, present: Present, expected: int) -> Notice | Shortfall:
+        """Return the notice that founds the run with these machines, or what is missing."""
+        if self.config.checkpoint.resumed is None:
+            return self.start_training(present, expected)
+        return self.start_serving(present)
 
     def start_training(self, present: Present, expected: int) -> Notice | Shortfall:
         """Cut the stages to the machines, if they cover the model and the `expected` number of people has come."""
@@ -72,27 +84,23 @@ class Gathering:
         return self._start(replace(config, layout=cut.layout, checkpoint=settings), present, stages)
 
     def start_serving(self, present: Present) -> Notice | Shortfall:
-        """Give each machine a stage that it has trained. A stage that none has goes to one whose share allows it."""
+        """Start a run from a checkpoint, to serve it or to train on. The cut stays, since another one spends shares."""
         config = self.config
-        model, held = LayerShares.of(config.model, config.layout), Holdings(held_before(config))
-        every = range(config.layout.stages)
-        known = {peer: [one for one in every if model.layers([one]) <= held.of(peer)] for peer in present}
-        stages: dict[str, int] = {}
-        for peer in sorted(present, key=lambda peer: len(known[peer]) or len(every) + 1):
-            person, taken = present[peer].offer.person, list(stages.values())
-            free = [one for one in every if one not in taken and model.allows(held.of(person) | model.layers([one]))]
-            if choices := known[peer] or free:
-                stages[peer] = min(choices, key=taken.count)
-                held.add(peer, person, model.layers([stages[peer]]))
-        if empty := [one for one in every if one not in stages.values()]:
+        model = LayerShares.of(config.model, config.layout)
+        stages = earlier_stages(model, config.layout.stages, Holdings(held_before(config)), present)
+        if empty := [str(one) for one in range(config.layout.stages) if one not in stages.values()]:
             absent = sorted(set(self.training.invited()) - {one.offer.name for one in present.values()})
-            who = f" Not ready to serve: {names(absent)}." if absent else ""
-            sentence = f"The model is trained. Serving it needs a machine for stage {names(list(map(str, empty)))}."
-            return Shortfall(model.share(model.layers(stages.values())), sentence + who)
-        if len({present[peer].trustee for peer in stages} & set(config.checkpoint.trustees)) >= (
-            config.checkpoint.trustees_needed
-        ):  # they can open the checkpoint again each morning, so nothing unsealed has to stay on a disk
+            what = "The next version" if config.site.trains else "The model is trained. Serving it"
+            who = f" Not ready to {'train' if config.site.trains else 'serve'}: {names(absent)}." if absent else ""
+            sentence = f"{what} needs a machine for stage {names(empty)}.{who}"
+            return Shortfall(model.share(model.layers(stages.values())), sentence)
+        trustees = {present[peer].trustee for peer in stages} & set(config.checkpoint.trustees)
+        if config.serve.only and len(trustees) >= config.checkpoint.trustees_needed:
+            # They can open the checkpoint again each morning, so nothing unsealed has to stay on a disk.
             config = replace(config, train=replace(config.train, local_snapshot_interval=0))
+        lowest = self.goal.first_timeline if self.goal else 0
+        timeline = max(config.checkpoint.first_timeline, lowest, *(one.timeline + 1 for one in present.values()))
+        config = replace(config, checkpoint=replace(config.checkpoint, first_timeline=timeline))
         return self._start(config, present, stages)
 
     def _start(self, config: RunConfig, present: Present, stages: Mapping[str, int]) -> Notice:
@@ -102,7 +110,7 @@ class Gathering:
         signature = founding_signature(config.run_id, owner, founders)
         announce(config, genesis_of(config, founders, owner.ca_pem, signature))  # guests look for it in a bucket
         sealed = invitation_entries(config, owner.ca_pem)
-        return replace(self._notice(config), founders=tuple(founders), founding=signature, sealed=sealed)
+        return founded(self._notice(config), founders, signature, sealed)
 
     def _notice(self, config: RunConfig) -> Notice:
         store, settings = config.checkpoint, shared_settings(as_yaml(config))
@@ -111,7 +119,7 @@ class Gathering:
         if store.is_sealed and not store.keepers:
             settings |= {key: shared_url(url) for key, url in ((URL, store.url), (RESUME, store.resume)) if url}
         data = RunData(config.data.fingerprint, config.model.vocab_size, config.data.tokenizer_hash)
-        return Notice(
+        notice = Notice(
             config.run_id,
             self.number,
             self.training.name,
@@ -122,15 +130,63 @@ class Gathering:
             chosen=choice_sentence(self.config, config),
             s3=shared_service(settings),
         )
+        if self.goal is None:
+            return with_first_version(notice)
+        return replace(notice, versions=self.goal.versions, answering=self.goal.answering, report=self.goal.report)
 
 
-def serving_config(trained: RunConfig, number: int) -> RunConfig:
-    """Return the resolved config that serves the last checkpoint of a training. Raises ValueError.
+def earlier_stages(model: LayerShares, count: int, held: Holdings, present: Present) -> dict[str, int]:
+    """Give each machine a stage that it has held. A stage that none has goes to one whose person's share allows it.
+
+    Args:
+        model: with the club's layout.
+        count: of its stages.
+        held: what each key and each person has held. The stages that are given out are added.
+        present: the machines.
+    """
+    every = range(count)
+    known = {peer: [one for one in every if model.layers([one]) <= held.of(peer)] for peer in present}
+    stages: dict[str, int] = {}
+    for peer in sorted(present, key=lambda peer: len(known[peer]) or count + 1):
+        person = present[peer].offer.person
+        taken = list(stages.values())
+        free = [one for one in every if one not in taken and model.allows(held.of(person) | model.layers([one]))]
+        # A person's new machine takes the layers of her lost one, and so spends no more of her share.
+        own = [one for one in free if model.layers([one]) <= held.of(person)]
+        if choices := known[peer] or own or free:
+            stages[peer] = min(choices, key=taken.count)
+            held.add(peer, person, model.layers([stages[peer]]))
+    return stages
+
+
+def founded(draft: Notice, founders: Sequence[Member], signature: str, sealed: dict[str, Any] | None) -> Notice:
+    """Return the notice that starts a run, from one that has the run's final settings."""
+    phase = Phase.SERVING if draft.serves else Phase.TRAINING
+    notice = replace(draft, founders=tuple(founders), founding=signature, sealed=sealed, phase=phase, missing="")
+    if (version := notice.in_training) is None:
+        return notice
+    version = replace(version, run=run_hash(notice), first_timeline=notice.first_timeline)
+    return replace(notice, versions=(*notice.versions[:-1], version))
+
+
+def later_serving_config(config: RunConfig, notice: Notice, goal: Goal) -> RunConfig:
+    """Return the resolved config that serves the version of a goal, given the host's own. Raises ValueError."""
+    version = version_of(goal.versions, goal.answering)
+    assert version is not None
+    noticed = as_noticed(config, notice)
+    served = serving_config(replace(config, model=noticed.model, local=noticed.local), 0, version.checkpoint)
+    return replace(served, checkpoint=replace(served.checkpoint, owner=noticed.checkpoint.owner))
+
+
+def serving_config(trained: RunConfig, number: int, checkpoint: str = "") -> RunConfig:
+    """Return the resolved config that serves a checkpoint of a training, by default its last. Raises ValueError.
 
     Its timeline is above all earlier ones, by which the participants know that their votes are of another run.
     """
     url = trained.checkpoint.url
-    served = served_config(url, base=trained.model.pretrained if trained.model.lora_rank else "")
+    served = served_config(
+        f"{url}/{checkpoint}" if checkpoint else url, base=trained.model.pretrained if trained.model.lora_rank else ""
+    )
     serve = replace(trained.serve, only=True, while_training=False, kept_channels=served.serve.kept_channels)
     served = replace(
         served, run_id=trained.run_id, mesh=trained.mesh, serve=with_codec(serve, trained.codec), shares=trained.shares

@@ -6,6 +6,7 @@ import contextlib
 import itertools
 import json
 import re
+import unicodedata
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -16,23 +17,30 @@ from pydantic import TypeAdapter
 from actors.participant.storage.state_dir import joined_folder, joined_folders
 from actors.transport.security.identity import Identity, Owner
 from actors.transport.tunnel.protocol import DEFAULT_PORT
+from checkpoint.format.names import NAME_CHARACTERS, ascii_name
 from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.local.active_runs import find_run
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.run.participants.site_shares import site_group
+from orchestrator.trustee.members import FURTHER_MACHINE
+from orchestrator.verification.people import SITE_NAME
 
 FILE, TICKETS, REVOKED = "training.json", "tickets.names", "revoked.names"
 """In the host's folder. The last two are folders with a file for each name, so that commands need no lock."""
 DEFAULT_NAME = "host"
-_NAME = re.compile("[A-Za-z][A-Za-z0-9-]{0,23}")
+_NAME = re.compile(rf"[^\W\d_][{NAME_CHARACTERS}-]{{0,23}}")
+MAX_NAME_BYTES = 56
+"""A certificate's name has at most 64, and a further machine adds its number."""
 
 
 def checked_person(name: str) -> str:
     """Return a person's name if it can name a participant, its files and its key. Raises ConfigError."""
-    if not _NAME.fullmatch(name):
+    name = unicodedata.normalize("NFC", name)  # some keyboards send a letter and its accent apart
+    if not _NAME.fullmatch(name) or "_" in name or len(name.encode()) > MAX_NAME_BYTES:
         raise ConfigError(
-            f"--name {name[:40]!r} cannot be used: write a letter from A to Z, and up to 23 more, digits or hyphens."
+            f"--name {name[:40]!r} cannot be used: write one word of up to 24 letters, digits or hyphens that begins "
+            "with a letter."
         )
     if name.lower() in ("owner", "paused", "leave", "left-for-limit"):  # files beside the participant's folder
         raise ConfigError(f"--name {name} is a word that Tessera uses itself. Choose another name.")
@@ -57,7 +65,7 @@ def hosted_here(run_id: str) -> Training | None:
 
 def person_group(name: str) -> str:
     """Return the group in which all machines of a person have one share of the model."""
-    return site_group(name.lower())
+    return site_group(ascii_name(name.lower(), SITE_NAME))
 
 
 @dataclass(frozen=True)
@@ -121,6 +129,11 @@ class Training:
         name = free_name(person, (self.name, *self._names(TICKETS), *self.revoked()))
         (self.folder / TICKETS / name).touch(exist_ok=False)
         return name
+
+    def person_of(self, name: str) -> str:
+        """Return whose machine has this name, spelled as in her first ticket: Ada for Ada-2 and for ada."""
+        known = {one.lower(): one for one in (self.name, *self._names(TICKETS))}
+        return known.get(FURTHER_MACHINE.sub("", name).lower()) or known.get(name.lower()) or name
 
     def invited(self) -> list[str]:
         """Return the names of all tickets that are not revoked."""

@@ -83,9 +83,8 @@ from orchestrator.run.resolve import resolve_config
 from orchestrator.run.scheduled_churn import ScheduledChurn
 from orchestrator.run.stopping import last_checkpoint_limit_s, wait_for_stop
 from orchestrator.run.trying_out import show_model_in_use
-from orchestrator.trustee.key_folder import OWNER, KeyFolder
 from orchestrator.trustee.members import member_key, member_trustee
-from orchestrator.trustee.sealed_run import played_trustees, readers, without_driver
+from orchestrator.trustee.sealed_run import owner_key, played_trustees, readers, without_driver
 from sharding.parts import REGISTERED
 
 if TYPE_CHECKING:
@@ -283,9 +282,13 @@ class Driver:
                 with self._trustees(start, is_chosen=is_chosen):
                     return self._train_once(start, _loss_check(start, None if is_chosen else resumed_loss(start)))
             except RunFailedError as error:
-                if error.damaged_checkpoint is None or is_chosen or not self._site.chooses_start:
+                if error.damaged_checkpoint is None:
                     raise
                 damaged = CheckpointId(*error.damaged_checkpoint)
+                if self._site.returns:  # a club's host chooses another one when her command starts again
+                    self.telemetry.report(CheckpointSkipped(damaged.folder, str(error)))
+                if is_chosen or not self._site.chooses_start:
+                    raise
                 self.telemetry.report(CheckpointSkipped(damaged.folder, f"{error}. Trying the checkpoint before it."))
                 skip, unusable = skip | {damaged}, error
             except ray.exceptions.RayTaskError as error:
@@ -305,7 +308,7 @@ class Driver:
         """Return what answers for the trustees of this machine while the run lasts."""
         if not start.mesh.hosted:
             return played_trustees(start, is_chosen=is_chosen)
-        key = KeyFolder.load(OWNER) if self._site.manages else member_key(self._site.names[0])
+        key = owner_key(start.checkpoint) if self._site.manages else member_key(self._site.names[0])
         return member_trustee(start, key, self._say)
 
     def _train_once(self, config: RunConfig, check_commit: Callable[[CommitRecord], None]) -> str:

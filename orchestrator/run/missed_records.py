@@ -162,7 +162,8 @@ class MissedRecords:
     ) -> None:
         self._url, self._take, self._clock = config.checkpoint.url or config.checkpoint.resume, take, clock
         self._own = report_folder(config)
-        self._training = report_folder(replace(config, serve=replace(config.serve, only=False)))
+        trained = replace(config.telemetry, folder_suffix=config.telemetry.folder_suffix.partition("-serve")[0])
+        self._training = report_folder(replace(config, serve=replace(config.serve, only=False), telemetry=trained))
         self._open: dict[Path, tuple[MissedDecisions, SharedTallies]] = {}
         self._look_s = LOOK_S if config.checkpoint.keepers else BUCKET_LOOK_S
         self._look_at = self._publish_at = -math.inf

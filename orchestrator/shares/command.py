@@ -131,7 +131,7 @@ def _folder(place: str) -> Path:
 
 def _notes(lineage: Lineage) -> Iterator[str]:
     for stored in lineage.left_out:
-        yield f"Run {stored.genesis.run_id} is left out: it has resumed from this model, and its steps are not in it."
+        yield f"Run {stored.title} is left out: it has resumed from this model, and its steps are not in it."
     for run in lineage.runs:
         where = f"In run {run.stored.genesis.run_id},"
         for peer in sorted(run.members.barred):

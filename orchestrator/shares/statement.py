@@ -102,7 +102,7 @@ class Statement:
             did = [f"steps {ranges_text(run.steps)}"] if run.steps else []
             requests = sum(usage.requests for usage in run.served.keys)
             did += [f"{requests:,} request{'s' * (requests != 1)}"] if requests or not run.stored.trains else []
-            say(f"Run {run.stored.genesis.run_id}: {'; '.join(did) or 'no work'}.")
+            say(f"Run {run.stored.title}: {'; '.join(did) or 'no work'}.")
         rule = self.rule
         say(f"Rule: training {rule.training_weight:g}, serving {rule.serving_weight:g}, stages by {rule.stage_cost}.")
         for table in (self._table() if self.shares else None, usage_table(self._keys())):

@@ -62,6 +62,13 @@ class StoredRun:
         return not self.setting("serve", "only")
 
     @property
+    def title(self) -> str:
+        """Its id for people. The runs of a club have one id, so each is told by the step with which it begins."""
+        if not self.setting("checkpoint", "keepers") or self.resumed is None:
+            return self.genesis.run_id
+        return f"{self.genesis.run_id}, {'from' if self.trains else 'serving'} step {self.resumed.commit}"
+
+    @property
     def has_steps(self) -> bool:
         """False for a run that has ended before it trained anything. Raises LedgerError."""
         return any(proven.decision.record is not None and proven.decision.record.tokens for proven in self)
@@ -82,6 +89,8 @@ class StoredRun:
         """Higher for a later run: when its owner's key was made, and for runs of one second or one owner the rest."""
         made = x509.load_pem_x509_certificate(self.genesis.authority.encode()).not_valid_before_utc
         started = self._report.get("started")
+        if self.setting("checkpoint", "keepers"):  # a club's ledgers may be rebuilt, and then have no report
+            started = 0.0
         return made.timestamp(), started if isinstance(started, int | float) else 0.0, self.first_timeline
 
     @cached_property
@@ -221,7 +230,8 @@ class StoredRuns:
             return is_near and one.order <= child.order
 
         def rank(one: StoredRun) -> tuple[object, ...]:
-            is_earlier = child is None or one.order <= child.order
+            # The runs of one training follow each other by their timelines, whatever their reports say.
+            is_earlier = child is None or is_same_training(one) or one.order <= child.order
             return (
                 one.genesis.config_hash == saved_hash,
                 is_same_training(one),

@@ -8,6 +8,8 @@ from orchestrator.telemetry.config import TelemetryConfig
 
 JOINED_REPORTS = "outputs/joined"
 """Has a folder of reports for each guest, so that a run's own driver may use the same working folder."""
+REBUILT = "rebuilt.records"
+"""In a member's state folder: a ledger for each run of her club, made from its store. They have no reports."""
 
 
 def folder_of_run(run_id: str) -> Path:

@@ -106,6 +106,13 @@ def own_key() -> KeyFolder | None:
     return KeyFolder.load(OWNER) if (folder_of(OWNER) / KEY_FILE).exists() else None
 
 
+def local_keys() -> Iterator[KeyFolder]:
+    """Yield all keys in this user's state folder that can be read. Raises ValueError without a home."""
+    for path in sorted((state_folder() / "trustees").glob(f"*/{KEY_FILE}")):
+        with contextlib.suppress(TrusteeError, OSError):  # it may be of another training, whose commands say so
+            yield KeyFolder.load(str(path.parent))
+
+
 def own_public_key() -> str:
     """Return that of `own_key`; empty without one."""
     return str(own.key.public) if (own := own_key()) is not None else ""

@@ -4,35 +4,49 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from pathlib import Path
 
 from actors.participant.storage.state_dir import kept_stores
-from checkpoint.catalog import checkpoint_ids
+from checkpoint.catalog import catalog, checkpoint_ids
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.seal import MAX_TRUSTEES, key_name
 from checkpoint.sealing.keys import PublicKey
 from checkpoint.storage.store import Store
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.trustee.key_folder import OWNER, KeyFolder, folder_of, played_key, played_keys
+from orchestrator.trustee.key_folder import KEY_FILE, OWNER, KeyFolder, folder_of, local_keys, played_key, played_keys
 from orchestrator.trustee.rules import Policy
 from orchestrator.trustee.service import Trustee, answering
 from orchestrator.trustee.stored_runs import StoredRuns
 
 log = logging.getLogger("tessera.trustee")
+FURTHER_MACHINE = re.compile(r"-[0-9]+$")
+"""Ends the name of a person's second or later ticket."""
 
 
 def member_key(name: str) -> KeyFolder:
-    """Return the key with which a guest is a trustee. The first call makes it. Raises TrusteeError, OSError."""
-    return KeyFolder.load_or_create(name[:32])
+    """Return the key with which a guest is a trustee. The first call makes it. Raises TrusteeError, OSError.
+
+    A further machine of a person, such as Ada-2, has her key if that is here.
+    """
+    person = FURTHER_MACHINE.sub("", name)
+    has_key = {one for one in (name[:32], person) if (folder_of(one) / KEY_FILE).exists()}
+    return KeyFolder.load_or_create(person if has_key == {person} else name[:32])
 
 
 def kept_here(run_id: str = "") -> list[tuple[KeyFolder, str]]:
     """Return this person's key and folder of checkpoints for a hosted training, or for each. Raises ValueError."""
-    return [
-        (KeyFolder.load(OWNER) if (store.parent / OWNER).is_dir() else member_key(store.parent.name), str(store))
-        for store in kept_stores(run_id)
-    ]
+    return [(_key_for(store), str(store)) for store in kept_stores(run_id)]
+
+
+def _key_for(store: Path) -> KeyFolder:
+    """Return the member's own key, unless only another one of this machine is a trustee, such as a restored one."""
+    own = KeyFolder.load_or_create(OWNER) if (store.parent / OWNER).is_dir() else member_key(store.parent.name)
+    seals = (one.manifest.seal for one in catalog(Store.open(str(store))) if one.manifest and one.manifest.seal)
+    trustees = next((seal.trustees for seal in seals), ())
+    return next((one for one in (own, *local_keys()) if str(one.key.public) in trustees), own)
 
 
 def store_named(place: str) -> str:
@@ -91,7 +105,7 @@ def member_trustee(config: RunConfig, key: KeyFolder, say: Callable[[str], None]
     """Give members the keys of their own stages while a run lasts. `say` tells the person of requests for more."""
     settings = config.checkpoint
     url, policy = settings.url or settings.resume, Policy(frozenset({PublicKey.parse(settings.owner)}))
-    folders = {one.path: one for one in (key, *(played_keys() if config.site.manages else ()))}
+    folders = {one.key.public: one for one in (*local_keys(), key)}  # a restored key may have any name
     named = [one for one in folders.values() if url and str(one.key.public) in settings.trustees]
     with answering([Trustee(one, StoredRuns(Store.open(url)), policy, log.info, ask_person=say) for one in named]):
         yield

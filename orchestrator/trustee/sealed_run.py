@@ -24,7 +24,7 @@ from orchestrator.config.loading import config_hash
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.started_model import ROSTER
 from orchestrator.ledger.genesis import Genesis
-from orchestrator.trustee.key_folder import OWNER, KeyFolder, own_public_key, played_key, played_keys
+from orchestrator.trustee.key_folder import OWNER, KeyFolder, local_keys, own_public_key, played_key, played_keys
 from orchestrator.trustee.rules import Policy
 from orchestrator.trustee.service import Trustee, answering
 from orchestrator.trustee.stored_runs import StoredRuns, endorsement_text, post_genesis
@@ -55,9 +55,15 @@ def with_trustees(config: RunConfig, resumed: Manifest | None) -> RunConfig:
 
 def _own_keys(settings: CheckpointConfig) -> dict[str, str]:
     """Return name -> public key, of the owner and of the trustees that this machine plays."""
-    folders = {OWNER: KeyFolder.load_or_create(OWNER)}
+    folders = {OWNER: owner_key(settings)}
     folders |= {name: played_key(name) for name in settings.trustees if "." not in name}
     return {name: str(folder.key.public) for name, folder in folders.items()}
+
+
+def owner_key(settings: CheckpointConfig) -> KeyFolder:
+    """Return the user's key that owns a run. A restored one has another name if the machine had its own already."""
+    restored = (one for one in local_keys() if str(one.key.public) == settings.owner)
+    return next(restored, None) or KeyFolder.load_or_create(OWNER)
 
 
 def owner_of(config: RunConfig) -> str:
@@ -71,7 +77,7 @@ def invitation_entries(config: RunConfig, authority: bytes) -> dict[str, Any]:
     """Return what the roster of a sealed run has for sites, which lack the owner's keys."""
     if not config.checkpoint.is_sealed:
         return {}
-    endorsement = KeyFolder.load_or_create(OWNER).key.sign(endorsement_text(config.run_id, authority.decode()))
+    endorsement = owner_key(config.checkpoint).key.sign(endorsement_text(config.run_id, authority.decode()))
     return {"sealed": {"keys": _own_keys(config.checkpoint), "endorsement": endorsement.hex()}}
 
 
@@ -102,7 +108,7 @@ def announce(config: RunConfig, genesis: Genesis | None) -> None:
     if not config.checkpoint.is_sealed or genesis is None or not genesis.is_known:
         return
     if config.site.starts_all:
-        endorsement = KeyFolder.load(OWNER).key.sign(endorsement_text(genesis.run_id, genesis.authority))
+        endorsement = owner_key(config.checkpoint).key.sign(endorsement_text(genesis.run_id, genesis.authority))
     else:
         endorsement = _roster(config)["endorsement"]
     for url in _stores(config.checkpoint):

@@ -15,7 +15,7 @@ from orchestrator.ledger.genesis import Genesis, LedgerError, fingerprint
 from orchestrator.ledger.parts import LedgerParts
 from orchestrator.output.plain_names import visible
 from orchestrator.output.ranges import Ranges
-from orchestrator.telemetry.report_folders import folder_of_run
+from orchestrator.telemetry.report_folders import REBUILT, folder_of_run
 from orchestrator.verification.contributions import Contribution, contributions, parameters_of
 from orchestrator.verification.convictions import unproven
 from orchestrator.verification.coverage import Coverage
@@ -37,16 +37,20 @@ def verify_run(target: str, owner: str, *, as_json: bool, console: Console) -> i
     Raises LedgerError if nothing can be checked.
     """
     folder = _folder(target)
-    report = _read_report(folder / "report.json")
+    has_report = (folder / "report.json").exists() or folder.parent.name != REBUILT
+    report = _read_report(folder / "report.json") if has_report else None
     ledger = LedgerParts(folder)
     genesis = ledger.genesis
     genesis.check(_read(Path(owner)) if owner else "")
     run = follow(genesis, ledger)
     try:
         wrong = [run.problem] if run.problem else []
-        coverage = Coverage(report, run, ledger)
-        wrong += differences(report, genesis, run, coverage.records())
-        wrong += () if run.has_gap else unproven(report, run.convictions)
+        behind = Ranges()
+        if report is not None:
+            coverage = Coverage(report, run, ledger)
+            wrong += differences(report, genesis, run, coverage.records())
+            wrong += () if run.has_gap else unproven(report, run.convictions)
+            behind = coverage.behind
         shares = contributions(run, parameters_of(genesis))
         members = members_of(genesis, ledger, run)
         served = served_tokens([folder], genesis, members)
@@ -60,12 +64,12 @@ def verify_run(target: str, owner: str, *, as_json: bool, console: Console) -> i
         values: dict[str, Any] = {"run_id": genesis.run_id, "owner": proven_owner, "decisions": run.decisions}
         values |= {"from_beginning": genesis.is_known, "trusted_decisions": run.trusted}
         values |= {"steps": run.steps, "finished": run.finished, "problems": wrong}
-        values |= {"behind": coverage.behind.ranges(), "people": members.people}
+        values |= {"behind": behind.ranges(), "people": members.people}
         values |= {"convicted": [asdict(one) for one in run.convictions]}
         values |= {"served": served.to_json()} if served.records else {}
         sys.stdout.write(json.dumps(values | {"contributions": [_as_json(one) for one in shares]}, indent=1) + "\n")
     else:
-        _print(genesis, run, wrong, shares, served, members.people, coverage.behind, console)
+        _print(genesis, run, wrong, shares, served, members.people, behind, console)
     return 1 if wrong else 0
 
 

@@ -5,6 +5,11 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
+from checkpoint.format.names import ascii_name
+
+SITE_NAME = 32
+"""The characters that the name of a site has at most."""
+
 
 def people_of(names: Mapping[str, str], groups: Mapping[str, str]) -> dict[str, str]:
     """Return the person's name for each peer id that a ticket with `--name` has admitted.
@@ -15,7 +20,7 @@ def people_of(names: Mapping[str, str], groups: Mapping[str, str]) -> dict[str, 
     spelled: dict[str, str] = {}
     people = {}
     for peer in sorted(groups.keys() & names.keys(), key=lambda peer: (len(names[peer]), names[peer])):
-        kind, _, site = groups[peer].partition("-")
-        if kind == "site" and re.fullmatch(rf"{re.escape(site)}(-[0-9]+)?", names[peer].lower()):
-            people[peer] = spelled.setdefault(site, names[peer][: len(site)])
+        for person in (names[peer], re.sub("-[0-9]+$", "", names[peer])):
+            if groups[peer] == f"site-{ascii_name(person.lower(), SITE_NAME)}":
+                people[peer] = spelled.setdefault(groups[peer], person)
     return people

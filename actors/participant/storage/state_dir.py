@@ -14,6 +14,10 @@ KEPT = "kept.checkpoints"
 """In a `joined_folder`. No participant's name has a dot."""
 NOTICE = "notice.json"
 """In a `joined_folder`: the host's signed word on how the run starts."""
+CORRECTIONS = "corrections.notices"
+"""A folder beside it. For each member that has shown a later notice, it has a file that the command reads."""
+CORRECTION = b"correction\n"
+"""Begins the request with which a member shows one."""
 
 
 def state_folder() -> Path:
@@ -65,6 +69,6 @@ def folder_of(spec: ParticipantSpec) -> Path:
     """Return the participant's folder: that of its spec, or one that is made for it. Raises ValueError."""
     if spec.folder:
         return Path(spec.folder)
-    folder = participants_folder(spec.run_id) / checked_name(spec.name, "The participant's name")
+    folder = participants_folder(spec.run_id) / checked_name(spec.name, "The participant's name", is_person=True)
     folder.mkdir(parents=True, exist_ok=True, mode=0o700)
     return folder

@@ -184,7 +184,7 @@ def _other_names(issued: x509.Certificate) -> list[str]:
     return [str(name.value) for names in extensions for name in names]
 
 
-def renewal_for(owner: Owner, credential: bytes, now: datetime, share: float) -> bytes | None:
+def renewal_for(owner: Owner, credential: bytes, now: datetime, share: float, days: int = 0) -> bytes | None:
     """Renew a voucher's certificate. Its key stays the same, so its holder keeps name, ticket and stage.
 
     Return a PEM certificate for as many days as the voucher was made for; None if none is due.
@@ -194,6 +194,7 @@ def renewal_for(owner: Owner, credential: bytes, now: datetime, share: float) ->
         credential: of a participant, as the mesh has verified it.
         now: in UTC.
         share: of the voucher's time that has to be over.
+        days: of the new certificate, if not as many. A voucher with more than half of them left is not renewed.
     """
     _, *issuers = chain = read_chain(credential)
     if not issuers:
@@ -201,10 +202,11 @@ def renewal_for(owner: Owner, credential: bytes, now: datetime, share: float) ->
     voucher = issuers[0]
     made = voucher.not_valid_before_utc + CLOCK_SLACK
     lifetime = voucher.not_valid_after_utc - made
-    if now < made + share * lifetime:
+    if now < made + share * lifetime or (days and voucher.not_valid_after_utc > now + timedelta(days / 2)):
         return None
     name, run_id = (str(attribute.value) for attribute in voucher.subject)
-    days, group = min(DAYS, max(1, round(lifetime / timedelta(1)))), ticket_of(voucher).rpartition("/")[0]
+    days = days or min(DAYS, max(1, round(lifetime / timedelta(1))))
+    group = ticket_of(voucher).rpartition("/")[0]
     key = voucher.public_key().public_bytes(*RAW)
     return owner.issue(key, name, run_id, days, levels=1, group=group, holder=holder_of(chain))
 

@@ -37,7 +37,7 @@ class Friend:
 
     def __init__(self, site: SiteConfig, folder: Path, temp: str) -> None:
         self.site, self.name, self.folder = site, site.name, folder
-        folder.mkdir(parents=True)
+        folder.mkdir(parents=True, exist_ok=True)
         self._environment = {key: value for key, value in os.environ.items() if not key.startswith(NOT_INHERITED)}
         self._environment |= {"HOME": str(folder), "TMPDIR": temp, "PYTHONPATH": str(ROOT), "HF_HUB_OFFLINE": "1"}
         self.command: list[str] = []
@@ -51,11 +51,29 @@ class Friend:
 
     def spawn(self, arguments: Sequence[str], output: str) -> subprocess.Popen[bytes]:
         """Start a `tessera` command, which adds what it prints to a file of this name."""
-        command = inside(self.site.namespace, "-m", "orchestrator", *arguments)
+        command = self._python("-m", "orchestrator", *arguments)
         with (self.folder / output).open("ab") as file:
             streams: dict[str, Any] = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file}
             self._started.append(subprocess.Popen(command, cwd=self.folder, env=self._environment, **streams))
         return self._started[-1]
+
+    def _python(self, *arguments: str) -> Sequence[str]:
+        return inside(self.site.namespace, *arguments)
+
+    def _kill_all(self) -> None:
+        kill_all(self.site)
+
+    def post(self, path: str, body: object) -> dict[str, Any]:
+        """Send JSON to the API that this machine's command has named last, and return the reply. Raises OSError."""
+        url = re.findall(r"API: (\S+)", self.said())[-1] + path
+        code = f"import urllib.request as u; print(u.urlopen({url!r}, {json.dumps(body).encode()!r}).read().decode())"
+        done = subprocess.run(
+            self._python("-c", code), env={"PATH": os.environ["PATH"]}, capture_output=True
+        )  # no proxy
+        if done.returncode:
+            raise OSError(done.stderr.decode().splitlines()[-1])
+        reply: dict[str, Any] = json.loads(done.stdout)
+        return reply
 
     def run(self, *arguments: str, code: int = 0) -> str:
         """Run a `tessera` command, and return what it prints. Raises RuntimeError if it has another exit code."""
@@ -83,7 +101,7 @@ class Friend:
 
     def cut_power(self) -> None:
         """Kill all processes. The others get no packet that tells them."""
-        kill_all(self.site)
+        self._kill_all()
         for process in self._started:
             process.kill()
             process.wait()
@@ -133,22 +151,42 @@ class Club:
         friend.command = [*line.split()[1:], *settings]
         friend.switch_on()
 
-    def steps(self) -> list[dict[str, Any]]:
-        """Return all steps that the host has recorded, also those that were repeated."""
-        lines = self.host.said("outputs/club/metrics.jsonl").split("\n")[:-1]  # the last may be incomplete
+    def steps(self, run: str = "club") -> list[dict[str, Any]]:
+        """Return all steps that the host has recorded in a run's folder, also those that were repeated."""
+        lines = self.host.said(f"outputs/{run}/metrics.jsonl").split("\n")[:-1]  # the last may be incomplete
         return [one for one in map(json.loads, lines) if one.get("loss") is not None]
 
-    def train_until(self, step: int) -> None:
+    def train_until(self, step: int, run: str = "club") -> None:
         """Wait until so many steps are committed."""
-        self.wait(lambda: any(one["step"] + 1 >= step for one in self.steps()[-1:]), f"step {step}")
+        self.wait(lambda: any(one["step"] + 1 >= step for one in self.steps(run)[-1:]), f"step {step}")
 
     def await_serving(self) -> None:
         """Wait until the training has ended, and the host's API answers."""
         self.wait(lambda: "The API is ready" in self.host.said(), "the served model")
 
-    def report(self) -> dict[str, Any]:
-        """Return the host's report of the training."""
-        found: dict[str, Any] = json.loads(self.host.said("outputs/club/report.json"))
+    def await_version(self, number: int) -> None:
+        """Wait until everybody who is on serves a version, and no training is under way."""
+
+        def serves(friend: Friend) -> bool:
+            said = friend.said().rpartition("This machine serves")[2]
+            is_first = number == 1 and "Version" not in said
+            is_ready = "The API is ready" in said and "This machine trains" not in said
+            return is_ready and (is_first or f"Version {number} answers." in said)
+
+        self.wait(lambda: all(serves(one) for one in self.friends if one.process), f"version {number}")
+
+    def train_on(self, *arguments: str) -> None:
+        """Repeat the host's command with more arguments, which ends the one that is running."""
+        host = self.host
+        earlier = host.process
+        host.command = [*host.command, *arguments]
+        host.switch_on()
+        if earlier is not None:
+            self.wait(lambda: earlier.poll() is not None, "the end of the host's earlier command")
+
+    def report(self, run: str = "club") -> dict[str, Any]:
+        """Return the host's report of a training."""
+        found: dict[str, Any] = json.loads(self.host.said(f"outputs/{run}/report.json"))
         return found
 
     def export(self, trustee: Friend, before_consent: Callable[[], None] = lambda: None) -> Path:

@@ -27,6 +27,7 @@ def run_joining_command(options: argparse.Namespace, command_line: str, console:
             options.site,
             options.name,
             options.source,
+            getattr(options, "renew", False),
         )
     if options.command == "delegate":
         from orchestrator.cli.joining.owner import delegate

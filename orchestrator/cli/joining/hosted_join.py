@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
 from rich.console import Console
 
 from actors.limits.allowance import Allowance
+from actors.participant.storage.state_dir import NOTICE
 from actors.transport.security.credentials import RunCrypto
-from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.cli.joining.background import (
     STARTED_AGAIN,
     Waiting,
@@ -36,10 +35,18 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.doctor.command import check_before_joining
 from orchestrator.doctor.greeting import greet_all
 from orchestrator.doctor.path import measure_speed
-from orchestrator.hosting.asking import Answer, ask, watched
-from orchestrator.hosting.member import start_lines, take_over_folder
-from orchestrator.hosting.notice import Application, Notice, store_notice, stored_notice, write_founders
-from orchestrator.hosting.settings import kept_url
+from orchestrator.hosting import life_events as life
+from orchestrator.hosting.asking import ask_all, correct
+from orchestrator.hosting.backup import remember_command
+from orchestrator.hosting.guest_life import UNFINISHED_S as UNFINISHED_S
+from orchestrator.hosting.guest_life import GuestLife
+from orchestrator.hosting.life_driver import LifeDriver
+from orchestrator.hosting.life_events import Answer
+from orchestrator.hosting.member import printable, start_lines, take_over_folder
+from orchestrator.hosting.notice import Application, Correction, Notice, stored_notice, write_founders
+from orchestrator.hosting.settings import kept_url, with_club_store
+from orchestrator.hosting.standing import FINISHED as FINISHED
+from orchestrator.hosting.standing import Standing, keep_notice, mark_finished, newest_timeline, standing_of
 from orchestrator.output.standard_streams import finish_output
 from orchestrator.planning.offers import own_offer
 from orchestrator.run.interrupts import INTERRUPTED, end_with_terminal, sigterm_raises
@@ -51,11 +58,7 @@ from orchestrator.trustee.members import member_key
 from tessera import runs
 from tessera.consent import check_consent
 
-FINISHED = "finished.notice"
-"""In the guest's folder: the number of the notice whose training this machine has seen to its end."""
 ASK_S = 1.0
-UNFINISHED_S = 60.0
-"""If the others go on for this long with a training that has ended here, they need this machine to end it, too."""
 
 
 def join_hosted(
@@ -70,6 +73,7 @@ def join_hosted(
     with only_join(folder, by_user=by_user) as note:
         if by_user:
             check_before_joining(config, console)
+            remember_command(folder, ["join", ticket.encode(), *settings])
         if how is How.HERE:
             return HostedJoin(ticket, settings, block, Waiting(folder, note, console), console).take_part(command_line)
     return start_in_background(ticket.run_id, ticket.name, console)
@@ -87,7 +91,7 @@ def asked_to_dial_back(ticket: Ticket, answered_at: str) -> list[str]:
 
 @dataclass
 class HostedJoin:
-    """One command of a guest, whose folder this process has locked."""
+    """One command of a guest, whose folder this process has locked. It carries out the effects of `GuestLife`."""
 
     ticket: Ticket
     settings: Sequence[str]
@@ -103,6 +107,11 @@ class HostedJoin:
         self._own = joining_config(self.ticket, self._folder, self.settings)
         self._addresses = known_addresses(self.ticket, self._folder, self._own.mesh)
         self._say = partial(self.console.print, highlight=False, markup=False, soft_wrap=True)
+        self._driver = LifeDriver(GuestLife(), self._execute)
+        self._applied: tuple[Answer | None, bytes] = None, b""
+        self._started: life.StartRun | None = None
+        self._stop: Callable[[], None] = lambda: None
+        self._restarts = False
 
     def take_part(self, command_line: str) -> int:
         """Work until this machine goes away, and return the exit code. A later notice starts the command again."""
@@ -111,24 +120,20 @@ class HostedJoin:
             take_over_folder(self._folder, self._say)
             self.waiting.until_allowed(Allowance(self._own.limits, self._folder))
             notice, answer = self.await_start()
-            config, clock = self.config(notice, answer.decision if answer else ""), WorkClock()
+            config = self.config(notice, answer.decision if answer else "")
+            clock = WorkClock()
             for line in (*start_lines(config, notice, self.ticket.name), WHAT_IS_SENT):
                 self._say(line)
-            watcher, accepting = (
-                runs.command_watcher(config, self.console),
-                asked_to_dial_back(self.ticket, answer.address if answer else ""),
-            )
+            watcher = runs.command_watcher(config, self.console)
+            self._stop = watcher.stop
+            accepting = asked_to_dial_back(self.ticket, answer.address if answer else "")
             with (
                 advertised(config, self.settings, self._greeter, accepting, self.console) as config,
-                watched(self._greeter, self._addresses, notice, lambda: watcher.steps, watcher.stop) as is_replaced,
+                self._driver.in_background(lambda: [life.Tick(watcher.steps)]),
             ):
                 code = runs.run("join", with_corpus_if_there(config, self.console), command_line, self.console, watcher)
-        if code == 0:
-            with contextlib.suppress(OSError), atomic_write(self._folder / FINISHED) as file:
-                file.write(str(notice.number).encode())
-        if code == 1 and (answer := ask(self._greeter, self._addresses, notice)) and answer.notice.replaces(notice):
-            is_replaced.set()  # the others have refused the settings of an earlier notice
-        goes_on = (is_replaced.is_set() or (code == 0 and not config.model.block)) and not INTERRUPTED.is_set()
+        self._driver.tell(life.RunEnded(runs.OUTCOMES[code], INTERRUPTED.is_set(), watcher.damaged))
+        goes_on = self._restarts and not (code == 0 and config.model.block)  # such a model cannot be served
         if goes_on or comes_back(self._folder, runs.OUTCOMES[code], clock.awake_s, has_slept=clock.has_slept):
             finish_output(self.console)
             start_again()
@@ -139,31 +144,49 @@ class HostedJoin:
 
         Raises ConfigError if the host refuses this machine, and OSError.
         """
-        notice = stored_notice(self._folder, self._greeter.identity.ca_path.read_bytes())
-        request, applied_for, unfinished_s = b"", 0, 0.0
-        while True:
-            answer = ask(self._greeter, self._addresses, notice, request)
-            if answer is not None:
-                if answer.notice.replaces(notice):
-                    store_notice(self._folder, answer.signed)
-                notice = answer.notice
-            if notice and notice.founders and (not self._has_finished(notice) or unfinished_s >= UNFINISHED_S):
-                self.waiting.note("")
-                return notice, answer
-            if notice and notice.founders:
-                unfinished_s = unfinished_s + ASK_S if answer else 0.0
-                self.waiting.wait(f"the model is trained, and {notice.host} has yet to begin serving it", ASK_S)
-            elif answer is None:
-                self.waiting.wait(self._why_unreachable(), ASK_S)
-            elif applied_for != answer.notice.number:
-                request, applied_for = self._application(answer).to_bytes(), answer.notice.number
-            else:
-                text = f"{answer.notice.host} gathers the members of {self.ticket.run_id}. {answer.notice.missing}"
-                self.waiting.wait(text.rstrip(". "), ASK_S)
+        self._driver = LifeDriver(GuestLife(), self._execute)
+        self._driver.tell(life.Inspected(self._inspect()))
+        while (started := self._started) is None:
+            self._driver.tell(life.Tick())
+        self._started = None
+        self.waiting.note("")
+        return started.notice, started.answer
 
-    def _has_finished(self, notice: Notice) -> bool:
-        path = self._folder / FINISHED
-        return path.exists() and path.read_bytes() == str(notice.number).encode()
+    def _execute(self, effect: life.Effect) -> life.Event | None:
+        match effect:
+            case life.Inspect():
+                return life.Inspected(self._inspect())
+            case life.Ask(draft):
+                return life.Answered(ask_all(self._greeter, self._addresses, self._request(draft)))
+            case life.Correct(address, has_decided):
+                correct(self._greeter, address, Correction((self._folder / NOTICE).read_text(), has_decided))
+            case life.Keep(notice, signed):
+                keep_notice(self._folder, self._folder / self.ticket.name, notice, signed)
+            case life.MarkFinished(notice):
+                mark_finished(self._folder, notice)
+            case life.Wait(reason):
+                self.waiting.wait(printable(reason) or self._why_unreachable(), ASK_S)
+            case life.StartRun():
+                self._started = effect
+            case life.StopRun():
+                self._stop()
+            case life.End(restarts):
+                self._restarts = restarts
+            case life.Say(text):
+                self._say(printable(text))
+        return None
+
+    def _inspect(self) -> Standing:
+        notice = stored_notice(self._folder, self._greeter.identity.ca_path.read_bytes())
+        return standing_of(self._folder, self._folder / self.ticket.name, notice)
+
+    def _request(self, draft: Answer | None) -> bytes:
+        """Return this machine's application to a notice, for which it is measured once."""
+        if draft is None:
+            return b""
+        if self._applied[0] is not draft:
+            self._applied = draft, self._application(draft).to_bytes()
+        return self._applied[1]
 
     def _why_unreachable(self) -> str:
         (found,) = greet_all(self._greeter, self._addresses[:1])
@@ -179,10 +202,11 @@ class HostedJoin:
                 "get a copy of it, and add model.pretrained=FOLDER to this command."
             )
         offer = own_offer(config, name)
-        if config.site.trains and (speed := measure_speed(self._greeter, [answer.address])):
+        is_cut = config.checkpoint.resumed is not None  # the stages stay as they are
+        if not is_cut and (speed := measure_speed(self._greeter, [answer.address])):
             offer = replace(offer, up_mbps=min(speed.up_mbps, offer.up_mbps or speed.up_mbps))
         credential = RunCrypto(self._greeter.identity, self.ticket.run_id).credential
-        return Application(credential.hex(), str(member_key(name).key.public), offer)
+        return Application(credential.hex(), str(member_key(name).key.public), offer, newest_timeline(self._folder))
 
     def config(self, notice: Notice, decision: str = "") -> RunConfig:
         """Return the config of this machine's site, with what a notice decides. Raises ConfigError, OSError."""
@@ -198,5 +222,4 @@ class HostedJoin:
         else:
             place = {URL: notice.settings.get(RESUME if notice.serves else URL, "")}
             url = with_store_if_there(config, place, ticket.name, self._say).checkpoint.url
-        store = replace(config.checkpoint, url="" if notice.serves else url, resume=url if notice.serves else "")
-        return replace(config, checkpoint=store, mesh=replace(config.mesh, joins=not founds))
+        return replace(with_club_store(config, notice, url), mesh=replace(config.mesh, joins=not founds))

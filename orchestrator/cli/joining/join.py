@@ -9,7 +9,7 @@ import os
 import socket
 import sys
 from collections.abc import Iterator, Sequence
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 from functools import partial
 from itertools import chain
@@ -162,6 +162,11 @@ def prepare(ticket: Ticket) -> Path:
     With the same ticket again, it is the same participant.
     """
     folder = joined_folder(ticket.run_id, ticket.name)
+    if ticket.renews and not (folder / ticket.name / "cert.pem").exists():
+        raise ConfigError(
+            f"This ticket renews the machine that has been {ticket.name}, and this one has not: restore its backup "
+            "first, or ask for a ticket without --renew."
+        )
     identity = Identity.load_or_create(folder / ticket.name)
     authority = x509.load_der_x509_certificate(ticket.authority).public_bytes(serialization.Encoding.PEM)
     if not identity.has_certificate:
@@ -171,6 +176,8 @@ def prepare(ticket: Ticket) -> Path:
             f"This machine is already {ticket.name} in another training called {ticket.run_id}: ask for a ticket with "
             f"another name, or move {folder} away if that training is over."
         )
+    elif ticket.renews and identity.expiry < ticket.voucher.expiry - timedelta(days=1):
+        ticket.voucher.redeem(identity, authority)
     return folder
 
 

@@ -91,7 +91,7 @@ def revoke(run_id: str, names: Sequence[str], address: str, owner: str, console:
         if training.name in names:
             raise ConfigError(f"{training.name} hosts {run_id}, and cannot be revoked.")
         for name in names:
-            training.revoke(checked_name(name, "The name"))
+            training.revoke(checked_name(name, "The name", is_person=True))
         if not is_locked(training.folder / training.name / LOCK):
             console.print(f"{', '.join(names)} cannot take part from the next start of {run_id} on.", highlight=False)
             return 0

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import secrets
 import sys
+import time
 from collections.abc import Collection, Mapping
+from dataclasses import replace
 
 import yaml
 from pydantic import TypeAdapter
@@ -44,6 +46,7 @@ def print_ticket(
     site: str = "",
     person: str = "",
     source: str = "",
+    renews: bool = False,
 ) -> int:
     """Print the command with which somebody joins the run; return the exit code.
 
@@ -57,6 +60,7 @@ def print_ticket(
         site: for whose share they count; empty for one of their own.
         person: who gets them, which names the participants; empty for made-up names.
         source: a git URL or a wheel of Tessera. A second line then installs it before it joins.
+        renews: print a ticket for the machine that has this name in a club already, whose certificate has ended.
 
     Raises ConfigError without the owner's key, or if no participant answers.
     """
@@ -69,10 +73,15 @@ def print_ticket(
     except ValueError as error:
         raise ConfigError(f"--source: {error}.") from None
     holder = site_group(site) if site else ""
-    if person and checked_person(person) and not (site or delegate):
-        holder = person_group(person)
+    person = person and checked_person(person)
     if not (address or owner or delegate) and (training := hosted_here(run_id)) is not None:
+        if renews:
+            return _print_renewal(training, person, days, holder)
         return _print_hosted(training, person, machines, days, holder, install)
+    if renews:
+        raise ConfigError("--renew is for the host of a club. `tessera renew` extends the tickets of other runs.")
+    if person and not (site or delegate):
+        holder = person_group(person)
     with connect(run_id, address, as_owner=True) as connection:
         status = connection.status()
         found = _issuer(connection.run_id, owner, delegate, status)
@@ -111,20 +120,39 @@ def print_ticket(
 
 def _print_hosted(training: Training, person: str, machines: int, days: int, holder: str, install: str = "") -> int:
     """Print tickets from the files of a training, so that its host need not run."""
-    run_id, owner = training.run_id, training.owner()
-    person = person or _new_name(run_id, training.invited())
-    addresses = tuple((training.name, address) for address in training.contacts)
+    person = training.person_of(person or _new_name(training.run_id, training.invited()))
     if url := training.asked.get(URL):
         sys.stderr.write(f"{rights_advice(shared_url(url))}\n")
     for _ in range(machines):
         name = training.invite(person)
         if name != person:
             sys.stderr.write(f"This is a further machine of {person}. Together they get one share of the model.\n")
-        voucher = Voucher.issue(owner, name, run_id, days, holder=holder or person_group(person))
-        ticket = Ticket(run_id, name, HOSTED, RunData("", 0, ""), addresses, chain_as_der(owner.ca_pem), voucher)
+        ticket = _hosted_ticket(training, name, days, holder or person_group(person))
         _explain(ticket, "wan")
         _print_commands(ticket, install)
     return 0
+
+
+def _print_renewal(training: Training, name: str, days: int, holder: str) -> int:
+    known = next((one for one in training.invited() if one.lower() == name.lower()), None)
+    if known is None:
+        raise ConfigError(f"--renew needs the --name of a ticket: {', '.join(training.invited()) or 'there is none'}.")
+    ticket = _hosted_ticket(training, known, days, holder or person_group(training.person_of(known)))
+    sys.stderr.write(
+        f"{known} runs this in place of her old command, on the same machine. She keeps all that she has.\n"
+    )
+    sys.stdout.write(f"tessera join {replace(ticket, renews=True).encode()}\n")
+    return 0
+
+
+def _hosted_ticket(training: Training, name: str, days: int, holder: str) -> Ticket:
+    """A club may rest for years, so a ticket that was used does not end. The host can revoke it."""
+    owner = training.owner()
+    addresses = tuple((training.name, address) for address in training.contacts)
+    voucher = Voucher.issue(owner, name, training.run_id, DAYS, holder=holder)
+    use_by = round(time.time() + days * 86400)
+    authority = chain_as_der(owner.ca_pem)
+    return Ticket(training.run_id, name, HOSTED, RunData("", 0, ""), addresses, authority, voucher, use_by=use_by)
 
 
 def _print_commands(ticket: Ticket, install: str) -> None:
@@ -185,9 +213,10 @@ def _addresses(status: MeshStatus, in_lan: Mapping[str, str]) -> tuple[tuple[str
 
 def _explain(ticket: Ticket, profile: str) -> None:
     """Say on standard error what the ticket is, so that standard output has only the command."""
+    until = f"if it is first used by {ticket.expiry:%Y-%m-%d}" if ticket.use_by else f"until {ticket.expiry:%Y-%m-%d}"
     lines = [
         f"Whoever runs this command first joins run {ticket.run_id} as {ticket.name}. It works on that one "
-        f"machine, again and again, until {ticket.voucher.expiry:%Y-%m-%d}. Send it like a password."
+        f"machine, again and again, {until}. Send it like a password."
     ]
     if all(on_loopback(address) for _, address in ticket.addresses):
         why = "See mesh.listen." if lan_host() else "This machine is in no network."

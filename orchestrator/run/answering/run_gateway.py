@@ -9,6 +9,7 @@ import logging
 import socket
 import threading
 from collections.abc import Callable, Coroutine, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -40,6 +41,8 @@ NOTE = "gateway.json"
 """In the report's folder while the gateway listens: its URL and the model's name, for programs."""
 LOOPBACK, PORT = "127.0.0.1", 8000
 READY_S = 1.0
+STARTING_S = 120.0
+"""For this time after its start, the gateway of a club lets requests wait for the stages."""
 LAST_S, CLOSE_S = 0.7, 3.0
 """Time for the last records, and for all of closing."""
 
@@ -65,6 +68,7 @@ class RunGateway:
         self._vocabulary: Vocabulary | None = None
         self._problem = "The gateway does not have the model's tokenizer yet. Try again in a moment."
         self._packed = b""
+        self._is_ready = asyncio.Event()
         self._exchange: Exchange | None = None
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._gateway: Gateway | None = None
@@ -101,7 +105,9 @@ class RunGateway:
         serve, (host, port) = self._config.serve, listener.getsockname()[:2]
         guard = Guard(self._keys, needs_key=serve.require_keys or not is_loopback(host))
         names, model = (model_name(self._config), self._config.run_id), MeshModel(self._actors)
-        self._gateway = Gateway(Offer(names, model, self._ready_vocabulary, serve.max_requests), guard)
+        # A club starts again for each version, which its members' chat programs should not notice.
+        waits = partial(self._until_ready, self._loop.time() + STARTING_S) if self._config.site.returns else None
+        self._gateway = Gateway(Offer(names, model, self._ready_vocabulary, serve.max_requests, waits), guard)
         await self._gateway.start(listener)
         self._spawn("first answer", self._say_when_ready(model))
         near = ("::1" if ":" in host else LOOPBACK) if is_wildcard(host) else host
@@ -121,7 +127,13 @@ class RunGateway:
             with contextlib.suppress(RefusedError):
                 if self._is_launched and self._vocabulary is not None and not (await model.state()).problem:
                     self._say("The API is ready for requests.")
+                    self._is_ready.set()
                     return
+
+    async def _until_ready(self, deadline: float) -> None:
+        with contextlib.suppress(TimeoutError):  # the request then hears what is missing
+            async with asyncio.timeout_at(deadline):
+                await self._is_ready.wait()
 
     def _ready_vocabulary(self) -> Vocabulary:
         if self._vocabulary is None:

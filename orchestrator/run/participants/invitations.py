@@ -16,7 +16,7 @@ from actors.interface.spec import ParticipantSpec
 from actors.membership.view import Member
 from actors.transport.connections.address import check_reachable, join_address, split_address
 from actors.transport.security.identity import Identity, Owner
-from checkpoint.format.names import WRITER_NAME
+from checkpoint.format.names import PARTICIPANT_NAME
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.user_folders import checked_name
 from orchestrator.config.run_config import ConfigError, RunConfig
@@ -186,7 +186,7 @@ def _read_roster(path: Path, *, has_addresses: bool = True) -> tuple[str, list[M
         roster = json.loads(path.read_text())
         members = [_read_member(entry) for entry in roster["members"]]
         run_id = checked_name(roster["run_id"], "The run id")
-        names = [checked_name(member.name, "The participant's name") for member in members]
+        names = [checked_name(member.name, "The participant's name", is_person=True) for member in members]
         if len(set(names)) < len(names):
             raise ValueError("two participants have the same name")
         if has_addresses:
@@ -212,7 +212,7 @@ def _read_member(entry: dict[str, Any]) -> Member:
     texts = member.peer_id, member.name, member.address
     if any(type(text) is not str for text in texts) or type(member.stage) is not int:
         raise ValueError(f"{entry} does not describe a participant")
-    if not WRITER_NAME.fullmatch(member.name):
+    if not PARTICIPANT_NAME.fullmatch(member.name):
         raise ValueError(f"{member.name!r} cannot be part of the name of a checkpoint file")
     return member
 

@@ -10,13 +10,15 @@ from typing import Any
 import ray
 
 from actors.participant.storage.state_dir import owner_folder_at
-from actors.transport.security.identity import Owner
+from actors.transport.security.identity import DAYS, Owner
 from actors.transport.security.vouchers import renewal_for
 from actors.transport.wire.errors import IdentityError
 from orchestrator.config.run_config import RunConfig
 
 INTERVAL_S = 1800.0
 """Between two looks. A home that works for one hour a day is found."""
+CLUB_INTERVAL_S = 20.0
+"""A club may rest for years after one evening. So the short tickets of release 4eb6c0eb are made long at once."""
 DUE_SHARE = 0.5
 """Of a ticket's time. The owner may be away for the rest of it."""
 ANSWER_S = 5.0
@@ -28,12 +30,12 @@ def credentials_of(actor: Any) -> dict[str, bytes]:
     return found
 
 
-def send_renewals(actor: Any, owner: Owner, share: float) -> dict[str, bytes]:
+def send_renewals(actor: Any, owner: Owner, share: float, days: int = 0) -> dict[str, bytes]:
     """Renew tickets of which this share of the time is over; return name -> the old certificates. Raises RayError."""
     old, new = credentials_of(actor), {}
     for name, credential in old.items():
         with contextlib.suppress(IdentityError):  # an odd name from a delegate does not stop the others
-            if pem := renewal_for(owner, credential, datetime.now(UTC), share):
+            if pem := renewal_for(owner, credential, datetime.now(UTC), share, days):
                 new[name] = pem
     ray.get(actor.send_renewals.remote(new), timeout=ANSWER_S)
     return {name: old[name] for name in new}
@@ -44,11 +46,14 @@ class PeriodicRenewal:
 
     def __init__(self, config: RunConfig) -> None:
         self._folder = owner_folder_at(config.site, config.run_id)
-        self._due_at = time.monotonic() + INTERVAL_S
+        self._is_club = config.site.returns
+        self._interval_s = CLUB_INTERVAL_S if self._is_club else INTERVAL_S
+        self._due_at = time.monotonic() + self._interval_s
 
     def __call__(self, actor: Any) -> None:
         """Renew what is due. What fails is tried again next time."""
         if time.monotonic() >= self._due_at:
-            self._due_at = time.monotonic() + INTERVAL_S
+            self._due_at = time.monotonic() + self._interval_s
+            share, days = (0.0, DAYS) if self._is_club else (DUE_SHARE, 0)
             with contextlib.suppress(IdentityError, OSError, ray.exceptions.RayError):
-                send_renewals(actor, Owner.load(self._folder), DUE_SHARE)
+                send_renewals(actor, Owner.load(self._folder), share, days)

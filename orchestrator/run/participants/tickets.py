@@ -10,7 +10,7 @@ import re
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import msgpack
@@ -18,7 +18,7 @@ import msgpack
 from actors.steps.consensus.decision import REFERENCE
 from actors.transport.connections.address import split_address
 from actors.transport.security.vouchers import Voucher
-from checkpoint.format.names import WRITER_NAME
+from checkpoint.format.names import PARTICIPANT_NAME
 from checkpoint.storage.s3 import S3Service
 from checkpoint.storage.user_folders import checked_name
 from orchestrator.config.run_config import ConfigError
@@ -30,6 +30,7 @@ from orchestrator.run.participants.pasted_ticket import PREFIX as PREFIX
 from orchestrator.run.participants.pasted_ticket import packed_tickets, version_in, wrapped
 
 MAX_ADDRESSES = 8
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 Settings = Mapping[str, Any]
 """Key such as `train.steps` -> value."""
@@ -61,6 +62,15 @@ class Ticket:
     """Where the S3 URLs of its settings lead."""
     adapts: bool = False
     """Whether the run has `local.dtype=auto`. Its guests then choose their type and their threads by their machine."""
+    use_by: int = 0
+    """When a club's ticket ends unless it was used, in seconds since 1970. Its voucher lasts for years."""
+    renews: bool = False
+    """Whether it only gives new certificates to the machine that has its name already."""
+
+    @property
+    def expiry(self) -> datetime:
+        """The time after which it admits no new machine, in UTC. Raises ValueError."""
+        return EPOCH + timedelta(seconds=self.use_by) if self.use_by else self.voucher.expiry
 
     @property
     def is_hosted(self) -> bool:
@@ -69,7 +79,7 @@ class Ticket:
 
     def encode(self) -> str:
         """Return the ticket as a text without spaces."""
-        values = [
+        values: list[object] = [
             self.run_id,
             self.name,
             dict(self.settings),
@@ -79,9 +89,10 @@ class Ticket:
             self.voucher.certificate,
             self.voucher.key,
             self.decision,
-            *([self.s3.endpoint, self.s3.region] if self.s3 != S3Service() or self.adapts else []),
-            *([True] if self.adapts else []),
         ]
+        added = [self.s3.endpoint, self.s3.region, self.adapts, self.use_by, self.renews]
+        if any(added):  # a ticket without them stays as short as it was
+            values += added if self.use_by else added[: 2 + self.adapts]
         return wrapped(zlib.compress(msgpack.packb(values), 9))
 
     @classmethod
@@ -108,7 +119,7 @@ class Ticket:
                 raise ValueError("its decision")
             ticket = cls(
                 checked_name(run_id, "The run id"),
-                checked_name(name, "The participant's name"),
+                checked_name(name, "The participant's name", is_person=True),
                 _typed(settings, dict),
                 RunData(*(_typed(value, kind) for value, kind in zip(data, (str, int, str), strict=True))),
                 _addresses(addresses),
@@ -117,10 +128,13 @@ class Ticket:
                 decision,
                 S3Service(*(_typed(one, str) for one in later[1:3])),
                 later[3:4] == [True],
+                _typed(later[4], int) if later[4:] else 0,
+                later[5:6] == [True],
             )
             ticket.voucher.check(ticket.authority)
-            beginning, expiry = ticket.voucher.beginning, ticket.voucher.expiry
-        except (ValueError, TypeError) as error:
+            beginning = ticket.voucher.beginning
+            expiry = ticket.expiry
+        except (ValueError, TypeError, OverflowError) as error:
             raise ConfigError(
                 f"This ticket is damaged ({error}). Copy it again, from its first to its last character."
             ) from None
@@ -130,9 +144,10 @@ class Ticket:
                 f"This ticket was made later than now, {now:%Y-%m-%d %H:%M} UTC, as this machine says. Set its clock."
             )
         if expiry < now and not is_renewed(ticket):
+            renewal = f" If you have used it here, {ticket.addresses[0][0]} adds --renew." if ticket.is_hosted else ""
             raise ConfigError(
                 f"This ticket has expired on {expiry:%Y-%m-%d}. Ask the owner of run {run_id} for another one, or set "
-                "the clock of this machine."
+                f"the clock of this machine.{renewal}"
             )
         return ticket
 
@@ -155,7 +170,7 @@ def _addresses(given: Any) -> tuple[tuple[str, str], ...]:
     found = []
     for name, address in _typed(given, list)[:MAX_ADDRESSES]:
         split_address(address)
-        if not WRITER_NAME.fullmatch(name):
+        if not PARTICIPANT_NAME.fullmatch(name):
             raise ValueError("the name of a participant")
         found.append((name, address))
     if not found:

@@ -1,0 +1,88 @@
+"""`tessera versions`, and the option `--version` by which other commands take one of a club's models."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from rich.console import Console
+from rich.table import Table
+from rich.text import Text
+
+from orchestrator.config.run_config import ConfigError
+from orchestrator.hosting.member import printable
+from orchestrator.hosting.membership import Membership, checkpoint_place, club_named, versions_json
+from orchestrator.hosting.phase import Version
+from orchestrator.telemetry.report_folders import folder_of_run
+
+
+def show_versions(run_id: str, *, as_json: bool, console: Console) -> int:
+    """Print the versions of a club's model, and return the exit code. Raises ValueError, OSError."""
+    if as_json:
+        sys.stdout.write(json.dumps(versions_json(run_id), indent=1) + "\n")
+        return 0
+    club = club_named(run_id)
+    versions = club.versions()
+    sets = list(dict.fromkeys(one.validation for one in versions if one.loss is not None))
+    table = Table("version", "state", "from", "steps", "data", "loss before", "loss after", box=None, pad_edge=False)
+    for one in versions:
+        state = "answers" if one.number == club.notice.answering else one.state.value
+        mark = f" ({sets.index(one.validation) + 1})" if len(sets) > 1 and one.loss is not None else ""
+        losses = ("" if loss is None else f"{loss:.4f}{mark}" for loss in (one.first_loss, one.loss))
+        cells = str(one.number), state, str(one.parent or "base"), f"{one.steps:,}", printable(one.data), *losses
+        table.add_row(*map(Text, cells))
+    console.print(table)
+    for line in _remarks(versions, sets):
+        console.print(line, highlight=False, markup=False, soft_wrap=True)
+    return 0
+
+
+def _remarks(versions: Sequence[Version], sets: Sequence[str]) -> list[str]:
+    lines = ["All losses are on one validation set."] if len(sets) == 1 else []
+    if len(sets) > 1:
+        lines.append("The number in brackets is that of the validation set. Only losses on one set can be compared.")
+    if pairs := [str(one.number) for one in versions if one.validation.startswith("pairs") and one.loss is not None]:
+        lines.append(f"Version {', '.join(pairs)} has the loss of a preference tuning, which begins at 0.6931.")
+    if sum(one.is_usable for one in versions) > 1:
+        lines.append(
+            "The host goes back to a version with `tessera host --serve N`, or trains on from it with --from N."
+        )
+    return lines
+
+
+def choose_version(options: argparse.Namespace) -> None:
+    """Let the options of a command that reads a checkpoint name that of the chosen version. Raises ValueError."""
+    run = getattr(options, "run", None)
+    if run is None:
+        options.checkpoints = checkpoint_place(options.checkpoints or "", options.version, options.commit) or None
+    elif options.version and (answering := club_named(run).notice.answering) != options.version:
+        raise ConfigError(
+            f"The stages answer with version {answering}. The host lets version {options.version} answer with "
+            f"`tessera host --serve {options.version}`; without --run, the trustees are asked for its checkpoint."
+        )
+
+
+def verified_folder(target: str, version: int) -> str:
+    """Return the folder that `tessera verify` checks: for a club, that of a version's training. Raises ValueError."""
+    club = club_named(target) if version else Membership.find(target)
+    if club is None or not club.notice.versions or (not version and Path(target).exists()):
+        return target
+    number = version or club.notice.versions[-1].number
+    report = folder_of_run(f"{target}-v{club.version(number).number}" if number > 1 else target)
+    return str(report if report.is_dir() else club.training_records(number))
+
+
+def share_places(places: Sequence[str], version: int) -> list[str]:
+    """Return the places of `tessera shares`: for a club, also the records of all its runs. Raises ValueError."""
+    first, *more = places
+    club = club_named(first) if version else Membership.find(first)
+    if club is None or (not version and Path(first).exists()):
+        return list(places)
+    records = club.records()
+    reports = [str(folder_of_run(first).parent)] if folder_of_run(first).is_dir() else []
+    if version:
+        return [str(club.training_records(version)), *reports, *more]
+    return [str(records[min(records)]), *reports, *more] if records else list(places)

@@ -1,0 +1,192 @@
+"""What a host does next, given what her folder says and what her command asks for. Pure functions."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from actors.transport.wire.levels import NEWEST_LEVEL
+from orchestrator.hosting.notice import Notice
+from orchestrator.hosting.phase import Phase, Version, VersionState, version_of
+from orchestrator.hosting.standing import Standing
+
+
+@dataclass(frozen=True)
+class Wish:
+    """What the host's command asks for. People repeat it every day, so asking twice must do nothing twice."""
+
+    settings: str = ""
+    """See `Version`."""
+    text: str = ""
+    """See `Version`. It is empty if the data cannot be read."""
+    data: str = ""
+    """See `Version`."""
+    continues: bool = False
+    """`--continue`: train the next version, unless the newest one has these settings and data."""
+    start: int = 0
+    """`--from`: the version that it starts from, or 0 for the one that answers."""
+    serves: int = 0
+    """`--serve`: the version that is to answer, or 0 for no change."""
+    abandons: bool = False
+    """`--abandon`: give up a training that is under way with other settings."""
+    is_restarted: bool = False
+    """Whether the command has started itself again. Its files may have changed since its person typed it."""
+
+
+@dataclass(frozen=True)
+class Goal:
+    """A run for which the host has to gather people."""
+
+    number: int
+    """Of its notice."""
+    versions: tuple[Version, ...]
+    """As in its notice. If the last one is in training, the run trains it."""
+    answering: int = 0
+    first_timeline: int = 0
+    """The lowest one that it may have."""
+    report: str = ""
+    note: str = ""
+    """A sentence for the host's person."""
+
+    @property
+    def in_training(self) -> Version | None:
+        """The version that the run trains, or None if it only serves."""
+        return self.versions[-1] if self.versions[-1].state is VersionState.TRAINING else None
+
+
+@dataclass(frozen=True)
+class Resume:
+    """The run of the stored notice goes on."""
+
+    note: str = ""
+    """A sentence for the host's person."""
+    is_provisional: bool = False
+    """Whether it goes on only until this machine has fetched a manifest that the next run needs."""
+
+
+@dataclass(frozen=True)
+class Refusal:
+    """The command cannot be followed."""
+
+    reason: str
+
+
+def next_goal(standing: Standing, wish: Wish) -> Goal | Resume | Refusal:
+    """Return what the host does at the start of her command."""
+    notice = standing.notice
+    versions = standing.versions
+    training = versions[-1] if versions and versions[-1].state is VersionState.TRAINING else None
+    if training is not None and standing.has_finished:  # the others have the last checkpoint
+        return Resume(is_provisional=True)
+    if training is not None and standing.has_begun:
+        if not _asks_for_another(training, wish):
+            return Resume(_data_note(training, wish))
+        if refusal := _why_not_abandoned(training, wish, has_decided=standing.has_decided):
+            return refusal
+        versions = (*versions[:-1], replace(training, state=VersionState.ABANDONED))
+    elif training is not None:  # its first decision needs the host, so nothing is lost
+        versions = versions[:-1]
+    if notice is None or not versions:
+        return _first_goal(notice, wish)
+    goal = _later_goal(notice, versions, standing, wish)
+    if isinstance(goal, Goal) and not _needed_checkpoints(goal) <= standing.manifests:
+        if notice.founders:
+            return Resume("This machine first fetches what it has missed from the others.", is_provisional=True)
+        return Refusal(
+            "This machine lacks the club's checkpoints. Restore a later backup of it with `tessera restore`."
+        )
+    return goal
+
+
+def _asks_for_another(training: Version, wish: Wish) -> bool:
+    if wish.is_restarted:
+        return False
+    if wish.continues:
+        return training.number == 1 or wish.settings != training.settings or wish.start not in (0, training.parent)
+    return bool(wish.serves or wish.abandons)
+
+
+def _data_note(training: Version, wish: Wish) -> str:
+    if not training.text or wish.text == training.text:
+        return ""
+    begun = f"Version {training.number} goes on with the data with which it has begun"
+    if not wish.text:
+        return f"{wish.data} cannot be read now. {begun}."
+    return f"The data have changed. {begun}, and the next version will take them: see `tessera host --continue`."
+
+
+def _why_not_abandoned(training: Version, wish: Wish, *, has_decided: bool) -> Refusal | None:
+    if training.number == 1:
+        return Refusal("Version 1 is still being trained: repeat the command with which it has begun until it ends.")
+    if has_decided and not wish.abandons:
+        return Refusal(
+            f"Version {training.number} is still being trained: repeat the command with which it has begun, or add "
+            "--abandon to give its steps up."
+        )
+    return None
+
+
+def _first_goal(notice: Notice | None, wish: Wish) -> Goal | Refusal:
+    if wish.continues or wish.serves:
+        return Refusal("This club has no finished version yet: leave --continue, --from and --serve out.")
+    number = 1 if notice is None else notice.number + 1
+    return Goal(number, (_new_version(1, 0, wish),), first_timeline=number - 1)
+
+
+def _new_version(number: int, parent: int, wish: Wish) -> Version:
+    return Version(number, parent=parent, data=wish.data, settings=wish.settings, text=wish.text)
+
+
+def _later_goal(
+    notice: Notice, versions: tuple[Version, ...], standing: Standing, wish: Wish
+) -> Goal | Resume | Refusal:
+    """Return what follows when no training is under way."""
+    usable = [one.number for one in versions if one.is_usable]
+    if not usable:
+        return Refusal("No version of this club has a good checkpoint. Begin a new club with another run_id.")
+    for named in (wish.start, wish.serves):
+        if named and named not in usable:
+            return Refusal(f"There is no finished version {named}. `tessera versions` lists those that there are.")
+    newest = versions[-1]
+    has_just_ended = notice.in_training is not None and standing.has_finished
+    answering = notice.answering if notice.answering in usable else usable[-1]
+    if has_just_ended and newest.is_usable:
+        answering = newest.number
+    answering = wish.serves or answering
+    goal = Goal(notice.number + 1, versions, answering, notice.first_timeline + 1)
+    is_done = (has_just_ended and wish.is_restarted) or _has_trained(newest, wish)
+    if wish.continues and not is_done:
+        version = _new_version(newest.number + 1, wish.start or answering, wish)
+        return replace(goal, versions=(*versions, version), report=f"-v{version.number}")
+    note = ""
+    if has_just_ended and not newest.is_usable:
+        note = f"The training of version {newest.number} has diverged, so version {answering} goes on answering."
+    elif wish.continues and not (wish.is_restarted or wish.serves):
+        note = (
+            f"Version {newest.number} has these settings and data already. To train on with them all the same, add "
+            f"--from {answering}."
+        )
+    is_same = notice.phase is Phase.SERVING and (notice.answering, notice.versions) == (answering, versions)
+    # Serving has no state. A new run begins at the newest level, where an old one would stay at its own.
+    if is_same and standing.has_begun and notice.level >= NEWEST_LEVEL:
+        return Resume(note)
+    report = f"{f'-v{answering}' if answering > 1 else ''}-serve"
+    if is_same and not standing.has_decided:
+        report = notice.report
+    elif not (has_just_ended and newest.is_usable) and notice.founders:  # it has served before, in another run
+        report += f"-{goal.number}"
+    return replace(goal, report=report, note=note)
+
+
+def _has_trained(newest: Version, wish: Wish) -> bool:
+    """Whether the newest version is the one that `--continue` asks for."""
+    if newest.number == 1 or newest.state is VersionState.ABANDONED or wish.start not in (0, newest.parent):
+        return False
+    has_same_data = wish.text == newest.text if wish.text else wish.data == newest.data
+    return wish.settings == newest.settings and has_same_data
+
+
+def _needed_checkpoints(goal: Goal) -> set[str]:
+    """Return the checkpoints from whose manifests the host takes the settings of a run."""
+    training = goal.in_training
+    numbers = (goal.answering, training.parent if training else 0)
+    return {version.checkpoint for number in numbers if (version := version_of(goal.versions, number))}

@@ -1,0 +1,171 @@
+"""A guest's part in the life of a club, as a state machine. One object lasts for one run, and the wait before it."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from enum import Enum, auto
+
+from orchestrator.hosting import life_events as life
+from orchestrator.hosting.notice import Notice
+from orchestrator.hosting.standing import Standing
+
+WATCH_S = 10.0
+"""The time between two questions of a guest whose run makes no progress."""
+UNFINISHED_S = 60.0
+"""If the others go on for this long with a training that has ended here, they need this machine to end it, too."""
+OLD_FOLDER = "{host} offers a notice that lacks a training which this machine knows, probably from an old backup."
+
+
+class State(Enum):
+    """What a guest waits for."""
+
+    INSPECTING = auto()
+    """What her folder says."""
+    ASKING = auto()
+    """A notice whose run she can take part in."""
+    RUNNING = auto()
+    """The end of her run."""
+    STOPPING = auto()
+    """The end of a run that she has stopped, because the club is in another one."""
+    FAILED = auto()
+    """Whether the others have refused her because the club is in another run."""
+    ENDED = auto()
+
+
+class GuestLife:
+    """Decides what a guest's machine does. The first event has to be `Inspected`."""
+
+    def __init__(self) -> None:
+        self.state = State.INSPECTING
+        self._standing = Standing()
+        self._is_asking = False
+        self._draft: life.Answer | None = None
+        """The host's notice to which this machine applies."""
+        self._heard_since = math.inf
+        """The time since which others have offered the notice whose training has ended here."""
+        self._progress = 0
+        self._watch_at = math.inf
+        self._has_warned = False
+
+    def handle(self, now: float, event: life.Event) -> list[life.Effect]:
+        """Return the effects of an event, which have to be carried out in their order."""
+        match self.state, event:
+            case State.INSPECTING, life.Inspected(standing):
+                self.state = State.ASKING
+                self._standing = standing
+                return self._ask()
+            case State.ASKING, life.Tick() if not self._is_asking:
+                return self._ask()
+            case State.ASKING, life.Answered(answers):
+                self._is_asking = False
+                return [*self._corrections(answers), *self._answered(now, answers)]
+            case State.RUNNING, life.Tick(progress) if now >= self._watch_at and not self._is_asking:
+                is_stalled = progress == self._progress
+                self._progress = progress
+                self._watch_at = now + WATCH_S
+                return [life.Inspect()] if is_stalled else []
+            case State.RUNNING, life.Inspected(standing):  # it may have seen a decision since
+                self._standing = standing
+                return self._ask()
+            case State.RUNNING, life.Answered(answers):
+                self._is_asking = False
+                if self._newest(answers) is None:
+                    return self._corrections(answers)
+                self.state = State.STOPPING
+                return [life.StopRun()]
+            case State.STOPPING, life.Tick():  # a run that was still starting may have missed it
+                return [life.StopRun()]
+            case ((State.RUNNING | State.STOPPING), life.RunEnded() as end):
+                return self._ended(end)
+            case State.FAILED, life.Answered(answers):
+                self.state = State.ENDED
+                return [life.End(restarts=self._newest(answers) is not None)]
+        return []
+
+    def _ask(self) -> list[life.Effect]:
+        self._is_asking = True
+        return [life.Ask(self._draft)]
+
+    def _may_follow(self, answer: life.Answer) -> bool:
+        """Whether a notice is later than the stored one, and loses nothing of it."""
+        own = self._standing.notice
+        offered = answer.notice
+        if own is None:
+            return True
+        # A host who has caught up leaves a run that she has founded in between, if that has decided nothing.
+        has_gone_back = bool(answer.decision) and offered != own and not self._standing.has_decided
+        if own.founders and offered.number <= own.number and not has_gone_back:
+            return False
+        return offered.continues(own, has_decided=self._standing.has_decided and bool(own.founders))
+
+    def _newest(self, answers: tuple[life.Answer, ...]) -> life.Answer | None:
+        later = [one for one in answers if self._may_follow(one)]
+        return max(later, key=lambda one: one.rank, default=None)
+
+    def _corrections(self, answers: tuple[life.Answer, ...]) -> list[life.Effect]:
+        """Show the own notice to those who have an older one."""
+        own = self._standing.notice
+        behind = [one for one in answers if one.notice != own and not self._may_follow(one)]
+        effects: list[life.Effect] = [life.Correct(one.address, self._standing.has_decided) for one in behind]
+        if own is not None and not self._has_warned and any(one.notice.number > own.number for one in behind):
+            self._has_warned = True
+            effects.append(life.Say(f"{OLD_FOLDER.format(host=own.host)} This machine keeps what it has, and says so."))
+        return effects
+
+    def _answered(self, now: float, answers: tuple[life.Answer, ...]) -> list[life.Effect]:
+        own = self._standing.notice
+        newest = self._newest(answers)
+        if newest is not None and newest.notice.founders:
+            self._standing = Standing(newest.notice)
+            return [life.Keep(newest.notice, newest.signed), *self._run(now, newest.notice, newest)]
+        if newest is not None:
+            return self._apply(newest)
+        if own is None or not own.founders:
+            return [life.Wait("")]
+        if self._draft is not None and not answers:
+            return self._give_up_draft(now)
+        self._draft = None
+        same = max((one for one in answers if one.notice == own), key=lambda one: one.rank, default=None)
+        if self._standing.has_finished:
+            self._heard_since = min(now, self._heard_since) if same else math.inf
+            if now - self._heard_since < UNFINISHED_S:
+                return [life.Wait(f"the model is trained, and {own.host} has yet to begin serving it")]
+        return self._run(now, own, same)
+
+    def _give_up_draft(self, now: float) -> list[life.Effect]:
+        """The lobby has closed. Return to the stored run, unless the host soon tells of her new one."""
+        self._watch_at = min(self._watch_at, now + UNFINISHED_S)
+        if now >= self._watch_at:
+            self._draft = None
+        return [life.Wait("")]
+
+    def _apply(self, draft: life.Answer) -> list[life.Effect]:
+        notice = draft.notice
+        own = self._standing.notice
+        is_known = self._draft is not None and replace(self._draft.notice, missing=notice.missing) == notice
+        self._watch_at = math.inf
+        if is_known:
+            return [life.Wait(f"{notice.host} gathers the members of {notice.run_id}. {notice.missing}".rstrip(". "))]
+        self._draft = draft
+        if own is None:  # other commands know a club by its stored notice
+            return [life.Keep(notice, draft.signed), *self._ask()]
+        return self._ask()
+
+    def _run(self, now: float, notice: Notice, answer: life.Answer | None) -> list[life.Effect]:
+        self.state = State.RUNNING
+        self._draft = None
+        self._watch_at = now + WATCH_S
+        return [life.StartRun(notice, answer)]
+
+    def _ended(self, end: life.RunEnded) -> list[life.Effect]:
+        notice = self._standing.notice
+        assert notice is not None
+        is_replaced = self.state is State.STOPPING
+        if end.outcome == "failed" and not (is_replaced or end.is_interrupted or end.damaged):
+            self.state = State.FAILED
+            return self._ask()
+        self.state = State.ENDED
+        marks: list[life.Effect] = [life.MarkFinished(notice)] if end.outcome == "finished" else []
+        falls_back = bool(end.damaged) and notice.serves  # the host then gathers people for an earlier checkpoint
+        return [*marks, life.End((is_replaced or bool(marks) or falls_back) and not end.is_interrupted)]

@@ -1,0 +1,182 @@
+"""The host's part in the life of a club, as a state machine. One object lasts for one run, and the wait before it."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from enum import Enum, auto
+
+from orchestrator.hosting import life_events as life
+from orchestrator.hosting.goals import Goal, Refusal, Resume, Wish, next_goal
+from orchestrator.hosting.notice import Notice
+from orchestrator.hosting.standing import Standing
+from orchestrator.planning.offers import Shortfall
+
+TELL_S = 10.0
+"""The time that the founders have to fetch their notice. Whoever misses it gets it from the host's participant."""
+INSPECT_S = 5.0
+"""The time between two looks at the folder while the host waits for a manifest."""
+FORKED = (
+    "A member has a training of this club that this machine does not know, and this machine has one that the member "
+    "does not know. Nothing is deleted, and that member stays out. To go on with hers, restore a later backup here."
+)
+
+
+class State(Enum):
+    """What the host waits for."""
+
+    INSPECTING = auto()
+    """What her folder says."""
+    DRAFTING = auto()
+    """The config of the next run."""
+    GATHERING = auto()
+    """Enough machines."""
+    TELLING = auto()
+    """That the founders fetch their notice."""
+    RUNNING = auto()
+    """The end of her run."""
+    STOPPING = auto()
+    """The end of a run that she has stopped, because the club is in another one."""
+    ENDED = auto()
+
+
+class HostLife:
+    """Decides what the host's machine does. The first event has to be `Inspected`.
+
+    Args:
+        wish: what the command asks for.
+    """
+
+    def __init__(self, wish: Wish) -> None:
+        self.state = State.INSPECTING
+        self._wish = wish
+        self._standing = Standing()
+        self._notice: Notice | None = None
+        """The one that the lobby offers, or whose run is under way."""
+        self._present: life.Present = {}
+        self._lack: Shortfall | None = None
+        self._untold: set[str] = set()
+        self._due_at = math.inf
+        """The end of `TELL_S`, or the time of the next look at the folder."""
+        self._adopted: life.Keep | None = None
+        """The notice to store once the run has ended. Until then the participant has to pass on its own."""
+        self._shown: life.Corrected | None = None
+        self._has_warned = False
+
+    def handle(self, now: float, event: life.Event) -> list[life.Effect]:
+        """Return the effects of an event, which have to be carried out in their order."""
+        match self.state, event:
+            case State.INSPECTING, life.Inspected(standing):
+                return self._begin(now, standing)
+            case State.DRAFTING, life.Drafted(notice):
+                return self._open_lobby(notice)
+            case State.GATHERING, life.Arrivals(present):
+                self._present = present
+                return [life.Plan(present)]
+            case State.GATHERING, life.Planned(outcome):
+                return self._planned(now, outcome)
+            case State.GATHERING, life.Tick():
+                return [life.ShowLobby(self._present, self._lack)] if self._lack else []
+            case State.TELLING, life.Told(peer_id):
+                self._untold.discard(peer_id)
+            case State.TELLING, life.Tick() if not self._untold or now >= self._due_at:
+                return [life.CloseLobby(), *self._run(math.inf)]
+            case ((State.GATHERING | State.TELLING), life.Corrected() as shown):
+                return self._corrected(shown)
+            case State.RUNNING, life.Corrected() as shown:  # the run may have made its first decision since
+                self._shown = shown
+                return [life.Inspect()]
+            case State.RUNNING, life.Tick() if now >= self._due_at:
+                self._due_at = now + INSPECT_S
+                return [life.Inspect()]
+            case State.RUNNING, life.Inspected(standing):
+                self._standing = standing
+                if self._shown is not None:
+                    return self._corrected(self._shown)
+                if self._due_at < math.inf and isinstance(next_goal(standing, self._wish), Goal):
+                    self.state = State.STOPPING
+                    return [life.StopRun()]
+            case State.STOPPING, life.Tick():  # a run that was still starting may have missed it
+                return [life.StopRun()]
+            case ((State.RUNNING | State.STOPPING), life.RunEnded() as end):
+                return self._ended(end)
+        return []
+
+    def _begin(self, now: float, standing: Standing) -> list[life.Effect]:
+        self._standing = standing
+        goal = next_goal(standing, self._wish)
+        if isinstance(goal, Refusal):
+            self.state = State.ENDED
+            return [life.Refuse(goal.reason)]
+        notes: list[life.Effect] = [life.Say(goal.note)] if goal.note else []
+        if isinstance(goal, Resume):
+            self._notice = standing.notice
+            return [*notes, *self._run(now + INSPECT_S if goal.is_provisional else math.inf)]
+        self.state = State.DRAFTING
+        return [*notes, life.Draft(goal)]
+
+    def _run(self, inspect_at: float) -> list[life.Effect]:
+        assert self._notice is not None
+        self.state = State.RUNNING
+        self._due_at = inspect_at
+        return [life.StartRun(self._notice)]
+
+    def _open_lobby(self, draft: Notice) -> list[life.Effect]:
+        self.state = State.GATHERING
+        self._notice = draft
+        self._lack = None
+        stored = self._standing.notice
+        # The notice of the last run stays until the next one is founded, so a gathering can be given up.
+        first: list[life.Effect] = [] if stored is not None and stored.founders else [life.Keep(draft)]
+        return [*first, life.Publish(draft)]
+
+    def _planned(self, now: float, outcome: Notice | Shortfall) -> list[life.Effect]:
+        assert self._notice is not None
+        if isinstance(outcome, Shortfall):
+            self._lack = outcome
+            self._notice = replace(self._notice, missing=outcome.sentence)
+            return [life.Publish(self._notice), life.ShowLobby(self._present, outcome)]
+        self.state = State.TELLING
+        self._notice = outcome
+        self._standing = Standing(outcome)
+        self._untold = {one.peer_id for one in outcome.founders[1:]}
+        self._due_at = now + TELL_S
+        return [life.Keep(outcome), life.Publish(outcome), life.ShowLobby(self._present, None)]
+
+    def _corrected(self, shown: life.Corrected) -> list[life.Effect]:
+        """Adopt a member's notice if this machine has missed something, and would itself lose nothing by that."""
+        own = self._notice
+        assert own is not None
+        self._shown = None
+        is_ahead = shown.notice.number >= own.number and shown.notice != own
+        if not is_ahead and own.continues(shown.notice, has_decided=shown.has_decided):
+            return []
+        stored = self._standing.notice
+        if stored is not None and not shown.notice.continues(stored, has_decided=self._standing.has_decided):
+            if self._has_warned or not shown.has_decided:
+                return []
+            self._has_warned = True
+            return [life.Say(FORKED)]
+        keep = life.Keep(shown.notice, shown.signed, has_begun=shown.has_decided)
+        note = life.Say("The club has gone on since this machine's folder was saved. This machine catches up.")
+        if self.state is State.RUNNING:
+            self.state = State.STOPPING
+            self._adopted = keep
+            return [note, life.StopRun()]
+        self.state = State.INSPECTING
+        return [note, life.CloseLobby(), keep, life.Inspect()]
+
+    def _ended(self, end: life.RunEnded) -> list[life.Effect]:
+        assert self._notice is not None
+        restarts = self.state is State.STOPPING
+        self.state = State.ENDED
+        effects: list[life.Effect] = []
+        if end.outcome == "finished":
+            effects.append(life.MarkFinished(self._notice))
+            restarts = True
+        if end.damaged and self._notice.serves:
+            effects.append(life.MarkDamaged(end.damaged))
+            restarts = True
+        if self._adopted is not None:
+            effects.append(self._adopted)
+        return [*effects, life.End(restarts and not end.is_interrupted)]

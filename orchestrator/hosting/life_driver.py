@@ -1,0 +1,63 @@
+"""Runs the state machine of a host or a guest in real time."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator
+from typing import Protocol
+
+from orchestrator.hosting.life_events import Effect, Event
+
+log = logging.getLogger("tessera.hosting")
+TICK_S = 1.0
+
+
+class Life(Protocol):
+    """`HostLife` or `GuestLife`."""
+
+    def handle(self, now: float, event: Event) -> list[Effect]:
+        """Return the effects of an event."""
+
+
+class LifeDriver:
+    """Any thread may call it.
+
+    Args:
+        life: the state machine.
+        execute: carries out an effect, and returns the event that answers it, if any.
+    """
+
+    def __init__(self, life: Life, execute: Callable[[Effect], Event | None]) -> None:
+        self._life = life
+        self._execute = execute
+        self._lock = threading.Lock()
+
+    def tell(self, event: Event) -> None:
+        """Handle an event and all that follow from it. Raises what `execute` does."""
+        events = [event]
+        while events:
+            with self._lock:  # not around the effects, which may wait for the network
+                effects = self._life.handle(time.monotonic(), events.pop(0))
+            events += filter(None, map(self._execute, effects))
+
+    @contextlib.contextmanager
+    def in_background(self, events: Callable[[], Iterable[Event]]) -> Iterator[None]:
+        """Tell the state machine of these events every second, while the block runs this machine's participant."""
+        is_over = threading.Event()
+
+        def watch() -> None:
+            while not is_over.wait(TICK_S):
+                try:
+                    for event in events():
+                        self.tell(event)
+                except (OSError, ValueError) as error:  # the run goes on, and the next look may succeed
+                    log.warning("The club's notices cannot be followed now: %s", error)
+
+        threading.Thread(target=watch, name="notices", daemon=True).start()
+        try:
+            yield
+        finally:
+            is_over.set()

@@ -1,0 +1,140 @@
+"""A club as other commands find it on a member's machine, whether or not her command is running."""
+
+from __future__ import annotations
+
+import contextlib
+from contextlib import closing
+from dataclasses import asdict, dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from actors.participant.decision_archive import pages_of, publish
+from actors.participant.storage.state_dir import KEPT, NOTICE, joined_folders
+from checkpoint.format.errors import CheckpointError
+from checkpoint.load import load_manifest
+from checkpoint.storage.store import Store
+from orchestrator.config.run_config import ConfigError
+from orchestrator.hosting.notice import Notice, stored_notice
+from orchestrator.hosting.phase import Version, version_of
+from orchestrator.hosting.version_results import checkpoint_of, with_losses
+from orchestrator.ledger.ledger_file import NAME, LedgerFile
+from orchestrator.ledger.serving_file import RunIdentity
+from orchestrator.run.missed_records import MissedDecisions, SharedTallies
+from orchestrator.run.participants.guest_store import RESUME, URL
+from orchestrator.telemetry.report_folders import REBUILT
+from orchestrator.trustee.stored_runs import StoredRuns
+
+
+@dataclass(frozen=True)
+class Membership:
+    """This machine's place in one club. Its methods raise ValueError and OSError."""
+
+    folder: Path
+    notice: Notice
+
+    @staticmethod
+    def find(run_id: str = "") -> Membership | None:
+        """Return that of a club, or for an empty id of the club that has changed last. Raises ConfigError."""
+        folders = [one for one in joined_folders(run_id) if (one / NOTICE).exists()]
+        if not folders:
+            return None
+        folder = max(folders, key=lambda one: (one / NOTICE).stat().st_mtime)
+        notice = stored_notice(folder, (folder / folder.name / "ca.pem").read_bytes())
+        return None if notice is None else Membership(folder, notice)
+
+    @cached_property
+    def url(self) -> str:
+        """Where this machine finds the club's checkpoints."""
+        settings = self.notice.settings
+        if settings.get("checkpoint.keepers"):
+            return str(self.folder / KEPT)
+        self.notice.s3.adopt()
+        return str(settings.get(URL) or settings.get(RESUME) or self.folder / KEPT)
+
+    def versions(self) -> list[Version]:
+        """Return all, with the losses that the host has not known when she wrote the notice."""
+        runs = StoredRuns(Store.open(self.url))
+        found = []
+        for version in self.notice.versions:
+            if version.is_usable and version.loss is None:
+                with contextlib.suppress(CheckpointError):  # it has not been copied to this machine yet
+                    version = with_losses(version, load_manifest(runs.store, checkpoint_of(version)), runs)
+            found.append(version)
+        return found
+
+    def version(self, number: int) -> Version:
+        """Return a version that the club has begun. Raises ConfigError."""
+        version = version_of(self.notice.versions, number)
+        if version is None:
+            raise ConfigError(f"{self.notice.run_id} has no version {number}. `tessera versions` lists them.")
+        return version
+
+    def checkpoint(self, number: int) -> str:
+        """Return the place of a finished version's checkpoint. Raises ConfigError."""
+        version = self.version(number)
+        if not version.is_usable:
+            raise ConfigError(f"Version {number} of {self.notice.run_id} is not finished: it is {version.state}.")
+        return f"{self.url}/{version.checkpoint}"
+
+    def records(self) -> dict[int, Path]:
+        """Complete a ledger for each run from the store, and return their folders by the runs' first timelines.
+
+        So a member has everybody's credit also if she has missed a whole version, or has lost her reports.
+        """
+        store = Store.open(self.url)
+        publish(self.folder / self.folder.name, store)
+        folders = {}
+        for run in StoredRuns(store).named(self.notice.run_id):
+            genesis = run.genesis
+            if str(run.owner) != self.notice.settings.get("checkpoint.owner"):
+                continue
+            if not pages_of(store, genesis.config_hash):  # its start has failed
+                continue
+            folder = folders[run.checkpoint.first_timeline] = self.folder / REBUILT / genesis.config_hash
+            if not (folder / NAME).exists():
+                folder.mkdir(parents=True, exist_ok=True)
+                with closing(LedgerFile(folder)) as file:
+                    file.begin(genesis)
+            with closing(MissedDecisions(folder, store)) as missed:
+                missed.fetch(newest=True)
+            SharedTallies(folder, store, RunIdentity.of(genesis)).fetch(again=False)
+        return folders
+
+    def training_records(self, number: int) -> Path:
+        """Return the folder of `records` that has the training of a version. Raises ConfigError."""
+        version = self.version(number)
+        folders = self.records()
+        last = checkpoint_of(version).timeline if version.checkpoint else version.first_timeline
+        own = [timeline for timeline in folders if version.first_timeline <= timeline <= last]
+        if not own:
+            raise ConfigError(f"This machine has no records of version {number} yet. It gets them while it takes part.")
+        return folders[max(own)]
+
+
+def club_named(run_id: str) -> Membership:
+    """Return this machine's club of this name, or its newest one. Raises ConfigError."""
+    club = Membership.find(run_id)
+    if club is None:
+        what = f"no club called {run_id}" if run_id else "no club"
+        raise ConfigError(f"This machine is in {what}, and only a club has versions. `tessera host` starts one.")
+    return club
+
+
+def versions_json(run_id: str) -> list[dict[str, Any]]:
+    """Return what `tessera versions --json` prints. Raises ValueError, OSError."""
+    club = club_named(run_id)
+    return [asdict(one) | {"answers": one.number == club.notice.answering} for one in club.versions()]
+
+
+def checkpoint_place(place: str, version: int, commit: int | None) -> str:
+    """Return where the checkpoint is that a user means. The name of a club means the version that answers.
+
+    Raises ValueError, OSError.
+    """
+    if version and commit is not None:
+        raise ConfigError("--version and --commit both choose a checkpoint. Leave one of them out.")
+    if version:
+        return club_named(place).checkpoint(version)
+    club = Membership.find(place) if place and commit is None and not Path(place).exists() else None
+    return club.checkpoint(club.notice.answering) if club is not None and club.notice.answering else place

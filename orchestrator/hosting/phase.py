@@ -1,0 +1,88 @@
+"""The phases of a club, and the versions of its model."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from enum import StrEnum
+
+
+class Phase(StrEnum):
+    """What a notice asks of the members."""
+
+    GATHERING = "gathering"
+    """Apply to the host, who waits for enough machines."""
+    TRAINING = "training"
+    """Train the last of its versions."""
+    SERVING = "serving"
+    """Answer requests with one of its versions."""
+
+
+class VersionState(StrEnum):
+    """How far a version has come."""
+
+    TRAINING = "training"
+    FINISHED = "finished"
+    ABANDONED = "abandoned"
+    """The host has given its training up."""
+    DIVERGED = "diverged"
+    """Its training has ended without a good checkpoint."""
+    DAMAGED = "damaged"
+    """No checkpoint of it is whole on the members' disks."""
+
+
+@dataclass(frozen=True)
+class Version:
+    """One training of a club, and the model at its end. Release 4eb6c0eb has stored only some of these fields."""
+
+    number: int
+    """From 1. The number of an abandoned version is not used again."""
+    state: VersionState = VersionState.TRAINING
+    parent: int = 0
+    """The version from which it has started, or 0 for the base model."""
+    run: str = ""
+    """The hash that tells its training from any other one with this number. Empty if it is not known."""
+    first_timeline: int = 0
+    """Its checkpoints have this timeline or a later one, below that of the next version."""
+    first_commit: int = 0
+    steps: int = 0
+    """The updates that were asked for."""
+    data: str = ""
+    """The names of its sources, without the folders of the host's machine."""
+    changes: str = ""
+    """What differs from its parent, for people."""
+    settings: str = ""
+    """The hash of the settings in the host's command, by which a repeated command is recognised."""
+    text: str = ""
+    """The same for the content of its data."""
+    checkpoint: str = ""
+    """The folder of the checkpoint that is this version."""
+    manifest: str = ""
+    """The hash of that checkpoint's manifest."""
+    damaged: tuple[str, ...] = ()
+    """Later checkpoints of its training that were not whole. They stay, since a backup may bring the rest."""
+    loss: float | None = None
+    """The validation loss of its checkpoint."""
+    first_loss: float | None = None
+    """The validation loss before its first step, which is that of its parent."""
+    validation: str = ""
+    """Names the validation set. Only losses on the same one can be compared."""
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether it can answer requests, or be the start of another version."""
+        return self.state is VersionState.FINISHED
+
+    def is_same_training(self, other: Version) -> bool:
+        """Whether both are records of one training, perhaps from different days."""
+        return self.number == other.number and (self.run == other.run or not self.run or not other.run)
+
+
+def version_of(versions: Iterable[Version], number: int) -> Version | None:
+    """Return the version with this number, or None."""
+    return next((one for one in versions if one.number == number), None)
+
+
+def pinned_checkpoints(versions: Iterable[Version]) -> list[str]:
+    """Return the folders of the checkpoints that no member deletes."""
+    return [folder for one in versions for folder in (one.checkpoint, *one.damaged) if folder]

@@ -1,0 +1,119 @@
+"""What a member's folder says about where she stands in the life of her club, and the marks that change that."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from actors.interface.spec import STATES
+from actors.participant.storage.acceptor_file import AcceptorFile, AcceptorFileError
+from actors.participant.storage.stable_storage import ACCEPTOR, BEGAN, has_begun
+from actors.participant.storage.state_dir import KEPT
+from checkpoint.catalog import checkpoint_ids
+from checkpoint.states.snapshot_folder import delete_snapshots_from
+from checkpoint.storage.atomic_file import atomic_write
+from checkpoint.storage.store import Store
+from orchestrator.hosting.notice import Notice, store_notice
+from orchestrator.hosting.phase import Phase, Version
+
+FINISHED = "finished.notice"
+"""In a member's folder: the number of the notice whose training this machine has seen to its end."""
+DAMAGED = "damaged.checkpoints"
+"""A folder in the host's. It has a file for each checkpoint that a run could not load."""
+
+
+@dataclass(frozen=True)
+class Standing:
+    """All that the state machines know of the disk."""
+
+    notice: Notice | None = None
+    has_begun: bool = False
+    """Whether this machine may have voted in the notice's run."""
+    has_decided: bool = False
+    """Whether that run has made a decision, as far as this machine knows."""
+    has_finished: bool = False
+    """Whether that run has trained to its end."""
+    settled: tuple[Version, ...] = ()
+    """The host's view of the versions, if her store says more than the notice: see `version_results.py`."""
+    manifests: frozenset[str] = frozenset()
+    """The checkpoints whose manifests the host can read."""
+
+    @property
+    def versions(self) -> tuple[Version, ...]:
+        """All that this machine knows."""
+        return self.settled or (self.notice.versions if self.notice else ())
+
+
+def standing_of(folder: Path, participant: Path, notice: Notice | None) -> Standing:
+    """Return what any member knows. Raises OSError, StoreError.
+
+    Args:
+        folder: has the notice and the kept checkpoints.
+        participant: has the vote.
+        notice: the stored one.
+    """
+    if notice is None or not notice.founders:
+        return Standing(notice)
+    mark = folder / FINISHED
+    has_finished = mark.exists() and mark.read_bytes() == str(notice.number).encode()
+    has_saved = notice.phase is Phase.TRAINING and newest_timeline(folder) >= notice.first_timeline
+    standing = Standing(notice, has_begun=True, has_decided=True, has_finished=has_finished)
+    if has_finished or has_saved:
+        return standing
+    if not has_begun(participant, notice.first_timeline):
+        return Standing(notice)
+    return replace(standing, has_decided=_has_decided(participant, notice.run_id))
+
+
+def _has_decided(participant: Path, run_id: str) -> bool:
+    """A vote that is lost or cannot be read may have had a decision."""
+    try:
+        state = AcceptorFile(participant / ACCEPTOR, run_id).read()
+    except AcceptorFileError:
+        return True
+    return state is None or state.decision.view_number > 0
+
+
+def newest_timeline(folder: Path) -> int:
+    """Return the highest timeline among a member's kept checkpoints, or -1 if she has none. Raises StoreError."""
+    return max((id.timeline for id in checkpoint_ids(Store.open(str(folder / KEPT)))), default=-1)
+
+
+def keep_notice(folder: Path, participant: Path, notice: Notice, signed: bytes, *, has_begun: bool = False) -> None:
+    """Carry out the effect `Keep`. Raises OSError."""
+    timeline = str(notice.first_timeline).encode()
+    mark = participant / BEGAN
+    if notice.founders and not (mark.exists() and mark.read_bytes() in (b"", timeline)):
+        # What is there is of another run. If that was given up, its rollbacks may have reached this run's timelines.
+        delete_snapshots_from(participant / STATES, notice.first_timeline)
+        AcceptorFile(participant / ACCEPTOR, notice.run_id).delete()
+        mark.unlink(missing_ok=True)
+    if has_begun and not mark.exists():  # with this mark and no vote, a participant joins its run as a new voter
+        with atomic_write(mark) as file:
+            file.write(timeline)
+    store_notice(folder, signed)
+
+
+def mark_finished(folder: Path, notice: Notice) -> None:
+    """Carry out the effect `MarkFinished`. On a full disk the next start hears of the end once more."""
+    with contextlib.suppress(OSError), atomic_write(folder / FINISHED) as file:
+        file.write(str(notice.number).encode())
+
+
+def mark_damaged(folder: Path, checkpoint: str) -> None:
+    """Carry out the effect `MarkDamaged`. Raises OSError."""
+    (folder / DAMAGED).mkdir(exist_ok=True)
+    (folder / DAMAGED / checkpoint).touch()
+
+
+def forget_damaged(folder: Path, checkpoints: Iterable[str]) -> None:
+    """Let these checkpoints be tried again, as after a member has restored a backup. Raises OSError."""
+    for checkpoint in checkpoints:
+        (folder / DAMAGED / checkpoint).unlink(missing_ok=True)
+
+
+def damaged_checkpoints(folder: Path) -> frozenset[str]:
+    """Return those that `mark_damaged` has noted."""
+    return frozenset(path.name for path in (folder / DAMAGED).glob("*"))

@@ -1,0 +1,104 @@
+"""What a store says about the versions of a club: whether a training has ended, with which checkpoint, and how well."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Collection
+from dataclasses import replace
+
+from actors.participant.decision_archive import pages_of
+from checkpoint.catalog import CatalogEntry, CheckpointState, catalog
+from checkpoint.format.errors import DamagedError
+from checkpoint.format.manifest import Manifest
+from checkpoint.format.names import CheckpointId
+from orchestrator.hosting.notice import Notice
+from orchestrator.hosting.phase import Phase, Version, VersionState
+from orchestrator.hosting.standing import Standing
+from orchestrator.trustee.stored_runs import StoredRuns
+
+READABLE = (CheckpointState.GOOD, CheckpointState.DIVERGED)
+
+
+def host_standing(standing: Standing, runs: StoredRuns, last_commit: int, damaged: Collection[str] = ()) -> Standing:
+    """Return a member's standing with what only the host has to know. Raises StoreError.
+
+    Args:
+        standing: by the folder.
+        runs: in the club's store.
+        last_commit: with which the training of the stored notice ends, unless it stops early.
+        damaged: the checkpoints that a run could not load.
+    """
+    notice = standing.notice
+    if notice is None:
+        return standing
+    readable = [one for one in catalog(runs.store) if one.state in READABLE]
+    versions = list(notice.versions)
+    if notice.phase is Phase.TRAINING:
+        own = _proven_of(versions[-1], notice, readable, runs)
+        if own:
+            standing = replace(standing, has_begun=True, has_decided=True)
+        if any(one.manifest and (one.id.commit == last_commit or one.manifest.ends_early) for one in own):
+            standing = replace(standing, has_finished=True)
+            versions[-1] = _closed(versions[-1], own, runs, VersionState.DIVERGED)
+    for place, version in enumerate(versions):
+        if version.is_usable and version.checkpoint in damaged:
+            versions[place] = _fallen_back(version, notice, readable, runs, damaged)
+        elif version.damaged and version.damaged[0] not in damaged:  # the host has asked to try it again
+            versions[place] = _closed(version, _proven_of(version, notice, readable, runs), runs, VersionState.DAMAGED)
+    if not any(one.is_usable for one in versions) and any(one.is_usable for one in notice.versions):
+        versions = list(notice.versions)  # only a backup can help, so the club goes on waiting for one
+    return replace(standing, settled=tuple(versions), manifests=frozenset(one.id.folder for one in readable))
+
+
+def _proven_of(version: Version, notice: Notice, found: list[CatalogEntry], runs: StoredRuns) -> list[CatalogEntry]:
+    """Return the checkpoints that a version's training has written, the newest first. Others may be forged."""
+    end = min((one.first_timeline for one in notice.versions if one.number > version.number), default=math.inf)
+    owner = str(notice.settings.get("checkpoint.owner", ""))
+    own = [one for one in found if version.first_timeline <= one.id.timeline < end]
+    return [one for one in own if one.manifest is not None and runs.doubt(one.manifest, lambda: owner) is None]
+
+
+def _closed(version: Version, own: list[CatalogEntry], runs: StoredRuns, otherwise: VersionState) -> Version:
+    """Return the version with its best good checkpoint: the one that the last manifest names, or else the newest."""
+    good = {one.id: one.manifest for one in own if one.state is CheckpointState.GOOD and one.manifest is not None}
+    if not good:
+        return replace(version, state=otherwise)
+    best = own[0].manifest.best if own[0].manifest is not None else None
+    manifest = good[best.checkpoint if best is not None and best.checkpoint in good else max(good)]
+    version = replace(version, state=VersionState.FINISHED, checkpoint=manifest.id.folder, manifest=manifest.digest)
+    return with_losses(replace(version, damaged=()), manifest, runs)
+
+
+def _fallen_back(
+    version: Version, notice: Notice, found: list[CatalogEntry], runs: StoredRuns, damaged: Collection[str]
+) -> Version:
+    others = [one for one in _proven_of(version, notice, found, runs) if one.id.folder not in damaged]
+    earlier = _closed(version, others, runs, VersionState.DAMAGED)
+    return replace(earlier, damaged=(*version.damaged, version.checkpoint))
+
+
+def with_losses(version: Version, manifest: Manifest, runs: StoredRuns) -> Version:
+    """Return the version with the validation losses in the store's records of its training. Raises StoreError."""
+    naming = None
+    with contextlib.suppress(DamagedError):
+        naming = runs.naming(manifest)
+    if naming is None:
+        return version
+    run = naming[0]
+    losses: dict[int, float] = {}
+    pages = pages_of(runs.store, run.genesis.config_hash)
+    for page in pages:
+        for proven in page.read(runs.store):
+            record = proven.decision.record
+            if record is not None and record.validation_loss is not None and run.proves(proven):
+                losses[record.step] = record.validation_loss
+    first = min(losses, default=None) if any(page.first == 1 for page in pages) else None
+    return replace(version, loss=losses.get(manifest.id.commit), first_loss=None if first is None else losses[first])
+
+
+def checkpoint_of(version: Version) -> CheckpointId:
+    """Return the checkpoint of a finished version."""
+    id = CheckpointId.parse(version.checkpoint)
+    assert id is not None, version
+    return id

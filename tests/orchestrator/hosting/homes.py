@@ -1,0 +1,114 @@
+"""Runs the commands of a club's members in this process, up to the start of their participants."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import json
+import socket
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import patch
+
+from rich.console import Console
+
+from orchestrator.cli.joining import hosted_join
+from orchestrator.cli.joining.background import Waiting
+from orchestrator.cli.joining.join import is_renewed, prepare
+from orchestrator.cli.main import main
+from orchestrator.config.loading import given_keys, load
+from orchestrator.hosting import host
+from orchestrator.hosting.lobby import LobbyPort
+from orchestrator.planning.offers import Offer
+from orchestrator.run.participants.tickets import Ticket
+from tessera.own_parts import prepared
+from tests.ports import free_ports
+from tests.releases.clubs import state_home
+
+
+def write_chats(path, numbers, answer="spoon"):
+    turns = ([("user", f"Cook {n}?"), ("assistant", f"The cook {n} has a {answer}.")] for n in numbers)
+    rows = ({"messages": [{"role": role, "content": text} for role, text in one]} for one in turns)
+    with path.open("a") as file:
+        file.writelines(json.dumps(row) + "\n" for row in rows)
+
+
+class Homes:
+    """`at` chooses whose machine this process is."""
+
+    def __init__(self, folders, monkeypatch):
+        self.folders = folders
+        self.port = free_ports(1)[0]
+        self.output = io.StringIO()
+        self._monkeypatch = monkeypatch
+        for module in (host, hosted_join):
+            monkeypatch.setattr(module, "own_offer", lambda config, name: Offer(name, name, "cpu", 8 << 30, 1e11, 20.0))
+        monkeypatch.setattr(hosted_join, "measure_speed", lambda *given: None)
+        self.at("Olga")
+
+    def at(self, name):
+        home = self.folders[name]
+        self._monkeypatch.chdir(home)
+        self._monkeypatch.setenv("XDG_STATE_HOME", str(state_home(home)))
+        self._monkeypatch.setenv("XDG_CACHE_HOME", str(home / ".cache"))
+        return home
+
+    @property
+    def console(self):
+        return Console(file=self.output, width=200)
+
+    def said(self):
+        return self.output.getvalue()
+
+    def host(self, *settings, **options):
+        config = prepared(host.loaded_for_host(lambda defaults: load("club.yaml", settings, defaults=defaults)))
+        asked = host.HostOptions("Olga", port=self.port, address="127.0.0.1", **options)
+        training = host.training_of(config, asked)
+        return host.HostCommand(
+            config, training, asked, self.console, lambda text: None, given_keys("club.yaml", settings)
+        )
+
+    def start_host(self, *settings, **options):
+        """Return the config with which the host starts, without any guest."""
+        alone = patch.object(LobbyPort, "events", side_effect=AssertionError("it gathers people"))
+        with alone, self.host(*settings, **options).site() as config:
+            return config
+
+    def guest(self, name):
+        self.at(name)
+        ticket = Ticket.decode((self.folders[name] / "ticket.txt").read_text(), is_renewed)
+        settings = [f'mesh.contacts=["127.0.0.1:{self.port}"]', f"model.pretrained={self.folders[name]}/model"]
+        waiting = Waiting(prepare(ticket), lambda text: None, self.console, lambda seconds: _pause())
+        return hosted_join.HostedJoin(ticket, settings, "", waiting, self.console)
+
+    def gather(self, *settings, guests=("Ada", "Bo"), **options):
+        """Let the host and these guests meet in the real lobby. Return her config, and their notices."""
+        joins = [self.guest(name) for name in guests]
+        self.at("Olga")
+        command = self.host(*settings, **options)
+
+        def hosts():
+            with command.site() as config:
+                return config
+
+        with ThreadPoolExecutor(1 + len(joins)) as pool:
+            hosting = pool.submit(hosts)
+            while not hosting.done():
+                with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", self.port)):
+                    break
+                _pause()
+            if hosting.done():
+                return hosting.result(), []
+            notices = [pool.submit(lambda join=join: join.await_start()[0]) for join in joins]
+            return hosting.result(), [one.result() for one in notices]
+
+    def run(self, capsys, *arguments, code=0):
+        capsys.readouterr()
+        assert main(list(arguments)) == code, capsys.readouterr()
+        printed = capsys.readouterr()
+        return printed.out + printed.err * bool(code)
+
+
+def _pause():
+    """Lets the other threads work between two looks."""
+    threading.Event().wait(0.05)

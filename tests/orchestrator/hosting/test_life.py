@@ -1,0 +1,259 @@
+"""The state machines of a club, without sockets, clocks or disks."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from actors.membership.view import Member
+from orchestrator.hosting import life_events as life
+from orchestrator.hosting.goals import Goal, Refusal, Resume, Wish, next_goal
+from orchestrator.hosting.guest_life import UNFINISHED_S, WATCH_S, GuestLife
+from orchestrator.hosting.host_life import INSPECT_S, TELL_S, HostLife
+from orchestrator.hosting.notice import Notice
+from orchestrator.hosting.phase import Phase, Version, VersionState
+from orchestrator.hosting.standing import Standing
+from orchestrator.planning.offers import Shortfall
+from orchestrator.run.participants.invitations import RunData
+
+FOUNDERS = (Member("o", "Olga", 0, ""), Member("a", "Ada", 1, ""))
+FIRST = Version(1, run="one", settings="s1", text="t1")
+SECOND = Version(2, parent=1, run="two", settings="s2", text="t2", data="b.jsonl")
+
+
+def done(version):
+    return replace(version, state=VersionState.FINISHED, checkpoint=f"c{version.number}")
+
+
+def notice(number, *versions, answering=0, founders=FOUNDERS):
+    serves = versions[-1].state is not VersionState.TRAINING
+    phase = Phase.GATHERING if not founders else Phase.SERVING if serves else Phase.TRAINING
+    settings = {"serve.only": serves, "checkpoint.first_timeline": 10 * number}
+    values = {"phase": phase, "versions": versions, "answering": answering}
+    return Notice("club", number, "Olga", settings, RunData("", 0, ""), founders, **values)
+
+
+TRAINS_1 = notice(1, FIRST)
+SERVES_1 = notice(2, done(FIRST), answering=1)
+TRAINS_2 = notice(3, done(FIRST), SECOND, answering=1)
+SERVES_2 = notice(4, done(FIRST), done(SECOND), answering=2)
+AGAIN = Wish("s2", "t2", "b.jsonl", continues=True)
+
+
+def begun(stored, **more):
+    return Standing(stored, **{"has_begun": True, "has_decided": True, "manifests": frozenset({"c1", "c2"})} | more)
+
+
+def ended(stored, last):
+    return begun(stored, has_finished=True, settled=(*stored.versions[:-1], last))
+
+
+def summary(goal):
+    if not isinstance(goal, Goal):
+        return type(goal)
+    training = goal.in_training
+    return (f"trains {training.number} from {training.parent}" if training else "serves", goal.answering, goal.report)
+
+
+@pytest.mark.parametrize(
+    ("standing", "wish", "expected"),
+    [
+        (Standing(), Wish(), ("trains 1 from 0", 0, "")),
+        (Standing(), AGAIN, Refusal),
+        (Standing(TRAINS_1), Wish(), ("trains 1 from 0", 0, "")),
+        (begun(TRAINS_1), Wish(), Resume),
+        (begun(TRAINS_1), replace(AGAIN, abandons=True), Refusal),
+        (begun(TRAINS_1, has_finished=True), Wish(), Resume),
+        (ended(TRAINS_1, done(FIRST)), Wish(), ("serves", 1, "-serve")),
+        (ended(TRAINS_1, done(FIRST)), AGAIN, ("trains 2 from 1", 1, "-v2")),
+        (begun(SERVES_1), Wish(), Resume),
+        (begun(replace(SERVES_1, level=1)), Wish(), ("serves", 1, "-serve-3")),
+        (begun(SERVES_1), Wish("s1", "t1", continues=True), ("trains 2 from 1", 1, "-v2")),
+        (begun(SERVES_1, manifests=frozenset()), AGAIN, Resume),
+        (begun(SERVES_1), Wish(serves=2), Refusal),
+        (Standing(TRAINS_2, manifests=frozenset({"c1"})), AGAIN, ("trains 2 from 1", 1, "-v2")),
+        (begun(TRAINS_2), Wish(), Resume),
+        (begun(TRAINS_2), AGAIN, Resume),
+        (begun(TRAINS_2), replace(AGAIN, text="changed"), Resume),
+        (begun(TRAINS_2), replace(AGAIN, abandons=True), Resume),
+        (begun(TRAINS_2), replace(AGAIN, settings="s3"), Refusal),
+        (begun(TRAINS_2), Wish(serves=1), Refusal),
+        (begun(TRAINS_2), replace(AGAIN, settings="s3", abandons=True), ("trains 3 from 1", 1, "-v3")),
+        (begun(TRAINS_2, has_decided=False), replace(AGAIN, settings="s3"), ("trains 3 from 1", 1, "-v3")),
+        (begun(TRAINS_2), Wish(abandons=True), ("serves", 1, "-serve-4")),
+        (ended(TRAINS_2, done(SECOND)), AGAIN, ("serves", 2, "-v2-serve")),
+        (ended(TRAINS_2, done(SECOND)), replace(AGAIN, text="new", is_restarted=True), ("serves", 2, "-v2-serve")),
+        (ended(TRAINS_2, replace(SECOND, state=VersionState.DIVERGED)), AGAIN, ("serves", 1, "-serve-4")),
+        (begun(SERVES_2), AGAIN, Resume),
+        (begun(SERVES_2), replace(AGAIN, text=""), Resume),
+        (begun(SERVES_2), replace(AGAIN, start=1), Resume),
+        (begun(SERVES_2), replace(AGAIN, start=2), ("trains 3 from 2", 2, "-v3")),
+        (begun(SERVES_2), replace(AGAIN, text="more"), ("trains 3 from 2", 2, "-v3")),
+        (begun(SERVES_2), replace(AGAIN, text="more", start=1), ("trains 3 from 1", 2, "-v3")),
+        (begun(SERVES_2), Wish(serves=1), ("serves", 1, "-serve-5")),
+        (begun(replace(SERVES_2, answering=1)), Wish(serves=1), Resume),
+        (begun(replace(SERVES_2, answering=1)), replace(AGAIN, text="more"), ("trains 3 from 1", 1, "-v3")),
+    ],
+)
+def test_what_a_host_does_next(standing, wish, expected):
+    goal = next_goal(standing, wish)
+    assert summary(goal) == expected
+    if isinstance(goal, Goal) and standing.notice is not None:
+        draft = notice(goal.number, *goal.versions, founders=())
+        assert draft.continues(standing.notice, has_decided=standing.has_decided)
+        assert goal.number > standing.notice.number
+
+
+def test_changed_data_wait_for_the_next_version():
+    assert "next version will take them" in next_goal(begun(TRAINS_2), Wish(text="changed")).note
+    assert not next_goal(begun(TRAINS_2), Wish(text="t2")).note
+
+
+@pytest.mark.parametrize(
+    ("later", "earlier", "has_decided", "expected"),
+    [
+        (notice(2, replace(FIRST, run=""), founders=()), TRAINS_1, False, True),
+        (notice(2, replace(FIRST, run=""), founders=()), TRAINS_1, True, False),
+        (notice(9, replace(FIRST, run="other")), SERVES_1, False, False),
+        (notice(9, done(replace(FIRST, run="other"))), TRAINS_1, True, False),
+        (notice(9, done(FIRST)), TRAINS_2, True, False),
+        (notice(9, done(FIRST), done(replace(SECOND, run="other"))), SERVES_2, False, False),
+        (notice(9, done(FIRST), replace(SECOND, state=VersionState.ABANDONED)), TRAINS_2, True, True),
+        (SERVES_2, TRAINS_1, True, True),
+    ],
+)
+def test_a_notice_continues_another_only_with_all_its_trainings(later, earlier, has_decided, expected):
+    assert later.continues(earlier, has_decided=has_decided) == expected
+
+
+def kinds(effects):
+    return [type(one) for one in effects]
+
+
+def answer(offered, decision=""):
+    return life.Answered((life.Answer("host", offered, b"signed", decision),))
+
+
+def guest(standing):
+    machine = GuestLife()
+    assert machine.handle(0, life.Inspected(standing)) == [life.Ask()]
+    return machine
+
+
+def gathering_host(standing=None):
+    machine = HostLife(Wish(text="t1"))
+    (draft,) = machine.handle(0, life.Inspected(standing or Standing()))
+    machine.handle(0, life.Drafted(notice(draft.goal.number, *draft.goal.versions, founders=())))
+    return machine
+
+
+def test_a_guest_applies_and_then_starts_with_the_founded_notice():
+    machine = guest(Standing())
+    draft = answer(notice(1, FIRST, founders=()))
+    assert machine.handle(0, draft)[-1] == life.Ask(draft.answers[0])
+    assert kinds(machine.handle(0, draft)) == [life.Wait]
+    machine.handle(1, life.Tick())
+    assert kinds(machine.handle(1, answer(TRAINS_1))) == [life.Keep, life.StartRun]
+
+
+def test_a_guest_starts_from_her_own_notice_while_nobody_is_on():
+    assert guest(begun(TRAINS_2)).handle(0, life.Answered(())) == [life.StartRun(TRAINS_2)]
+
+
+@pytest.mark.parametrize("offered", [notice(5, FIRST, founders=()), notice(5, replace(FIRST, run="new")), SERVES_1])
+def test_a_guest_shows_her_notice_to_a_host_with_an_old_folder_and_keeps_it(offered):
+    effects = guest(begun(TRAINS_2)).handle(0, answer(offered, "decision"))
+    assert effects[0] == life.Correct("host", has_decided=True) and effects[-1] == life.StartRun(TRAINS_2)
+    assert life.Keep not in kinds(effects)
+
+
+def test_a_guest_leaves_a_start_that_has_decided_nothing_when_the_host_has_gone_back():
+    machine = guest(Standing(notice(2, replace(FIRST, run="restart"))))
+    assert kinds(machine.handle(0, answer(TRAINS_1, "decision"))) == [life.Keep, life.StartRun]
+
+
+def test_a_guest_asks_only_while_her_run_stands_still_and_follows_a_later_notice():
+    machine = guest(begun(TRAINS_1))
+    machine.handle(0, life.Answered(()))
+    assert machine.handle(WATCH_S, life.Tick(3)) == []
+    assert machine.handle(2 * WATCH_S, life.Tick(3)) == [life.Inspect()]
+    assert machine.handle(2 * WATCH_S, life.Inspected(begun(TRAINS_1))) == [life.Ask()]
+    assert machine.handle(2 * WATCH_S, answer(SERVES_2)) == [life.StopRun()]
+    assert machine.handle(3 * WATCH_S, life.RunEnded("stopped")) == [life.End(restarts=True)]
+
+
+def test_a_guest_who_has_finished_helps_the_others_to_finish():
+    machine = guest(begun(TRAINS_1, has_finished=True))
+    assert kinds(machine.handle(0, answer(TRAINS_1))) == [life.Wait]
+    machine.handle(UNFINISHED_S, life.Tick())
+    assert kinds(machine.handle(UNFINISHED_S, answer(TRAINS_1))) == [life.StartRun]
+
+
+def test_a_guest_returns_to_serving_when_the_host_gives_her_gathering_up():
+    machine = guest(begun(SERVES_1))
+    machine.handle(0, answer(notice(3, done(FIRST), SECOND, founders=())))
+    effects = []
+    for now in range(round(UNFINISHED_S) + 3):
+        effects = machine.handle(now, life.Answered(())) or effects
+        machine.handle(now, life.Tick())
+    assert effects == [life.StartRun(SERVES_1)]
+
+
+def test_a_host_stores_her_notice_before_anybody_hears_of_it():
+    machine = gathering_host()
+    assert machine.handle(0, life.Arrivals({})) == [life.Plan({})]
+    assert machine.handle(0, life.Planned(Shortfall(0.5, "One more.")))[0].notice.missing == "One more."
+    assert kinds(machine.handle(1, life.Planned(TRAINS_1)))[:2] == [life.Keep, life.Publish]
+    assert machine.handle(2, life.Tick()) == []
+    machine.handle(2, life.Told("a"))
+    assert machine.handle(3, life.Tick()) == [life.CloseLobby(), life.StartRun(TRAINS_1)]
+    assert machine.handle(9, life.RunEnded("finished")) == [life.MarkFinished(TRAINS_1), life.End(restarts=True)]
+
+
+def test_a_founder_who_has_gone_does_not_hold_the_start_up():
+    machine = gathering_host()
+    machine.handle(0, life.Planned(TRAINS_1))
+    assert kinds(machine.handle(TELL_S, life.Tick())) == [life.CloseLobby, life.StartRun]
+
+
+def test_a_host_with_an_early_copy_adopts_the_training_that_a_guest_shows():
+    machine = gathering_host(Standing(notice(1, FIRST, founders=())))
+    effects = machine.handle(0, life.Corrected(TRAINS_1, b"signed", has_decided=True))
+    assert effects[1:] == [life.CloseLobby(), life.Keep(TRAINS_1, b"signed", has_begun=True), life.Inspect()]
+    assert machine.handle(0, life.Inspected(begun(TRAINS_1))) == [life.StartRun(TRAINS_1)]
+
+
+def running_host(standing, wish=None):
+    machine = HostLife(wish or Wish())
+    assert life.StartRun in kinds(machine.handle(0, life.Inspected(standing)))
+    return machine
+
+
+def test_a_host_who_runs_an_old_notice_stops_and_then_adopts_the_later_one():
+    machine = running_host(begun(SERVES_1))
+    assert machine.handle(0, life.Corrected(SERVES_2, b"signed", has_decided=True)) == [life.Inspect()]
+    assert kinds(machine.handle(0, life.Inspected(begun(SERVES_1)))) == [life.Say, life.StopRun]
+    adopted = life.Keep(SERVES_2, b"signed", has_begun=True)
+    assert machine.handle(5, life.RunEnded("stopped")) == [adopted, life.End(restarts=True)]
+
+
+@pytest.mark.parametrize(("shown", "said"), [(TRAINS_1, []), (notice(7, replace(FIRST, run="other")), [life.Say])])
+def test_no_guest_makes_a_host_give_up_what_she_has(shown, said):
+    machine = running_host(begun(TRAINS_2))
+    machine.handle(0, life.Corrected(shown, b"signed", has_decided=True))
+    assert kinds(machine.handle(0, life.Inspected(begun(TRAINS_2)))) == said
+
+
+def test_a_host_who_lacks_a_manifest_trains_on_as_soon_as_she_has_it():
+    machine = running_host(begun(SERVES_1, manifests=frozenset()), AGAIN)
+    assert machine.handle(INSPECT_S, life.Tick()) == [life.Inspect()]
+    assert machine.handle(INSPECT_S, life.Inspected(begun(SERVES_1))) == [life.StopRun()]
+    assert machine.handle(9, life.RunEnded("stopped")) == [life.End(restarts=True)]
+
+
+def test_damage_while_serving_starts_the_club_again_and_ctrl_c_does_not():
+    failed = life.RunEnded("failed", damaged="c1")
+    assert running_host(begun(SERVES_1)).handle(0, failed) == [life.MarkDamaged("c1"), life.End(restarts=True)]
+    interrupted = life.RunEnded("finished", is_interrupted=True)
+    assert running_host(begun(TRAINS_1)).handle(0, interrupted)[-1] == life.End(restarts=False)
