@@ -106,4 +106,5 @@ def test_most_of_the_members_go_on_without_the_two_that_switched_off_last(layout
         before = world.step
         for home in homes[:-2]:
             world.switch_on(home)
-        world.until(lambda: world.step > before + 1, 300, "further steps")
+        world.run(90)  # the votes of the two stay, also when they have long been declared dead
+        assert world.step > before + 1

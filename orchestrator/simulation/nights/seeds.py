@@ -66,17 +66,14 @@ class Nights:
                 )
             return
         if what == "shutdown":
-            had_quorum = self._has_quorum() and all(
-                one.participant and one.participant.is_admitted for one in world.up()
-            )
             world.shut_down(home)
-            if had_quorum and len(world.up()) > 1 and not self._has_quorum():
-                raise world.violation(f"the shutdown of {home.name} has cost the others their quorum")
         elif what == "sleep":
             world.pause(home, night_s)
         else:
             world.crash(home, machine=True)
         self._stalled_since = world.now
+        if 2 * len(world.up()) > len(world.homes) and not self._has_quorum():
+            raise world.violation(f"most homes are on, but have no quorum without {home.name}")
         if (found := world.checkpoints()) and world.copies(found[0]) < world.spec.checkpoint.keepers:
             raise world.violation(f"too few homes keep the newest checkpoint, {found[0].id.folder}")
 

@@ -377,7 +377,9 @@ class LivenessChecks:
 
     def _check_the_dead(self, observer: Home, participant: StepProtocol) -> None:
         context, now = participant.context, self._now()
-        if context.setup.hosted and len(context.view.members) <= FEWEST_VOTERS:  # they keep their votes
+        voters = len(context.view.members)
+        is_small = len(context.decision.assignments) <= context.setup.committee_size
+        if context.setup.members_return and (voters <= FEWEST_VOTERS or (is_small and voters % 2)):  # they keep votes
             return
         for member in context.view.members:
             home = self._homes[member.peer_id]
