@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -26,6 +27,8 @@ PLAIN_BATCH_BYTES = 8 * 2**20
 """With it, text in one line has two documents in a batch, and the library needs 2 GB."""
 PLAIN_BYTES = 20 * 10**6
 """Of the first documents, on which the library's speed is measured."""
+TURNS = 2400
+"""Of the shorter conversation. Ten times as many are just within the limit of a row."""
 SHARD_BYTES = 2 * 10**6
 """Of the text in the shards. What a participant reads depends on its samples, not on the size of the corpus."""
 
@@ -36,18 +39,22 @@ def options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--only", nargs="+", choices=SHAPES, default=SHAPES, help="shapes of corpus")
     parser.add_argument("--tokenizer", default="openai-community/gpt2", help="as data.tokenizer")
     parser.add_argument("--shards", action="store_true", help="only bytes_read_ratio, of shards behind an S3 server")
+    parser.add_argument("--turns", action="store_true", help="only turns_time_ratio_10x, of one long conversation")
 
 
 def run(options: argparse.Namespace) -> dict[str, float]:
     """Return the figures."""
     from benchmarks.shard_reads import bytes_read_ratio  # not in the processes whose memory is measured
 
+    if getattr(options, "turns", False):
+        return turns_figures(options.tokenizer)
     with tempfile.TemporaryDirectory(prefix="tessera-bench-") as folder:
         read = {
             "bytes_read_ratio": bytes_read_ratio(write_corpus(Path(folder), "jsonl", SHARD_BYTES), options.tokenizer)
         }
     if options.shards:
         return read
+    read |= turns_figures(options.tokenizer)
     figures: dict[str, dict[str, float]] = {}
     for shape in options.only:
         size = int(options.mbytes * 1e6)
@@ -65,6 +72,33 @@ def run(options: argparse.Namespace) -> dict[str, float]:
         for name in figures[options.only[0]]
     }
     return worst | read | {f"{shape}_{name}": value for shape, one in figures.items() for name, value in one.items()}
+
+
+def turns_figures(tokenizer: str, turns: int = TURNS) -> dict[str, float]:
+    """Return the processor time of reading and encoding one conversation, and its growth with ten times the turns."""
+    from orchestrator.data.corpus.conversations import Conversation
+    from orchestrator.data.corpus.rows import document_in
+    from orchestrator.data.tokens.answers import ConversationEncoder
+    from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
+    from orchestrator.data.tokens.model_tokenizer import read_tokenizer
+    from orchestrator.data.tokens.tokenizer import ByteTokenizer
+
+    encoder = ConversationEncoder(
+        ChatTokenizer(ByteTokenizer() if tokenizer == "bytes" else read_tokenizer(tokenizer).parse())
+    )
+
+    def seconds(count: int) -> float:
+        texts = enumerate(_texts(40, 40 * count))
+        line = json.dumps([{"role": ("user", "assistant")[at % 2], "content": text} for at, text in texts])
+        began = time.process_time()
+        conversation = document_in(json.loads(line), "text", "the row")
+        assert isinstance(conversation, Conversation)
+        encoder.encode(conversation)
+        return time.process_time() - began
+
+    pairs = [(seconds(turns), seconds(10 * turns)) for _ in range(5)]
+    short, long = map(statistics.median, zip(*pairs, strict=True))
+    return {"turns_time_ratio_10x": long / short, "turns_seconds": long}
 
 
 def _measure(shape: str, size: int, tokenizer: str, kinds: list[str]) -> dict[str, float]:

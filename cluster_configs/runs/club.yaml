@@ -19,7 +19,7 @@ train:
   steps: 40
   num_microbatches: 4
   microbatch_size: 2
-  seq_len: auto  # that of the longest conversation
+  seq_len: auto  # that of the longest conversation, or twice that if no two would share a row
   validate_every: 10
   validation_microbatches: 1
 optimizer:

@@ -14,7 +14,8 @@ from orchestrator.config.run_config import ConfigError
 from orchestrator.config.settings import Setting, sections, settings
 from orchestrator.config.suggestions import quoted, unknown_setting
 from orchestrator.config.yaml_slips import first_slip
-from orchestrator.config.yaml_text import parse_yaml, read_config_file, read_yaml_text
+from orchestrator.config.yaml_text import MAX_BYTES, parse_yaml, read_config_file, read_yaml_text
+from sharding.pretrained.wrong_files import WrongFileError, read_small_file
 
 Given: TypeAlias = dict[str, Any]
 """Key such as `train.steps` -> its value, mostly still text. Old names are as they were given."""
@@ -157,7 +158,9 @@ def _with_types(value: Any) -> Any:
 
 def _read_json(key: str, path: str) -> Any:
     try:
-        found = json.loads(Path(path).expanduser().read_bytes())
+        found = json.loads(read_small_file(Path(path).expanduser(), MAX_BYTES))
+    except WrongFileError as error:
+        raise ConfigError(f"{key}={quoted(path)} {error}. Name a file of JSON.") from None
     except (OSError, ValueError, RecursionError) as error:
         reason = error.strerror if isinstance(error, OSError) else f"it is not JSON: {error}"
         raise ConfigError(f"{key}={quoted(path)} cannot be read: {reason}.") from None

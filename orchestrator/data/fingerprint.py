@@ -58,3 +58,10 @@ def with_packing(unpacked: str) -> str:
 def with_validation(trained: str, held_out: str) -> str:
     """Return the fingerprint of data that are validated on a source of its own."""
     return trained[:_TOKENS] + digest(trained[_TOKENS:], held_out[_DOCUMENTS:])[:8]
+
+
+def was_validated_on(fingerprint: str, seq_len: int, corpus: str) -> bool:
+    """Whether the data of one source with this fingerprint had the corpus with that one as `data.validation`."""
+    trained = data_fingerprint(fingerprint[:_TOKENS], seq_len, 0.0)
+    held_out = data_fingerprint(corpus, seq_len, 0.0)
+    return any(with_validation(one, held_out) == fingerprint for one in (trained, with_packing(trained)))

@@ -8,8 +8,10 @@ from collections.abc import Collection
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from orchestrator.data.corpus.files import MAX_WHOLE
 from orchestrator.export.saved_model import SavedModel
 from sharding.pretrained.hub import PretrainedError, is_folder, model_file
+from sharding.pretrained.wrong_files import read_small_file
 
 OF_TOKENIZER = ("tokenizer.model", "vocab.json", "merges.txt", "added_tokens.json")
 """llama.cpp's converter takes the scores of the tokens from the first."""
@@ -64,6 +66,6 @@ def _has_vocabulary(saved: SavedModel, definition: Path | None) -> bool:
     """Whether the run's tokenizer has the learned vocabulary of this tokenizer.json, which other files repeat."""
     try:
         own = json.loads(saved.tokenizer.tokenizer.dump())["model"]["vocab"]
-        return definition is not None and own == json.loads(definition.read_bytes())["model"]["vocab"]
+        return definition is not None and own == json.loads(read_small_file(definition, MAX_WHOLE))["model"]["vocab"]
     except (ValueError, LookupError, TypeError):
         return False

@@ -20,9 +20,11 @@ from actors.participant.storage.state_dir import state_folder
 from actors.serving.requests import MAX_ACCOUNT
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.file_lock import FileLock
+from sharding.pretrained.wrong_files import WrongFileError, read_small_file
 
 log = logging.getLogger("tessera.gateway")
 PREFIX = "tsk-"
+MAX_FILE_BYTES = 64 << 20
 FORMAT = "tessera.keys/1"
 LOCK_S = 10.0
 
@@ -62,7 +64,7 @@ class KeyFile:
     def read(self) -> list[ApiKey]:
         """Return all keys, the oldest first."""
         try:
-            stored = json.loads(self.path.read_bytes())
+            stored = json.loads(read_small_file(self.path, MAX_FILE_BYTES))
             if stored["format"] != FORMAT:
                 raise ValueError(f"it has the format {stored['format']!r}, and this Tessera reads {FORMAT}")
             keys = [ApiKey(**one) for one in stored["keys"]]
@@ -72,6 +74,7 @@ class KeyFile:
             return []
         except (OSError, ValueError, TypeError, KeyError, RecursionError) as error:
             why = f"it lacks {error}" if isinstance(error, KeyError) else error
+            why = f"it {error}" if isinstance(error, WrongFileError) else why
             raise KeyFileError(f"{self.path} cannot be read as a file of API keys: {why}.") from None
         return keys
 

@@ -12,6 +12,7 @@ from typing import IO, cast
 from rich.console import Console, ConsoleDimensions
 
 from orchestrator.output.stream import OutputStream
+from sharding.pretrained.wrong_files import WrongFileError, read_small
 
 FILE_WIDTH = 200
 """Columns of tables in files and pipes, which have no edge."""
@@ -114,7 +115,13 @@ def _redirect(targets: dict[int, int]) -> None:
         os.dup2(target, number)
 
 
+MAX_INPUT = 64 << 20
+
+
 def standard_input() -> str:
-    """Return its text without the line end that `echo` and editors add."""
-    text = sys.stdin.buffer.read().decode("utf-8-sig", "replace") if sys.stdin else ""
+    """Return its text without the line end that `echo` and editors add. Raises ValueError."""
+    try:
+        text = read_small(sys.stdin.buffer, MAX_INPUT).decode("utf-8-sig", "replace") if sys.stdin else ""
+    except WrongFileError as error:
+        raise ValueError(f"The standard input {error}, and a text was expected.") from None
     return text.replace("\r\n", "\n").removesuffix("\n")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-import math
+import sys
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
@@ -19,6 +19,8 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.started_model import ROSTER
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.data.samples.source import DataDescription, OpenTokens, describe
+from orchestrator.run.checkpoints.progress import Progress
+from orchestrator.run.checkpoints.resume import earlier_progress
 from orchestrator.saved.changed_settings import is_same_corpus, saved_settings
 from sharding.train_config import TrainConfig
 
@@ -45,7 +47,9 @@ def with_data_sizes(config: RunConfig, on_build: Callable[[], None] = lambda: No
             if train.auto_seq_len
             else train
         )
-        train = _counted(train, describe(config.data, train, on_build)) if train.epochs or train.has_pairs else train
+        if train.epochs or train.has_pairs:
+            found = describe(config.data, train, on_build)
+            train = _counted(train, found, earlier_progress(replace(config, train=train), found.fingerprint))
     optimizer = (
         replace(config.optimizer, warmup_steps=warmup_steps(train.steps)) if train.auto_warmup else config.optimizer
     )
@@ -58,14 +62,26 @@ def with_data_sizes(config: RunConfig, on_build: Callable[[], None] = lambda: No
 
 def _length(config: RunConfig, on_build: Callable[[], None]) -> int:
     wanted = 2
-    for corpus in OpenTokens(config.data, config.train).corpora(on_build):
+    corpora = OpenTokens(config.data, config.train).corpora(on_build)
+    for corpus in corpora:
         if corpus.index is None:  # a small text has to give enough samples to hold some out
             wanted = max(wanted, min(TEXT_LENGTH, max(16, corpus.record.tokens // 32)))
         else:
             lengths = corpus.index[:, 0] - 1  # the last token is only a label
             most = min(MAX_LENGTH, max(USUAL_LENGTH, int(np.percentile(lengths, 99, method="higher"))))
             wanted = max(wanted, min(most, int(lengths.max())))
-    return min(filter(None, (wanted, config.model.max_positions, config.model.sliding_window)))
+    limit = longest_length(config)
+    wanted = min(wanted, limit)
+    doubled = 2 * wanted + 1
+    if config.data.packing and doubled <= min(limit, USUAL_LENGTH) and all(one.index is not None for one in corpora):
+        # Conversations of about the same length share a row only if that holds two of them.
+        return wanted if describe(config.data, replace(config.train, seq_len=wanted)).packed_rows else doubled
+    return wanted
+
+
+def longest_length(config: RunConfig) -> int:
+    """Return the most that `train.seq_len` can be with the run's model."""
+    return min(filter(None, (config.model.max_positions, config.model.sliding_window, sys.maxsize)))
 
 
 def _resumed_length(config: RunConfig) -> int:
@@ -79,11 +95,10 @@ def _resumed_length(config: RunConfig) -> int:
     return 0
 
 
-def _counted(train: TrainConfig, found: DataDescription) -> TrainConfig:
+def _counted(train: TrainConfig, found: DataDescription, begun: Progress) -> TrainConfig:
     samples = min(found.train_windows, 2 * train.pairs) if train.has_pairs and train.pairs else found.samples
     if train.epochs:
-        steps = math.ceil(round(train.epochs * samples / (train.num_microbatches * train.microbatch_size), 9))
-        train = replace(train, steps=max(1, steps))
+        train = replace(train, steps=max(1, begun.steps_for(train.epochs * samples, train)))
     if not train.has_pairs:
         return train
     pairs = min(samples // 2, train.pairs or max(1, train.steps * train.pairs_per_step))

@@ -11,6 +11,8 @@ from orchestrator.data.row_lines import row_lines
 from orchestrator.data.samples.conversations import ConversationCounts
 from orchestrator.data.samples.source import Copies, DataDescription
 from orchestrator.output.shareable import shareable
+from orchestrator.run.checkpoints.progress import Progress
+from orchestrator.run.data_sizes import longest_length
 from orchestrator.telemetry.format.text import count, shorten, size
 from sharding.train_config import TrainConfig
 
@@ -34,12 +36,16 @@ def beginning(found: DataDescription) -> str:
     return f"{introduction}: {shorten(found.beginning, 60)}"
 
 
-def data_lines(found: DataDescription, config: RunConfig, asked: TrainConfig | None = None) -> list[str]:
+def data_lines(
+    found: DataDescription, config: RunConfig, asked: TrainConfig | None = None, begun: Progress | None = None
+) -> list[str]:
     """Return a line on the size of the corpus and the passes over it, and one for each thing worth knowing.
 
-    `asked` is the section `train` before the data have decided its sizes.
+    `asked` is the section `train` before the data have decided its sizes. `begun` is where the run resumes.
     """
-    lines, train = _training_lines(found, config), config.train
+    train = config.train
+    begun = begun if begun and begun.updates else Progress(config.optimizer.schedule_start)
+    lines = _training_lines(found, config, asked or train, begun)
     if (own := found.validation) is not None:
         used = min(own.train_windows, train.validation_microbatches * train.microbatch_size) // (1 + own.has_pairs)
         more = "; train.validation_microbatches takes more" * (used * (1 + own.has_pairs) < own.train_windows)
@@ -56,18 +62,18 @@ def data_lines(found: DataDescription, config: RunConfig, asked: TrainConfig | N
     if asked is not None and asked.auto_seq_len:
         lines.append(f"train.seq_len=auto is {train.seq_len:,} tokens.")
     if asked is not None and asked.epochs:
-        lines.append(f"train.epochs={asked.epochs:g} is {_many(train.steps, 'step')}.")
+        earlier = min(begun.updates, train.steps)
+        after = f" after the {earlier:,} of the checkpoint" * bool(earlier)
+        lines.append(f"train.epochs={asked.epochs:g} is {_many(train.steps - earlier, 'step')}{after}.")
     return lines
 
 
-def _training_lines(found: DataDescription, config: RunConfig) -> list[str]:
-    train = config.train
-    samples = (train.steps - config.optimizer.schedule_start) * train.num_microbatches * train.microbatch_size
+def _training_lines(found: DataDescription, config: RunConfig, asked: TrainConfig, begun: Progress) -> list[str]:
     if not found.parts:
-        return _source_lines(found, config.data.sources()[0][0].source, samples, config)
+        return _source_lines(found, config.data.sources()[0][0].source, 1.0, config, asked, begun)
     lines = [f"Training data: {count(found.tokens)} tokens of {len(found.parts)} sources."]
     for source, share, part in found.parts:
-        first, *more = _source_lines(part, source, samples * share, config)
+        first, *more = _source_lines(part, source, share, config, asked, begun)
         lines.append(f"{shareable(source)}, {share * 100:.3g} % of the samples: {first.partition(': ')[2]}")
         lines += [f"  {line}" for line in more]
     return lines
@@ -78,11 +84,18 @@ def reading_lines(notes: Notes, source: str, tokens: int) -> list[str]:
     return [*_taken_and_left(notes, source.rpartition("/")[2]), *_fit(notes, tokens)]
 
 
-def _source_lines(found: DataDescription, source: str, samples: float, config: RunConfig) -> list[str]:
-    train, passes = config.train, samples / found.samples
+def _source_lines(
+    found: DataDescription, source: str, share: float, config: RunConfig, asked: TrainConfig, begun: Progress
+) -> list[str]:
+    train = config.train
+    passes = share * begun.samples_after(train) / found.samples
     lines = [f"{_size_line(found, train.seq_len)} The run makes {_passes(passes)} over them."]
     if found.packed_rows:
         lines.append(f"They are packed into {_many(found.packed_rows, 'sample')} of {train.seq_len:,} tokens.")
+    elif config.data.packing and found.conversations is not None and found.train_windows > 1:
+        wanted = 2 * found.conversations.longest - 1
+        mend = f"; with train.seq_len={wanted}, any two do" if wanted <= longest_length(config) else ""
+        lines.append(f"data.packing has no effect, because no two conversations fit into one row{mend}.")
     lines += _taken_and_left(found.notes, source.rpartition("/")[2])
     lines += _copies(found.copies, "conversation" if found.conversations else "document")
     lines += [*_lacks(found), *_fit(found.notes, found.tokens)]
@@ -91,16 +104,31 @@ def _source_lines(found: DataDescription, source: str, samples: float, config: R
         if counts.cut + counts.beyond > MANY_CUT * rows and counts.longest > train.seq_len + 1:
             lines.append(
                 f"Warning: {counts.cut + counts.beyond:,} of {rows:,} rows are cut or left out, and an answer that is "
-                f"cut does not teach the model to end. Set train.seq_len=auto, or {counts.longest - 1} for all of them."
+                f"cut does not teach the model to end. {_length_advice(counts.longest - 1, config, asked)}"
             )
     if passes > MAX_PASSES and source != EXAMPLE_FACTS:  # those are meant to be learned by heart
-        steps = int((train.steps - config.optimizer.schedule_start) * MAX_PASSES / passes)
-        fewer = f"train.steps={steps}" if steps else "smaller steps (train.num_microbatches, train.microbatch_size)"
+        left = int(MAX_PASSES * found.samples / share) - begun.samples
+        steps = left // (train.num_microbatches * train.microbatch_size)
+        if steps > 0:
+            fewer = f"train.steps={begun.updates + steps}"
+        elif begun.samples:
+            fewer = "an earlier checkpoint"
+        else:
+            fewer = "smaller steps (train.num_microbatches, train.microbatch_size)"
         lines.append(
             f"Warning: with {_passes(passes)}, the model may learn the data by heart. For at most {MAX_PASSES}, use "
             f"more data{', a lower weight' * (len(config.data.mix) > 1)} or {fewer}."
         )
     return lines
+
+
+def _length_advice(needed: int, config: RunConfig, asked: TrainConfig) -> str:
+    """Return what helps against cut rows, if the longest one needs this length."""
+    limit = longest_length(config)
+    if needed <= limit:
+        return f"Set train.seq_len={'' if asked.auto_seq_len else 'auto, or '}{needed} for all of them."
+    longer = f", and set train.seq_len={limit}" * (config.train.seq_len < limit)
+    return f"The model reads at most {limit:,} tokens: divide or shorten the longer conversations{longer}."
 
 
 def _size_line(found: DataDescription, seq_len: int) -> str:

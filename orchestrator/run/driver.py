@@ -406,7 +406,8 @@ class Driver:
     def _detach(self, config: RunConfig, code: int) -> None:
         """End this process without any cleanup: the participants and their Ray cluster need no driver."""
         if self._gateway is not None and self._gateway.proxy is not None:
-            self._say("Its API here ends with this command. `tessera generate --run` still asks it.")
+            still = " `tessera generate --run` still asks it." * (code == 0)  # otherwise its participants end, too
+            self._say(f"Its API here ends with this command.{still}")
         self._close_gateway()
         show_checkpoint(config, self.telemetry.events(), finished=False, console=self._console, continues=True)
         finish_output(self._console)

@@ -19,6 +19,7 @@ from orchestrator.data.fingerprint import difference
 from orchestrator.data.samples.source import describe
 from orchestrator.data.tokens.tokenised import chosen_tokenizer
 from orchestrator.data.tokens.tokenizer import ByteTokenizer
+from orchestrator.run.checkpoints.resume import earlier_progress, with_earlier_tokenizer
 from orchestrator.run.data_sizes import pair_lines, with_data_sizes
 from orchestrator.run.data_summary import beginning, data_lines
 from orchestrator.run.local.ray_job import job_run_id
@@ -78,7 +79,7 @@ def resolve_data(
         if console is not None:
             console.print(line, markup=False, highlight=False, soft_wrap=True)
 
-    config = pinned(config)
+    config = with_earlier_tokenizer(pinned(config))
     invited, asked = read_invited_data(config), config.train
     source = "the sources of data.mix" if config.data.mix else config.data.source
     on_build = cache(lambda: say(f"Tokenising {source}, once on this machine ..."))
@@ -100,7 +101,8 @@ def resolve_data(
     if found.has_given_ids and data.num_ids != ByteTokenizer.vocab_size:
         config = dataclasses.replace(config, data=data)
     config, token_lines = with_new_tokens(config)
-    lines = [*data_lines(found, config, asked), *pair_lines(config), *token_lines]
+    begun = earlier_progress(config, found.fingerprint)
+    lines = [*data_lines(found, config, asked, begun), *pair_lines(config), *token_lines]
     say("\n".join([f"{lines[0]} {beginning(found)}", *lines[1:]]))
     report_event(DataFound(tuple(lines)))
     for expected in (config.data.fingerprint, invited.fingerprint if invited else ""):

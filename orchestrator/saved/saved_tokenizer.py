@@ -81,7 +81,7 @@ def _candidates(store: Store, data: DataConfig) -> Iterator[Tokenizer]:
     earlier = list(itertools.takewhile(bool, (_files(store, number) for number in itertools.count(1))))
     for files in (_files(store, 0), *reversed(earlier)):
         try:
-            yield model_tokenizer(data.tokenizer, files.get).parse()
+            yield model_tokenizer(data.tokenizer, files.get).as_run_has_it(data.tokenizer_hash).parse()
         except DataError:
             continue  # the folder may have had any file of that name
     if data.tokenizer in ("bytes", "bpe"):

@@ -11,6 +11,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from sharding.pretrained.wrong_files import WrongFileError, read_small_file
+
+MAX_BYTES = 16 << 20
+
 
 @dataclass(frozen=True)
 class TraceLine:
@@ -25,7 +29,9 @@ class TraceLine:
 def read_trace(path: Path) -> list[TraceLine]:
     """Return the lines of a trace in order of time. Raises ValueError with the file and the line."""
     try:
-        rows = path.read_text(encoding="utf-8-sig").splitlines()
+        rows = read_small_file(path, MAX_BYTES).decode("utf-8-sig").splitlines()
+    except WrongFileError as error:
+        raise ValueError(f"The trace {path} {error}.") from None
     except (OSError, UnicodeDecodeError) as error:
         raise ValueError(f"The trace {path} cannot be read: {error}") from None
     lines: list[TraceLine] = []

@@ -7,10 +7,11 @@ import json
 import os
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 from sharding.pretrained.retries import RATE_LIMITED, response_of, retried
 
@@ -19,6 +20,9 @@ HUB_NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?", re.ASCII)
 COMMIT = re.compile(r"[0-9a-f]{40}")
 MAX_JSON_BYTES = 32 << 20
 """Of a config or an index of tensors. Those of real models have less than a tenth of it."""
+LISTING_S = 3.0
+_unanswered: set[Path] = set()
+"""The optional files that this process has asked for without a network. Each attempt takes half a minute."""
 
 
 class PretrainedError(ValueError):
@@ -58,7 +62,8 @@ def model_file(source: str, revision: str, name: str, *, required: bool = False)
 
     with explained(source, revision):
         known_missing = try_to_load_from_cache(source, name, revision=revision or None) is _CACHED_NO_EXIST
-        if known_missing and COMMIT.fullmatch(revision):
+        place = repository_folder(source) / revision / name
+        if COMMIT.fullmatch(revision) and (known_missing or (place in _unanswered and not required)):
             return None
         try:
             return Path(retried(partial(hf_hub_download, source, name, revision=revision or None)))
@@ -66,14 +71,46 @@ def model_file(source: str, revision: str, name: str, *, required: bool = False)
             is_cached = any(cached_file(source, revision, one) for one in (CONFIG, "tokenizer.json"))
             answer = error.__cause__  # a mirror's 404 lacks the code by which the Hub tells files from models
             if is_cached and isinstance(answer, errors.HfHubHTTPError) and answer.response.status_code == 404:
+                _mark_missing(source, revision, name)
                 return None
             has_weights = any(repository_folder(source).glob("*/*/*.safetensors"))
             is_offline = constants.HF_HUB_OFFLINE or (response_of(error) is None and has_weights)
             if required or not (known_missing or (is_offline and is_cached)):
                 raise
+            if not constants.HF_HUB_OFFLINE:
+                _unanswered.add(place)
         except errors.EntryNotFoundError:
             pass
     return None
+
+
+def _mark_missing(source: str, revision: str, name: str) -> None:
+    """Leave the mark in the cache that the Hub's client leaves after a 404 of the Hub itself."""
+    if (snapshot := _snapshot(source, revision)) is not None:
+        with suppress(OSError):  # the cache may be read-only
+            mark = repository_folder(source) / ".no_exist" / snapshot.name / name
+            mark.parent.mkdir(parents=True, exist_ok=True)
+            mark.touch()
+
+
+def _snapshot(source: str, revision: str) -> Path | None:
+    files = (cached_file(source, revision, one) for one in (CONFIG, "tokenizer.json"))
+    return next((one.parent for one in files if one is not None), None)
+
+
+def folder_names(source: str, revision: str, folder: str) -> list[str]:
+    """Return the names of the files in a folder of a model on the Hub, or without an answer those in the cache."""
+    from huggingface_hub import constants, get_session
+    from huggingface_hub.utils import build_hf_headers
+
+    snapshot = _snapshot(source, revision)
+    cached = sorted(path.name for path in snapshot.glob(f"{folder}/*")) if snapshot else []
+    url = f"{constants.ENDPOINT}/api/models/{source}/tree/{quote(revision or 'main', safe='')}/{folder}"
+    try:  # `list_repo_tree` would repeat the request for a minute
+        answer = get_session().get(url, headers=build_hf_headers(), timeout=LISTING_S)
+        return [one["path"].rpartition("/")[2] for one in answer.raise_for_status().json()]
+    except Exception:  # the client passes on the errors of several libraries, without a common one
+        return cached
 
 
 def cached_file(source: str, revision: str, name: str) -> Path | None:

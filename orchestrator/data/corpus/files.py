@@ -23,7 +23,10 @@ from orchestrator.data.corpus.selection import SHARD_FILE, SHARDS_MANIFEST, Sele
 from orchestrator.data.digest import RunningDigest
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Topic
+from sharding.pretrained.wrong_files import WrongFileError, read_small
 
+MAX_WHOLE = 128 << 20
+"""The bytes of a tokenizer.json at most. Those of large vocabularies have about 30 MB."""
 _SMALL_FILE = 2**16
 """Bytes up to which a file is read at once, which is ten times faster than through a stream."""
 
@@ -126,15 +129,17 @@ def selected_files(source: str, reading: Reading) -> Listing:
     return listing
 
 
-def read_whole(source: str) -> bytes:
-    """Return the content of one file, decompressed. Raises DataError when it cannot be read."""
+def read_whole(source: str, limit: int = MAX_WHOLE) -> bytes:
+    """Return the content of one file of text, decompressed. Raises DataError, also above `limit` bytes."""
     with readable(source):
         file_system, found = find_files(source)
         if len(found) != 1:
             raise DataError(f"'{source}' is no file.")
         with file_system.open(found[0].path, "rb", compression="infer") as stream:
-            content: bytes = stream.read()
-            return content
+            try:
+                return read_small(stream, limit, found[0].size or 0)
+            except WrongFileError as error:
+                raise DataError(f"'{source}' {error}.") from error
 
 
 @contextmanager

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
@@ -34,6 +35,7 @@ from orchestrator.data.notes import Notes, Topic
 USUAL_FIELDS = ("text", "content", "body", "document", "sentence", "story", "article", "review", "tweet", "code")
 """Names that people give to the field with the text."""
 _LIST_OF_OBJECTS = re.compile(r"\[\s*\{")
+_NUMBERING = re.compile(r"(?i)(.*_)?(id|idx|index|label)|unnamed.*")
 _SHOWN_NAMES = 12
 _KINDS = {bool: "true or false", int: "a number", float: "a number", list: "a list", dict: "an object", str: "a text"}
 
@@ -189,7 +191,12 @@ def no_field(place: str, field: str, names: Collection[Any], more: str = "") -> 
         )
     else:
         mend = f"set data.field{more}, or leave it out"
-        mend += " (data.field=A,B names a question and its answer)" * (len(listed) > 1)
+    is_numbered = any(_NUMBERING.fullmatch(name) for name in listed)
+    if len(names) == 2 and not is_numbered and all(str(name) in shown and "," not in str(name) for name in names):
+        both = shlex.quote("data.field=" + ",".join(map(str, names)))
+        mend = f"{mend.partition(', or name the fields')[0]} ({both} reads them as a question and its answer)"
+    elif len(listed) > 1 and not usual and "A,B" not in mend:
+        mend += " (data.field=A,B names a question and its answer)"
     return DataError(f"{place} has no text in the field '{field}'{known}; {mend}.")
 
 

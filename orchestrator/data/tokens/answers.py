@@ -22,6 +22,7 @@ from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes
 from orchestrator.data.tokens.chat_template import TemplateError
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
+from orchestrator.data.tokens.lost_pieces import mark_for
 from orchestrator.data.tokens.writing import ConversationWriter
 
 Spans = dict[int, tuple[int, int]]
@@ -105,8 +106,9 @@ class ConversationEncoder:
         """Take the `{% generation %}` blocks, if there is one for each turn of the assistant."""
         if not self._has_marks:
             return None
-        marked = self._writer.render(conversation, around_generation=(_OPEN, _OPEN))
-        pieces, numbers = marked.split(_OPEN), _assistant_turns(conversation)
+        mark = _opening(text)
+        pieces = self._writer.render(conversation, around_generation=(mark, mark)).split(mark)
+        numbers = _assistant_turns(conversation)
         if "".join(pieces) != text or len(pieces) != 2 * len(numbers) + 1:
             return None
         edges = np.cumsum([len(piece) for piece in pieces]).tolist()
@@ -120,9 +122,10 @@ class ConversationEncoder:
     def _by_placeholders(self, conversation: Conversation, text: str) -> Spans | None:
         """See the module's description."""
         messages = list(conversation.messages)
+        mark = _opening(text)
         for number in _assistant_turns(conversation):
-            messages[number] = _placeholder("assistant", number)
-        first, *rest = _PLACEHOLDER.split(self._writer.render(conversation, messages))
+            messages[number] = _placeholder("assistant", number, mark)
+        first, *rest = re.split(f"{mark}([0-9]+){_CLOSE}", self._writer.render(conversation, messages))
         before = self._without_lead(first)
         if not text.startswith(before):
             return None
@@ -181,8 +184,10 @@ class ConversationEncoder:
 def _counted(spans: Sequence[tuple[int, int]], tokens: list[int], offsets: list[tuple[int, int]]) -> Int32:
     ids, (starts, ends) = np.array(tokens, np.int32), np.array(offsets, np.int64).reshape(-1, 2).T
     counts = np.zeros(len(ids), np.bool_)
-    for start, end in spans:
-        counts |= (ends > start) & (starts < end)
+    if spans:
+        firsts, lasts = np.array(sorted(spans), np.int64).T
+        begun = firsts.searchsorted(ends)  # the spans that begin before a token ends
+        counts = (begun > 0) & (np.maximum.accumulate(lasts)[begun - 1] > starts)
     counts[:1] = False  # nothing predicts the first token
     return np.where(counts, ids, ~ids)
 
@@ -195,5 +200,10 @@ def _assistant_turns(conversation: Conversation) -> list[int]:
     return [number for number, turn in enumerate(conversation.messages) if turn["role"] == "assistant"]
 
 
-def _placeholder(role: str, number: int) -> dict[str, str]:
-    return {"role": role, "content": f"{_OPEN}{number}{_CLOSE}"}
+def _opening(text: str) -> str:
+    """Return the beginning of a mark that this text does not have."""
+    return _OPEN + mark_for(text) if _OPEN in text else _OPEN
+
+
+def _placeholder(role: str, number: int, opening: str = _OPEN) -> dict[str, str]:
+    return {"role": role, "content": f"{opening}{number}{_CLOSE}"}

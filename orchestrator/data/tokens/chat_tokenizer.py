@@ -10,6 +10,7 @@ from typing import Any
 from orchestrator.data.tokens.chat_template import ChatTemplate, Message, TemplateError
 from orchestrator.data.tokens.tokenizer import (
     DEFINITION_FILE,
+    FURTHER_TEMPLATES,
     SETTINGS_FILE,
     TOOL_TEMPLATE,
     SubwordTokenizer,
@@ -116,7 +117,10 @@ class ChatTokenizer:
                 one.pop("id"): one for one in json.loads(self._subwords.dump()).get("added_tokens") or ()
             },
         }
+        further = dict(settings.pop(FURTHER_TEMPLATES, {}))
         if for_tools := settings.pop(TOOL_TEMPLATE, ""):
-            named = {"default": self._template_source, "tool_use": for_tools}
+            further["tool_use"] = for_tools
+        if further:
+            named = {"default": self._template_source, **further}
             settings["chat_template"] = [{"name": name, "template": one} for name, one in named.items()]
         return {DEFINITION_FILE: self._subwords.dump(), SETTINGS_FILE: json.dumps(settings, indent=2) + "\n"}

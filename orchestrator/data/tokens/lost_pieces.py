@@ -6,6 +6,7 @@ written once more with a number of its own inside each piece. Trimming and escap
 
 from __future__ import annotations
 
+import hashlib
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
@@ -21,7 +22,9 @@ _TAG = re.compile(r"(</?[^<>\s]{1,40}>)")
 """Templates cut texts at tags such as </think>, so what is between two tags is a piece."""
 _FIRST_WORD = re.compile(r"(?<![/\w])\w+|\S(?=\s*\Z)")
 _WORD = re.compile(r"[a-z0-9]+")
-_MARK = re.compile(r"90817(\d{7})")
+_NUMBER_DIGITS = 7
+_ESCAPED = 12
+"""So many characters may stand for one."""
 
 
 @dataclass(frozen=True)
@@ -39,6 +42,7 @@ def lost_pieces(
 ) -> tuple[list[Piece], list[Piece]]:
     """Return the pieces that `write` has dropped or cut when it made this text, and those that it has kept."""
     pieces: list[Piece] = []
+    mark = mark_for(text)
 
     def marked(value: Any, kind: str, turn: int) -> Any:
         if isinstance(value, Mapping):
@@ -51,7 +55,7 @@ def lost_pieces(
         thinks_until = parts.index("</think>") if kind == ANSWER and "</think>" in parts else 0
         for place in range(0, len(parts), 2):
             if word := _FIRST_WORD.search(part := parts[place]):
-                parts[place] = f"{part[: word.end()]}90817{len(pieces):07}{part[word.end() :]}"
+                parts[place] = f"{part[: word.end()]}{mark}{len(pieces):0{_NUMBER_DIGITS}}{part[word.end() :]}"
                 pieces.append(Piece(REASONING if place < thinks_until else kind, turn, part.strip()))
         return "".join(parts)
 
@@ -71,12 +75,36 @@ def lost_pieces(
         turns.append(turn)
     tools = [with_marks(one, ("name", "description"), "descriptions of tools", -1) for one in conversation.tools or ()]
     try:
-        found = set(map(int, _MARK.findall(write(replace(conversation, messages=turns, tools=tools or None)))))
+        places = _places(write(replace(conversation, messages=turns, tools=tools or None)), mark)
     except TemplateError:  # it looks closely at a name, so only the search below is possible
-        found = set(range(len(pieces)))
-    is_kept = [number in found and _is_in(piece.text, text) for number, piece in enumerate(pieces)]
+        places = dict.fromkeys(range(len(pieces)), 0)
+    is_kept = [number in places and _is_near(piece.text, text, places[number]) for number, piece in enumerate(pieces)]
     lost = [piece for piece, kept in zip(pieces, is_kept, strict=True) if not kept]
     return lost, [piece for piece, kept in zip(pieces, is_kept, strict=True) if kept]
+
+
+def mark_for(text: str) -> str:
+    """Return digits that a text cannot have, because they come from its hash. No text before them can shift them."""
+    hashed = hashlib.blake2b(text.encode("utf-8", "replace"), digest_size=6).digest()
+    return f"9{int.from_bytes(hashed):016o}"
+
+
+def _places(marked: str, mark: str) -> dict[int, int]:
+    """Return each number that follows the mark, with its place in the text without marks."""
+    first, *rest = marked.split(mark)
+    places = {}
+    place = len(first)
+    for part in rest:
+        if part[:_NUMBER_DIGITS].isdecimal():
+            places[int(part[:_NUMBER_DIGITS])] = place
+        place += len(part) - _NUMBER_DIGITS
+    return places
+
+
+def _is_near(piece: str, text: str, place: int) -> bool:
+    """Look where the piece should be first. A search of the whole text for each piece takes quadratic time."""
+    reach = _ESCAPED * len(piece)
+    return _is_in(piece, text[max(0, place - reach) : place + reach]) or _is_in(piece, text)
 
 
 def _is_in(piece: str, text: str) -> bool:

@@ -6,8 +6,10 @@ import io
 import json
 import os
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import product
 from typing import Any
 
 import tokenizers
@@ -15,22 +17,29 @@ import tokenizers
 from checkpoint.storage.urls import local_path, open_place
 from orchestrator.data.config import TEMPLATE_ENDINGS, is_hub_name
 from orchestrator.data.corpus.encodings import as_utf8
-from orchestrator.data.corpus.files import read_whole, readable
+from orchestrator.data.corpus.files import MAX_WHOLE, read_whole, readable
 from orchestrator.data.corpus.formats import check_pointer
 from orchestrator.data.digest import digest
 from orchestrator.data.errors import DataError
 from orchestrator.data.tokens.tokenizer import (
     DEFINITION_FILE,
+    FURTHER_TEMPLATES,
     SETTINGS_FILE,
     TOOL_TEMPLATE,
     SubwordTokenizer,
     fingerprint_of,
 )
-from sharding.pretrained.hub import CONFIG, PretrainedError, model_file
+from sharding.pretrained.hub import CONFIG, MAX_JSON_BYTES, PretrainedError, folder_names, model_file
+from sharding.pretrained.wrong_files import WrongFileError, read_small_file
 
 ReadFile = Callable[[str], bytes | None]
 """Name of a model's file -> its content, or None if the model lacks it."""
 
+MAX_TEMPLATE = 1 << 20
+"""Bytes. The longest templates of real models have about 30 kB."""
+_TEMPLATE_FOLDER = "additional_chat_templates"
+_NAMED_TOKENS = tuple(f"{kind}_token" for kind in ("bos", "eos", "unk", "sep", "pad", "cls", "mask"))
+"""In the order in which transformers adds them."""
 _KEPT_SETTINGS = ("model_max_length", "clean_up_tokenization_spaces", "padding_side", TOOL_TEMPLATE)
 _HAS_MODEL = re.compile(r'"model"\s*:\s*\{')
 _CONVERT = (
@@ -58,11 +67,13 @@ class TokenizerFiles:
     """The definition that earlier releases made of the same files, if it is another. Its ids mean the same."""
     templates: Mapping[str, str] = field(default_factory=dict)
     """All chat templates of the model, by name."""
+    with_fewer_tokens: str = ""
+    """The definition of the releases that added only the tokens which tokenizer_config.json lists, if it is another."""
 
     def as_run_has_it(self, fingerprint: str) -> TokenizerFiles:
         """Return the `former` tokenizer if it has this fingerprint, and else the present one."""
-        is_former = self.former and fingerprint and fingerprint_of(self.former) == fingerprint
-        return replace(self, definition=self.former) if is_former else self
+        earlier = (one for one in (self.former, self.with_fewer_tokens) if one and fingerprint)
+        return next((replace(self, definition=one) for one in earlier if fingerprint_of(one) == fingerprint), self)
 
     def identity(self) -> str:
         """Return a hash of the content."""
@@ -76,14 +87,16 @@ class TokenizerFiles:
 def read_tokenizer(source: str, revision: str = "") -> TokenizerFiles:
     """Read the files of a tokenizer, and no other file of its model. Raises DataError."""
     if is_hub_name(source):
-        return model_tokenizer(source, lambda name: _hub_file(source, revision, name))
-    if not source.lower().endswith(".json") and _is_model_folder(source):
-        return model_tokenizer(source, lambda name: _folder_file(source, name))
-    if (path := local_path(source)) is not None and os.path.isdir(path):
-        return model_tokenizer(source, lambda name: _folder_file(source, name))
+        further = partial(folder_names, source, revision, _TEMPLATE_FOLDER)
+        return model_tokenizer(source, partial(_hub_file, source, revision), further)
+    path = local_path(source)
+    if (not source.lower().endswith(".json") and _is_model_folder(source)) or (path and os.path.isdir(path)):
+        return model_tokenizer(source, partial(_folder_file, source), partial(_further_files, source))
     try:
         content = read_whole(source)
     except DataError as error:
+        if isinstance(error.__cause__, WrongFileError):
+            raise _no_definition(source, f"{error.__cause__}, ") from None
         raise DataError(
             f"data.tokenizer '{source}' is neither 'bytes' nor 'bpe' nor a tokenizer.json, a model's folder or "
             f"OWNER/MODEL of the Hub: {error}"
@@ -97,12 +110,22 @@ def _definition(source: str, content: bytes) -> str:
     text = _text(content)
     if _HAS_MODEL.search(text):
         return text
+    name = source.rpartition("/")[2].lower()
+    kind = next((kind for names, kind in _OTHER_FILES.items() if re.fullmatch(names, name)), "")
+    raise _no_definition(source, f"is {kind}")
+
+
+def _no_definition(source: str, what: str) -> DataError:
     folder, _, name = source.rpartition("/")
     mend = _CONVERT
     if folder and name != DEFINITION_FILE and _exists(folder, DEFINITION_FILE):
         mend = f"name its folder, which has one: data.tokenizer={folder}"
-    kind = next((kind for names, kind in _OTHER_FILES.items() if re.fullmatch(names, name.lower())), "")
-    raise DataError(f"data.tokenizer '{source}' is {kind}not a valid {DEFINITION_FILE}; {mend}.")
+    return DataError(f"data.tokenizer '{source}' {what}not a valid {DEFINITION_FILE}; {mend}.")
+
+
+def _limit(name: str) -> int:
+    """Return the bytes that a file of a model may have."""
+    return MAX_WHOLE if name == DEFINITION_FILE else MAX_JSON_BYTES if name.endswith(".json") else MAX_TEMPLATE
 
 
 def _hub_file(source: str, revision: str, name: str) -> bytes | None:
@@ -111,7 +134,10 @@ def _hub_file(source: str, revision: str, name: str) -> bytes | None:
     except PretrainedError as error:
         raise DataError(f"data.tokenizer: {error}") from error
     with readable(f"{name} of data.tokenizer '{source}'"):
-        return None if path is None else path.read_bytes()
+        try:
+            return None if path is None else read_small_file(path, _limit(name))
+        except WrongFileError as error:
+            raise DataError(f"{name} of data.tokenizer '{source}' {error}.") from None
 
 
 def _is_model_folder(source: str) -> bool:
@@ -127,11 +153,20 @@ def _exists(folder: str, name: str) -> bool:
 
 
 def _folder_file(folder: str, name: str) -> bytes | None:
-    return read_whole(f"{folder.rstrip('/')}/{name}") if _exists(folder, name) else None
+    return read_whole(f"{folder.rstrip('/')}/{name}", _limit(name)) if _exists(folder, name) else None
 
 
-def model_tokenizer(source: str, read: ReadFile) -> TokenizerFiles:
-    """Return the tokenizer of a model, from the several files that transformers reads. Raises DataError."""
+def _further_files(folder: str) -> list[str]:
+    with readable(f"data.tokenizer '{folder}'"):
+        files, path = open_place(f"{folder.rstrip('/')}/{_TEMPLATE_FOLDER}")
+        return [one.rpartition("/")[2] for one in files.ls(path, detail=False)] if files.isdir(path) else []
+
+
+def model_tokenizer(source: str, read: ReadFile, further: Callable[[], Sequence[str]] = tuple) -> TokenizerFiles:
+    """Return the tokenizer of a model, from the several files that transformers reads. Raises DataError.
+
+    `further` returns the names of the files in the model's folder of further templates.
+    """
     definition = read(DEFINITION_FILE)
     if definition is None:
         raise DataError(f"data.tokenizer '{source}' has no {DEFINITION_FILE}; {_CONVERT}.")
@@ -139,29 +174,73 @@ def model_tokenizer(source: str, read: ReadFile) -> TokenizerFiles:
     config = _json_object(source, SETTINGS_FILE, read)
     # Newer versions of transformers write `added_tokens_decoder`, and then ignore the older file.
     older = {} if "added_tokens_decoder" in config else _json_object(source, "special_tokens_map.json", read)
+    numbered = {} if "added_tokens_decoder" in config else _json_object(source, "added_tokens.json", read)
     settings = {key: config[key] for key in _KEPT_SETTINGS if key in config}
     settings |= _special_tokens(config | older)
-    templates = _templates(source, config, read)
+    templates = _templates(source, config, read, further)
     if template := templates.get("default", next(iter(templates.values())) if len(templates) == 1 else ""):
         settings["chat_template"] = template
     if templates.get("tool_use", template) != template:
         settings[TOOL_TEMPLATE] = templates["tool_use"]
+    if others := {name: one for name, one in templates.items() if name not in ("default", "tool_use")}:
+        settings[FURTHER_TEMPLATES] = others
     former = _as_its_class_splits(source, _text(definition), config, read)
     is_llama = str(config.get("tokenizer_class")).startswith("Llama")
-    own = _with_declared_tokens(former if is_llama else _text(definition), config)
-    return TokenizerFiles(source, own, settings, "" if own == former else former, templates)
+    plain = former if is_llama else _text(definition)
+    listed = _with_tokens(plain, _listed_tokens(config))
+    declared = _all_tokens(plain, config, older, numbered)
+    own = listed if declared == _listed_tokens(config) else _with_tokens(plain, declared)
+    return TokenizerFiles(source, own, settings, former * (own != former), templates, listed * (own != listed))
 
 
-def _with_declared_tokens(definition: str, config: dict[str, Any]) -> str:
-    """Return a tokenizer.json with the tokens that only tokenizer_config.json declares, as transformers adds them."""
+def _listed_tokens(config: Mapping[str, Any]) -> list[Any]:
+    """Return the tokens in the lists of tokenizer_config.json."""
+    lists = (config.get(key) for key in ("additional_special_tokens", "extra_special_tokens"))
+    names = (name for one in lists if isinstance(one, list) for name in one if isinstance(name, str))
+    return [*_by_id(config.get("added_tokens_decoder")), *({"content": name, "special": True} for name in names)]
+
+
+def _by_id(tokens: object) -> list[Any]:
+    numbered = tokens.items() if isinstance(tokens, dict) else ()
+    return [
+        one for _, one in sorted((pair for pair in numbered if str(pair[0]).isdecimal()), key=lambda pair: int(pair[0]))
+    ]
+
+
+def _all_tokens(definition: str, config: dict[str, Any], older: dict[str, Any], numbered: dict[str, Any]) -> list[Any]:
+    """Return the tokens that any file beside tokenizer.json names, in the order in which transformers adds them."""
+    both = config | older
+    extra = both.get("extra_special_tokens")
+    named = {key: both.get(key) for key in _NAMED_TOKENS} | {key: both[key] for key in both if key.endswith("_token")}
+    given = [*named.values(), *(extra.values() if isinstance(extra, dict) else ())]
+    # A word of the learned vocabulary has its id already, and documents are split as before.
+    given = [one for one in map(_as_special, given) if one and not _has_word(definition, one["content"])]
+    for key, file in product(("additional_special_tokens", "extra_special_tokens"), (config, older)):
+        given += filter(None, map(_as_special, file[key] if isinstance(file.get(key), list) else ()))
+    special = {one["content"] for one in given}
+    added = {
+        id: {"content": name, "special": name in special, "normalized": name not in special}
+        for name, id in numbered.items()
+        if isinstance(id, int)
+    }
+    return [*_by_id(config.get("added_tokens_decoder")), *_by_id(added), *given]
+
+
+def _as_special(token: object) -> dict[str, Any] | None:
+    """A token is given as text, or as an object with `content`."""
+    found = token if isinstance(token, dict) else {"content": token}
+    return found | {"special": True} if found.get("content") and isinstance(found["content"], str) else None
+
+
+def _has_word(definition: str, word: str) -> bool:
+    """Whether a tokenizer.json has a token. Searching for it in quotes is much quicker than parsing the file."""
+    return any(json.dumps(word, ensure_ascii=is_ascii) in definition for is_ascii in (False, True))
+
+
+def _with_tokens(definition: str, declared: list[Any]) -> str:
+    """Return a tokenizer.json with those of these tokens that it has not added yet."""
     flags = dict.fromkeys(("single_word", "lstrip", "rstrip", "normalized", "special"), False)
     try:
-        declared = [
-            one for _, one in sorted(config.get("added_tokens_decoder", {}).items(), key=lambda one: int(one[0]))
-        ]
-        for key in ("additional_special_tokens", "extra_special_tokens"):
-            names = config[key] if isinstance(config.get(key), list) else []
-            declared += [{"content": name, "special": True} for name in names if isinstance(name, str)]
         known = {one["content"] for one in json.loads(definition).get("added_tokens") or ()} if declared else set()
         new = [one for one in declared if one["content"] not in known]
         if not new:
@@ -192,7 +271,7 @@ def _read_template(source: str) -> dict[str, str]:
     problem, path = "it has none", local_path(source)
     try:
         if source.endswith(TEMPLATE_ENDINGS) or (path is not None and os.path.isfile(path)):
-            content = read_whole(source)
+            content = read_whole(source, MAX_JSON_BYTES if source.endswith(".json") else MAX_TEMPLATE)
             config = _json_object(source, "the file", lambda _: content) if source.endswith(".json") else {}
             files = {} if config else {"chat_template.jinja": content}
             found = _templates(source, config, files.get)
@@ -224,18 +303,22 @@ def _special_tokens(config: dict[str, Any]) -> dict[str, str]:
     return {key: text for key, text in texts.items() if text and isinstance(text, str)}
 
 
-def _templates(source: str, config: dict[str, Any], read: ReadFile) -> dict[str, str]:
+def _templates(
+    source: str, config: dict[str, Any], read: ReadFile, further: Callable[[], Sequence[str]] = tuple
+) -> dict[str, str]:
     """Return a model's chat templates by name. Files go before tokenizer_config.json."""
     if default := read("chat_template.jinja"):
-        files = {"default": default, "tool_use": read("additional_chat_templates/tool_use.jinja")}
-        return {name: _text(content).replace("\r\n", "\n") for name, content in files.items() if content}
+        names = sorted({"tool_use", *(name.removesuffix(".jinja") for name in further() if name.endswith(".jinja"))})
+        files = {name: read(f"{_TEMPLATE_FOLDER}/{name}.jinja") for name in names}
+        named = {"default": default} | {name: content for name, content in files.items() if content}
+        return {name: _text(content).replace("\r\n", "\n") for name, content in named.items()}
     found = config.get("chat_template") or {}
     if isinstance(found, list):
         found = {str(one.get("name")): one.get("template") for one in found if isinstance(one, dict)}
-    named = found if isinstance(found, dict) else {"default": found}
-    if not all(isinstance(one, str) for one in named.values()):
+    texts = found if isinstance(found, dict) else {"default": found}
+    if not all(isinstance(one, str) for one in texts.values()):
         raise DataError(f"{SETTINGS_FILE} of data.tokenizer '{source}' has a chat template that is no text; repair it.")
-    return named
+    return texts
 
 
 def _as_its_class_splits(source: str, definition: str, config: dict[str, Any], read: ReadFile) -> str:

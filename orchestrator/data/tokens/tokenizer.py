@@ -28,6 +28,8 @@ _LIKE_SEPARATORS = [
 """For a vocabulary without those: names of special tokens that end a text, the likelier ones first."""
 DEFINITION_FILE = "tokenizer.json"
 SETTINGS_FILE = "tokenizer_config.json"
+FURTHER_TEMPLATES = "further_chat_templates"
+"""The key of the settings that has a model's other templates by name. They are only kept for an export."""
 TOOL_TEMPLATE = "tool_use_template"
 """The key of a tokenizer's settings with the template for conversations that have tools."""
 

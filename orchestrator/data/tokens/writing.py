@@ -52,9 +52,8 @@ class ConversationWriter:
             remarks |= {(Topic.AS_TOKEN, name) for name in self._special.findall(turn["content"])}
         # Without its call, the rest of an answer would teach the model to announce something and then to stop.
         said = {piece.turn for piece in kept if piece.kind in (ANSWER, CALLS)}
-        said |= {one for one in given.answers if (own := plain.messages[one]["content"].strip()) and own in text} - {
-            piece.turn for piece in lost
-        }
+        unsure = set(given.answers) - said - {piece.turn for piece in lost}
+        said |= {one for one in unsure if (own := plain.messages[one]["content"].strip()) and own in text}
         said -= {piece.turn for piece in lost if piece.kind == CALLS}
         if not said.issuperset(given.answers):
             remarks.add((Topic.UNLEARNED, "that is empty, or whose text or call the template drops"))
@@ -86,12 +85,18 @@ class ConversationWriter:
                 for turn in form.messages
                 for call in turn.get("tool_calls", ())
             )
-            is_python = any(one and isinstance(one, dict) and repr(one) in text for one in arguments)
+            is_python = _has_any(text, {repr(one) for one in arguments if one and isinstance(one, dict)})
             if not is_python and all(piece.kind != CALLS for piece in lost):
                 return written[-1]
         if not written:
             raise DataError(f"{conversation.place}: {errors[0]}; repair the row or remove it.") from errors[0]
         return written[0]
+
+
+def _has_any(text: str, printed: set[str]) -> bool:
+    """Whether a text has one of these printed objects. Their few beginnings usually rule all of them out."""
+    present = {beginning for beginning in {one[:2] for one in printed} if beginning in text}
+    return any(one[:2] in present and one in text for one in printed)
 
 
 def _forms(conversation: Conversation) -> Iterator[Conversation]:

@@ -52,7 +52,8 @@ def show_checkpoint(
     commit = final_commit(config, events) if finished else last_commit
     problem = why_not_saved(events, commit)
     if config.mesh.hosted and not finished:  # snapshots have the steps after its last checkpoint
-        say_model(console, "The same command continues the training.")
+        again = "continues the training" if config.site.trains else "serves the model again"
+        say_model(console, f"The same command {again}.")
         return True
     if not has_store(config, events):
         say_model(console, _not_kept(config, events, "will not be" if continues else "was not"))

@@ -10,12 +10,15 @@ from checkpoint.storage.store import Store
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.data.digest import digest
+from orchestrator.data.fingerprint import was_validated_on
 from orchestrator.data.samples.kept import MAX_PASSAGES, Passage
 from orchestrator.data.samples.source import FirstSample, OpenTokens
+from orchestrator.output.shareable import shareable
 from orchestrator.saved.changed_settings import is_same_corpus, saved_settings
 
 MAX_BYTES = 1 << 20
 KEPT = "the held-out text of the checkpoint's run stays held out, and validation uses only that"
+SAME_VALIDATION = "validation goes on with the same data as before"
 NOT_CLEAN = (
     "validation is no longer clean: it may have text that was trained on before the checkpoint, so its loss may be "
     "too low"
@@ -36,6 +39,8 @@ def held_out_after(manifest: Manifest, config: RunConfig) -> str:
     before = str(saved_settings(manifest).get("checkpoint", {}).get("held_out") or "")
     if is_same_corpus(manifest, config):
         return before
+    if config.data.validation:
+        return ""
     if not config.site.starts_all:  # all must have the same setting, and one without the corpus cannot search
         return ""
     name = _file(str(manifest.data_position.get("fingerprint")), before)
@@ -47,6 +52,21 @@ def held_out_after(manifest: Manifest, config: RunConfig) -> str:
     except (FileNotFoundError, StoreError, ValueError, TypeError, LookupError):  # releases did not write it
         return ""
     return OpenTokens(config.data, config.train)().locate(wanted)
+
+
+def about_validation(manifest: Manifest, config: RunConfig, held_out: str) -> str:
+    """Return what a resume with other data means for the validation. `held_out` is from `held_out_after`."""
+    if held_out:
+        return KEPT
+    before = saved_settings(manifest)
+    if not (config.data.validation and before.get("data", {}).get("validation")):
+        return NOT_CLEAN
+    if config.data.source == NO_CORPUS or len(before["data"].get("mix") or ()) > 1:  # only the names can be compared
+        is_same = shareable(before["data"]["validation"]) == shareable(config.data.validation)
+        return SAME_VALIDATION if is_same else NOT_CLEAN
+    own = OpenTokens(config.data, config.train).corpora(lambda: None)[-1].record.fingerprint
+    fingerprint = str(manifest.data_position.get("fingerprint"))
+    return SAME_VALIDATION if was_validated_on(fingerprint, before["train"]["seq_len"], own) else NOT_CLEAN
 
 
 def _file(fingerprint: str, held_out: str) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 from collections.abc import Callable
 from functools import partial
@@ -14,7 +15,7 @@ from actors.run_events.driver import (
     RowsStayFrozen,
     SamplesSkipped,
 )
-from checkpoint.catalog import CheckpointState, checkpoint_ids, inspect, next_timeline
+from checkpoint.catalog import CatalogEntry, CheckpointState, checkpoint_ids, inspect, next_timeline
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.errors import CheckpointError, StoreError
 from checkpoint.format.manifest import Manifest
@@ -24,8 +25,11 @@ from checkpoint.storage.claim_lease import has_run_out
 from checkpoint.storage.run_claims import RunClaim, is_own, read_claims
 from checkpoint.storage.store import Store
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.run.checkpoints.calibration import with_calibration
-from orchestrator.run.checkpoints.held_out import KEPT, NOT_CLEAN, held_out_after
+from orchestrator.data.tokens.tokenised import chosen_tokenizer
+from orchestrator.data.tokens.tokenizer import fingerprint_of
+from orchestrator.run.checkpoints.calibration import saved_run, with_calibration
+from orchestrator.run.checkpoints.held_out import about_validation, held_out_after
+from orchestrator.run.checkpoints.progress import Progress
 from orchestrator.run.checkpoints.scoring import with_scoring
 from orchestrator.saved.best import best_checkpoint, resumed_best
 from orchestrator.saved.changed_settings import (
@@ -135,18 +139,7 @@ def _begins_here(settings: CheckpointConfig) -> bool:
 def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: frozenset[CheckpointId]) -> RunConfig:
     """Return the config with the checkpoint to resume from, the first sample after it, and the codec's calibration."""
     settings = config.checkpoint
-    try:
-        store = Store.open(settings.resume)
-        if settings.resume_commit is None:
-            runs, user = StoredRuns(store), partial(owner_of, config)
-            manifest, unusable = runs.newest(user, skip, "checkpoint.resume_commit=")
-            if not config.site.trains:
-                manifest, lacking = best_checkpoint(store, manifest, partial(runs.doubt, user=user), skip)
-                unusable += lacking
-        else:
-            manifest, unusable = choose_checkpoint(store, settings, skip)
-    except ValueError as error:
-        raise ConfigError(f"checkpoint.resume={settings.resume}: {error}") from None
+    manifest, unusable = _chosen(config, skip)
     config = with_scoring(with_calibration(config, manifest), manifest, report_event)
     config = _with_saved_tokens(config, manifest, report_event)
     updates = config.codec_steps.updates_before(manifest.id.commit)
@@ -159,7 +152,7 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
     held_out = held_out_after(manifest, config)
     if not is_same_corpus(manifest, config):  # that is the last change
         changes[-1] = dataclasses.replace(
-            changes[-1], meaning=f"{changes[-1].meaning}; {KEPT if held_out else NOT_CLEAN}"
+            changes[-1], meaning=f"{changes[-1].meaning}; {about_validation(manifest, config, held_out)}"
         )
     for found in unusable:
         report_event(CheckpointSkipped(found.id.folder, found.problems[0] if found.problems else found.state.value))
@@ -178,6 +171,51 @@ def _resume(config: RunConfig, report_event: Callable[[RunEvent], None], skip: f
         resumed_best=resumed_best(manifest, config),
     )
     return with_trustees(dataclasses.replace(config, checkpoint=settings), manifest)
+
+
+def _chosen(config: RunConfig, skip: frozenset[CheckpointId]) -> tuple[Manifest, list[CatalogEntry]]:
+    """Return the checkpoint to resume from, and the newer ones that cannot be used. Raises ConfigError."""
+    settings = config.checkpoint
+    try:
+        store = Store.open(settings.resume)
+        if settings.resume_commit is not None:
+            return choose_checkpoint(store, settings, skip)
+        runs = StoredRuns(store)
+        user = partial(owner_of, config)
+        manifest, unusable = runs.newest(user, skip, "checkpoint.resume_commit=")
+        if not config.site.trains:
+            manifest, lacking = best_checkpoint(store, manifest, partial(runs.doubt, user=user), skip)
+            unusable += lacking
+        return manifest, unusable
+    except ValueError as error:
+        raise ConfigError(f"checkpoint.resume={settings.resume}: {error}") from None
+
+
+def earlier_progress(config: RunConfig, fingerprint: str) -> Progress:
+    """Return what the checkpoint of a run has behind it, if the run's data have this fingerprint."""
+    if not (config.checkpoint.resume and config.site.chooses_start):
+        return Progress()
+    try:
+        manifest, _ = _chosen(config, frozenset())
+        updates = saved_run(manifest).codec_steps.updates_before(manifest.id.commit)
+    except (ValueError, KeyError):  # the store may be new; otherwise, choosing the checkpoint says what is wrong
+        return Progress()
+    data = dataclasses.replace(config.data, fingerprint=fingerprint)
+    skipped = config.checkpoint.skip_steps * samples_per_step(vars(config.train))
+    return Progress(updates, next_sample(manifest, dataclasses.replace(config, data=data)) + skipped)
+
+
+def with_earlier_tokenizer(config: RunConfig) -> RunConfig:
+    """Let a run go on without the tokens of side files if it has begun so. Its model has no rows for them."""
+    data = config.data
+    if not (config.checkpoint.resume and config.site.chooses_start) or data.tokenizer in ("bytes", "bpe"):
+        return config
+    with contextlib.suppress(ValueError, KeyError):  # reading the data, or choosing the checkpoint, says what is wrong
+        if not data.tokenizer_hash and (earlier := chosen_tokenizer(data).with_fewer_tokens):
+            saved = saved_settings(_chosen(config, frozenset())[0])["data"]["tokenizer_hash"]
+            if saved == fingerprint_of(earlier):
+                return dataclasses.replace(config, data=dataclasses.replace(data, tokenizer_hash=saved))
+    return config
 
 
 def _with_saved_tokens(config: RunConfig, manifest: Manifest, report_event: Callable[[RunEvent], None]) -> RunConfig:

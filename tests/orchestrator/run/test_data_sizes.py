@@ -15,11 +15,14 @@ from checkpoint.format.names import CheckpointId
 from orchestrator.cli.main import main
 from orchestrator.config.loading import as_yaml, config_hash, load
 from orchestrator.data.samples.source import OpenTokens
-from orchestrator.data.tokens import tokenised
+from orchestrator.data.tokens import model_tokenizer, tokenised
+from orchestrator.export.saved_model import open_saved_model
+from orchestrator.run.checkpoints.held_out import NOT_CLEAN, SAME_VALIDATION
+from orchestrator.run.data_sizes import with_data_sizes
 from orchestrator.run.participants.invitations import write_invitation
 from orchestrator.run.resolve import resolve_config
 from orchestrator.saved.changed_settings import changed_settings
-from tests.integration.tuning import SETTINGS, resolved, write_base
+from tests.integration.tuning import SETTINGS, resolved, trained, write_base
 from tests.orchestrator.data.chat.models import smollm
 
 pytestmark = pytest.mark.slow
@@ -110,3 +113,62 @@ def test_a_checkpoint_of_smollm2_from_an_earlier_release_resumes(answer, changes
     assert now.data.tokenizer_hash != before.data.tokenizer_hash
     said = [one.sentence for one in found if isinstance(one, SettingChanged)]
     assert all(name in sentence for name, sentence in zip(changes, said, strict=True)), said
+
+
+def resumed(*settings):
+    """Return the config, and all that the start says."""
+    config = resolved("checkpoint.resume=kept", "checkpoint.url=kept", *settings, events=(events := []))
+    changes = (one.sentence for one in events if isinstance(one, SettingChanged))
+    return config, " ".join([*events[0].lines, *changes])
+
+
+def test_epochs_and_passes_after_a_resume_are_those_of_the_present_data():
+    write("held.jsonl", ["Paris", "Rome"])
+    write("rows.jsonl", ["z" * number for number in range(1, 21)])
+    trained(resolved("checkpoint.url=kept", validation := "data.validation=held.jsonl"))  # 4 steps of 8 rows
+    write("b.jsonl", [str(number) for number in range(48)])
+    config, said = resumed("data.source=b.jsonl", "train.epochs=1", validation)
+    assert config.train.steps == 4 + 6 and "makes 1 pass " in said and "6 steps after the 4" in said
+    assert SAME_VALIDATION in said
+    assert "makes 0.5 passes" in resumed("data.source=b.jsonl", "train.steps=7", validation)[1]
+    assert "train.steps=28." in resumed("data.source=b.jsonl", "train.steps=99", validation)[1]
+    assert resumed("train.epochs=2", "train.num_microbatches=1", validation)[0].train.steps == 4 + (40 - 32) // 4
+    trained(config)
+    assert resumed("data.source=b.jsonl", "train.epochs=2", validation)[0].train.steps == 4 + 12
+    write("held.jsonl", ["1", "2"])
+    assert NOT_CLEAN in resumed("train.steps=20", validation)[1]
+
+
+def test_a_run_that_has_begun_without_a_token_of_a_side_file_resumes_and_opens(monkeypatch):
+    settings = Path("base/tokenizer_config.json")
+    settings.write_text(json.dumps(json.loads(settings.read_text()) | {"pad_token": "<late>"}))
+    with monkeypatch.context() as release:
+        release.setattr(model_tokenizer, "_all_tokens", lambda *_: [])
+        trained(before := resolved("checkpoint.url=kept"))
+    assert resolved().data.tokenizer_hash != before.data.tokenizer_hash
+    assert resumed("train.steps=6")[0].data.fingerprint == before.data.fingerprint
+    Path("base").rename("moved")
+    assert open_saved_model("kept").tokenizer.tokenizer.fingerprint == before.data.tokenizer_hash
+
+
+def test_the_advice_on_cut_rows_can_be_followed():
+    write("rows.jsonl", ["a", "b", "z" * 999])
+    config, _, said = started("train.seq_len=auto")
+    assert f"reads at most {config.model.max_positions:,} tokens" in said and "Set train.seq_len" not in said
+
+
+def test_auto_makes_room_for_packing_and_the_start_says_when_nothing_is_packed():
+    write("rows.jsonl", list("bdgjkmqvwxzBDGJKMVWX"))
+    alone = resolved("train.seq_len=auto").train.seq_len
+    config, source, _ = started("train.seq_len=auto", "data.packing=true")
+    assert source.description.packed_rows == source.description.train_windows // 2
+    said = started(f"train.seq_len={alone}", "data.packing=true")[2]
+    assert "data.packing has no effect" in said and f"train.seq_len={config.train.seq_len}," in said
+
+
+@pytest.mark.parametrize("name", ["finetune.yaml", "club.yaml"])
+def test_the_shipped_configs_pack(name):
+    smollm()
+    config = with_data_sizes(load(str(Path(__file__).parents[3] / "cluster_configs/runs" / name), []))
+    found = OpenTokens(config.data, config.train)().description
+    assert 0 < found.packed_rows <= found.train_windows // 2 + 1

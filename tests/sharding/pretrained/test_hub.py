@@ -9,8 +9,9 @@ import json
 import shutil
 from pathlib import Path
 
+import huggingface_hub
 import pytest
-from huggingface_hub import constants, file_download
+from huggingface_hub import constants, errors, file_download
 
 from actors.shards.stage_weights import StageWeights
 from benchmarks.testbed.hub import COMMIT
@@ -20,7 +21,7 @@ from orchestrator.run.pretrained_start import fetch_weights, pinned, start_lines
 from orchestrator.simulation.runtime.numpy_model import base_spec
 from sharding.model.stage import build_stage, whole_model
 from sharding.plan.partition import partition
-from sharding.pretrained.hub import PretrainedError
+from sharding.pretrained.hub import PretrainedError, model_file
 from sharding.pretrained.ranges import HubFile
 from tests.sharding.pretrained.models import model_config, save_model
 
@@ -176,3 +177,22 @@ def test_a_participant_says_which_files_it_downloads_and_nothing_if_it_has_them(
         assert [event.file for event in told] == sorted({name for name in hub if name.endswith(".safetensors")})
     assert 0 < len(told) < len(list(saved.glob("*.safetensors")))
     assert f"file 1 of {len(told)} for its stage" in told[0].sentence
+
+
+@pytest.mark.parametrize("is_answered", [True, False], ids=["a mirror's 404", "no network"])
+def test_a_file_that_a_commit_lacks_is_asked_for_once(server, monkeypatch, is_answered):
+    for name in ("config.json", next(name for name in server.files if name.endswith(".safetensors"))):
+        model_file("owner/tiny", COMMIT, name)
+    asked = []
+
+    def download(*given, **_):
+        asked.append(given)
+        answer = huggingface_hub.get_session().head(f"{server.url}/owner/tiny/resolve/main/absent")
+        cause = errors.HfHubHTTPError("Not found", response=answer) if is_answered else OSError()
+        raise errors.LocalEntryNotFoundError("It is not in the cache") from cause
+
+    monkeypatch.setattr(huggingface_hub, "hf_hub_download", download)
+    assert [model_file("owner/tiny", COMMIT, "chat_template.jinja") for _ in range(3)] == [None] * 3
+    assert len(asked) == 1
+    marked = huggingface_hub.try_to_load_from_cache("owner/tiny", "chat_template.jinja", revision=COMMIT)
+    assert (marked is huggingface_hub._CACHED_NO_EXIST) == is_answered, "only an answer holds for later commands"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.util
 import json
+import re
 from dataclasses import dataclass
 from itertools import groupby
 from pathlib import Path
@@ -21,6 +22,7 @@ from orchestrator.data.corpus.rows import documents_in
 from orchestrator.data.errors import DataError
 from orchestrator.data.notes import Notes
 from orchestrator.data.row_lines import row_lines
+from orchestrator.data.tokens import lost_pieces
 from orchestrator.data.tokens.answers import ConversationEncoder
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.model_tokenizer import read_tokenizer
@@ -346,3 +348,32 @@ def test_a_pair_is_two_conversations_of_which_only_the_last_answers_count(read, 
     found = read(row, field="chosen and rejected")
     assert found.learned == ["4<over>", "5<over>"]
     assert found.ids == read(*(chat(*HI, user("2+2?"), answer(one)) for one in "45")).ids
+
+
+# Data that look like the marks with which answers and losses are found
+
+
+@pytest.mark.parametrize("text", ["90817", "1290817", "908171", "Q90817 x", "\ufdd01\ufdd1", "a\ufdd0b"])
+@pytest.mark.parametrize("written", ["{{ m.content }}", "{% generation %}{{ m.content }}{% endgeneration %}"])
+def test_no_text_is_taken_for_an_internal_mark(read, text, written):
+    template = with_content("{% if m.role == 'assistant' %}" + written + "{% else %}{{ m.content }}{% endif %}")
+    found = read(chat(user(text), answer(text), user(text), answer("b")), template=template)
+    assert (found.learned, found.said) == ([f"{text}<over>", "b<over>"], "")
+
+
+def test_the_text_that_is_searched_grows_as_the_number_of_turns(read, monkeypatch):
+    searched = []
+    is_in = lost_pieces._is_in
+    monkeypatch.setattr(lost_pieces, "_is_in", lambda piece, text: searched.append(len(text)) or is_in(piece, text))
+    totals = []
+    for count in (50, 500):
+        read(chat(*(one(f"{number:03} é") for number in range(count) for one in (user, answer))))
+        totals.append(sum(searched) - sum(totals))
+    assert 0 < totals[1] <= 12 * totals[0]
+
+
+@pytest.mark.parametrize("names", ["Frage,Antwort", "Frage;content", "title,body"])
+def test_a_table_with_two_unknown_columns_is_told_how_to_name_question_and_answer(tmp_path, names):
+    (tmp_path / "rows.csv").write_text(f"{names}\n{re.sub('[A-Za-z]+', 'some words', names)}\n")
+    with pytest.raises(DataError, match=f"data.field={names.replace(';', ',')} .*question"):
+        open_tokenised(DataConfig(str(tmp_path / "rows.csv"), cache=str(tmp_path / "cache")))
