@@ -8,6 +8,7 @@ import shlex
 import subprocess
 import sys
 import time
+import unicodedata
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime
@@ -58,10 +59,13 @@ def start_in_background(run_id: str, name: str, console: Console) -> int:
 
 
 def service_unit(run_id: str) -> str:
-    """Return a systemd unit that runs this command after each start of the machine; on a Mac, launchd's file."""
+    """Return a systemd unit that runs this command after each start of the machine; on a Mac, launchd's file.
+
+    Raises ConfigError for a path that a unit cannot hold.
+    """
     if sys.platform == "darwin":
         return _launchd_agent(run_id)
-    command = shlex.join([sys.executable, *own_command(SERVICE)[1:]]).replace("%", "%%").replace("$", "$$")
+    command = " ".join([_unit_program(sys.executable), *map(_unit_word, own_command(SERVICE)[1:])])
     return f"""\
 [Unit]
 Description=Tessera takes part in run {run_id}
@@ -69,7 +73,7 @@ After=network-online.target
 
 [Service]
 ExecStart={command}
-WorkingDirectory={Path.cwd()}
+WorkingDirectory={_unit_folder(str(Path.cwd()))}
 # A service does not have your shell's variables, such as a bucket's key or HF_TOKEN. Write them into this file.
 EnvironmentFile=-%h/.config/tessera/environment
 # The participant finishes its work, and leaves, before its processes end.
@@ -82,6 +86,29 @@ SuccessExitStatus=130
 [Install]
 WantedBy=default.target
 """
+
+
+def _unit_word(word: str) -> str:
+    """Unlike a shell, systemd reads escapes, specifiers and variables within single quotes, too."""
+    escaped = (
+        one if one.isprintable() and one != "\\" else "".join(f"\\x{byte:02x}" for byte in os.fsencode(one))
+        for one in word
+    )
+    return shlex.quote("".join(escaped)).replace("%", "%%").replace("$", "$$")
+
+
+def _unit_program(path: str) -> str:
+    """systemd replaces no variables in the program's path, and refuses some characters there."""
+    if not path.isprintable() or any(one in path for one in ("\\", "'", '"', "${", "$$")):
+        raise ConfigError(f"systemd cannot start {path!r}: install Tessera in a folder with a plainer name.")
+    return shlex.quote(path).replace("%", "%%")
+
+
+def _unit_folder(path: str) -> str:
+    """This setting has neither quotes nor escapes. A slash protects a space or a backslash at its end."""
+    if any(unicodedata.category(one) in ("Cc", "Cs", "Cn") for one in path):
+        raise ConfigError(f"A systemd unit cannot name the folder {path!r}: rename it, or run this in another one.")
+    return path.replace("%", "%%") + "/" * path.endswith((" ", "\\"))
 
 
 def _launchd_agent(run_id: str) -> str:
