@@ -11,6 +11,7 @@ from typing import Annotated, Any, Literal
 from annotated_types import Interval
 
 from sharding.architecture import Architecture, LayerCosts, parse_architecture
+from sharding.length_switch import LengthSwitch, length_switch
 from sharding.overrides import apply_overrides
 
 FrozenType = Literal["model", "bf16", "int8", "nf4"]
@@ -128,6 +129,11 @@ class ModelConfig:
     def boundary_width(self) -> int:
         """The values of a token that travel between stages. A few architectures have several residual streams."""
         return self.generic.width if self.generic else self.hidden_size
+
+    @property
+    def length_switch(self) -> LengthSwitch | None:
+        """Where the model's positions begin to depend on the length of a text, if they do."""
+        return length_switch(self.generic.config) if self.generic else None
 
     @property
     def can_pack(self) -> bool:

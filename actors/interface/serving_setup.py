@@ -78,4 +78,5 @@ def serving_setup(run: ParticipantSections) -> ServingSetup:
         bits=row_bits(run),
         scores=score_rules(run),
         is_published=bool(run.serve.published),
+        switch_length=switch.length if (switch := run.model.length_switch) else 0,
     )

@@ -47,11 +47,18 @@ class ServingSetup:
     scores: ScoreRules = field(default_factory=ScoreRules)
     is_published: bool = False
     """Whether one checkpoint gives all answers, although the run trains."""
+    switch_length: int = 0
+    """Beyond so many tokens, the model's positions change with the length of the text. 0: they never do."""
 
     @property
     def copies_commits(self) -> bool:
         """Whether answers come from copies of the newest commits, which replicas make on demand."""
         return self.trains and not self.is_published
+
+    @property
+    def offered_context(self) -> int:
+        """The tokens that an entry accepts. Hops accept `max_context`, which entries of earlier releases ask for."""
+        return min(self.max_context, self.switch_length or self.max_context)
 
 
 @dataclass

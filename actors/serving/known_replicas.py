@@ -113,7 +113,7 @@ class KnownReplicas:
 
     def max_context(self) -> int:
         """Return the tokens of the longest text for which the model is made and some replica of each stage has room."""
-        most = self._context.setup.max_context
+        most = self._context.setup.offered_context
         stages = ([self.statuses[peer] for peer in peers if peer in self.statuses] for peers in self.candidates)
         return min(most, *(max((one.cache_tokens or most for one in stage), default=most) for stage in stages))
 

@@ -106,9 +106,12 @@ def _compare_lora(config: RunConfig, source: Path, outcome: Outcome) -> None:
 
     export_model(saved, folder / "merged")
     export_model(saved, folder / "adapter", adapter=True)
-    exported = plain.whole_model(folder / "merged"), plain.with_adapter(source, folder / "adapter")
+    adapted = plain.with_adapter(source, folder / "adapter")
+    error = relative_error(ours.module(IDS), plain.logits_of(adapted, IDS))
+    # Merging rounds otherwise than the adapter does, so the merged model is compared with peft's own merge.
+    merged = plain.logits_of(plain.whole_model(folder / "merged"), IDS)
     outcome.errors["export_error"] = max(
-        relative_error(ours.module(IDS), plain.logits_of(one, IDS)) for one in exported
+        error, relative_error(merged, plain.logits_of(adapted.merge_and_unload(), IDS))
     )
 
 

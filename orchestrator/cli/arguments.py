@@ -9,6 +9,7 @@ from typing import TypeAlias
 
 from orchestrator.cli.completion import SHELLS, complete_assignment, complete_run, complete_setting, complete_with
 from orchestrator.cli.overview import OverviewFormatter, grouped_help
+from orchestrator.cli.sampling_flags import add_sampling_flags
 from orchestrator.installation.versions import version_line
 
 Subcommands: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
@@ -709,11 +710,7 @@ def _add_generate(commands: Subcommands) -> None:
     generate.add_argument("--address", default="", help=ADDRESS_HELP)
     generate.add_argument("--prompt", default="", metavar="TEXT", help="text to continue, or a question; - reads stdin")
     generate.add_argument("--max-tokens", type=_above_zero(int), metavar="N", help="default: 256, within the context")
-    generate.add_argument("--temperature", type=float, default=0.7, metavar="T", help="0 is greedy (default: 0.7)")
-    generate.add_argument(
-        "--top-p", type=float, default=0.9, metavar="P", help="choose among the likeliest tokens (default: 0.9)"
-    )
-    generate.add_argument("--seed", type=int, metavar="N", help="repeat a text (default: another one each time)")
+    add_sampling_flags(generate)
     form = generate.add_mutually_exclusive_group()
     form.add_argument("--chat", action="store_true", help="use the chat template (default if it has or learned one)")
     form.add_argument("--raw", action="store_true", help="continue the prompt as it is")
@@ -758,7 +755,12 @@ def _add_eval(commands: Subcommands) -> None:
     add("--num-fewshot", type=int, metavar="N", help="solved examples before each question (default: the task's)")
     add("--apply-chat-template", action="store_true", help="ask the questions of tasks as a chat")
     add("--limit", type=_above_zero(int), metavar="N", help="only the first examples, conversations or windows")
-    add("--window", type=_above_zero(int), metavar="N", help="tokens of context (default: 2,048 in files, else all)")
+    add(
+        "--window",
+        type=_above_zero(int),
+        metavar="N",
+        help="tokens of context (default: 2,048 in plain text, else all)",
+    )
     add("--no-base", action="store_true", help="leave the base model out")
     add("--report", default="", metavar="FOLDER", help="the report that gets the results (default: the run's)")
     add("--json", action="store_true", help="print JSON")

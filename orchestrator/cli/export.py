@@ -12,6 +12,7 @@ from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeR
 
 from orchestrator.export.asking import Consent, RequestWritten
 from orchestrator.export.export import export_model
+from orchestrator.export.model_card import loader_of
 from orchestrator.export.new_folder import check_folder, local_folder
 from orchestrator.export.saved_model import SavedModel, with_saved_model
 from orchestrator.export.text_stream import without_control_codes
@@ -48,7 +49,13 @@ def export_command(options: argparse.Namespace, console: Console) -> int:
             say(f"Of the base model's files, it leaves out {', '.join(written.left_out)}.")
         if saved.model.pretrained and saved.base is None:
             say("The base model was not found, so its licence and its settings are left out. --base names its folder.")
-        loader = "peft.AutoPeftModelForCausalLM" if options.adapter else "transformers.AutoModelForCausalLM"
+        if saved.model.frozen in ("int8", "nf4") and not saved.model.published_4bit:
+            result = "It is merged into" if not options.adapter else "The line below puts it on"
+            say(
+                f"The adapter was trained on weights in {saved.model.frozen}. {result} the original ones, so the loss "
+                "differs a little from that of the validation. `tessera eval` on the folder measures it."
+            )
+        loader = f"{'peft' if options.adapter else 'transformers'}.{loader_of(saved.model, adapter=options.adapter)}"
         trust = ", trust_remote_code=True" if saved.boundaries else ""
         say(f"Load it with {loader}.from_pretrained({str(folder)!r}{trust})")
         consent.finish(("adapter" if options.adapter else "model") if saved.model.lora_rank else "")

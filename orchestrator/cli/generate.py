@@ -8,17 +8,19 @@ from collections.abc import Iterator
 
 from rich.console import Console
 
+from orchestrator.cli.sampling_flags import given_sampling
 from orchestrator.export.generation import TextModel, load_model, load_pretrained
 from orchestrator.export.saved_model import SavedModel, with_saved_model
 from orchestrator.export.text_stream import text_pieces, without_control_codes
 from orchestrator.output.standard_streams import has_reader, standard_input
 from orchestrator.serving.served_config import is_model
 from sharding.model.sampling import Sampling
+from sharding.pretrained.adapters import is_adapter_source
 
 
 def generate_command(options: argparse.Namespace, console: Console) -> int:
     """Stream the text that follows the prompt. Raises ValueError."""
-    sampling = Sampling(options.temperature, options.top_p, options.seed)
+    sampling = Sampling(**given_sampling(options))
     if options.raw and options.system:
         raise ValueError("A system message needs the chat template. Leave --raw or --system out.")
     prompt = standard_input() if options.prompt == "-" else options.prompt
@@ -70,11 +72,11 @@ def _say(line: str) -> None:
 def _load(options: argparse.Namespace) -> TextModel:
     source, frozen = options.checkpoints, getattr(options, "frozen", None)
     if is_model(source):
-        if options.commit is not None or options.base or options.before:
+        if options.commit is not None or options.before or (options.base and not is_adapter_source(source)):
             raise ValueError(
                 f"{source} is a model, and no folder of checkpoints. Leave --commit, --base, --before out."
             )
-        return load_pretrained(source, device=options.device, dtype=options.dtype, frozen=frozen)
+        return load_pretrained(source, device=options.device, dtype=options.dtype, frozen=frozen, base=options.base)
 
     def load(saved: SavedModel) -> TextModel:
         return load_model(saved, trained=not options.before, device=options.device, dtype=options.dtype, frozen=frozen)

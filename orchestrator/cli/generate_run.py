@@ -13,6 +13,7 @@ from typing import Any
 from rich.console import Console
 
 from actors.serving.requests import Finish, RefusedError, ServedModel
+from orchestrator.cli.sampling_flags import given_sampling
 from orchestrator.config.run_config import ConfigError
 from orchestrator.export.text_stream import without_control_codes
 from orchestrator.gateway.answers import pieces_of, requests_of
@@ -36,8 +37,7 @@ def generate_with_run(options: argparse.Namespace, console: Console) -> int:
         )
     if options.raw and options.system:
         raise ConfigError("A system message needs the chat template. Leave --raw or --system out.")
-    if not (0 <= options.temperature < float("inf") and 0 < options.top_p <= 1):
-        raise ConfigError("--temperature must be 0 or more, and --top-p above 0 and at most 1.")
+    given_sampling(options)  # a wrong value is refused before the run is searched
     prompt = standard_input() if options.prompt == "-" else options.prompt
     with connect(options.run, options.address) as run:
         if not (actors := list(run.actors().values())):
@@ -68,7 +68,7 @@ async def write_answer(
     chat = bool(options.chat or options.system or (vocabulary.is_chat and not options.raw))
     if chat and not prompt:
         raise ConfigError("This model answers a question: give one with --prompt, or let it write freely with --raw.")
-    common = {name: getattr(options, name) for name in ("temperature", "top_p", "seed", "max_tokens")}
+    common = given_sampling(options) | {"max_tokens": options.max_tokens}
     said = [("system", options.system)] * bool(options.system) + [("user", prompt)]
     turns = [Turn.model_construct(role=role, content=text) for role, text in said]
     body: Body = (

@@ -26,8 +26,9 @@ from orchestrator.output.evaluations import COLUMNS, Figure, add_figures, read_f
 from orchestrator.output.files import dump, write_atomic
 from orchestrator.telemetry.page.html import render_page
 
+OWN = "The model"
 FILE_WINDOW = 2048
-"""Tokens, unless the user says otherwise. Attention over a whole modern context would take very long."""
+"""Tokens of plain text, unless the user says otherwise. Attention over a whole modern context would take very long."""
 
 
 def eval_command(options: argparse.Namespace, console: Console) -> int:
@@ -71,7 +72,15 @@ def evaluate(target: Target, options: argparse.Namespace, console: Console) -> l
     # The stages need room for a window, the token that it predicts last, and one more that they choose.
     window = max(1, min(options.window or target.context, target.context - 2))
     in_files = min(window, options.window or FILE_WINDOW)
-    files = [FileLoss(source, options.field, target.tokenizer, in_files, options.limit) for source in options.file]
+    readable = max(1, target.longest_scored or target.context - 2)
+    whole = min(readable, options.window or readable)
+    why = f"--window {whole}" if whole < readable else f"the {readable:,} tokens that the model reads"
+    files = [FileLoss(one, options.field, target.tokenizer, in_files, options.limit, whole) for one in options.file]
+    for file in (file for file in files if file.cut):
+        _say(
+            f"Warning: {file.cut:,} of the conversations in {file.name} {'is' if file.cut == 1 else 'are'} longer than "
+            f"{why}, and cut. Answers after a cut are scored without what comes before it."
+        )
     for note in (note for file in files for note in file.notes):
         _say(note)
     if options.tasks:
@@ -87,11 +96,19 @@ def evaluate(target: Target, options: argparse.Namespace, console: Console) -> l
             def begin(texts: int) -> Advance:
                 return partial(bar.advance, bar.add_task("", total=texts))
 
-            with contextlib.redirect_stdout(sys.stderr):  # the harness prints, and --json must stay JSON
-                found = tasks.figures(HarnessModel(subject, target.tokenizer, window, begin)) if options.tasks else []
+            found = []
+            if options.tasks:
+                model = HarnessModel(subject, target.tokenizer, window, begin)
+                with contextlib.redirect_stdout(sys.stderr):  # the harness prints, and --json must stay JSON
+                    found = tasks.figures(model)
+                if model.cut and name == OWN:
+                    _say(
+                        f"Warning: {model.cut:,} of the {model.texts:,} texts of the tasks do not fit into {window:,} "
+                        "tokens with their answers, and have lost their beginning."
+                    )
             return [figure for file in files for figure in file.figures(subject, begin(file.samples))] + found
 
-    figures = [replace(figure, step=target.step) for figure in measure("The model", target.model())]
+    figures = [replace(figure, step=target.step) for figure in measure(OWN, target.model())]
     try:
         base = measure("The base model", target.base()) if target.base and not options.no_base else []
     except ValueError as error:  # the model's own figures may have taken hours

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 import tempfile
 from collections.abc import Iterator
 from itertools import islice
@@ -21,6 +22,21 @@ from orchestrator.output.evaluations import Figure
 from orchestrator.run.data_summary import reading_lines
 
 SAMPLES_AT_ONCE = 64
+_ADVICE = {
+    r"set train\.objective=dpo, or to learn only the first": "to score the first",
+    r"(?:set|name it in) data\.encoding[^.;,]*": "save it as UTF-8",
+    r"; data\.(?:split_at_marks|format)=[^.;)]*": "",
+    r"data\.source=?": "--file ",
+    r"data\.field=?": "--field ",
+    r"(--file|--field) (?=[ ,.;])": r"\1",
+}
+"""What a training would advise -> what this command, which takes no settings, says instead."""
+
+
+def _for_this_command(message: str) -> str:
+    for pattern, replacement in _ADVICE.items():
+        message = re.sub(pattern, replacement, message)
+    return message
 
 
 class FileLoss:
@@ -32,23 +48,31 @@ class FileLoss:
         tokenizer: of the model.
         window: the tokens that a window predicts.
         limit: only so many windows or conversations are scored.
+        whole: the same as `window` for conversations, whose answers need all that precedes them. 0: `window`.
 
     Raises DataError.
     """
 
-    def __init__(self, source: str, field: str, tokenizer: ChatTokenizer, window: int, limit: int | None) -> None:
-        self._name, self._window, self._limit = Path(source.partition("?")[0]).name, window, limit
+    def __init__(
+        self, source: str, field: str, tokenizer: ChatTokenizer, window: int, limit: int | None, whole: int = 0
+    ) -> None:
+        self.name = Path(source.partition("?")[0]).name
+        self._limit = limit
         with tempfile.TemporaryDirectory() as folder:
             for name, content in tokenizer.files().items():
                 (Path(folder) / name).write_text(content, encoding="utf-8")
             named = folder if tokenizer.tokenizer.dump() else "bytes"
+            known = tokenizer.tokenizer.fingerprint
             try:
-                self._corpus = open_ids(DataConfig(source=source, field=field, tokenizer=named))
+                self._corpus = open_ids(DataConfig(source=source, field=field, tokenizer=named, tokenizer_hash=known))
             except DataError as error:
-                raise DataError(str(error).replace("data.source", "--file").replace("data.field", "--field")) from None
+                raise DataError(_for_this_command(str(error))) from None
         if self._corpus.tokenizer_hash != tokenizer.tokenizer.fingerprint:
             raise DataError(f"--file '{source}' has the ids of another tokenizer than the model's.")
-        self.notes = reading_lines(self._corpus.notes, source, self._corpus.record.tokens)
+        self._window = window if self._corpus.index is None else whole or window
+        self.cut = 0
+        """The conversations of which an answer is scored without their beginning."""
+        self.notes = list(map(_for_this_command, reading_lines(self._corpus.notes, source, self._corpus.record.tokens)))
         """Sentences about what was left out or changed."""
         self.samples = sum(1 for _ in islice(self._samples(), limit))
         if not self.samples:
@@ -56,11 +80,16 @@ class FileLoss:
 
     def _samples(self) -> Iterator[Tokens]:
         """Yield ids up to the last one that counts. One that does not count is `~id`."""
-        corpus, start = self._corpus, 0
+        corpus = self._corpus
+        start = self.cut = 0
         for length in [corpus.record.tokens] if corpus.index is None else corpus.index[:, 0].tolist():
+            is_cut = False
             for first in range(start, start + length - 1, self._window):
                 sample = np.asarray(corpus.ids[first : min(first + self._window + 1, start + length)], np.int32)
                 if len(counted := np.flatnonzero(sample[1:] >= 0)):
+                    if corpus.index is not None and first > start and not is_cut:
+                        is_cut = True
+                        self.cut += 1
                     yield sample[: counted[-1] + 2]
             start += length
 
@@ -80,4 +109,4 @@ class FileLoss:
             "perplexity": math.exp(min(total / count, 700)),
             "token accuracy": right / count,
         }
-        return [Figure(self._name, metric, f"{count:,} tokens", value) for metric, value in values.items()]
+        return [Figure(self.name, metric, f"{count:,} tokens", value) for metric, value in values.items()]

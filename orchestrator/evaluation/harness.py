@@ -32,6 +32,9 @@ class HarnessModel(TemplateLM):  # type: ignore[misc]
     def __init__(self, subject: Subject, tokenizer: ChatTokenizer, window: int, begin: Begin) -> None:
         super().__init__()
         self._subject, self._tokenizer, self._window, self._begin = subject, tokenizer, window, begin
+        self.texts = 0
+        self.cut = 0
+        """Those of the texts so far that have lost their beginning."""
 
     @property
     def eot_token_id(self) -> int:
@@ -50,6 +53,11 @@ class HarnessModel(TemplateLM):  # type: ignore[misc]
         text = self._tokenizer.template.render(chat_history, add_generation_prompt=add_generation_prompt)
         return text if add_generation_prompt else "".join(text.rpartition(chat_history[-1]["content"].strip())[:2])
 
+    def _last(self, ids: list[int], room: int) -> list[int]:
+        self.texts += 1
+        self.cut += len(ids) > room
+        return ids[-room:]
+
     def _loglikelihood_tokens(self, requests: Sequence[Any], **_: object) -> list[tuple[float, bool]]:
         texts = []
         for _strings, context, continuation in requests:
@@ -57,7 +65,7 @@ class HarnessModel(TemplateLM):  # type: ignore[misc]
                 raise ValueError(
                     f"A choice of the task has more than the {self._window:,} tokens that the model reads."
                 )
-            ids = [*(context or [self.prefix_token_id]), *continuation][-self._window - 1 :]
+            ids = self._last([*(context or [self.prefix_token_id]), *continuation], self._window + 1)
             texts.append(Text(ids, len(ids) - len(continuation)))
         found = self._subject.score(texts, self._begin(len(texts)))
         return [(sum(one.logprob for one in scores), all(one.is_likeliest for one in scores)) for scores in found]
@@ -80,7 +88,8 @@ class HarnessModel(TemplateLM):  # type: ignore[misc]
             most = options.get("max_gen_toks") or options.get("max_new_tokens") or ANSWER_TOKENS
             if most >= self._window:
                 raise ValueError(f"The task asks for {most:,} tokens, and the model reads only {self._window:,}.")
-            ids, stops = self.tok_encode(context)[most - self._window :], options.get("until") or []
+            ids = self._last(self.tok_encode(context), self._window - most)
+            stops = options.get("until") or []
             stops = [stops] if isinstance(stops, str) else stops
             questions.append(Question(ids or [self.prefix_token_id], most, stops, self._tokenizer.decode))
         return self._subject.answer(questions, self._begin(len(questions)))

@@ -22,6 +22,8 @@ from orchestrator.gateway.vocabulary import Vocabulary
 from orchestrator.run.local.active_runs import find_report
 from orchestrator.run.run_connection import connect
 from orchestrator.serving.served_config import is_model
+from sharding.config import ModelConfig
+from sharding.pretrained.adapters import Adapter, is_adapter_source
 
 
 @dataclass(frozen=True)
@@ -35,6 +37,8 @@ class Target:
     step: int = 0
     report: Path | None = None
     """The folder of its run's report."""
+    longest_scored: int = 0
+    """The tokens that it can read for a score, if those are more than the stages would take."""
 
 
 def local_target(source: str, commit: int | None, base: str, **where: Any) -> Target:
@@ -44,10 +48,12 @@ def local_target(source: str, commit: int | None, base: str, **where: Any) -> Ta
     if is_model(source):
         if commit is not None:
             raise ValueError(f"{source} is a model, and no folder of checkpoints. Leave --commit out.")
-        model = load_pretrained(source, **where)
+        is_moved = bool(base) and is_adapter_source(source) and not Adapter(source).finds_base
+        model = load_pretrained(source, base=base * is_moved, **where)
         other = partial(_pretrained, base, model.tokenizer, **where) if base else None
         context = min(model.context, model.config.sliding_window or model.context)
-        return Target(lambda: LocalSubject(model), other, model.tokenizer, context)
+        longest = _longest_scored(model.config, model.context)
+        return Target(lambda: LocalSubject(model), other, model.tokenizer, context, longest_scored=longest)
     saved = open_saved_model(source, commit, base)
     run, context = saved.manifest.run, max(saved.model.max_positions, saved.seq_len)
     near = (
@@ -64,7 +70,13 @@ def local_target(source: str, commit: int | None, base: str, **where: Any) -> Ta
         min(context, saved.model.sliding_window or context),
         saved.manifest.id.commit,
         next((folder for folder in near if _reported(folder, "run_id") == run), None),
+        _longest_scored(saved.model, context),
     )
+
+
+def _longest_scored(model: ModelConfig, context: int) -> int:
+    """The own decoder scores with Mistral's sliding window. Qwen has one in only some of its layers."""
+    return context if model.family == "mistral" else min(context, model.sliding_window or context)
 
 
 def served_target(model: ServedModel, runner: asyncio.Runner, vocabulary: Vocabulary, grant: Grant | None) -> Target:

@@ -21,7 +21,7 @@ from orchestrator.data.tokens.tokenizer import DEFINITION_FILE, SETTINGS_FILE
 from orchestrator.export.base_model import GENERATION_CONFIG, base_file, is_from_hub
 from orchestrator.export.boundaries import MODULE, boundary_config, boundary_weights, modelling_file
 from orchestrator.export.carried_files import carried_files
-from orchestrator.export.model_card import model_card
+from orchestrator.export.model_card import loader_of, model_card
 from orchestrator.export.new_folder import ExportError, check_folder, new_folder
 from orchestrator.export.safetensors_files import write_shards, write_weights
 from orchestrator.export.saved_model import SavedModel
@@ -156,9 +156,12 @@ def _adapter_config(saved: SavedModel) -> dict[str, Any]:
             "The run has changed how the base model computes (codec, model.rope_… or model.norm_eps), which an adapter "
             "cannot say. Leave --adapter out."
         )
+    task: dict[str, Any] = {"task_type": "CAUSAL_LM"}
+    if (loader := loader_of(model, adapter=False)) != "AutoModelForCausalLM":  # peft has no task for such a class
+        task = {"task_type": None, "auto_mapping": {"base_model_class": loader, "parent_library": "transformers"}}
     return {
         "peft_type": "LORA",
-        "task_type": "CAUSAL_LM",
+        **task,
         "base_model_name_or_path": base.pretrained,
         "revision": base.revision or None,
         "r": model.lora_rank,

@@ -10,7 +10,7 @@ Legend: B batch of one, T new tokens, D hidden size.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, partial
 
@@ -19,6 +19,7 @@ import psutil
 import torch
 from torch import Tensor, nn
 
+from orchestrator.config.given import verbatim
 from orchestrator.config.loading import load
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.model_tokenizer import read_tokenizer
@@ -32,9 +33,9 @@ from orchestrator.saved.whole_download import download_model
 from orchestrator.telemetry.format.text import size
 from sharding.codecs.coefficients.filling import filling
 from sharding.config import FrozenType, ModelConfig
-from sharding.generation.batch import NOT_FINITE, SamplingRule, Score, seed_of
+from sharding.generation.batch import NOT_FINITE, Score, rule_for
 from sharding.generation.scores import read_score, score_table
-from sharding.generation.token_choice import choose_tokens
+from sharding.generation.token_choice import choose_tokens, penalize
 from sharding.inspection.settings import pretrained_settings, with_installed_transformers
 from sharding.model.interface import StageModule
 from sharding.model.kv_cache import KVCache, growing_attention
@@ -119,15 +120,22 @@ class TextModel:
                 f"The prompt has {len(ids):,} tokens, but the model attends only to {window:,}, and Tessera has no "
                 "sliding window: shorten it."
             )
-        cache, rule, cached = (
-            KVCache(),
-            SamplingRule(sampling.temperature, sampling.top_p, 0, seed_of(sampling.seed)),
-            0,
-        )
+        rule = rule_for(sampling)
+        if unknown := [token for token, _ in rule.bias if token >= self.config.vocab_size]:
+            raise ValueError(f"logit_bias has the token {unknown[0]}, which the model does not know.")
+        cache = KVCache()
+        cached = 0
         for _ in range(min(max_tokens, window + 1 - len(ids)) if window else max_tokens):
-            for first in range(cached, len(ids), PROMPT_PIECE):
-                logits_TV = self._logits(ids[: first + PROMPT_PIECE], first, cache)
-            cached, (token,) = len(ids), choose_tokens(logits_TV[-1:], [rule], [len(ids)])
+            if self._starts_anew(cached, len(ids)):
+                cache = KVCache()
+                logits_TV = self._head(self._whole_text(ids, cache)[-1:])
+            else:
+                for first in range(cached, len(ids), PROMPT_PIECE):
+                    logits_TV = self._logits(ids[: first + PROMPT_PIECE], first, cache)
+            cached = len(ids)
+            logits_1V = logits_TV[-1:].float()
+            penalize(logits_1V, [(0, rule, ids, len(prompt))] * rule.changes_logits)
+            (token,) = choose_tokens(logits_1V, [rule], [len(ids)])
             if token == NOT_FINITE:
                 raise ValueError("The model computes values that are not finite: its training had diverged.")
             if token in self.end_ids:
@@ -137,16 +145,43 @@ class TextModel:
 
     def scores(self, ids: Sequence[int], score_from: int) -> list[Score]:
         """Return how likely each token from this position on is. The position must be 1 or more."""
-        cache, before, scores = KVCache(), list(ids[:-1]), list[Score]()
+        cache = KVCache(self.config.sliding_window)
+        before = list(ids[:-1])
+        scores: list[Score] = []
+        x_TD = self._whole_text(before, cache) if self._starts_anew(0, len(before)) else None
         for first in range(0, len(before), PROMPT_PIECE):
-            logits_TV = self._logits(before[: first + PROMPT_PIECE], first, cache)
+            if x_TD is None:
+                logits_TV = self._logits(before[: first + PROMPT_PIECE], first, cache)
+            else:
+                logits_TV = self._head(x_TD[first : first + PROMPT_PIECE])
             if tokens := ids[max(first + 1, score_from) : first + 1 + PROMPT_PIECE]:
                 table = score_table(logits_TV[-len(tokens) :], torch.tensor(tokens, device=logits_TV.device), 0)
                 scores += [read_score(row, 0) for row in table.tolist()]
         return scores
 
+    def _starts_anew(self, cached: int, length: int) -> bool:
+        """Whether a text has to be computed in one pass, because its positions depend on its length.
+
+        As in transformers, a cache is rebuilt at the switch of LongRoPE, and kept where the change is gradual.
+        """
+        switch = self.config.length_switch
+        return switch is not None and cached <= switch.length < length and not (cached and switch.is_gradual)
+
+    def _whole_text(self, ids: list[int], cache: KVCache) -> Tensor:
+        """Return the head's input for all tokens of a text. Their logits together might not fit into memory."""
+        self._logits(ids[:1], 0, KVCache())  # gradual frequencies stay those of the longest text until a short one
+        return self._pass(self.module.hidden, ids, 0, cache)
+
     @torch.no_grad()
+    def _head(self, x_TD: Tensor) -> Tensor:
+        assert self.module.head is not None
+        return self.module.head.forward(x_TD)
+
     def _logits(self, ids: list[int], first: int, cache: KVCache) -> Tensor:
+        return self._pass(self.module, ids, first, cache)
+
+    @torch.no_grad()
+    def _pass(self, compute: Callable[[Tensor, KVCache], Tensor], ids: list[int], first: int, cache: KVCache) -> Tensor:
         """Compute the tokens from `first` on; the cache has those before."""
         device = next(self.module.parameters()).device
         recent = torch.tensor([ids[max(0, first - 3) :]], device=device)  # the first is not used, as in training
@@ -156,11 +191,10 @@ class TextModel:
         ]
         try:
             with growing_attention():
-                logits_BTV: Tensor = self.module(recent[:, first - len(ids) :], cache)
+                return compute(recent[:, first - len(ids) :], cache)[0]
         finally:
             for hook in hooks:
                 hook.remove()
-        return logits_BTV[0]
 
 
 def _replace_channels(kept: int, ids: Tensor, _block: nn.Module, _inputs: object, x_BTD: Tensor) -> Tensor:
@@ -193,16 +227,21 @@ def load_model(
         kept = {layer: one.kept for layer, one in saved.boundaries.items() if one.kept < one.width}
     else:
         config, kept = dataclasses.replace(saved.required_base(), lora_rank=0, trained_tokens=[]), {}
+    config = dataclasses.replace(config, adapter="", adapter_hash="")  # the checkpoint has newer values of it
     module = _build(config, saved if trained else None, device, dtype, frozen)
     return TextModel(module, config, saved.tokenizer, saved.end_ids, saved.is_chat, context, kept)
 
 
 def load_pretrained(
-    source: str, *, device: str = "cpu", dtype: str = "fp32", frozen: FrozenType | None = None
+    source: str, *, device: str = "cpu", dtype: str = "fp32", frozen: FrozenType | None = None, base: str = ""
 ) -> TextModel:
-    """Load a model in the format of transformers, from a folder or from the Hub. Raises ValueError."""
+    """Load a model in the format of transformers, from a folder or from the Hub. Raises ValueError.
+
+    If it is an adapter, `base` can say where the model is now that it belongs to.
+    """
     if is_adapter_source(source):
-        settings = load(layers=[{"model": {"pretrained": source}, "layout": {"stages": 1, "max_model_share": 1}}])
+        model = {"pretrained": base, "adapter": source} if base else {"pretrained": source}
+        settings = load(layers=[verbatim({"model": model, "layout": {"stages": 1, "max_model_share": 1}})])
         Adapter(source).check_fits(settings.model)
         return _pretrained(
             settings.model, ChatTokenizer(chosen_tokenizer(settings.data).parse()), device, dtype, frozen

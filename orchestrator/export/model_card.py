@@ -9,6 +9,7 @@ import yaml
 from orchestrator.export.base_model import base_name, is_from_hub
 from orchestrator.export.saved_model import SavedModel
 from orchestrator.telemetry.format.text import count, shorten
+from sharding.config import ModelConfig
 from sharding.plan.presets import adapted_matrices
 
 BOUNDARIES = (
@@ -55,8 +56,17 @@ def model_card(saved: SavedModel, parameters: int, dtype: str, *, adapter: bool)
     return "\n\n".join(parts) + "\n"
 
 
+def loader_of(model: ModelConfig, *, adapter: bool) -> str:
+    """Return the name of the class of peft or transformers that loads an export with the names that it has."""
+    config = model.generic.config if model.generic else {}
+    is_wrapped = "text_config" in config or "vision_config" in config
+    if is_wrapped and not any(str(name).endswith("ForCausalLM") for name in config.get("architectures") or ()):
+        return "AutoPeftModel" if adapter else "AutoModelForImageTextToText"
+    return "AutoPeftModelForCausalLM" if adapter else "AutoModelForCausalLM"
+
+
 def _usage(saved: SavedModel, adapter: bool) -> str:
-    kind = "AutoPeftModelForCausalLM" if adapter else "AutoModelForCausalLM"
+    kind = loader_of(saved.model, adapter=adapter)
     trust = ", trust_remote_code=True" if saved.boundaries else ""
     inputs = 'tokenizer("The", return_tensors="pt")'
     if saved.is_chat:

@@ -134,6 +134,7 @@ def _saved_model(found: Found, given_base: str, keys: KeySource) -> SavedModel:
     if base is not None and data.tokenizer == model.pretrained:
         data = dataclasses.replace(data, tokenizer=base.pretrained, tokenizer_revision=base.revision)
     tokenizer = load_tokenizer(found.store, data)
+    has_own_tokens = base is not None and data.tokenizer in (base.pretrained, model.adapter or base.pretrained)
     return SavedModel(
         found.store,
         found.url,
@@ -145,7 +146,7 @@ def _saved_model(found: Found, given_base: str, keys: KeySource) -> SavedModel:
         seq_len,
         tokenizer,
         tokenizer.has_own_template or had_conversations(found.store, data),
-        end_ids(base if base is not None and data.tokenizer == base.pretrained else None, tokenizer.stop_ids),
+        end_ids(base if has_own_tokens else None, tokenizer.stop_ids),
     )
 
 

@@ -30,7 +30,7 @@ from orchestrator.gateway.schemas import grammar_of, pushes_into_reasoning, with
 from orchestrator.gateway.tool_calls import ToolCall
 from orchestrator.gateway.vocabulary import Vocabulary
 from sharding.generation.batch import SEEDS as SEEDS
-from sharding.generation.batch import Score, seed_of
+from sharding.generation.batch import Score, rule_for
 
 COMPLETION_TOKENS, CHAT_TOKENS = 16, 1024
 """Of an answer, unless the client says. The first is OpenAI's."""
@@ -94,39 +94,27 @@ def requests_of(
         uses_cache=body.cache_prompt,
         cache_key=f"{key_hash}/{body.cache_salt}",
         max_drafts=body.max_drafts,
-        **_sampling(body, vocabulary, is_extended=state is None or state.is_extended),
     )
+    sampling = _with_defaults(body, vocabulary, is_extended=state is None or state.is_extended).sampling
     return [
         replace(
             common,
             prompt=tuple(prompt),
             max_tokens=min(limit, context - len(prompt)),
-            seed=seed_of(body.seed, number),
             score_from=0 if alternatives is None else 1 if echoes else len(prompt),
+            **vars(rule_for(sampling, number)),
         )
         for prompt in prompts
         for number in range(body.n)
     ]
 
 
-def _sampling(body: Body, vocabulary: Vocabulary, *, is_extended: bool) -> dict[str, Any]:
+def _with_defaults(body: Body, vocabulary: Vocabulary, *, is_extended: bool) -> Body:
     """A run of the previous level gets only those defaults of the model that it can follow."""
     known = (
         vocabulary.defaults.keys() if is_extended else vocabulary.defaults.keys() & {"temperature", "top_p", "top_k"}
     )
-    body = body.model_copy(update={name: vocabulary.defaults[name] for name in known - body.model_fields_set})
-    penalty = body.repetition_penalty if body.repeat_last_n else 1.0
-    return {
-        "temperature": body.temperature if body.top_p else 0.0,
-        "top_p": body.top_p or 1.0,
-        "top_k": max(0, body.top_k),
-        "min_p": body.min_p,
-        "frequency_penalty": body.frequency_penalty,
-        "presence_penalty": body.presence_penalty,
-        "repetition_penalty": penalty,
-        "repetition_window": 0 if penalty == 1 else max(0, body.repeat_last_n),
-        "bias": tuple((int(token), bias) for token, bias in body.logit_bias.items()),
-    }
+    return body.model_copy(update={name: vocabulary.defaults[name] for name in known - body.model_fields_set})
 
 
 def _prompts(body: Body, vocabulary: Vocabulary, context: int) -> list[list[int]]:

@@ -7,7 +7,7 @@ change the answer.
 from __future__ import annotations
 
 import json
-from typing import Annotated, Any, Literal, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Literal, NoReturn, TypeVar, get_type_hints
 
 from pydantic import (
     AfterValidator,
@@ -16,6 +16,7 @@ from pydantic import (
     ConfigDict,
     Field,
     ValidationError,
+    create_model,
     field_validator,
     model_validator,
 )
@@ -23,6 +24,7 @@ from pydantic import (
 from actors.serving.requests import MAX_ALTERNATIVES, MAX_BIASES, MAX_END_IDS
 from orchestrator.gateway.errors import ApiError
 from orchestrator.gateway.foreign_fields import as_sent, translated
+from sharding.sampling_options import MAX_BIAS, SamplingOptions
 
 MAX_CHOICES = 64
 """Answers to one request: prompts times `n`."""
@@ -86,33 +88,36 @@ class StructuredOutputs(_Fields):
         return self
 
 
-class Body(_Fields):
-    """The fields that both kinds of request have."""
+def _sampling_fields() -> dict[str, Any]:
+    hints = get_type_hints(SamplingOptions, include_extras=True)
+    return {name: (hints[name], default) for name, default in vars(SamplingOptions()).items()}
+
+
+if TYPE_CHECKING:
+    _Sampling = _Fields
+else:
+    _Sampling = create_model("_Sampling", __base__=_Fields, **_sampling_fields())
+
+
+class Body(_Sampling, BaseModel):
+    """The fields that both kinds of request have. Two of `SamplingOptions` get the limits of OpenAI here."""
 
     model: str = ""
     max_tokens: Annotated[Integer, Field(ge=1)] | None = None
     max_completion_tokens: Annotated[Integer, Field(ge=1)] | None = None
     temperature: Annotated[float, Field(ge=0, le=2)] = 1.0
-    top_p: Annotated[float, Field(ge=0, le=1)] = 1.0
-    seed: Integer | None = None
     n: Annotated[Integer, Field(ge=1, le=MAX_CHOICES)] = 1
     stop: Annotated[list[Annotated[str, Field(max_length=MAX_STOP_CHARACTERS)]], Field(max_length=MAX_STOPS)] = []
     stream: bool = False
     stream_options: StreamOptions = StreamOptions()
-    frequency_penalty: Annotated[float, Field(ge=-2, le=2)] = 0.0
-    presence_penalty: Annotated[float, Field(ge=-2, le=2)] = 0.0
     logit_bias: Annotated[
-        dict[Annotated[str, Field(pattern=r"^[0-9]{1,9}$")], Annotated[float, Field(ge=-100, le=100)]],
+        dict[Annotated[str, Field(pattern=r"^[0-9]{1,9}$")], Annotated[float, Field(ge=-MAX_BIAS, le=MAX_BIAS)]],
         Field(max_length=MAX_BIASES),
         BeforeValidator(lambda given: given or {}),
     ] = {}
-    top_k: Annotated[Integer, Field(ge=-1, lt=1 << 31)] = 0
-    """This field and those after it are extensions, with the names of vLLM or llama.cpp where these have one."""
     ignore_eos: bool = False
+    """This field and those after it are extensions, with the names of vLLM or llama.cpp where these have one."""
     return_token_ids: bool = False
-    min_p: Annotated[float, Field(ge=0, le=1)] = 0.0
-    repetition_penalty: Annotated[float, Field(ge=0.01, le=100)] = 1.0
-    repeat_last_n: Annotated[Integer, Field(ge=-1, lt=1 << 31)] = -1
     stop_token_ids: Annotated[list[Count], Field(max_length=MAX_END_IDS // 2)] = []
     structured_outputs: StructuredOutputs = StructuredOutputs()
     constraint_field: str = "response_format"
@@ -131,6 +136,16 @@ class Body(_Fields):
     def alternatives(self) -> int | None:
         """How many alternatives each log-probability should have, or None if the client wants none at all."""
         return None
+
+    @property
+    def sampling(self) -> SamplingOptions:
+        """How the tokens are to be chosen."""
+        return SamplingOptions(**{name: getattr(self, name) for name in vars(SamplingOptions())})
+
+    @field_validator("seed", "top_k", "repeat_last_n", mode="before")
+    @classmethod
+    def _as_integer(cls, given: object) -> object:
+        return _whole(given)
 
     @field_validator("stop", mode="before")
     @classmethod

@@ -121,3 +121,18 @@ def start_lines(config: RunConfig) -> Iterator[str]:
         )
     if 0 < model.max_positions < config.train.seq_len:
         yield f"train.seq_len={config.train.seq_len} is more than the {model.max_positions} tokens that it is made for."
+
+
+def switch_lines(config: RunConfig) -> Iterator[str]:
+    """Yield what it means for the run that the model's positions depend on the length of a text."""
+    if (switch := config.model.length_switch) is None:
+        return
+    why = f"Beyond {switch.length:,} tokens, this model changes the positions of all tokens of a text"
+    if config.site.trains and config.train.seq_len > switch.length:
+        yield f"{why}. A short conversation gets those, too, if its microbatch has a longer one."
+    wanted = config.serve.max_context or max(config.model.max_positions, config.train.seq_len)
+    if (config.serve.while_training or not config.site.trains) and wanted > switch.length:
+        yield (
+            f"{why}, which the caches of stages cannot follow. So a prompt and its answer may have {switch.length:,} "
+            "tokens together; `tessera generate` and `tessera eval` without --run take longer ones."
+        )

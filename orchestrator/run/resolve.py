@@ -27,7 +27,7 @@ from orchestrator.run.new_tokens import with_new_tokens
 from orchestrator.run.participants.invitations import RunData, read_invitation, read_invited_data
 from orchestrator.run.participants.names import participant_names, run_name
 from orchestrator.run.participants.specs import check_overrides, churn_schedule, fault_schedule
-from orchestrator.run.pretrained_start import frozen_lines, pinned, start_lines
+from orchestrator.run.pretrained_start import frozen_lines, pinned, start_lines, switch_lines
 from orchestrator.run.round_notes import round_notes
 from orchestrator.saved.format_1 import has_fingerprint
 from orchestrator.scenarios.churn import ChurnAction
@@ -85,6 +85,8 @@ def resolve_data(
     on_build = cache(lambda: say(f"Tokenising {source}, once on this machine ..."))
     config = with_data_sizes(config, on_build)
     for line in start_lines(config) if config.site.trains else frozen_lines(config.model):
+        say(line)
+    for line in switch_lines(config):
         say(line)
     if not config.site.trains:
         return _with_data(config, invited or _without_corpus(config))

@@ -21,6 +21,7 @@ from orchestrator.saved.changed_settings import saved_settings
 from sharding.codecs.narrow_boundaries import model_boundaries
 from sharding.config import CodecConfig, LayoutConfig, ModelConfig
 from sharding.inspection.settings import with_installed_transformers
+from sharding.pretrained.adapters import is_adapter_source
 from sharding.pretrained.hub import CONFIG
 
 NO_TRAINING = ("serve.only=true", "checkpoint.url=", "checkpoint.keep_model=false", "train.on_stage_lost=wait")
@@ -71,11 +72,12 @@ def served_config(
         found = find_checkpoint(source, commit)
         layer, run = _of_checkpoint(found, base, given.keys()), found.manifest.run
         trained_with = TypeAdapter(CodecConfig).validate_python(saved_settings(found.manifest)["codec"])
-    elif commit is not None or base:
+    elif commit is not None or (base and not is_adapter_source(source)):
         raise ConfigError(f"{source} is a model, and no folder of checkpoints. Leave --commit and --base out.")
     else:
         train = {"seq_len": SHORTEST, "local_snapshot_interval": 0}  # its files are its snapshot
-        layer = {"model": {"pretrained": source, "lora_rank": 0}, "train": train, "checkpoint": NO_RESUME}
+        named = {"pretrained": base, "adapter": source} if base else {"pretrained": source}
+        layer = {"model": {**named, "lora_rank": 0}, "train": train, "checkpoint": NO_RESUME}
     if "layout.replicas" not in given and not given.get("mesh.invitation_dir"):  # `invite` has the usual default
         layer.setdefault("layout", {})["replicas"] = 1
     config = load(path, [*overrides, *NO_TRAINING, *NO_DATA], layers=[verbatim(layer)])

@@ -16,6 +16,7 @@ import numpy.typing as npt
 from sharding.config import ModelConfig
 from sharding.local_config import LocalConfig
 from sharding.plan.partition import StageSpec
+from sharding.sampling_options import SamplingOptions
 
 Array = npt.NDArray[Any]
 NO_TOKEN, NOT_FINITE = -1, -2
@@ -154,6 +155,23 @@ Computed = Array | BatchResult
 def seed_of(given: int | None, choice: int = 0) -> int:
     """Return the seed of an answer, or of a further choice. None, and -1 as in llama.cpp, give a random one."""
     return secrets.randbelow(SEEDS) if given is None or given == -1 else (given + choice) % SEEDS
+
+
+def rule_for(options: SamplingOptions, choice: int = 0) -> SamplingRule:
+    """Return the rule for an answer, or for a further choice. Without a seed, each call gives another one."""
+    penalty = options.repetition_penalty if options.repeat_last_n else 1.0
+    return SamplingRule(
+        temperature=options.temperature if options.top_p else 0.0,
+        top_p=options.top_p or 1.0,
+        top_k=max(0, options.top_k),
+        seed=seed_of(options.seed, choice),
+        min_p=options.min_p,
+        frequency_penalty=options.frequency_penalty,
+        presence_penalty=options.presence_penalty,
+        repetition_penalty=penalty,
+        repetition_window=0 if penalty == 1 else max(0, options.repeat_last_n),
+        bias=tuple((int(token), bias) for token, bias in options.logit_bias.items()),
+    )
 
 
 def blocks_for(tokens: int) -> int:

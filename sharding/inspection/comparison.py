@@ -23,6 +23,7 @@ from sharding.generic.library import UnfitModelError
 from sharding.inspection.description import Inspected
 from sharding.inspection.tensors import saved_tensors
 from sharding.inspection.tiny_copy import TinyCopy, first_line
+from sharding.length_switch import length_switch
 from sharding.model.generic_stage import GenericStage
 from sharding.model.interface import PassContext
 from sharding.model.stage import build_stage
@@ -43,6 +44,8 @@ class Comparison:
         inspected = Inspected(copy.config, files, copy.returns)
         self._architecture = replace(inspected.architecture, can_roll_back=has_only_attention(copy.model.config))
         model = ModelConfig(**inspected.sizes(), architecture=self._architecture.text())
+        self._switch = length_switch(copy.config)
+        self._longest = model.max_positions
         self.has_router = self._architecture.has_router
         cuts = [1, model.num_layers - 2, 1] if model.num_layers > 2 else [1] * model.num_layers
         self._stages: list[GenericStage] = []
@@ -72,6 +75,7 @@ class Comparison:
                 raise UnfitModelError("with a cache, its stages do not compute what the whole model does")
             if self._architecture.can_roll_back and not _gives(self._rolled_back, wanted[:, 2:3]):
                 raise UnfitModelError("it keeps something of earlier tokens outside of its cache")
+            self._check_lengths(wanted)
             packed = PassContext(positions=torch.arange(TOKENS).repeat(1, len(ids_BT)))
             return {
                 "id_layers": self._id_layers(),
@@ -79,6 +83,27 @@ class Comparison:
                 "can_roll_back": self._architecture.can_roll_back,
                 "takes_pieces": takes_pieces,
             }
+
+    def _check_lengths(self, wanted: Tensor) -> None:
+        """Give the last token a far position, which stands for a long text. Raises UnfitModelError."""
+
+        def reaching(length: int) -> tuple[Tensor, Tensor | None]:
+            positions_BT = torch.tensor([*range(TOKENS - 1), max(length, TOKENS) - 1]).repeat(len(self._ids_BT), 1)
+            try:
+                return positions_BT, self._whole(
+                    input_ids=self._ids_BT, position_ids=positions_BT, use_cache=False
+                ).logits
+            except Exception:  # not every model takes positions
+                return positions_BT, None
+
+        _, within = reaching(self._switch.length if self._switch else self._longest)
+        if within is not None and not _is_near(within[:, :-1], wanted[:, :-1]):
+            raise UnfitModelError("its positions change with the length of a text in a way that Tessera does not know")
+        if self._switch is not None:
+            positions_BT, beyond = reaching(2 * self._switch.length)
+            context = PassContext(positions=positions_BT)
+            if beyond is not None and not _gives(lambda: self._logits(self._ids_BT, context=context), beyond):
+                raise UnfitModelError(f"beyond {self._switch.length:,} tokens, its stages give other logits")
 
     def _value(self, files: Mapping[str, Tensor], name: str) -> Tensor:
         place = self._architecture.find(name)[1]

@@ -106,9 +106,12 @@ class Attention(nn.Module):
         if self._kv_head_of is not None:
             k_BKTH, v_BKTH = (torch.stack([x[:, head] for head in self._kv_head_of], 1) for x in (k_BKTH, v_BKTH))
         visible = x_BTD.new_ones(tokens, first + tokens, dtype=torch.bool).tril(first) if first and tokens > 1 else None
+        if cache is not None and 0 < cache.window < first + tokens:
+            earlier = x_BTD.new_ones(tokens, first + tokens, dtype=torch.bool).tril(first)
+            visible = earlier.triu(first - cache.window + 1)
         if k_BKTH.shape[1] != self.num_heads and not _fuses_groups(q_BNTH, k_BKTH, v_BKTH, visible):
             k_BKTH, v_BKTH = (_repeated(x, self.num_heads) for x in (k_BKTH, v_BKTH))
-        if first:
+        if first or visible is not None:
             grouped = k_BKTH.shape[1] != self.num_heads
             mixed_BNTH = functional.scaled_dot_product_attention(q_BNTH, k_BKTH, v_BKTH, visible, enable_gqa=grouped)
         elif texts:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from contextlib import AbstractContextManager
+from functools import partial
 
 import torch
 from torch import Tensor
@@ -30,8 +31,9 @@ def growing_attention() -> AbstractContextManager[None]:
 class LayerCache:
     """Of one attention layer. With tensor parallelism, it has this rank's heads."""
 
-    def __init__(self) -> None:
+    def __init__(self, window: int = 0) -> None:
         self.tokens = 0
+        self.window = window
         self._both: Tensor | None = None
 
     def extend(self, k_BKTH: Tensor, v_BKTH: Tensor) -> tuple[Tensor, Tensor]:
@@ -49,10 +51,13 @@ class LayerCache:
 
 
 class KVCache:
-    """Of one batch of sequences of equal length. Each stage may have its own, with only its layers."""
+    """Of one batch of sequences of equal length. Each stage may have its own, with only its layers.
 
-    def __init__(self) -> None:
-        self.layers: defaultdict[str, LayerCache] = defaultdict(LayerCache)
+    With a `window`, each token of the own decoder attends only to so many tokens, itself included.
+    """
+
+    def __init__(self, window: int = 0) -> None:
+        self.layers: defaultdict[str, LayerCache] = defaultdict(partial(LayerCache, window))
         """By the number that a layer has in the whole model."""
         self.stages: dict[range, StageCache] = {}
         """What the stages of transformers' modules keep instead, by their layers."""

@@ -10,23 +10,12 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from sharding.sampling_options import LocalOptions
+
 
 @dataclass(frozen=True)
-class Sampling:
-    """How tokens are chosen. Raises ValueError for a value out of range."""
-
-    temperature: float = 0.7
-    """Logits are divided by it. 0: always the most likely token."""
-    top_p: float = 0.9
-    """Choose among the fewest tokens that have this probability together (Holtzman et al., arXiv 1904.09751)."""
-    seed: int | None = None
-    """None: another text each time."""
-
-    def __post_init__(self) -> None:
-        if not 0 <= self.temperature < float("inf"):
-            raise ValueError(f"The temperature is {self.temperature:g}. It must be a number of 0 or more.")
-        if not 0 < self.top_p <= 1:
-            raise ValueError(f"Top-p is {self.top_p:g}. It must be above 0 and at most 1.")
+class Sampling(LocalOptions):
+    """How tokens are chosen, with the options of the API. Raises ValueError for a value out of range."""
 
     def generator(self) -> torch.Generator:
         """Deprecated: return the random numbers for `choose`."""

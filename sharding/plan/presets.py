@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from typing import Final
 
 from sharding.architecture import Architecture, LayerCosts, TensorSpec
@@ -93,7 +94,7 @@ def check_model(model: ModelConfig) -> None:
         raise ValueError("model.block_options, and what was measured of a block, need model.block.")
     known = [*block_matrices(model), ALL_LINEAR]
     if model.lora_rank and (not model.lora_targets or not set(model.lora_targets) <= set(known)):
-        raise ValueError(f"model.lora_targets = {model.lora_targets} must name some of {', '.join(known)}.")
+        raise _wrong_targets(model, known)
 
 
 def _check_generic(model: ModelConfig, architecture: Architecture) -> None:
@@ -106,7 +107,7 @@ def _check_generic(model: ModelConfig, architecture: Architecture) -> None:
         raise ValueError(f"model.block = {model.block} starts from random values, without model.pretrained and LoRA.")
     if model.lora_rank and not (model.lora_targets and all(architecture.targets([one]) for one in model.lora_targets)):
         known = [*dict.fromkeys(one.rpartition(".")[2] for one in architecture.targets()), ALL_LINEAR]
-        raise ValueError(f"model.lora_targets = {model.lora_targets} must name some of {', '.join(known)}.")
+        raise _wrong_targets(model, known)
 
 
 def embedding_parameters(model: ModelConfig) -> int:
@@ -200,3 +201,12 @@ def parameter_count(model: ModelConfig) -> int:
     """Return the number of parameters of the whole model. Raises ValueError like `check_model`."""
     check_model(model)
     return embedding_parameters(model) + sum(layer_parameters(model)) + head_parameters(model)
+
+
+def _wrong_targets(model: ModelConfig, known: Iterable[str]) -> ValueError:
+    if model.adapter:  # it has decided the setting
+        return ValueError(
+            f"The adapter {model.adapter} adapts {', '.join(model.lora_targets)}, but only these can have LoRA here: "
+            f"{', '.join(known)}. Merge it into its model with peft, and name the result."
+        )
+    return ValueError(f"model.lora_targets = {model.lora_targets} must name some of {', '.join(known)}.")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-import os
+import re
 from collections.abc import Sequence
 from typing import Any
 
@@ -37,7 +37,15 @@ _UNSUPPORTED = (
     "layer_replication",
     "alora_invocation_tokens",
 )
-_CHANGES_BASE = ("pissa", "olora", "loftq", "corda")
+_SAFE_STARTS = (True, False, None, "gaussian", "eva", "orthogonal")
+"""These leave the base model as it is. Others, such as PiSSA, change its weights, and peft keeps adding such ones."""
+_VARIANT = re.compile(r"use_\w+|\w+_config")
+_NO_VARIANTS = ("use_rslora", *(f"{name}_config" for name in ("eva", "loftq", "corda", "astra", "lora_ga", "runtime")))
+"""The settings of a start stay in the file after peft has converted the adapter into a plain one."""
+_IN_LAYER = re.compile(r"base_model\.model\.((?:[^.\d][^.]*\.)+)(\d+\..+)")
+_WRAPPERS = frozenset(("model", "language_model", "text_model"))
+"""Each class that can load a model, and each version of transformers, has its own of these around the layers."""
+_TOWER = re.compile(r"vision|visual|audio|multi_?modal")
 
 
 def is_adapter_source(source: str) -> bool:
@@ -58,23 +66,33 @@ class Adapter:
                 f"The adapter {source} has no {WEIGHTS if config else ADAPTER_CONFIG}: save it again with peft."
             )
         self._config, self._tensors, self.hash = read_json(config, source), stored_tensors(weights), file_hash(weights)
+        self._places: dict[str, str] | None = None
         # An export with `model.trained_tokens` has their rows as adapters of the embedding and of the head.
         self._embedding = next((name[:-1] for name in self._tensors if name.endswith(".lora_embedding_A")), "")
         ranked = self._config.get("rank_pattern") if self._embedding else None
         heads = (f"base_model.model.{name}.lora_" for name in (ranked if isinstance(ranked, dict) else ()))
         self._head = next((name for name in heads if f"{name}A.weight" in self._tensors), "")
 
+    @property
+    def finds_base(self) -> bool:
+        """Whether the model that it belongs to is in its folder, in the folder that it names, or may be on the Hub."""
+        name = self._config.get("base_model_name_or_path")
+        return self._has_base() or (isinstance(name, str) and bool(is_folder(name) or HUB_NAME.fullmatch(name)))
+
+    def _has_base(self) -> bool:
+        return is_folder(self._source) and any(model_file(self._source, "", name) for name in (SINGLE, INDEX))
+
     def base(self) -> tuple[str, str]:
         """Return the source and the revision of the model that it belongs to: its own folder, if that has one."""
-        if is_folder(self._source) and any(model_file(self._source, "", name) for name in (SINGLE, INDEX)):
+        if self._has_base():
             return self._source, ""
         name = self._config.get("base_model_name_or_path")
-        if not (name and isinstance(name, str)) or (os.path.isabs(name) and not is_folder(name)):
+        if not self.finds_base:
             raise PretrainedError(
-                f"{self._source} is a LoRA adapter, and its base model ({name!s:.200}) is not here. Name that in "
-                f"model.pretrained, and set model.adapter={self._source}."
+                f"{self._source} is a LoRA adapter, and its base model ({name!s:.200}) is not here. Name that with "
+                f"--base, or for a training in model.pretrained, with model.adapter={self._source}."
             )
-        return name, str(self._config.get("revision") or "")
+        return str(name), str(self._config.get("revision") or "")
 
     def settings(self) -> dict[str, Any]:
         """Return the values of `ModelConfig` that it decides."""
@@ -87,12 +105,14 @@ class Adapter:
         patterns = config.get("alpha_pattern") or {}
         odd = [name for name in _UNSUPPORTED if config.get(name)]
         odd += ["alpha_pattern"] * bool(patterns and not (self._head and patterns == config["rank_pattern"]))
-        odd += ["init_lora_weights"] * str(config.get("init_lora_weights")).startswith(_CHANGES_BASE)
+        odd += [name for name in config if config[name] and _VARIANT.fullmatch(name) and name not in _NO_VARIANTS]
+        if (start := config.get("init_lora_weights")) not in _SAFE_STARTS:
+            odd.insert(0, f"init_lora_weights={start!s:.40}, which may have changed the weights of its base model")
         if odd:
             raise self._unusable(f"uses {odd[0]}")
-        matrices = (
-            name for name in self._tensors if name.endswith(".lora_A.weight") and name != f"{self._head}A.weight"
-        )
+        matrices = [name for name in self._of_layers() if name.endswith(".lora_A.weight")]
+        if outside := [name for name in matrices if not _IN_LAYER.fullmatch(name)]:
+            raise self._unusable(f"adapts {outside[0].split('.')[-3]:.80}, and only the model's layers can have LoRA")
         return {
             "adapter": self._source,
             "adapter_hash": self.hash,
@@ -106,9 +126,10 @@ class Adapter:
         """Check that the model has a place for each of its tensors."""
         shapes = parameter_shapes(model, whole_stage(model))
         known = {stored_place(model, name, one).name: one for name, one in shapes.items() if is_adapter(name)}
-        rows = (self._embedding, self._head) if self._head else ()
-        for name, tensor in self._tensors.items():
-            if not name.startswith(rows) and (known.get(name) != tensor.shape or tensor.dtype not in PLAIN):
+        for name in self._of_layers():
+            tensor = self._tensors[name]
+            place = _as_exported(model, name)
+            if known.pop(place, None) != tensor.shape or tensor.dtype not in PLAIN:
                 raise self._unusable(
                     f"has {name:.120} of shape {tensor.shape}, for which LoRA on {model.pretrained} has no place"
                 )
@@ -116,8 +137,10 @@ class Adapter:
     def value(self, model: ModelConfig, name: str, shape: Sequence[int]) -> Floats | None:
         """Return one of our parameters, or None if the adapter does not have it, as for a layer that it leaves out."""
         if name not in TOKEN_ROWS:
-            stored = stored_place(model, name, shape).name
-            return self._read(stored) if stored in self._tensors else None
+            if self._places is None:
+                self._places = {_as_exported(model, one): one for one in self._tensors}
+            stored = self._places.get(stored_place(model, name, shape).name)
+            return None if stored is None else self._read(stored)
         rows = np.zeros(shape, np.float32)
         if tokens := self._tokens():
             changes = (
@@ -125,6 +148,13 @@ class Adapter:
             )
             rows[[model.trained_tokens.index(one) for one in tokens]] = changes
         return rows
+
+    def _of_layers(self) -> list[str]:
+        """Return the names of its tensors, without the rows of tokens and what has stayed zero beside the text."""
+        rows = (self._embedding, self._head) if self._head else ()
+        second = (name for name in self._tensors if name.endswith(".lora_B.weight") and _TOWER.search(name))
+        unused = tuple(name.removesuffix("B.weight") for name in second if not self._read(name).any())
+        return [name for name in self._tensors if not name.startswith(rows + unused)]
 
     def _tokens(self) -> list[int]:
         if not self._head:
@@ -145,3 +175,13 @@ class Adapter:
             f"{self._source} is a LoRA adapter that cannot be continued: it {what}. Merge it into its model with peft, "
             "and name the result."
         )
+
+
+def _as_exported(model: ModelConfig, name: str) -> str:
+    """Return the name that a tensor of the text's layers has in our exports, whichever class has loaded the model."""
+    path = (model.generic.layers_path if model.generic else "model.layers").split(".")
+    if (found := _IN_LAYER.fullmatch(name)) is None:
+        return name
+    *around, listed, _ = found[1].split(".")
+    is_text = listed == path[-1] and _WRAPPERS.union(path).issuperset(around)
+    return ".".join(("base_model.model", *path, found[2])) if is_text else name

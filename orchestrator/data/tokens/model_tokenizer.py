@@ -212,9 +212,9 @@ def _all_tokens(definition: str, config: dict[str, Any], older: dict[str, Any], 
     both = config | older
     extra = both.get("extra_special_tokens")
     named = {key: both.get(key) for key in _NAMED_TOKENS} | {key: both[key] for key in both if key.endswith("_token")}
-    given = [*named.values(), *(extra.values() if isinstance(extra, dict) else ())]
+    single = [*named.values(), *(extra.values() if isinstance(extra, dict) else ())]
     # A word of the learned vocabulary has its id already, and documents are split as before.
-    given = [one for one in map(_as_special, given) if one and not _has_word(definition, one["content"])]
+    given = [one for one in map(_as_special, single) if one and not _has_word(definition, one["content"])]
     for key, file in product(("additional_special_tokens", "extra_special_tokens"), (config, older)):
         given += filter(None, map(_as_special, file[key] if isinstance(file.get(key), list) else ()))
     special = {one["content"] for one in given}

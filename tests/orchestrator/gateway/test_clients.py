@@ -18,6 +18,8 @@ from langchain_core.exceptions import ContextOverflowError
 from langchain_openai import ChatOpenAI, OpenAI
 
 from actors.serving.grants import ScoreRules
+from orchestrator.cli.arguments import parse_arguments
+from orchestrator.cli.sampling_flags import given_sampling
 from orchestrator.export.generation import TextModel
 from orchestrator.gateway.vocabulary import Vocabulary, sampling_defaults
 from sharding.config import ModelConfig
@@ -196,3 +198,28 @@ def test_a_page_can_read_that_its_placeholder_is_no_key(scripted):
     with pytest.raises(openai.PermissionDeniedError) as refused:
         scripted.models.list(extra_headers={"Origin": "https://example.org"})
     assert refused.value.response.headers["Access-Control-Allow-Origin"] == "*"
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        {"top_k": 3},
+        {"min_p": 0.99},
+        {"frequency_penalty": -2},
+        {"presence_penalty": -2},
+        {"repetition_penalty": 0.01, "repeat_last_n": 2},
+        {"logit_bias": {"97": 9}},
+    ],
+    ids=lambda given: next(iter(given)),
+)
+@pytest.mark.parametrize("vocabulary", [marked_vocabulary()], ids=[""])
+def test_generate_takes_the_sampling_options_of_the_api_and_writes_the_same(real, vocabulary, given):
+    module = build_stage(MODEL, whole_stage(MODEL), 0).requires_grad_(False)
+    local = TextModel(module, MODEL, vocabulary.tokenizer, vocabulary.end_ids, True, CONTEXT)
+    common = {"temperature": 0.2, "top_p": 1, "seed": 1}
+    shown = {name: "97=9" if name == "logit_bias" else one for name, one in (common | given).items()}
+    options = parse_arguments(["generate", "folder", *(f"--{name.replace('_', '-')}={shown[name]}" for name in shown)])
+    written = list(local.tokens(b"Hello", 24, Sampling(**given_sampling(options))))
+    more = given | {"return_token_ids": True}
+    reply = real.completions.create(model=NAME, prompt="Hello", max_tokens=24, extra_body=more, **common)
+    assert reply.choices[0].token_ids == written != list(local.tokens(b"Hello", 24, Sampling(**common)))

@@ -24,6 +24,7 @@ from orchestrator.run.resolve import resolve_config
 from orchestrator.saved.changed_settings import changed_settings
 from tests.integration.tuning import SETTINGS, resolved, trained, write_base
 from tests.orchestrator.data.chat.models import smollm
+from tests.sharding.support.engines import one_rank as one_rank
 
 pytestmark = pytest.mark.slow
 
@@ -122,6 +123,7 @@ def resumed(*settings):
     return config, " ".join([*events[0].lines, *changes])
 
 
+@pytest.mark.usefixtures("one_rank")
 def test_epochs_and_passes_after_a_resume_are_those_of_the_present_data():
     write("held.jsonl", ["Paris", "Rome"])
     write("rows.jsonl", ["z" * number for number in range(1, 21)])
@@ -139,6 +141,7 @@ def test_epochs_and_passes_after_a_resume_are_those_of_the_present_data():
     assert NOT_CLEAN in resumed("train.steps=20", validation)[1]
 
 
+@pytest.mark.usefixtures("one_rank")
 def test_a_run_that_has_begun_without_a_token_of_a_side_file_resumes_and_opens(monkeypatch):
     settings = Path("base/tokenizer_config.json")
     settings.write_text(json.dumps(json.loads(settings.read_text()) | {"pad_token": "<late>"}))
