@@ -9,7 +9,6 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -96,8 +95,9 @@ def turns_figures(tokenizer: str, turns: int = TURNS) -> dict[str, float]:
         encoder.encode(conversation)
         return time.process_time() - began
 
-    pairs = [(seconds(turns), seconds(10 * turns)) for _ in range(5)]
-    short, long = map(statistics.median, zip(*pairs, strict=True))
+    # Both measurements take equally long, so other programs disturb them equally. The least disturbed ones count.
+    pairs = [(sum(seconds(turns) for _ in range(10)) / 10, seconds(10 * turns)) for _ in range(5)]
+    short, long = map(min, zip(*pairs, strict=True))
     return {"turns_time_ratio_10x": long / short, "turns_seconds": long}
 
 

@@ -9,10 +9,11 @@ the model's, and is searched in the real text; the answers are the rest.
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import takewhile
+from typing import Any
 
 import numpy as np
 
@@ -31,6 +32,8 @@ Spans = dict[int, tuple[int, int]]
 _OPEN, _CLOSE = "\ufdd0", "\ufdd1"
 """Unicode keeps these for a program's internal use."""
 _PLACEHOLDER = re.compile(f"{_OPEN}([0-9]+){_CLOSE}")
+_PIECE = 1 << 15
+"""Characters of a conversation that are encoded together."""
 _GENERATION = re.compile(r"\{%[-+]?\s*generation\b")
 
 
@@ -67,8 +70,18 @@ class ConversationEncoder:
     def encode_batch(self, conversations: Sequence[Conversation]) -> list[Int32]:
         """Return the same for each conversation."""
         written = [self._written(conversation) for conversation in conversations]
-        encoded = self._tokenizer.batch_with_offsets([text for text, _ in written])
-        return [_counted(spans, *tokens) for (_, spans), tokens in zip(written, encoded, strict=True)]
+        short = self._tokenizer.batch_with_offsets([text for text, _ in written if len(text) <= _PIECE])
+        return [
+            _counted(spans, [next(short)] if len(text) <= _PIECE else self._in_pieces(text)) for text, spans in written
+        ]
+
+    def _in_pieces(self, text: str) -> Iterator[tuple[Any, Any]]:
+        """Yield ids and offsets. The library takes longer for each token once a text outgrows the processor's cache."""
+        start = 0
+        for piece in self._tokenizer.pieces(text, _PIECE):
+            ids, offsets = self._tokenizer.encode_with_offsets(piece)
+            yield ids, np.array(offsets, np.int64) + start
+            start += len(piece)
 
     def _written(self, given: Conversation) -> tuple[str, list[tuple[int, int]]]:
         """Return the text of a conversation and the ranges of it that count; no text if nothing does."""
@@ -181,8 +194,10 @@ class ConversationEncoder:
         return frame(1, _shared_beginning(after.get(1, ""), after.get(3, ""))), frame(3, after.get(3, ""))
 
 
-def _counted(spans: Sequence[tuple[int, int]], tokens: list[int], offsets: list[tuple[int, int]]) -> Int32:
-    ids, (starts, ends) = np.array(tokens, np.int32), np.array(offsets, np.int64).reshape(-1, 2).T
+def _counted(spans: Sequence[tuple[int, int]], pieces: Iterable[tuple[Any, Any]]) -> Int32:
+    arrays = [(np.array(ids, np.int32), np.asarray(offsets, np.int64).reshape(-1, 2)) for ids, offsets in pieces]
+    ids = np.concatenate([one for one, _ in arrays])
+    starts, ends = np.concatenate([one for _, one in arrays]).T
     counts = np.zeros(len(ids), np.bool_)
     if spans:
         firsts, lasts = np.array(sorted(spans), np.int64).T

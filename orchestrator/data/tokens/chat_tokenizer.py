@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
 from typing import Any
@@ -73,6 +74,29 @@ class ChatTokenizer:
         with self._subwords.explained():
             encoded = self._library.encode_batch(texts, add_special_tokens=False)
         return ((one.ids, one.offsets) for one in encoded)
+
+    def pieces(self, text: str, length: int) -> Iterator[str]:
+        """Divide a text before special tokens, so that its pieces of about this length have the ids of the whole."""
+        start = 0
+        while border := self._borders.search(text, start + length):
+            yield text[start : border.start()]
+            start = border.start()
+        yield text[start:]
+
+    @cached_property
+    def _borders(self) -> re.Pattern[str]:
+        """Matches the special tokens at which the library splits a text, whatever precedes them."""
+        added = self._library.get_added_tokens_decoder().values()
+        inner = {character for one in added for character in one.content[1:]}
+        is_normalized = self._library.normalizer is not None
+        unsure = {one.content[0] for one in added if one.lstrip or one.single_word or one.content[0].isspace()}
+        unsure |= inner
+        names = (
+            one.content
+            for one in added
+            if one.special and one.content[0] not in unsure and not (one.normalized and is_normalized)
+        )
+        return re.compile("|".join(map(re.escape, names)) or "(?!)")
 
     def prompt(self, messages: Sequence[Message]) -> list[int]:
         """Return the ids of a conversation, up to where the next answer begins. Raises DataError."""

@@ -7,7 +7,7 @@ from itertools import groupby
 import pytest
 
 from actors.interface.counted_tokens import plain_ids
-from orchestrator.data.corpus.conversations import conversation_in
+from orchestrator.data.corpus.conversations import Conversation, conversation_in
 from orchestrator.data.errors import DataError
 from orchestrator.data.tokens.answers import ConversationEncoder
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
@@ -115,3 +115,14 @@ def test_what_a_template_refuses_or_hides_is_said_with_the_row(tmp_path):
         answers(tiny(tmp_path, BRACKETS), {"messages": turns("a", "b")[::-1]})
     with pytest.raises(DataError, match=r"line 7: the answers cannot be found"):
         answers(tiny(tmp_path, "{{ messages[0].content }}"), {"messages": turns("a", "b")})
+
+
+@pytest.mark.parametrize("spaces", [False, True])
+def test_a_long_conversation_has_the_same_ids_when_it_is_encoded_in_pieces(tmp_path, monkeypatch, spaces):
+    tokenizer = ChatTokenizer(read_tokenizer(model_folder(tmp_path, spaces=spaces)).parse())
+    turns = [{"role": role, "content": " It is  Paris <turn "} for role in ("user", "assistant") * 4]
+    conversation = Conversation(turns, [1, 3, 7], None, "")
+    whole = ConversationEncoder(tokenizer).encode(conversation)
+    monkeypatch.setattr("orchestrator.data.tokens.answers._PIECE", 1)
+    assert len(list(tokenizer.pieces(tokenizer.template.render(turns), 1))) > len(turns)
+    assert ConversationEncoder(tokenizer).encode(conversation).tolist() == whole.tolist()
