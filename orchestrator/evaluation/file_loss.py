@@ -24,8 +24,9 @@ from orchestrator.run.data_summary import reading_lines
 SAMPLES_AT_ONCE = 64
 _ADVICE = {
     r"set train\.objective=dpo, or to learn only the first": "to score the first",
-    r"(?:set|name it in) data\.encoding[^.;,]*": "save it as UTF-8",
-    r"; data\.(?:split_at_marks|format)=[^.;)]*": "",
+    r", or set data\.encoding [^.]*|; data\.(?:split_at_marks|format)=[^.;)]*": "",
+    r"set data\.encoding": "save it as UTF-8",
+    r" data\.chat_template names another template\.| Use a tokenizer for its language, or data\.tokenizer=bpe\.": "",
     r"data\.source=?": "--file ",
     r"data\.field=?": "--field ",
     r"(--file|--field) (?=[ ,.;])": r"\1",

@@ -8,11 +8,13 @@ import warnings
 
 _TOKEN = re.compile(
     r"""(?P<string>'(?:[^'\\]|\\.)*+'|"(?:[^"\\]|\\.)*+")"""
-    r"""|(?P<array>array\()|(?P<dtype>,\s*dtype=[\w<'"]+(?=\)))|(?P<comment>#)|\w+|\S""",
+    r"""|(?P<array>array\()|(?P<dtype>,\s*dtype=[\w<'"]+(?=\)))|(?P<unread>[#'"])|\w+|\S""",
     re.DOTALL,
 )
-_TURNS = re.compile(r"""\s*(?:array\()?\[?\s*\{\s*['"]""")
-_TURN_KEY = re.compile(r"""['"](role|content|from|value)['"]\s*:""")
+_QUOTE = "['\"\u2018\u2019\u201c\u201d]"
+"""Office programs make quotes curly."""
+_TURNS = re.compile(rf"\s*(?:array\()?\[?\s*\{{\s*{_QUOTE}")
+_TURN_KEY = re.compile(rf"{_QUOTE}(role|content|from|value){_QUOTE}\s*:")
 
 
 def printed_value(text: str) -> object:
@@ -24,7 +26,7 @@ def printed_value(text: str) -> object:
     ends_item = False
     end = 0
     for token in _TOKEN.finditer(text):
-        if token["comment"] or text.startswith("...", token.start()):
+        if token["unread"] or text.startswith("...", token.start()):
             raise ValueError("a part of the text would not be read")
         parts.append(text[end : token.start()])
         if ends_item and token.start() > end and (token["string"] or token["array"] or token[0] in ("{", "[")):

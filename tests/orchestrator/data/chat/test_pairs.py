@@ -81,6 +81,7 @@ def test_what_whole_conversations_do_not_have_is_named(more, name):
         ({"chosen": [answer(["good", "fine"])]}, "several texts"),
         ({"chosen": str([user("Q"), answer("a")])[:-3]}, "printed turns in 'chosen'"),
         ({"chosen": as_numpy_prints([user("Q"), answer("a")] * 501)}, "printed turns in 'chosen'"),
+        ({"chosen": str([answer("a")]).replace("'", "\u2019")}, "printed turns in 'chosen'"),
         ({"prompt": [user("Q"), answer("a third")]}, "ends with an answer"),
         ({"input": str(user("Q"))}, "turns in 'input'"),
     ],

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -106,3 +107,13 @@ def test_a_stopped_run_says_what_is_lost_and_how_to_continue(
     assert last_lines(capsys, *resumed) == [model, f"To continue the training, set checkpoint.resume={tmp_path}."]
     pinned = [f"checkpoint.url={tmp_path}", f"checkpoint.resume={tmp_path}", "checkpoint.resume_commit=10"]
     assert last_lines(capsys, *pinned)[-1].startswith("The same command continues the training, if it has no ")
+
+
+@pytest.mark.parametrize(("serves", "said"), [(False, "continues the training"), (True, "serves the model again")])
+def test_a_host_that_is_stopped_says_what_its_command_would_do(
+    serves: bool, said: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    config = load(None, ["run_id=a-run"])
+    config = replace(config, mesh=replace(config.mesh, hosted=True), serve=replace(config.serve, only=serves))
+    assert show_checkpoint(config, [], finished=False, console=Console(width=500))
+    assert said in capsys.readouterr().out
