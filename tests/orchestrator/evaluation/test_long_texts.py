@@ -71,6 +71,7 @@ def test_a_conversation_is_scored_whole_and_a_cut_is_said(family, changes, words
     ids, answer = write_conversation(words)
     wanted = -float(logprobs(source, ids)[answer - 1 :].mean())
     command = ["eval", source, "--file", "chat.jsonl", "--json"]
+    capsys.readouterr()  # the reference's libraries print when they are imported
     assert main(command) == 0
     said = capsys.readouterr()
     assert json.loads(said.out)[0]["value"] == pytest.approx(wanted, abs=1e-4) and "cut" not in said.err
