@@ -43,7 +43,7 @@ def llama():
 @pytest.mark.parametrize("family", ["llama", "phi3", "qwen3_5", "mistral3"])
 def test_every_line_that_loads_an_export_gives_the_trained_model(family, capsys, monkeypatch):
     source = write_model(family, **(HYBRID if family == "qwen3_5" else {}))
-    own = ["model.implementation=auto"] * (family == "llama")
+    own = ["model.implementation=auto"] * (family == "llama") + ["model.trained_tokens=[5]"] * (family == "qwen3_5")
     chain = Chain(config_for(source, *LORA, *own, "optimizer.lr=0.05", "optimizer.warmup_steps=0"))
     chain.step(STEPS[0])
     wanted = load_model(chain.saved(kept := Path("kept").absolute())).module(IDS)
