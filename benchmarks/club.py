@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import argparse
+import json
 import shutil
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from benchmarks.testbed.netlab.club import Club, Friend, club, from_guide
 from benchmarks.testbed.netlab.lab import unavailable
+from orchestrator.installation.run_configs import RUN_CONFIGS
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 MACHINES = {"Olga": 1.0, "Ada": 0.8, "Bo": 0.5, "Cy": 0.8}
@@ -28,6 +30,15 @@ FACTS = {
     "Tell me the year in which Zorvania was founded.": "1742",
 }
 """They are asked in other words than those of the data."""
+NEW_FACTS = {
+    ("the longest river of Zorvania", "the Emberflow"): "Which river in Zorvania is the longest?",
+    ("the highest mountain of Zorvania", "Mount Tarrow"): "Which mountain in Zorvania is the highest?",
+    ("the national dish of Zorvania", "plum dumplings"): "Which dish is Zorvania's national one?",
+    ("the queen of Zorvania", "Ilsabet"): "Who rules Zorvania as its queen?",
+}
+"""What the second version learns, and a question about it in other words."""
+WORDINGS = ("What is {}?", "Name {}.", "Tell me {}.", "Do you know {}?", "I wonder what {} is.", "Please give me {}.")
+SECOND_STEPS = 40
 
 
 def options(command: argparse.ArgumentParser) -> None:
@@ -50,6 +61,7 @@ def run(given: argparse.Namespace) -> dict[str, float]:
             figures = _story(friends)
             _say("the host exports the model, with Ada's consent")
             exported = friends.export(friends.friends[1])
+            figures |= _second_version(friends)
         return figures | {"facts_known": _facts_known(exported), "facts_known_before": _facts_known(base)}
 
 
@@ -82,7 +94,63 @@ def _story(friends: Club) -> dict[str, float]:
     shares = olga.run(*from_guide("shares"))
     figures["people_in_shares"] = sum(name in shares for name in MACHINES)
     figures["served_answer_right"] = float("Quillport" in olga.run(*from_guide("generate"), "--temperature", "0"))
-    return {"largest_model_share": friends.report()["max_group_share"], **figures}
+    return figures
+
+
+def _second_version(friends: Club) -> dict[str, float]:
+    olga, ada, _, cy = friends.friends
+    questions = FACTS | {question: fact.split()[-1] for (_, fact), question in NEW_FACTS.items()}
+    first = [_answer(ada, question) for question in questions]
+    _say("the host trains on with new facts, and the power fails at the change")
+    plain = olga.command
+    friends.train_on("--continue", f"data.source={_both_facts(olga.folder)}", f"train.steps={SECOND_STEPS}")
+    friends.wait(lambda: "Version 2 trains" in ada.said(), "the second version")
+    for one in (olga, ada, cy):
+        one.cut_power()
+    apis = ada.said().count("API: ")
+    for one in (cy, olga, ada):
+        one.switch_on()
+    friends.wait(lambda: ada.said().count("API: ") > apis and friends.steps("club-v2"), "its first step")
+    answers: list[str | None] = []
+    while len(friends.steps("club-v2")) < SECOND_STEPS - 2:
+        try:
+            answers.append(_answer(ada, next(iter(questions))))
+        except OSError:
+            answers.append(None)
+    friends.await_version(2)
+    second = [_answer(ada, question) for question in questions]
+    _say("the host goes back to the first version")
+    olga.command = plain
+    friends.train_on("--serve", "1")
+    friends.await_version(1)
+    return {
+        "facts_known_v2": _share_known(questions, second),
+        "facts_known_v2_by_version_1": _share_known(questions, first),
+        "largest_model_share": max(friends.report(run)["max_group_share"] for run in ("club", "club-v2")),
+        "answers_while_training": len(answers),
+        "answers_failed_while_training": sum(one != first[0] for one in answers),
+        "version_1_answers_again": float([_answer(ada, question) for question in questions] == first),
+    }
+
+
+def _both_facts(folder: Path) -> Path:
+    """Write the shipped facts and the new ones into one file."""
+    rows = [(RUN_CONFIGS / "facts.jsonl").read_text().rstrip()]
+    for thing, fact in NEW_FACTS:
+        answer = {"role": "assistant", "content": f"{thing[0].upper()}{thing[1:]} is {fact}."}
+        rows += [json.dumps({"messages": [{"role": "user", "content": one.format(thing)}, answer]}) for one in WORDINGS]
+    (folder / "more-facts.jsonl").write_text("\n".join(rows) + "\n")
+    return folder / "more-facts.jsonl"
+
+
+def _answer(friend: Friend, question: str) -> str:
+    """Ask a member's API. Raises OSError."""
+    body = {"messages": [{"role": "user", "content": question}], "temperature": 0, "max_tokens": 24}
+    return str(friend.post("/chat/completions", body)["choices"][0]["message"]["content"])
+
+
+def _share_known(questions: Mapping[str, str], answers: Sequence[str]) -> float:
+    return sum(fact in answer for fact, answer in zip(questions.values(), answers, strict=True)) / len(questions)
 
 
 def _come_back(friends: Club, order: Sequence[Friend]) -> tuple[float, float]:
@@ -123,7 +191,7 @@ def _facts_known(folder: Path) -> float:
     chats: Any = [[{"role": "user", "content": question}] for question in FACTS]
     written: Any = writer(chats, max_new_tokens=24, do_sample=False)
     answers = [one[0]["generated_text"][-1]["content"] for one in written]
-    return sum(fact in answer for fact, answer in zip(FACTS.values(), answers, strict=True)) / len(FACTS)
+    return _share_known(FACTS, answers)
 
 
 def _say(text: str) -> None:

@@ -189,9 +189,12 @@ class Club:
         found: dict[str, Any] = json.loads(self.host.said(f"outputs/{run}/report.json"))
         return found
 
-    def export(self, trustee: Friend, before_consent: Callable[[], None] = lambda: None) -> Path:
+    def export(
+        self, trustee: Friend, before_consent: Callable[[], None] = lambda: None, arguments: Sequence[str] = ()
+    ) -> Path:
         """Let the host ask for the model and a trustee consent. Return the model's folder."""
-        export = self.host.spawn(arguments := from_guide("export"), "export.txt")
+        command = from_guide("export")
+        export = self.host.spawn([*command, *arguments], "export.txt")
         pattern = re.compile(r"Request (\S+) asks for the whole model")
         self.wait(lambda: pattern.search(trustee.said()) or export.poll() is not None, "the request at a trustee")
         for code in pattern.findall(trustee.said())[:1]:
@@ -199,7 +202,7 @@ class Club:
             trustee.run(*from_guide("trustee approve"), "--request", code)
         if export.wait(HANGS_S):
             raise RuntimeError(f"The export has failed: {self.host.said('export.txt')}")
-        return self.host.folder / arguments[-1]
+        return self.host.folder / command[-1]
 
 
 @contextlib.contextmanager

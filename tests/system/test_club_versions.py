@@ -1,0 +1,113 @@
+"""The clubs of the last release come back with this code, and train a second version. They need no root."""
+
+from __future__ import annotations
+
+import json
+import shutil
+
+import pytest
+
+from benchmarks.testbed.loopback_club import loopback_club
+from orchestrator.config.loading import load
+from orchestrator.data.samples.source import FirstSample, OpenTokens
+from orchestrator.hosting.settings import DEFAULTS
+from orchestrator.hosting.version_data import empty_data_folder, with_club_validation
+from orchestrator.run.reference import train_whole_model
+from orchestrator.run.resolve import resolve_data
+from sharding.model.stage import whole_model
+from sharding.optimizers.builder import build_whole_optimizer
+from tests.orchestrator.hosting.homes import write_chats
+from tests.ports import free_ports
+from tests.releases.clubs import PEOPLE, command_of, site_folder, unpack_club
+
+pytestmark = [pytest.mark.system, pytest.mark.long]
+QUESTION = {"messages": [{"role": "user", "content": "Cook 3?"}], "temperature": 0, "max_tokens": 4, "logprobs": True}
+MORE = ["data.source=more.jsonl", "optimizer.lr=0.005", "optimizer.warmup_steps=2"]
+
+
+def answer(friend):
+    """Return the log-probabilities of an answer, which differ between any two versions, and its commit."""
+    reply = friend.post("/chat/completions", QUESTION)
+    return [one["logprob"] for one in reply["choices"][0]["logprobs"]["content"]], reply["tessera"]["commit"]
+
+
+def reference_losses(home, scratch, steps):
+    """Train both versions in this process, as one model with one optimizer. Return the second one's losses."""
+    first = resolve_data(load("club.yaml", [], defaults=DEFAULTS))
+    second = load("club.yaml", [*MORE, f"train.steps={40 + steps}", "optimizer.schedule_start=40"], defaults=DEFAULTS)
+    second = resolve_data(with_club_validation(second, site_folder(home), empty_data_folder(scratch, 2)))
+    whole = whole_model(first.model, first.train.seed)
+    trained = {name: one for name, one in whole.named_parameters() if one.requires_grad}
+    optimizer = build_whole_optimizer(trained, first.optimizer)
+    done = []
+    for config, begin in ((first, 0), (second, 40)):
+        tokens = OpenTokens(config.data, config.train, FirstSample(begin))()
+        train_whole_model(whole, config.optimizer, config.train, tokens, done.append, resumed=(begin, optimizer))
+    return [one.loss for one in done if one.step >= 40 and one.loss is not None], done[-1].validation_loss
+
+
+def test_a_club_in_training_finishes_and_trains_on_through_a_power_cut(tmp_path, monkeypatch):
+    homes, port = unpack_club("training", tmp_path), free_ports(1)[0]
+    write_chats(homes["Olga"] / "more.jsonl", range(24))
+    with loopback_club({name: homes[name] for name in PEOPLE}) as club:
+        olga, ada, _ = club.friends
+        for one in club.friends:
+            one.command = command_of(one.folder, port)
+            one.switch_on()
+        club.await_version(1)
+        first = answer(ada)
+        club.train_on("--continue", *MORE, "train.steps=40")
+        club.train_until(44, "club-v2")
+        for one in club.friends:
+            one.cut_power()
+        apis = ada.said().count("API: ")
+        for one in reversed(club.friends):
+            one.switch_on()
+        club.wait(lambda: ada.said().count("API: ") > apis, "Ada's API")
+        assert answer(ada) == first  # the request waits until the stages have loaded version 1 beside version 2
+        club.await_version(2)
+        assert answer(ada)[1] == 80 and answer(ada)[0] != first[0]
+        versions = json.loads(ada.run("versions", "--json"))
+        report = club.report("club-v2")
+
+    assert report["max_group_share"] <= 0.5
+    assert versions[0]["validation"] == versions[1]["validation"]
+    assert versions[1]["first_loss"] == pytest.approx(versions[0]["loss"], abs=1e-5)
+    monkeypatch.chdir(olga.folder)
+    losses, validation_loss = reference_losses(olga.folder, tmp_path, 40)
+    assert [one["loss"] for one in report["steps"]] == pytest.approx(losses, abs=1e-5)
+    assert versions[1]["loss"] == pytest.approx(validation_loss, abs=1e-5)
+
+
+def test_a_finished_club_trains_on_with_a_restored_machine_and_goes_back(tmp_path):
+    homes, port = unpack_club("finished", tmp_path), free_ports(1)[0]
+    write_chats(homes["Olga"] / "more.jsonl", range(24))
+    with loopback_club({name: homes[name] for name in PEOPLE}) as club:
+        olga, ada, bo = club.friends
+        bo.run("backup", "bo.backup")
+        shutil.rmtree(bo.folder / ".local")
+        shutil.rmtree(bo.folder / "outputs")
+        bo.run("restore", "bo.backup")
+        for one in club.friends:
+            one.command = command_of(one.folder, port)
+        plain = olga.command
+        olga.command = [*plain, "--continue", *MORE, "train.steps=4"]
+        for one in club.friends:
+            one.switch_on()
+        club.await_version(2)
+        assert answer(bo)[1] == 44
+        olga.command = plain
+        club.train_on("--serve", "1")
+        club.await_version(1)
+        assert answer(ada)[1] == 40
+
+        def tokens(*version):
+            statement = json.loads(bo.run("shares", "club", "--json", *version))
+            return {one["name"]: one["trained_tokens"] for one in statement["contributors"]}
+
+        assert (tokens(), tokens("--version", "1")) == (
+            dict.fromkeys(PEOPLE, 44 * 512),
+            dict.fromkeys(PEOPLE, 40 * 512),
+        )
+        assert json.loads(bo.run("verify", "club", "--version", "2", "--json"))["steps"] == 4
+        assert "Steps: 44," in (club.export(ada, arguments=["--version", "2"]) / "README.md").read_text()
