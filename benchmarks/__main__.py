@@ -22,6 +22,7 @@ scripts/bench families [--only FIGURE ...] [--family TYPE ...] [--table PAGE] [-
 scripts/bench serve [--only FIGURE ...] [--repeats N] [--json PATH]
 scripts/bench tickets [--json PATH] [section.key=value ...]
 scripts/bench club [--output FOLDER] [--json PATH]
+scripts/bench members [--output FOLDER] [--json PATH]
 scripts/bench months [--seeds N] [--first K] [--jobs J] [--plant FAULT] [--json PATH]
 scripts/bench soak [--steps N] [--output FOLDER] [--json PATH]
 scripts/bench local [--only FIGURE ...] [--json PATH]
@@ -40,7 +41,7 @@ from pathlib import Path
 from rich.console import Console
 from rich.table import Table
 
-from benchmarks import checkpoint, club, corpus, elastic, months, tickets
+from benchmarks import checkpoint, club, corpus, elastic, members, months, tickets
 from benchmarks.averaging import command as averaging
 from benchmarks.cheating import command as cheating
 from benchmarks.codecs import command as codecs
@@ -88,6 +89,7 @@ BENCHMARKS = {
     "gpu": gpu,
     "tickets": tickets,
     "club": club,
+    "members": members,
     "months": months,
     "soak": soak,
 }

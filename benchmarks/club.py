@@ -5,14 +5,13 @@ from __future__ import annotations
 import argparse
 import json
 import shutil
-import sys
 import tempfile
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from benchmarks.testbed.netlab.club import Club, Friend, club, from_guide
+from benchmarks.testbed.netlab.club import Club, Friend, club, from_guide, say
 from benchmarks.testbed.netlab.lab import unavailable
 from orchestrator.installation.run_configs import RUN_CONFIGS
 
@@ -59,7 +58,7 @@ def run(given: argparse.Namespace) -> dict[str, float]:
                 cache = one.folder / ".cache" / "huggingface" / "hub" / base.parents[1].name
                 shutil.copytree(base.parents[1], cache, symlinks=True)
             figures = _story(friends)
-            _say("the host exports the model, with Ada's consent")
+            say("the host exports the model, with Ada's consent")
             exported = friends.export(friends.friends[1])
             figures |= _second_version(friends)
         return figures | {"facts_known": _facts_known(exported), "facts_known_before": _facts_known(base)}
@@ -67,24 +66,24 @@ def run(given: argparse.Namespace) -> dict[str, float]:
 
 def _story(friends: Club) -> dict[str, float]:
     olga, ada, bo, cy = friends.friends
-    _say("three friends train")
+    say("three friends train")
     friends.begin(f"train.steps={STEPS}")
     for one in (ada, bo):
         friends.invite(one, "--gpu-share", str(MACHINES[one.name]))
     friends.train_until(SHUTDOWN)
     figures = checkpoint_figures(friends.steps())
-    _say("they shut down, one after another")
+    say("they shut down, one after another")
     for one in (bo, olga, ada):
         one.shut_down()
     figures["back_after_shutdown_s"], figures["steps_lost_after_shutdown"] = _come_back(friends, (ada, bo, olga))
     friends.train_until(POWER_CUT)
-    _say("the power fails everywhere")
+    say("the power fails everywhere")
     for one in (olga, ada, bo):
         one.cut_power()
     figures["back_after_reboot_s"], figures["steps_lost_after_power_cut"] = _come_back(friends, (bo, olga, ada))
     friends.train_until(WIPE)
     friends.wait(lambda: any(ada.site_folder.glob(f"*/*c{WIPE - WIPE % INTERVAL:010d}/manifest.json")), "a checkpoint")
-    _say("Bo's disk is wiped, and Cy takes over")
+    say("Bo's disk is wiped, and Cy takes over")
     bo.cut_power()
     shutil.rmtree(bo.folder / ".local")
     friends.invite(cy, "--gpu-share", str(MACHINES[cy.name]))
@@ -101,7 +100,7 @@ def _second_version(friends: Club) -> dict[str, float]:
     olga, ada, _, cy = friends.friends
     questions = FACTS | {question: fact.split()[-1] for (_, fact), question in NEW_FACTS.items()}
     first = [_answer(ada, question) for question in questions]
-    _say("the host trains on with new facts, and the power fails at the change")
+    say("the host trains on with new facts, and the power fails at the change")
     plain = olga.command
     friends.train_on("--continue", f"data.source={_both_facts(olga.folder)}", f"train.steps={SECOND_STEPS}")
     friends.wait(lambda: "Version 2 trains" in ada.said(), "the second version")
@@ -119,7 +118,7 @@ def _second_version(friends: Club) -> dict[str, float]:
             answers.append(None)
     friends.await_version(2)
     second = [_answer(ada, question) for question in questions]
-    _say("the host goes back to the first version")
+    say("the host goes back to the first version")
     olga.command = plain
     friends.train_on("--serve", "1")
     friends.await_version(1)
@@ -192,7 +191,3 @@ def _facts_known(folder: Path) -> float:
     written: Any = writer(chats, max_new_tokens=24, do_sample=False)
     answers = [one[0]["generated_text"][-1]["content"] for one in written]
     return _share_known(FACTS, answers)
-
-
-def _say(text: str) -> None:
-    sys.stderr.write(f"{time.strftime('%H:%M:%S')} {text}\n")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass, field
-from typing import Annotated
+from typing import Annotated, Literal
 
 from annotated_types import Interval, Unit
 
@@ -66,6 +66,13 @@ class CheckpointConfig:
     """The best step of the training before the resumed checkpoint, as JSON. The launcher sets it."""
     pinned: list[str] = field(default_factory=list)
     """The folders of checkpoints that are never deleted. A club pins the last one of each version."""
+    admission: Literal["host", "trustees"] = "host"
+    """Who decides in a club that a machine gets trained weights. `trustees`: as many of them as open a checkpoint, so
+    the host cannot collect stages under false names. `host`: her ticket is enough, as it must be among strangers."""
+    admitted: list[str] = field(default_factory=list)
+    """The machines that the club's charter admits: a code, a first layer, and one past the last. The host sets it."""
+    club: str = ""
+    """The hash of the club's first charter, which approvals name. The host sets it."""
 
     @property
     def pinned_ids(self) -> set[CheckpointId]:

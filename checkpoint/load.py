@@ -11,6 +11,7 @@ from checkpoint.format.names import CheckpointId
 from checkpoint.format.part_index import PartIndex, parse_index
 from checkpoint.format.receipts import FileRecord, PartReceipt
 from checkpoint.format.strict_json import MalformedError, VersionMismatchError
+from checkpoint.sealing.resealing import present_keys
 from checkpoint.sealing.shares import KeySet, StoredKey
 from checkpoint.storage.store import Store
 
@@ -87,7 +88,15 @@ def load_part(store: Store, manifest: Manifest, stage: int, receipt: PartReceipt
 
 
 def load_keys(store: Store, manifest: Manifest) -> KeySet:
-    """Return the sealed keys of all layers of a sealed checkpoint. Raises DamagedError, StoreError."""
+    """Return the sealed keys of all layers of a sealed checkpoint. Raises DamagedError, StoreError.
+
+    Their terms name its present trustees, who may have succeeded those of the manifest.
+    """
+    return present_keys(store, load_first_keys(store, manifest))
+
+
+def load_first_keys(store: Store, manifest: Manifest) -> KeySet:
+    """The same as the checkpoint's writers have sealed them."""
     assert manifest.seal is not None
     keys = [
         StoredKey(key, part.writer, f"{manifest.id.stage(stage.stage)}/{part.index_file}")

@@ -91,6 +91,9 @@ class MeshConfig:
     relay: str = ""
     """Host or host:port of the `tessera relay` at which friends reach a host that cannot open a port. `tessera host
     --relay` sets it."""
+    relays: list[str] = field(default_factory=list)
+    """Host or host:port of further relays of a club. Members meet there, also while the host is off. Guests learn those
+    of the host from her."""
 
     @property
     def mode(self) -> RunMode:

@@ -229,3 +229,7 @@ class MeshStatus:
     """If members keep the checkpoints: for each stage, how many people who are present have it in the newest one."""
     copies_commit: int = 0
     """The commit of that checkpoint."""
+    fewest_people: int = 0
+    """The fewest groups that together have held every layer; 0 if even all of them have not."""
+    relays: tuple[str, ...] = ()
+    """The address of each `tessera relay` to which the observer is attached."""

@@ -41,7 +41,10 @@ class PairSource(TokenSource, Protocol):
 
 
 class TokenSourceOpener(Protocol):
-    """Opens the run's corpus in the calling process. Must be picklable by reference."""
+    """Opens the run's corpus in the calling process. Must be picklable by reference.
+
+    One with a true attribute `may_arrive` is called again from time to time, as long as it returns None.
+    """
 
     def __call__(self) -> TokenSource | None:
         """Return the tokens, or None if this site has no corpus on purpose.

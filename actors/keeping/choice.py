@@ -6,11 +6,12 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 
-from actors.keeping.listing import Files, Kind, Place, place_of
+from actors.keeping.listing import LEAVING, Files, Kind, Place, place_of
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
 from checkpoint.kept import data_files
+from checkpoint.storage.bundles import WISH
 
 MAX_UNFINISHED = 2
 """Checkpoints without a manifest that stay: the one that is being copied, and one that a stop may add."""
@@ -24,6 +25,11 @@ class Disk:
     files: Files = field(default_factory=dict)
     is_full: bool = False
     is_guest: bool = True
+
+    @property
+    def is_leaving(self) -> bool:
+        """Whether its copies no longer count, although it still provides them."""
+        return LEAVING in self.files
 
     @cached_property
     def places(self) -> dict[str, Place]:
@@ -116,9 +122,20 @@ def keepers_of(paths: Collection[str], disks: Mapping[str, Disk], count: int) ->
     others = [peer for peer, disk in disks.items() if not disk.is_full] if having else []
     chosen: dict[str, str] = {}
     for peer in (*having, *sorted(others, key=lambda peer: (peer <= having[0], peer))):
-        if len(chosen) < count:
+        if len(chosen) < count and not disks[peer].is_leaving:
             chosen.setdefault(disks[peer].person, peer)
     return set(chosen.values())
+
+
+def has_handed_over(me: str, disks: Mapping[str, Disk], run: RunState, rules: CheckpointConfig) -> bool:
+    """Whether enough of those who stay have each file of this member that the club needs."""
+    staying = [disk for disk in disks.values() if not disk.is_leaving]
+    needed = {run.newest, run.whole, run.best, *rules.pinned_ids}
+    places = disks[me].places.items()
+    of_checkpoints = [path for path, one in places if one.checkpoint and one.checkpoint in needed - {None}]
+    paths = [*of_checkpoints, *(path for path, one in places if one.kind is Kind.RECORD and not one.checkpoint)]
+    copied = (path for path in paths if disks[me].places[path].kind is not Kind.WISH)
+    return all(len(people_with([path], staying)) >= rules.keepers for path in copied)
 
 
 def wanted_files(
@@ -141,10 +158,11 @@ def wanted_files(
             continue
         if place.kind is Kind.DATA:
             parts.setdefault(place, []).append(path)
-        elif path not in own.files:
+        elif path not in own.files and place.kind is not Kind.TEXT:
             yield path, place
     wished, complete = checkpoints_with(Kind.WISH, [own]), checkpoints_with(Kind.MANIFEST, disks.values())
     needed = [one for one in parts if one.checkpoint in wished or (one.checkpoint, one.stage) in run.needed]
+    repairs = repairs or any(disk.is_leaving for disk in disks.values())
     repaired = (run.newest, run.whole, run.best, *rules.pinned_ids) if repairs else ()
     open_ = [one for one in parts if one.checkpoint not in complete or one.checkpoint in repaired]
     kept = [one for one in reversed(open_) if me in keepers_of(parts[one], disks, rules.keepers)]
@@ -152,3 +170,5 @@ def wanted_files(
     for place in dict.fromkeys([*needed, *kept, *mended]):
         if f"{place.part}.index.json" in own.files:  # its hashes verify the data
             yield from ((path, place) for path in parts[place] if path not in own.files)
+    if not own.is_full:
+        yield from sorted(one for one in of_interest if one[1].kind is Kind.TEXT and WISH + one[1].part in own.files)

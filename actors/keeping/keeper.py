@@ -18,6 +18,7 @@ from actors.steps.core.effects import Notify, Send
 from actors.steps.state_transfer.download import Download, page
 from actors.steps.state_transfer.messages import ChunkPage, ChunkRequest, StateChunk, TransferKind
 from checkpoint.config import CheckpointConfig
+from checkpoint.storage.bundles import TEXTS
 
 MAX_SMALL, MAX_DATA = 16, 2
 """Small files and data files that are under way at once. A file is in memory until it is on the disk."""
@@ -178,11 +179,11 @@ class Keeper:
         if only_listings_changed and unread <= self._unread:
             return  # no peer's files are known better than before, and going through all of them is costly
         first, started = Kind.DATA, {path for _, path in self._downloads.values() if path} | self._writing.keys()
-        large = sum(path.endswith(".distcp") for path in started)
+        large = sum(path.endswith(".distcp") or path.startswith(TEXTS) for path in started)
         room = {True: MAX_DATA - large, False: MAX_SMALL - len(started) + large}
         repairs = self._repair_at == math.inf
         for path, place in wanted_files(self._me, self.disks, self._run, self._rules, repairs=repairs):
-            is_data, offers = place.kind is Kind.DATA, self._offers(path, place.kind)
+            is_data, offers = place.kind in (Kind.DATA, Kind.TEXT), self._offers(path, place.kind)
             if not offers or (not is_data and place.kind > max(first, Kind.INDEX)):
                 continue
             first, blob = min(first, place.kind), max(offers, key=lambda one: len(offers[one]))
@@ -196,7 +197,8 @@ class Keeper:
         for peer in sorted(self.disks, key=lambda peer: zlib.crc32(f"{peer}{path}".encode())):
             disk = self.disks[peer]
             blob = None if kind is Kind.TOKENIZER and disk.is_guest else disk.files.get(path)
-            if blob is not None and blob.digest not in self._retry_at:
+            is_named = blob is not None and (kind is not Kind.TEXT or path.endswith(blob.digest.hex()))
+            if blob is not None and is_named and blob.digest not in self._retry_at:
                 offers.setdefault(blob, []).append(peer)
         return offers
 

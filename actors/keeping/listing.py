@@ -18,9 +18,12 @@ from blake3 import blake3
 
 from actors.steps.schema.message import Channel
 from checkpoint.format.names import CheckpointId
+from checkpoint.storage.bundles import HASH, TEXTS, WISH
 
 MAX_FILE_BYTES, MAX_LISTING_BYTES = 256 << 20, 16 << 20
 """The largest file, and all listings of one member together: about 100,000 files."""
+LEAVING, HANDED_OVER = "wishes/leaving", "handed-over"
+"""A member who leaves for good writes the first file. Her participant writes the second while nobody needs her disk."""
 
 
 class Blob(NamedTuple):
@@ -63,7 +66,9 @@ class Kind(IntEnum):
     """A request for keys, or an answer."""
     DATA = 5
     WISH = 6
-    """Says that its member needs a checkpoint. It is listed, but never copied."""
+    """Says that its member needs a checkpoint or a bundle, or leaves for good. It is listed, but never copied."""
+    TEXT = 7
+    """A piece of a `Bundle`."""
 
 
 class Place(NamedTuple):
@@ -72,7 +77,7 @@ class Place(NamedTuple):
     kind: Kind
     checkpoint: CheckpointId | None
     part: str
-    """For an index and its data files, the beginning that their paths share."""
+    """For an index and its data files, the beginning that their paths share. For a piece, its bundle."""
     stage: int
 
 
@@ -85,7 +90,8 @@ _PATHS = {
     Kind.RECORD: rf"({_ID}/proof-|trust/runs/{_NAME}/|holdings/|records/){_NAME}",
     Kind.MAIL: rf"trust/(requests|answers/{_NAME})/{_NAME}",
     Kind.TOKENIZER: r"tokenizer[\w.-]{0,20}\.json|conversations-\w{1,128}\.jinja",
-    Kind.WISH: rf"wishes/{_ID}",
+    Kind.WISH: rf"wishes/{_ID}|{WISH}{HASH}|{LEAVING}",
+    Kind.TEXT: rf"{TEXTS}/(?P<bundle>{HASH})/{HASH}",
 }
 
 
@@ -96,7 +102,7 @@ def place_of(path: str) -> Place | None:
         if found := re.fullmatch(pattern, path, re.ASCII):
             named = found.groupdict("")
             id = CheckpointId.parse(named.get("id", ""))
-            return Place(kind, id, named.get("part", ""), int(named.get("stage", -1)))
+            return Place(kind, id, named.get("part") or named.get("bundle", ""), int(named.get("stage", -1)))
     return None
 
 

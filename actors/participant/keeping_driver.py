@@ -13,7 +13,15 @@ from typing import Any
 import numpy as np
 
 from actors.interface.spec import ParticipantSpec
-from actors.keeping.choice import Disk, RunState, checkpoints_with, live_checkpoints, people_with, stage_copies
+from actors.keeping.choice import (
+    Disk,
+    RunState,
+    checkpoints_with,
+    has_handed_over,
+    live_checkpoints,
+    people_with,
+    stage_copies,
+)
 from actors.keeping.keeper import REPAIR_S, Keeper, Scanned, SendChunk, StoreFile
 from actors.keeping.listing import Kind, place_of
 from actors.participant.storage.kept_folder import KeptFolder, Spared
@@ -178,6 +186,10 @@ class KeepingDriver:
         if arrived or state != self._told:
             self._told = state
             self.handle(Scanned(*state[:2], run, tuple(one.path for one in arrived)))
+        if self._keeper.disks[context.me.peer_id].is_leaving:
+            is_done = has_handed_over(context.me.peer_id, self._keeper.disks, run, rules)
+            with contextlib.suppress(StoreError):  # the next look tries again
+                await asyncio.to_thread(folder.mark_handed_over, is_done=is_done)
 
     def _due_for_verification(self) -> Collection[str]:
         files, due = self._folder.files, self._doubted
@@ -224,7 +236,7 @@ class KeepingDriver:
         if len(one.data) > folder.room():
             self._count_copies(run)
             self._tidy(named, run, is_short=True)
-        is_small = place.kind is not Kind.DATA and len(one.data) < folder.room() + (64 << 20)
+        is_small = place.kind not in (Kind.DATA, Kind.TEXT) and len(one.data) < folder.room() + (64 << 20)
         folder.add(one.path, one.data, within_quota=not (is_small or (place.checkpoint, place.stage) in run.needed))
 
     def _disks(self) -> list[Disk]:

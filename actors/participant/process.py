@@ -196,8 +196,8 @@ class ParticipantProcess:
         transport.on_renewal, self._tcp = self._take_renewal, transport
         transport.relayed.hidden = not self._endpoint.address
         self._waits_for_ticket = is_loopback(host) and spec.address.host == spec.address.advertised_host == AUTO
-        if spec.mesh.relay:
-            transport.listen_at_relay(spec.mesh.relay)
+        for relay in dict.fromkeys(filter(None, (spec.mesh.relay, *spec.mesh.relays))):
+            transport.listen_at_relay(relay, is_host=not spec.mesh.has_ticket)
         if self._folder.was_in_lan:
             await self.listen_in_lan()
         return self.address()

@@ -34,6 +34,7 @@ from actors.messaging.receiver import Destinations, Receiver
 from actors.messaging.send_queues import send_limits
 from actors.messaging.tensor_admission import TensorAdmission
 from actors.participant.accounts_driver import AccountsDriver
+from actors.participant.admission_driver import AdmissionDriver
 from actors.participant.checkpoints import RunCheckpoints
 from actors.participant.decision_archive import DecisionArchive
 from actors.participant.decision_history import DecisionHistory
@@ -63,6 +64,7 @@ from actors.steps.protocol import StepProtocol
 from actors.steps.state_transfer.messages import TransferKind, transfer_kind
 from actors.transport.connections.messages import SOFTWARE
 from actors.transport.wire.levels import NEWEST_LEVEL
+from checkpoint.admissions import Admissions
 
 log = logging.getLogger("tessera.participant")
 MAX_GATHER_S = {"local": 180.0, "lan": 600.0, "wan": 3600.0}
@@ -276,8 +278,13 @@ class ParticipantRuntime:
             generation = max(own.generation, generation + 1)  # see `CopiedVote`
             self.log.add(VoteCopied(spec.name))
         group, ticket = self._crypto.group(credential), self._crypto.ticket(credential)
+        setup = replace(step_setup(spec), group=group, ticket=ticket, newest_level=own.level)
+        admissions = Admissions(spec.checkpoint)
+        if admissions.is_needed:
+            layers = setup.layers.layers
+            setup = replace(setup, admits=lambda peer, stage: admissions.admits(peer, layers([stage])))
         protocol = StepProtocol(
-            replace(step_setup(spec), group=group, ticket=ticket, newest_level=own.level),
+            setup,
             Voter(self.transport.peer_id, generation, spec.name, spec.stage.index),
             members,
             self._peers.traffic,
@@ -299,6 +306,8 @@ class ParticipantRuntime:
             person = person_of(self.transport.peer_id, context.setup.group, context.setup.ticket)
             checkpoints.keeping = self.keeping = KeepingDriver(spec, context, person, self._peers.send, report)
             self._spawn(self.keeping.keep())
+        if admissions.is_needed:
+            self._spawn(AdmissionDriver(spec, admissions, context, credential, self.handle, report).run())
         if spec.checkpoint.is_sealed:
             sign = self._crypto.sign
             checkpoints.sealed = SealedStore(

@@ -256,7 +256,8 @@ class SealedStore:
         begins_run = first and not (context.decision.rollbacks or self.spec.mesh.hosted)  # hosted runs wait for people
         while is_awaited():
             waited_s = clock() - began
-            if answers is None and context.proofs.newest.votes and (first or context.view.member(context.me.peer_id)):
+            may_ask = context.proofs.newest.votes and context.setup.admits(context.me.peer_id, context.me.stage)
+            if answers is None and may_ask and (first or context.view.member(context.me.peer_id)):
                 answers = self._answers[is_published] = await self._ask(store, manifest, wanted)
             if answers is not None:
                 with contextlib.suppress(StoreError):  # the next look may reach it

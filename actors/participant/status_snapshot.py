@@ -113,6 +113,8 @@ def describe_run(
         member_levels=_levels(protocol.context) if protocol else {},
         copies=kept[1] if kept else (),
         copies_commit=kept[0].commit if kept else 0,
+        fewest_people=_fewest_people(protocol.context) if protocol and protocol.started else 0,
+        relays=getattr(runtime.transport, "relays", ()),
     )
 
 
@@ -138,7 +140,7 @@ def _away(spec: ParticipantSpec, core: Membership, protocol: StepProtocol | None
         for one in known:
             stages[one.name] = -1 if context.decision.is_barred(one.peer_id) else one.stage
     here = {one.name for one in _present(core)}
-    return {name: stage for name, stage in stages.items() if stage >= 0 and name not in here}
+    return {name: stage for name, stage in stages.items() if stage >= 0 and name not in here | set(spec.mesh.contacts)}
 
 
 def _newest_events(log: EventLog) -> tuple[Event, ...]:
@@ -150,6 +152,12 @@ def _newest_events(log: EventLog) -> tuple[Event, ...]:
 def _disputes(context: StepContext) -> tuple[tuple[str, ...], ...]:
     found = {tuple(sorted(map(context.name, (peer, *others)))) for peer, (_, others) in context.disputes.items()}
     return tuple(sorted(found))
+
+
+def _fewest_people(context: StepContext) -> int:
+    model = context.setup.layers
+    holdings = holdings_of(context.decision, model)
+    return model.fewest_with_all(holdings.of(group) for group in holdings.groups)
 
 
 def _largest_share(context: StepContext) -> GroupShare:

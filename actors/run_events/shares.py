@@ -53,3 +53,16 @@ class WishIgnored(RunEvent):
     participant: str
     stage: int
     template = "{participant} has asked for stage {stage}, which is ignored without layout.guests_choose_stage=true"
+
+
+@event("share", Severity.WARNING)
+class AdmissionAwaited(RunEvent):
+    """A newcomer to a club whose trustees admit has asked them."""
+
+    participant: str
+    stage: int
+    code: str
+    template = (
+        "{participant} waits for a friend who is a trustee to run `tessera trustee approve`. Tell her the code {code} "
+        "by phone; it is for stage {stage}"
+    )

@@ -56,6 +56,8 @@ GIVE_WAY_S = 2.0
 on a stage that is always busy; with less, they cost it more time."""
 
 MakeShards = Callable[[ParticipantSpec, Callable[[str], None], int], ShardGroup]
+TOKENS_AGAIN_S = 2.0
+"""The time between two looks for tokens that other members are still sending."""
 
 
 def describe_failure(spec: ParticipantSpec, error: BaseException) -> str:
@@ -122,6 +124,23 @@ class ShardSupervisor:
 
         Without the run's corpus, the participant serves its stage, but originates no microbatches.
         """
+        is_lacking = not await self._open_tokens()
+        self._data_ok |= self._spec.serve.only  # it has all that this run needs
+        self._opened = True
+        if self._spec.stage.assigned:
+            self.start()
+        if is_lacking and getattr(self._spec.tokens, "may_arrive", False):
+            self._tasks.add(waiting := asyncio.create_task(self._await_tokens()))
+            waiting.add_done_callback(self._tasks.discard)
+
+    async def _await_tokens(self) -> None:
+        while not await self._open_tokens():  # noqa: ASYNC110 - another process writes them
+            await asyncio.sleep(TOKENS_AGAIN_S)
+        if self._data_ok:
+            self._tell(events.TokensReadable())
+
+    async def _open_tokens(self) -> bool:
+        """Return False if this site has no corpus. One that cannot be used is reported."""
         try:
             tokens = None if self._spec.serve.only else await asyncio.to_thread(self._spec.tokens)
             steps, first = self._spec.codec_steps, self._spec.checkpoint.first_commit
@@ -136,10 +155,8 @@ class ShardSupervisor:
                 self._add_event(CorpusDiffers(self._spec.name, tokens.fingerprint, self._spec.fingerprint))
         except ValueError as error:
             self._add_event(CorpusUnreadable(self._spec.name, str(error)))
-        self._data_ok |= self._spec.serve.only  # it has all that this run needs
-        self._opened = True
-        if self._spec.stage.assigned:
-            self.start()
+            return True
+        return tokens is not None
 
     # Groups
 

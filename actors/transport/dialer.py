@@ -108,7 +108,8 @@ class Dialer:
         try:
             if connection.peer_id != link.peer.peer_id:
                 detail = f"{link.peer.name} at {link.peer.address} is {connection.peer_id[:8]}"
-                self.refusals.count("wrong-identity", f"{detail}, not {link.peer.peer_id[:8]}", connection.peer_id)
+                if link.peer.address not in self.known.shared:
+                    self.refusals.count("wrong-identity", f"{detail}, not {link.peer.peer_id[:8]}", connection.peer_id)
                 return False
             if earlier is not None:
                 earlier.pause("it is replaced", True)

@@ -79,7 +79,7 @@ class TcpTransport:
     ) -> None:
         self.profile = profile
         self._identity, self._peer_id = identity, identity.peer_id
-        self._tunnel: asyncio.Task[None] | None = None
+        self._tunnels: list[asyncio.Task[None]] = []
         self._registry = registry.merged(LINK_MESSAGES)
         self._max_payload = max_payload
         self._hello = Hello(protocol, SOFTWARE, run_id, Lane.CONTROL, identity.name, "", 0, "")
@@ -212,10 +212,17 @@ class TcpTransport:
         bound = listener.getsockname()
         return join_address(bound[0], bound[1])
 
-    def listen_at_relay(self, relay: str) -> None:
-        """After `listen`, also accept the connections that arrive at the `tessera relay` with this `host:port`."""
-        assert self._acceptor is not None and self._tunnel is None
-        self._tunnel = asyncio.create_task(keep_tunnel(relay, self._identity, self._acceptor.take))
+    def listen_at_relay(self, relay: str, *, is_host: bool = True) -> None:
+        """After `listen`, also meet the other members at the `tessera relay` with this `host:port`."""
+        assert self._acceptor is not None
+        self.known.shared.add(relay)
+        tunnel = keep_tunnel(relay, self._identity, self._acceptor.take, self.relayed, is_host=is_host)
+        self._tunnels.append(asyncio.create_task(tunnel))
+
+    @property
+    def relays(self) -> tuple[str, ...]:
+        """The address of each `tessera relay` to which it is attached now."""
+        return tuple(sorted(self.relayed.tunnels))
 
     def set_members(self, members: Mapping[str, Peer]) -> list[str]:
         """See `base.Transport.set_members`."""
@@ -239,9 +246,9 @@ class TcpTransport:
             return
         self._closing = True
         self._table.stop_timer()
-        if self._tunnel is not None:
-            self._tunnel.cancel()
-            await asyncio.wait([self._tunnel])
+        for tunnel in self._tunnels:
+            tunnel.cancel()
+            await asyncio.wait([tunnel])
         await self.relayed.close()
         if self._acceptor is not None:
             await self._acceptor.close()

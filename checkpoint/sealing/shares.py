@@ -31,10 +31,15 @@ def commitment(key: bytes) -> str:
 def new_key(terms: SealTerms, id: CheckpointId, writer: str, layer: int) -> tuple[bytes, SealedKey]:
     """Return a fresh key for a layer, and what the index gets of it."""
     key = secrets.token_bytes(KEY_BYTES)
+    return key, sealed_key(terms, id, writer, layer, key)
+
+
+def sealed_key(terms: SealTerms, id: CheckpointId, writer: str, layer: int, key: bytes) -> SealedKey:
+    """Split a layer's key among the trustees of these terms."""
     shares = [share for _, share in Shamir.split(terms.threshold, len(terms.trustees), key)]
     context = _context(terms, id, writer, layer, commitment(key))
     sealed = (PublicKey.parse(to).encrypt(share, context) for to, share in zip(terms.trustees, shares, strict=True))
-    return key, SealedKey(layer, commitment(key), tuple(one.hex() for one in sealed), tuple(map(_hash, shares)))
+    return SealedKey(layer, commitment(key), tuple(one.hex() for one in sealed), tuple(map(_hash, shares)))
 
 
 def _context(terms: SealTerms, id: CheckpointId, writer: str, layer: int, key: str) -> bytes:

@@ -27,5 +27,6 @@ optimizer:
 checkpoint:
   keep_model: true  # also when this file is tried with `tessera simulate`
   interval: 20
+  admission: trustees  # the host alone cannot give anybody trained weights; among strangers, write `host`
 serve:
   chat_tokens: 4096  # for clients that set no limit; a model that reasons needs more than the default

@@ -42,6 +42,7 @@ def argument_parser() -> argparse.ArgumentParser:
     _add_config(commands)
     _add_host(commands)
     _add_versions(commands)
+    _add_contribute(commands)
     _add_backup_and_restore(commands)
     _add_relay(commands)
     _add_training_commands(commands)
@@ -89,6 +90,11 @@ def parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
         options.name = rest.pop()  # it has come after an option
     if options.command == "generate" and options.run is None and (options.checkpoints is None or options.address):
         parser.error("generate needs CHECKPOINTS, or --run with its --address")
+    if options.command == "leave":
+        options.names += [argument for argument in rest if not argument.startswith("-")]  # they came after an option
+        rest = [argument for argument in rest if argument.startswith("-")]
+        if bool(options.names) == options.for_good:
+            parser.error("leave needs either a NAME, or --for-good")
     if rest:
         parser.error(f"unrecognized arguments: {' '.join(rest)}")
     return options
@@ -200,6 +206,9 @@ def _add_host(commands: Subcommands) -> None:
         "--abandon", dest="abandons", action="store_true", help="give up the version that is being trained"
     )
     host.add_argument(
+        "--take-over", action="store_true", help="as a member, become the host once the trustees or the host agree"
+    )
+    host.add_argument(
         "--service", action="store_true", help="print a systemd or launchd file that hosts after each start"
     )
     host.add_argument("--verbose", action="store_true", help="print every event as each participant reports it")
@@ -210,6 +219,26 @@ def _add_versions(commands: Subcommands) -> None:
     versions = _add(commands, "versions", text, "tessera versions", "tessera versions club --json")
     complete_with(versions.add_argument("run", nargs="?", default="", help=RUN_HELP), complete_run)
     versions.add_argument("--json", action="store_true", help="print JSON")
+
+
+def _add_contribute(commands: Subcommands) -> None:
+    contribute = _add(
+        commands,
+        "contribute",
+        "Offer a file for the next versions of your club's model, or list the offers and decide on them.",
+        "tessera contribute garden.jsonl",
+        "tessera contribute",
+        "tessera contribute --accept k3vq-7mxa",
+    )
+    choice = contribute.add_mutually_exclusive_group()
+    choice.add_argument("file", nargs="?", default="", metavar="FILE", help="as data.source, up to 256 MB")
+    choice.add_argument("--withdraw", default="", metavar="CODE", help="keep a file of yours out of later versions")
+    choice.add_argument("--accept", default="", metavar="CODE", help="for the host: let the next versions learn a file")
+    choice.add_argument("--decline", default="", metavar="CODE", help="for the host: let no later version learn it")
+    contribute.add_argument("--field", default="text", help="as data.field (default: text)")
+    contribute.add_argument("--samples", type=_above_zero(int), default=3, metavar="N", help="how many to show")
+    contribute.add_argument("--dry-run", action="store_true", help="only check the file")
+    contribute.add_argument("--club", default="", metavar="RUN", help="its run id, if this machine is in several")
 
 
 def _add_version_choice(command: argparse.ArgumentParser, default: str) -> None:
@@ -236,7 +265,7 @@ def _add_relay(commands: Subcommands) -> None:
     relay = _add(
         commands,
         "relay",
-        "Lend a port of this machine to a host that cannot open one.",
+        "Lend a port of this machine to a club, whose members then meet there, also while the host is off.",
         "tessera relay KEY --up 100mbit",
     )
     relay.add_argument("key", metavar="KEY", help="the host's public key, as `tessera host --relay` prints it")
@@ -525,9 +554,13 @@ def _add_stop_and_leave(commands: Subcommands) -> None:
         "leave",
         "Let participants finish their work and leave; the run continues.",
         "tessera leave 1217-093000-otter amber-bear",
+        "tessera leave club --for-good",
     )
     complete_with(leave.add_argument("run", help="run id"), complete_run)
-    leave.add_argument("names", nargs="+", metavar="NAME", help="participant on this Ray cluster")
+    leave.add_argument("names", nargs="*", metavar="NAME", help="participant on this Ray cluster")
+    leave.add_argument(
+        "--for-good", action="store_true", help="leave a club: hand over your stage, your copies and your trustee key"
+    )
     leave.add_argument("--address", default="", help=ADDRESS_HELP)
 
 
@@ -655,7 +688,7 @@ def _add_trustee(commands: Subcommands) -> None:
     key = _add(actions, "key", text, key_example, "tessera trustee key owner")
     text = "Give participants the key shares of their own layers for a resume or rollback, without asking."
     run = _add(actions, "run", text, run_example)
-    text = "Show requests to export the whole model, and approve those that you confirm."
+    text = "Show what waits for your consent, such as an export or a newcomer, and approve what you confirm."
     approve = _add(actions, "approve", text, approve_example, "tessera trustee approve ada export.request")
     approve.add_argument("key", nargs="?", default="", metavar="KEY", help="default: yours in each hosted training")
     text = "Write the requests of a waiting run to a file for trustees elsewhere, or bring their answers to it."
@@ -666,6 +699,7 @@ def _add_trustee(commands: Subcommands) -> None:
     ask.add_argument("--out", default="keys.request", metavar="FILE", help="default: keys.request")
     ask.add_argument("--answers", nargs="+", default=[], metavar="FILE", help="what `trustee run` has written")
     _add_grant(actions)
+    _add_club_rules(actions, approve)
     for action in (key, run):
         action.add_argument("key", metavar="KEY", help="its name, or its folder with a slash; `owner` owns your runs")
     run.add_argument("stores", nargs="+", metavar="STORE", help="checkpoint.url of the run, or a file of `trustee ask`")
@@ -690,6 +724,20 @@ def _add_trustee(commands: Subcommands) -> None:
     approve.add_argument("--out", default="", metavar="FILE", help="for a file: where the approval is written")
     for action in (run, approve):
         action.add_argument("--allow-unproven", action="store_true", help="also for a manifest that no run names")
+
+
+def _add_club_rules(actions: Subcommands, approve: argparse.ArgumentParser) -> None:
+    approve.add_argument("--name", default="", help="with --stage and --request: admit this newcomer in advance")
+    approve.add_argument("--stage", type=int, metavar="N", help="the stage that she may have")
+    join = _add(actions, "join", "Ask the trustees of your club to make you one of them.", "tessera trustee join")
+    text = "Ask the trustees of your club to remove a person who has left, or whose key is lost."
+    remove = _add(actions, "remove", text, "tessera trustee remove Bo")
+    remove.add_argument("name", metavar="NAME", help="of that person")
+    text = "Ask the trustees of your club to change who admits newcomers."
+    rule = _add(actions, "rule", text, "tessera trustee rule trustees")
+    rule.add_argument("rule", choices=("trustees", "host"), help="as checkpoint.admission")
+    for action in (approve, join, remove, rule):
+        action.add_argument("--club", default="", metavar="RUN", help="its run id, if this machine is in several")
 
 
 def _add_generate(commands: Subcommands) -> None:

@@ -15,7 +15,7 @@ from rich.text import Text
 from actors.interface.counted_tokens import plain_ids
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.data.config import NO_CORPUS
-from orchestrator.data.samples.source import OpenTokens
+from orchestrator.data.samples.source import CorpusTokens, MixedTokens, OpenTokens
 from orchestrator.data.tokens.chat_tokenizer import ChatTokenizer
 from orchestrator.data.tokens.id_store import Tokens
 from orchestrator.export.text_stream import without_control_codes
@@ -30,18 +30,27 @@ def data_command(config: RunConfig, options: argparse.Namespace, console: Consol
         raise ConfigError("data.source=none has no samples to show. Name the data.")
     config = resolve_data(config, Console(stderr=True) if options.json else console)
     source = OpenTokens(replace(config.data, packing=False), config.train)()  # packed ones do not see each other
-    found, tokenizer = source.description, ChatTokenizer(source.tokenizer)
-    sample, count = source.train_sample, 2 * config.train.pairs if found.has_pairs else found.train_windows
+    found = source.description
+    count = 2 * config.train.pairs if found.has_pairs else found.train_windows
     if options.validation:
-        sample, count = (
-            source.validation_sample,
-            2 * config.train.held_out_pairs if found.has_pairs else found.validation_windows,
-        )
-    for number in range(min(count, options.samples * (1 + found.has_pairs))):
+        count = 2 * config.train.held_out_pairs if found.has_pairs else found.validation_windows
+    count = min(count, options.samples * (1 + found.has_pairs))
+    show_samples(source, count, console, held_out=options.validation, as_json=options.json)
+    return 0
+
+
+def show_samples(
+    source: CorpusTokens | MixedTokens, count: int, console: Console, *, held_out: bool = False, as_json: bool = False
+) -> None:
+    """Print the first samples of a source."""
+    found = source.description
+    tokenizer = ChatTokenizer(source.tokenizer)
+    sample = source.validation_sample if held_out else source.train_sample
+    for number in range(count):
         ids = _without_padding(sample(number))
         runs = [(bool(counts), list(run)) for counts, run in groupby(ids, lambda token: token >= 0)]
         texts = [(counts, tokenizer.decode(plain_ids(np.array(run)), special=True)) for counts, run in runs]
-        if options.json:
+        if as_json:
             shown = {"ids": plain_ids(ids).tolist(), "counted": (ids >= 0).tolist()}
             sys.stdout.write(json.dumps(shown | {"text": tokenizer.decode(plain_ids(ids), special=True)}) + "\n")
             continue
@@ -58,7 +67,6 @@ def data_command(config: RunConfig, options: argparse.Namespace, console: Consol
             for counts, text in texts
         )
         console.print(Text.assemble(*parts), soft_wrap=True)
-    return 0
 
 
 def _without_padding(sample: Tokens) -> Tokens:

@@ -7,6 +7,7 @@ import os
 import shlex
 import sys
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 from rich.console import Console
@@ -90,6 +91,15 @@ def _run(options: argparse.Namespace, command_line: str, console: Console) -> in
             from orchestrator.cli.stop import stop_run
 
             return stop_run(options.run, options.address, console)
+        case "leave" if options.for_good:
+            from orchestrator.hosting.leaving import leave_for_good
+
+            leave_for_good(options.run, partial(console.print, markup=False, highlight=False, soft_wrap=True))
+            return 0
+        case "contribute":
+            from orchestrator.cli.contribute import contribute_command
+
+            return contribute_command(options, console)
         case "leave":
             from orchestrator.cli.stop import leave_run
 
@@ -151,9 +161,9 @@ def _run(options: argparse.Namespace, command_line: str, console: Console) -> in
 
             return grant_command(options, console)
         case "trustee":
-            from orchestrator.trustee.command import trustee_command
+            from orchestrator.cli.club_rules import club_rules_command
 
-            return trustee_command(options, console)
+            return club_rules_command(options, console)
         case "tokenize":
             from orchestrator.cli.tokenize import tokenize_command
 
@@ -175,7 +185,7 @@ def _run(options: argparse.Namespace, command_line: str, console: Console) -> in
 
             return keys_command(options, console)
         case "shares":
-            from orchestrator.cli.versions import share_places
+            from orchestrator.cli.versions import club_versions, share_places
             from orchestrator.shares.command import show_shares
             from orchestrator.shares.division import read_amount
 
@@ -189,6 +199,7 @@ def _run(options: argparse.Namespace, command_line: str, console: Console) -> in
                 later=not (options.no_later or options.version),
                 since=options.since,
                 save=options.save,
+                data=club_versions(options.runs[0]),
             )
         case "serve":
             from orchestrator.cli.serve import serve_command

@@ -18,6 +18,7 @@ GROUPS = {
         "resume",
         "leave",
         "trustee",
+        "contribute",
         "backup",
         "restore",
         "completion",

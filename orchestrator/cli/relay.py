@@ -1,4 +1,4 @@
-"""`tessera relay`: lends this machine's port to a host that cannot open one. Imports neither Ray nor torch."""
+"""`tessera relay`: lends this machine's port to a club whose members open none. Imports neither Ray nor torch."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from orchestrator.config.run_config import ConfigError
 
 
 def relay_command(key: str, listen: str, port: int, up_mbps: float, console: Console) -> int:
-    """Relay for the host with this key until the process is ended. Raises ConfigError."""
+    """Relay for the club of the host with this key until the process is ended. Raises ConfigError."""
     if not re.fullmatch("[0-9a-f]{64}", key):
         raise ConfigError("This is not the key of a host. `tessera host --relay ADDRESS` prints the whole command.")
     if not 0 < port < 1 << 16:
@@ -26,7 +26,7 @@ def relay_command(key: str, listen: str, port: int, up_mbps: float, console: Con
     say = partial(console.print, highlight=False, markup=False, soft_wrap=True)
     server = TunnelServer(key, RelayBudget(up_mbps * 125e3 or math.inf, math.inf), say)
     with _listener(listen, port) as listener:
-        say(f"This relay listens at {address_of(listener.getsockname())}, and waits for its host. Ctrl+C ends it.")
+        say(f"This relay listens at {address_of(listener.getsockname())}, and waits for its club. Ctrl+C ends it.")
         asyncio.run(server.serve(listener))
     return 0
 

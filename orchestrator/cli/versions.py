@@ -16,6 +16,7 @@ from orchestrator.config.run_config import ConfigError
 from orchestrator.hosting.member import printable
 from orchestrator.hosting.membership import Membership, checkpoint_place, club_named, versions_json
 from orchestrator.hosting.phase import Version
+from orchestrator.shares.division import VersionData, whose_data
 from orchestrator.telemetry.report_folders import folder_of_run
 
 
@@ -36,7 +37,7 @@ def show_versions(run_id: str, *, as_json: bool, console: Console) -> int:
         table.add_row(*map(Text, cells))
     console.print(table)
     for line in _remarks(versions, sets):
-        console.print(line, highlight=False, markup=False, soft_wrap=True)
+        console.print(printable(line), highlight=False, markup=False, soft_wrap=True)
     return 0
 
 
@@ -46,6 +47,7 @@ def _remarks(versions: Sequence[Version], sets: Sequence[str]) -> list[str]:
         lines.append("The number in brackets is that of the validation set. Only losses on one set can be compared.")
     if pairs := [str(one.number) for one in versions if one.validation.startswith("pairs") and one.loss is not None]:
         lines.append(f"Version {', '.join(pairs)} has the loss of a preference tuning, which begins at 0.6931.")
+    lines += [whose_data(one.number, one.people) for one in versions if one.people]
     if sum(one.is_usable for one in versions) > 1:
         lines.append(
             "The host goes back to a version with `tessera host --serve N`, or trains on from it with --from N."
@@ -86,3 +88,9 @@ def share_places(places: Sequence[str], version: int) -> list[str]:
     if version:
         return [str(club.training_records(version)), *reports, *more]
     return [str(records[min(records)]), *reports, *more] if records else list(places)
+
+
+def club_versions(place: str) -> list[VersionData]:
+    """Return whose data the versions of a club have learned; nothing if the place is no club. Raises ValueError."""
+    club = None if Path(place).exists() else Membership.find(place)
+    return [VersionData(one.number, one.first_timeline, one.people) for one in club.notice.versions] if club else []

@@ -236,6 +236,13 @@ def _check_names(config: RunConfig) -> None:
 def _check_addresses(config: RunConfig) -> None:
     if config.mesh.relay and (config.mesh.has_ticket or not config.mesh.hosted):
         raise ConfigError("mesh.relay is only for `tessera host`. Guests find the relay by their tickets.")
+    if config.mesh.relays and not (config.mesh.hosted or config.mesh.has_ticket):
+        raise ConfigError("mesh.relays is only for the members of a club, which `tessera host` starts.")
+    for relay in config.mesh.relays:
+        try:
+            check_reachable([split_optional_port(relay)[0]])
+        except ValueError as error:
+            raise ConfigError(f"mesh.relays: {error}.") from None
     for address in config.mesh.contacts:
         try:
             split_address(address)

@@ -159,6 +159,9 @@ SHARED_CHECKPOINT_SETTINGS = (
     "resume_manifest",
     "resumed_best",
     "keepers",
+    "admission",
+    "admitted",
+    "club",
 )
 MEASURED_SETTINGS = ("model.block_flops", "model.block_activations", "model.layer_costs")
 """They depend on the version of torch, so each site has its own and nobody signs them."""

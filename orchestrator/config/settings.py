@@ -20,7 +20,8 @@ from orchestrator.config.run_config import RunConfig
 
 _RESULTS = {
     "data": "fingerprint tokenizer_hash num_ids kept_tokens",
-    "checkpoint": "first_sample first_timeline held_out owner training resume_manifest resumed_best keepers pinned",
+    "checkpoint": "first_sample first_timeline held_out owner training resume_manifest resumed_best keepers pinned "
+    "admitted club",
     "codec": "calibration_steps",
     "train": "held_out_pairs scoring_steps auto_seq_len auto_warmup",
     "model": "pretrained_hash added_tokens adapter_hash architecture layer_costs transformers_version "

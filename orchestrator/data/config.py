@@ -9,7 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Annotated, Literal
 
-from annotated_types import Interval
+from annotated_types import Interval, Unit
 
 from sharding.pretrained.hub import is_model_source
 
@@ -94,6 +94,9 @@ class DataConfig:
     more of them. Pairs are never packed, nor the data of a resumed run that has begun without it."""
     kept_tokens: str = ""
     """A folder with a copy of the sources' token ids, which is read in their place. A club's host sets it."""
+    share_mb: Annotated[float, Interval(ge=0, le=100_000), Unit("MB")] = 1000.0
+    """The members of a club keep the tokens of a training up to this size, so that it goes on while the host is off.
+    With 0 they keep none, and only see them as they pass."""
 
     def sources(self) -> list[tuple[DataConfig, float]]:
         """Return the settings of each source as if it were the only one, with its weight."""

@@ -11,6 +11,8 @@ from rich.console import Console
 
 from actors.serving.grants import MAX_GRANT, Grant
 from actors.serving.requests import MAX_ACCOUNT
+from checkpoint.load import load_keys
+from checkpoint.sealing.resealing import charters_after
 from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.export.places import find_checkpoint
 from orchestrator.saved.changed_settings import saved_settings
@@ -35,13 +37,22 @@ def read_grant(path: Path) -> Grant:
 
 def grant_command(options: argparse.Namespace, console: Console) -> int:
     """Sign the grant with the terms of the command line, and say whether it is complete. Raises ValueError, OSError."""
-    manifest, path = find_checkpoint(options.store, options.commit).manifest, Path(options.file).expanduser()
-    if (seal := manifest.seal) is None:
+    found = find_checkpoint(options.store, options.commit)
+    manifest = found.manifest
+    path = Path(options.file).expanduser()
+    if manifest.seal is None:
         raise TrusteeError("This checkpoint is not sealed, so `tessera eval` reads it without a grant.")
+    seal = load_keys(found.store, manifest).terms
     if len(options.account) > MAX_ACCOUNT or not options.account.isprintable() or options.tokens >= 2**63:
         raise TrusteeError("--account must be the name of an API key, and --tokens below 2^63.")
+    charters = charters_after(found.store, manifest.seal)
     grant = Grant(
-        seal.owner, seal.training, manifest.id.commit, options.account, options.tokens, secrets.token_bytes(16)
+        charters[-1].owner if charters else seal.owner,
+        seal.training,
+        manifest.id.commit,
+        options.account,
+        options.tokens,
+        secrets.token_bytes(16),
     )
     if path.exists():  # a trustee signs only what it has typed itself
         begun = read_grant(path)

@@ -69,16 +69,17 @@ class Consent:
         if manifest.seal is None or (opens_alone(manifest) and not self.request):
             return own_keys(store, manifest)
         pending = self._pending = PendingExport(store, manifest, key)
+        terms = pending.answers.wanted.terms
         for path in self.approvals:
             pending.take(path)
         pending.answers.collect(store)
         if self.request or not (pending.answers.is_complete or self.approvals):
             self.say(
-                f"Checkpoint {manifest.id.folder} is sealed and needs {manifest.seal.needed}. Tell them the code of "
+                f"Checkpoint {manifest.id.folder} is sealed and needs {terms.needed}. Tell them the code of "
                 f"your request, {pending.request.code}, and that your key is {pending.recipient.fingerprint}."
             )
-            if self._kept is not None and manifest.seal.owner in manifest.seal.trustees:
-                self.say("The trustee called owner is the host.")
+            if self._kept is not None and terms.owner in terms.trustees:
+                self.say("The trustee called owner is the host who has founded the club.")
             self._ask(pending, store)
         if not pending.answers.is_complete:
             raise SealedError(

@@ -14,6 +14,7 @@ from actors.transport.gossip.gossip_connection import FrameKind
 from actors.transport.security.tls import client_context, peer_id_of
 from actors.transport.wire.errors import WireError
 from checkpoint.compat.moved import deprecated
+from checkpoint.sealing.charter import Charter
 from orchestrator.config.run_config import ConfigError
 from orchestrator.doctor.greeting import TIMEOUT_S, Greeter, frame, read_frame
 from orchestrator.hosting.guest_life import WATCH_S as WATCH_S
@@ -22,12 +23,17 @@ from orchestrator.hosting.lobby import REFUSED
 from orchestrator.hosting.notice import Correction, Notice
 
 
-def ask_all(greeter: Greeter, addresses: Sequence[str], request: bytes = b"") -> tuple[Answer, ...]:
-    """Return the notices at these addresses. Raises ConfigError if the host refuses the application in `request`."""
+def ask_all(
+    greeter: Greeter, addresses: Sequence[str], request: bytes = b"", charters: Sequence[Charter] = ()
+) -> tuple[Answer, ...]:
+    """Return the notices at these addresses. `charters` are the known ones, by which a new host is believed.
+
+    Raises ConfigError if the host refuses the application in `request`.
+    """
     pool = ThreadPoolExecutor(max(1, len(addresses)))
     answers = []
     try:
-        for call in as_completed([pool.submit(_ask, greeter, address, request) for address in addresses]):
+        for call in as_completed([pool.submit(_ask, greeter, address, request, charters) for address in addresses]):
             if (answer := call.result()) is not None:
                 answers.append(answer)
                 if answer.decision or not answer.notice.founders:  # the host itself, so dead addresses cost no time
@@ -52,7 +58,7 @@ def ask(greeter: Greeter, addresses: Sequence[str], known: Notice | None, reques
     return max(answers, key=lambda one: one.rank, default=None)
 
 
-def _ask(greeter: Greeter, address: str, request: bytes) -> Answer | None:
+def _ask(greeter: Greeter, address: str, request: bytes, charters: Sequence[Charter] = ()) -> Answer | None:
     """Return None for any failure. `check_reachable` explains those to the user."""
     try:
         with (
@@ -67,7 +73,7 @@ def _ask(greeter: Greeter, address: str, request: bytes) -> Answer | None:
             data = read_frame(connection)
         if not (request and data.startswith(REFUSED)):
             line, _, signed = data.partition(b"\n")
-            notice = Notice.parse(signed, greeter.identity.ca_path.read_bytes())
+            notice = Notice.parse(signed, greeter.identity.ca_path.read_bytes(), charters)
             is_believed = [one.peer_id for one in notice.founders[:1]] == [peer_id]
             decision = line.decode() if is_believed and REFERENCE.fullmatch(line.decode()) else ""
             return Answer(address, notice, signed, decision) if notice.run_id == greeter.run_id else None

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from actors.transport.wire.levels import NEWEST_LEVEL
+from checkpoint.sealing.charter import Charter
 from orchestrator.hosting.notice import Notice
 from orchestrator.hosting.phase import Phase, Version, VersionState, version_of
 from orchestrator.hosting.standing import Standing
@@ -30,6 +31,8 @@ class Wish:
     """`--abandon`: give up a training that is under way with other settings."""
     is_restarted: bool = False
     """Whether the command has started itself again. Its files may have changed since its person typed it."""
+    relays: tuple[str, ...] = ()
+    """Those of the club. Members learn new ones with the next notice."""
 
 
 @dataclass(frozen=True)
@@ -46,6 +49,8 @@ class Goal:
     report: str = ""
     note: str = ""
     """A sentence for the host's person."""
+    charters: tuple[Charter, ...] = ()
+    """There are none for the first training, whose founders confirm the first one."""
 
     @property
     def in_training(self) -> Version | None:
@@ -89,7 +94,7 @@ def next_goal(standing: Standing, wish: Wish) -> Goal | Resume | Refusal:
         return _first_goal(notice, wish)
     goal = _later_goal(notice, versions, standing, wish)
     if isinstance(goal, Goal) and not _needed_checkpoints(goal) <= standing.manifests:
-        if notice.founders:
+        if notice.founders and not standing.has_new_host:
             return Resume("This machine first fetches what it has missed from the others.", is_provisional=True)
         return Refusal(
             "This machine lacks the club's checkpoints. Restore a later backup of it with `tessera restore`."
@@ -152,13 +157,14 @@ def _later_goal(
     if has_just_ended and newest.is_usable:
         answering = newest.number
     answering = wish.serves or answering
-    goal = Goal(notice.number + 1, versions, answering, notice.first_timeline + 1)
+    number = notice.number + 1 + (notice.fallback is not None)  # the members may have used the next one meanwhile
+    goal = Goal(number, versions, answering, notice.first_timeline + 1, charters=standing.charters)
     is_done = (has_just_ended and wish.is_restarted) or _has_trained(newest, wish)
     if wish.continues and not is_done:
         version = _new_version(newest.number + 1, wish.start or answering, wish)
         return replace(goal, versions=(*versions, version), report=f"-v{version.number}")
     note = ""
-    if has_just_ended and not newest.is_usable:
+    if has_just_ended and newest.state is VersionState.DIVERGED:
         note = f"The training of version {newest.number} has diverged, so version {answering} goes on answering."
     elif wish.continues and not (wish.is_restarted or wish.serves):
         note = (
@@ -166,6 +172,7 @@ def _later_goal(
             f"--from {answering}."
         )
     is_same = notice.phase is Phase.SERVING and (notice.answering, notice.versions) == (answering, versions)
+    is_same &= len(notice.charters) == len(standing.charters) and notice.relays == wish.relays
     # Serving has no state. A new run begins at the newest level, where an old one would stay at its own.
     if is_same and standing.has_begun and notice.level >= NEWEST_LEVEL:
         return Resume(note)
@@ -181,7 +188,7 @@ def _has_trained(newest: Version, wish: Wish) -> bool:
     """Whether the newest version is the one that `--continue` asks for."""
     if newest.number == 1 or newest.state is VersionState.ABANDONED or wish.start not in (0, newest.parent):
         return False
-    has_same_data = wish.text == newest.text if wish.text else wish.data == newest.data
+    has_same_data = wish.text == newest.text if wish.text else newest.data.startswith(wish.data)
     return wish.settings == newest.settings and has_same_data
 
 

@@ -14,6 +14,8 @@ WATCH_S = 10.0
 """The time between two questions of a guest whose run makes no progress."""
 UNFINISHED_S = 60.0
 """If the others go on for this long with a training that has ended here, they need this machine to end it, too."""
+HOST_S = 45.0
+"""The time that the host has to begin serving a training that has ended. Then the members begin without her."""
 OLD_FOLDER = "{host} offers a notice that lacks a training which this machine knows, probably from an old backup."
 
 
@@ -46,6 +48,7 @@ class GuestLife:
         """The time since which others have offered the notice whose training has ended here."""
         self._progress = 0
         self._watch_at = math.inf
+        self._fallback_at = math.inf
         self._has_warned = False
 
     def handle(self, now: float, event: life.Event) -> list[life.Effect]:
@@ -54,7 +57,10 @@ class GuestLife:
             case State.INSPECTING, life.Inspected(standing):
                 self.state = State.ASKING
                 self._standing = standing
+                self._fallback_at = now + HOST_S
                 return self._ask()
+            case State.ASKING, life.Inspected(standing):
+                self._standing = standing
             case State.ASKING, life.Tick() if not self._is_asking:
                 return self._ask()
             case State.ASKING, life.Answered(answers):
@@ -93,6 +99,9 @@ class GuestLife:
         offered = answer.notice
         if own is None:
             return True
+        hosts = [one.authority for one in self._standing.charters]
+        if offered.charters and offered.charters[-1].authority in set(hosts) - set(hosts[-1:]):
+            return False  # a former host has signed it
         # A host who has caught up leaves a run that she has founded in between, if that has decided nothing.
         has_gone_back = bool(answer.decision) and offered != own and not self._standing.has_decided
         if own.founders and offered.number <= own.number and not has_gone_back:
@@ -118,7 +127,12 @@ class GuestLife:
         newest = self._newest(answers)
         if newest is not None and newest.notice.founders:
             self._standing = Standing(newest.notice)
-            return [life.Keep(newest.notice, newest.signed), *self._run(now, newest.notice, newest)]
+            self._draft = None
+            keep = life.Keep(newest.notice, newest.signed)
+            if newest.notice.settings.get("checkpoint.admission") == "trustees":
+                self.state = State.INSPECTING  # the folder says whether the person has to confirm it first
+                return [keep, life.Inspect()]
+            return [keep, *self._run(now, newest.notice, newest)]
         if newest is not None:
             return self._apply(newest)
         if own is None or not own.founders:
@@ -127,6 +141,12 @@ class GuestLife:
             return self._give_up_draft(now)
         self._draft = None
         same = max((one for one in answers if one.notice == own), key=lambda one: one.rank, default=None)
+        if self._standing.is_unconfirmed:
+            return [life.Confirm()]
+        if self._standing.has_finished and own.fallback is not None and now >= self._fallback_at:
+            self._fallback_at = now + HOST_S
+            self._is_asking = True
+            return [life.ServeWithoutHost()]
         if self._standing.has_finished:
             self._heard_since = min(now, self._heard_since) if same else math.inf
             if now - self._heard_since < UNFINISHED_S:

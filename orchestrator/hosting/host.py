@@ -20,15 +20,21 @@ from checkpoint.storage.store import Store
 from orchestrator.config.home_threads import with_most_cores
 from orchestrator.config.loading import as_settings
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.data.config import NO_CORPUS
+from orchestrator.data.digest import digest
 from orchestrator.export.base_model import base_name
 from orchestrator.hosting import life_events as life
 from orchestrator.hosting.backup import remember_command
+from orchestrator.hosting.charters import with_charter
+from orchestrator.hosting.contributions import accepted_files
+from orchestrator.hosting.duties import doing_duties
 from orchestrator.hosting.goals import Goal, Refusal, Wish, next_goal
 from orchestrator.hosting.host_life import HostLife
 from orchestrator.hosting.life_driver import LifeDriver
 from orchestrator.hosting.life_events import Present
 from orchestrator.hosting.lobby import LOOK_S, LobbyPort, left_corrections
 from orchestrator.hosting.member import end_command, start_lines, take_over_folder
+from orchestrator.hosting.membership import Membership
 from orchestrator.hosting.next_version import NextVersion, check_continuable
 from orchestrator.hosting.notice import Application, Notice, stored_notice, write_founders
 from orchestrator.hosting.phase import Phase, VersionState, version_of
@@ -44,6 +50,7 @@ from orchestrator.hosting.settings import (
     settings_hash,
     with_own_store,
 )
+from orchestrator.hosting.shared_text import offer_tokens, with_shared_tokens
 from orchestrator.hosting.standing import (
     Standing,
     damaged_checkpoints,
@@ -66,6 +73,7 @@ from orchestrator.hosting.version_data import (
     with_version_data,
 )
 from orchestrator.hosting.version_results import host_standing
+from orchestrator.hosting.version_sources import with_contributions
 from orchestrator.planning.offers import Shortfall, own_offer
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.run.participants.report import check_report_folder, report_folder
@@ -100,6 +108,10 @@ class HostOptions:
         return bool(self.continues or self.start or self.serves or self.abandons)
 
 
+class SucceededError(ConfigError):
+    """The machine of a former host can only be a guest."""
+
+
 def training_of(config: RunConfig, options: HostOptions) -> Training:
     """Return the training that a command continues or begins, without writing anything. Raises ConfigError."""
     check_hostable(config)
@@ -118,9 +130,11 @@ def training_of(config: RunConfig, options: HostOptions) -> Training:
 
 def wish_of(config: RunConfig, options: HostOptions, *, is_restarted: bool = False) -> Wish:
     """Return what a command asks for. It reads the data, and tokenises them if they are new."""
+    text = text_hash(config)
+    accepted = [one.code for one, path in accepted_files(Membership.find(config.run_id)) if path is not None]
     return Wish(
         settings_hash(asked_settings(config)),
-        text_hash(config),
+        digest(text, *accepted)[:16] if text and accepted else text,
         data_name(config.data),
         continues=options.continues or bool(options.start),
         start=options.start,
@@ -211,7 +225,7 @@ class HostCommand:
         self._asked = asked_settings(config)
         self._own_settings = {key: value for key, value in flat(as_settings(config)) if key in given}
         self._config = with_own_store(config, self._folder)
-        self._wish = wish_of(config, options, is_restarted=is_restarted)
+        self._wish = replace(wish_of(config, options, is_restarted=is_restarted), relays=training.relays)
         self._driver = LifeDriver(HostLife(self._wish), self._execute)
         self._lobby_stack = contextlib.ExitStack()
         self._lobby: LobbyPort | None = None
@@ -257,7 +271,13 @@ class HostCommand:
     def watching(self, stop: Callable[[], None]) -> Iterator[None]:
         """While the run lasts, call `stop` if the club turns out to be in a later one."""
         self._stop = stop
-        with self._driver.in_background(lambda: [*left_corrections(self._folder, self._owner.ca_pem), life.Tick()]):
+        notice = self._started
+        assert notice is not None
+
+        def events() -> list[life.Event]:
+            return [*left_corrections(self._folder, self._owner.ca_pem, notice.charters), life.Tick()]
+
+        with self._driver.in_background(events), doing_duties(self._folder, notice, self._say, self._config.limits):
             yield
 
     def ended(self, end: life.RunEnded) -> bool:
@@ -339,11 +359,20 @@ class HostCommand:
             return standing
         if standing.has_finished:  # the closing decision has the last loss
             publish(folder / self._training.name, store)
-        last_commit = as_noticed(self._config, notice).total_steps if notice.phase is Phase.TRAINING else 0
+        last_commit = notice.versions[-1].last_commit
+        if notice.phase is Phase.TRAINING and not last_commit:  # release 4eb6c0eb has not stored it
+            last_commit = as_noticed(self._config, notice).total_steps
         wish = self._wish
         named = version_of(notice.versions, 0 if wish.is_restarted else wish.serves)
         forget_damaged(folder, named.damaged if named else ())
-        return host_standing(standing, StoredRuns(store), last_commit, damaged_checkpoints(folder))
+        standing = host_standing(standing, StoredRuns(store), last_commit, damaged_checkpoints(folder))
+        if (
+            self._started is None
+            and standing.charters
+            and standing.charters[-1].authority.encode() != self._owner.ca_pem
+        ):
+            raise SucceededError(f"{standing.charters[-1].host} is the host of {notice.run_id} now.")
+        return standing
 
     def _draft(self, goal: Goal) -> Notice:
         notice = stored_notice(self._folder, self._owner.ca_pem)
@@ -356,18 +385,22 @@ class HostCommand:
             if version.number == 1:
                 kept = empty_data_folder(self._folder, 1)
                 config = keep_data(resolve_data(config, self._console), self._folder, kept)
-                version = replace(version, steps=config.train.steps)
+                _, sources = with_contributions(config, self._training.name, (), self._say)
+                version = replace(version, steps=config.train.steps, sources=sources)
             else:
                 assert notice is not None
                 changed = frozenset(changed_settings(self._training, self._asked))
-                next_version = NextVersion(config, self._given, changed, notice, goal, self._folder)
+                accepted = accepted_files(Membership(self._folder, notice))
+                next_version = NextVersion(config, self._given, changed, notice, goal, self._folder, accepted)
                 config, version = next_version.resolved(self._console)
-            version = replace(version, validation=name_validation(config, self._folder, version.number))
+            validation = name_validation(config, self._folder, version.number)
+            version = replace(version, validation=validation, tokens=offer_tokens(config, self._say))
             goal = replace(goal, versions=(*goal.versions[:-1], version))
         self._gathering = Gathering(self._training, goal.number, config, self._given, goal)
         name = self._training.name
         offer = own_offer(replace(self._config, model=config.model), name)
-        own = Application("", str(owner_key(config.checkpoint).key.public), offer, newest_timeline(self._folder))
+        store = with_charter(config.checkpoint, goal.charters) if goal.charters else config.checkpoint
+        own = Application("", str(owner_key(store).key.public), offer, newest_timeline(self._folder))
         self._own = {self._training.identity().peer_id: own.named(name, person_group(name))}
         return self._gathering.draft()
 
@@ -384,7 +417,7 @@ class HostCommand:
             self._display = self._lobby_stack.enter_context(LobbyDisplay(config.telemetry, self._console))
             self._config = replace(config, telemetry=replace(config.telemetry, live_page_port=self._display.port))
             host = bound_host(self._training, config.mesh)
-            self._lobby = self._lobby_stack.enter_context(LobbyPort(self._training, host, signed))
+            self._lobby = self._lobby_stack.enter_context(LobbyPort(self._training, host, signed, notice.charters))
         self._lobby.publish(signed, is_founded=bool(notice.founders))
 
     def _show(self, guests: Present, lack: Shortfall | None) -> None:
@@ -410,15 +443,18 @@ class HostCommand:
         started = as_noticed(self._config, notice)
         if (version := notice.in_training) is not None:
             started = with_version_data(started, self._folder, version, self._config.data)
+            if started.data.source == NO_CORPUS:
+                started = with_shared_tokens(started, self._folder, notice)
             drop_old_data(self._folder, version.number)
         mesh = replace(
             started.mesh,
             invitation_dir=str(self._folder),
             participants=[training.name],
-            contacts=[training.contacts[0]],
+            contacts=list(training.meeting_places),
             listen=join_address(bound_host(training, self._config.mesh), training.port),
             advertise=training.contacts[0],
             relay=training.address if training.is_relayed else "",
+            relays=list(training.further_relays),
         )
         for line in start_lines(started, notice, training.name):
             self._say(line)

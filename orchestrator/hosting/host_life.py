@@ -15,7 +15,7 @@ from orchestrator.planning.offers import Shortfall
 TELL_S = 10.0
 """The time that the founders have to fetch their notice. Whoever misses it gets it from the host's participant."""
 INSPECT_S = 5.0
-"""The time between two looks at the folder while the host waits for a manifest."""
+"""The time between two looks at the folder, for a new charter or for a manifest that the host lacks."""
 FORKED = (
     "A member has a training of this club that this machine does not know, and this machine has one that the member "
     "does not know. Nothing is deleted, and that member stays out. To go on with hers, restore a later backup here."
@@ -61,6 +61,7 @@ class HostLife:
         self._adopted: life.Keep | None = None
         """The notice to store once the run has ended. Until then the participant has to pass on its own."""
         self._shown: life.Corrected | None = None
+        self._is_provisional = False
         self._has_warned = False
 
     def handle(self, now: float, event: life.Event) -> list[life.Effect]:
@@ -80,7 +81,7 @@ class HostLife:
             case State.TELLING, life.Told(peer_id):
                 self._untold.discard(peer_id)
             case State.TELLING, life.Tick() if not self._untold or now >= self._due_at:
-                return [life.CloseLobby(), *self._run(math.inf)]
+                return [life.CloseLobby(), *self._run(now)]
             case ((State.GATHERING | State.TELLING), life.Corrected() as shown):
                 return self._corrected(shown)
             case State.RUNNING, life.Corrected() as shown:  # the run may have made its first decision since
@@ -93,7 +94,7 @@ class HostLife:
                 self._standing = standing
                 if self._shown is not None:
                     return self._corrected(self._shown)
-                if self._due_at < math.inf and isinstance(next_goal(standing, self._wish), Goal):
+                if self._needs_another_run(standing):
                     self.state = State.STOPPING
                     return [life.StopRun()]
             case State.STOPPING, life.Tick():  # a run that was still starting may have missed it
@@ -111,14 +112,23 @@ class HostLife:
         notes: list[life.Effect] = [life.Say(goal.note)] if goal.note else []
         if isinstance(goal, Resume):
             self._notice = standing.notice
-            return [*notes, *self._run(now + INSPECT_S if goal.is_provisional else math.inf)]
+            self._is_provisional = goal.is_provisional
+            return [*notes, *self._run(now)]
         self.state = State.DRAFTING
         return [*notes, life.Draft(goal)]
 
-    def _run(self, inspect_at: float) -> list[life.Effect]:
+    def _needs_another_run(self, standing: Standing) -> bool:
+        """A new charter waits for the end of a training, unless it names another host."""
+        assert self._notice is not None
+        is_amended = len(standing.charters) > len(self._notice.charters)
+        if standing.has_new_host or (is_amended and self._notice.serves):
+            return True
+        return self._is_provisional and isinstance(next_goal(standing, self._wish), Goal)
+
+    def _run(self, now: float) -> list[life.Effect]:
         assert self._notice is not None
         self.state = State.RUNNING
-        self._due_at = inspect_at
+        self._due_at = now + INSPECT_S
         return [life.StartRun(self._notice)]
 
     def _open_lobby(self, draft: Notice) -> list[life.Effect]:

@@ -191,6 +191,16 @@ class Correct:
 
 
 @dataclass(frozen=True)
+class Confirm:
+    """Ask the person to confirm the list of founders. `Inspected` answers it, also if she has not."""
+
+
+@dataclass(frozen=True)
+class ServeWithoutHost:
+    """Work out the notice that serves a training which has ended; see `fallback.py`. `Answered` has it, if any."""
+
+
+@dataclass(frozen=True)
 class Wait:
     """Tell the person why this machine does not work. An empty reason stands for a host who cannot be reached."""
 
@@ -243,6 +253,8 @@ Effect = (
     | Refuse
     | Ask
     | Correct
+    | Confirm
+    | ServeWithoutHost
     | Wait
     | Draft
     | Publish

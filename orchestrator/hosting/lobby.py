@@ -6,7 +6,7 @@ import asyncio
 import logging
 import threading
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Self
@@ -19,6 +19,7 @@ from actors.transport.tcp import TcpTransport
 from actors.transport.wire.schema import MessageRegistry
 from checkpoint.compat.moved import deprecated
 from checkpoint.format.names import PARTICIPANT_NAME
+from checkpoint.sealing.charter import Charter
 from checkpoint.sealing.keys import PublicKey
 from orchestrator.hosting import life_events as life
 from orchestrator.hosting.life_events import Present as Present
@@ -95,9 +96,11 @@ class LobbyPort:
         training: of this machine.
         host: to bind.
         signed: the notice with which it answers at first.
+        charters: those that the host knows.
     """
 
-    def __init__(self, training: Training, host: str, signed: bytes) -> None:
+    def __init__(self, training: Training, host: str, signed: bytes, charters: Sequence[Charter] = ()) -> None:
+        self._charters = charters
         self._training = training
         self._host = host
         self._signed = signed
@@ -135,8 +138,8 @@ class LobbyPort:
         )
         transport.gossip.notice = self._answer
         await transport.listen(self._host, training.port)
-        if training.is_relayed:
-            transport.listen_at_relay(training.address)
+        for relay in training.relays:
+            transport.listen_at_relay(relay)
 
     async def _close(self) -> None:
         if self._transport is not None:
@@ -149,7 +152,7 @@ class LobbyPort:
     def _answer(self, peer_id: str, request: bytes) -> bytes:
         with self._lock:
             if request.startswith(CORRECTION):
-                if (event := read_correction(request, self._identity.ca_path.read_bytes())) is not None:
+                if (event := read_correction(request, self._identity.ca_path.read_bytes(), self._charters)) is not None:
                     self._news[peer_id] = event
             elif request and (why := self._lobby.report(time.monotonic(), peer_id, request)):
                 return REFUSED + why.encode()
@@ -176,22 +179,22 @@ class LobbyPort:
         return events
 
 
-def read_correction(request: bytes, authority: bytes) -> life.Corrected | None:
+def read_correction(request: bytes, authority: bytes, charters: Sequence[Charter] = ()) -> life.Corrected | None:
     """Return the event of a member's `Correction`; None unless the host has signed its notice."""
     try:
         correction = Correction.parse(request)
         signed = correction.signed.encode()
-        return life.Corrected(Notice.parse(signed, authority), signed, correction.has_decided)
+        return life.Corrected(Notice.parse(signed, authority, charters), signed, correction.has_decided)
     except ValueError as error:
         log.warning("A member has shown a notice that cannot be used: %s", error)
         return None
 
 
-def left_corrections(folder: Path, authority: bytes) -> list[life.Corrected]:
+def left_corrections(folder: Path, authority: bytes, charters: Sequence[Charter] = ()) -> list[life.Corrected]:
     """Take those that members have left with the host's participant. Raises OSError."""
     events = []
     for path in (folder / CORRECTIONS).glob("[0-9a-f]*"):
-        events.append(read_correction(path.read_bytes(), authority))
+        events.append(read_correction(path.read_bytes(), authority, charters))
         path.unlink()
     return list(filter(None, events))
 

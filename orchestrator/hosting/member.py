@@ -9,12 +9,12 @@ from pathlib import Path
 from actors.limits.allowance import LEAVE, LEFT_FOR_LIMIT
 from actors.participant.storage.participant_folder import LOCK
 from orchestrator.config.run_config import ConfigError, RunConfig
+from orchestrator.hosting.charters import trustee_name
 from orchestrator.hosting.notice import Notice
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.run.local.run_claim import is_locked
 from orchestrator.telemetry.incidents.incident import names
-from orchestrator.trustee.key_folder import OWNER, folder_of
-from orchestrator.trustee.members import trustee_names, who_can_open
+from orchestrator.trustee.members import FURTHER_MACHINE, trustee_names, who_can_open
 from sharding.plan.layer_shares import LayerShares
 
 TAKE_OVER_S = 150.0
@@ -83,14 +83,19 @@ def start_lines(config: RunConfig, notice: Notice, name: str) -> Iterator[str]:
     yield from version_lines(notice)
     if notice.chosen:
         yield printable(notice.chosen)
-    yield who_can_open(config.checkpoint, notice.host)
-    trustees = set(trustee_names(config.checkpoint, notice.host))
-    if name not in trustees:
-        yield f"{name} is no trustee, and is not asked before an export."
+    hosts = {one.owner: trustee_name(notice.charters, one.owner) for one in notice.charters}
+    yield who_can_open(config.checkpoint, notice.host, hosts)
+    if config.checkpoint.admission == "trustees":
+        yield f"A newcomer gets trained weights only if {config.checkpoint.trustees_needed} of them agree."
+    else:
+        yield f"{notice.host} alone admits newcomers, so she could collect all stages under false names."
+    trustees = set(trustee_names(config.checkpoint, notice.host, hosts))
+    if FURTHER_MACHINE.sub("", name) not in trustees and name not in trustees:
+        yield f"{name} is no trustee, and is not asked before an export. `tessera trustee join` asks to become one."
     absent = trustees - {one.name for one in founders}
-    if notice.serves and absent:
+    if absent and (notice.serves or len(notice.versions) > 1):
         yield (
-            f"If the key of {names(sorted(absent))} is lost for good, copy each other "
-            f"trustee's {folder_of(OWNER).parent} to a safe place now, or export the model."
+            f"If the key of {names(sorted(absent))} is lost for good, replace it now: another member runs `tessera "
+            f"trustee join`, and then anybody `tessera trustee remove {min(absent)}`."
         )
     yield "Ctrl+C takes only this machine away, and the same command brings it back."

@@ -34,14 +34,17 @@ class Membership:
     notice: Notice
 
     @staticmethod
+    def all(run_id: str = "") -> list[Membership]:
+        """Return those of a club, or of all clubs for an empty id, the one that has changed last first."""
+        folders = [one for one in joined_folders(run_id) if (one / NOTICE).exists()]
+        folders.sort(key=lambda one: (one / NOTICE).stat().st_mtime, reverse=True)
+        notices = ((one, stored_notice(one, (one / one.name / "ca.pem").read_bytes())) for one in folders)
+        return [Membership(folder, notice) for folder, notice in notices if notice is not None]
+
+    @staticmethod
     def find(run_id: str = "") -> Membership | None:
         """Return that of a club, or for an empty id of the club that has changed last. Raises ConfigError."""
-        folders = [one for one in joined_folders(run_id) if (one / NOTICE).exists()]
-        if not folders:
-            return None
-        folder = max(folders, key=lambda one: (one / NOTICE).stat().st_mtime)
-        notice = stored_notice(folder, (folder / folder.name / "ca.pem").read_bytes())
-        return None if notice is None else Membership(folder, notice)
+        return next(iter(Membership.all(run_id)), None)
 
     @cached_property
     def url(self) -> str:
@@ -87,7 +90,7 @@ class Membership:
         folders = {}
         for run in StoredRuns(store).named(self.notice.run_id):
             genesis = run.genesis
-            if str(run.owner) != self.notice.settings.get("checkpoint.owner"):
+            if str(run.owner) not in {one.owner for one in self.notice.charters}:
                 continue
             if not pages_of(store, genesis.config_hash):  # its start has failed
                 continue

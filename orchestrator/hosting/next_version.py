@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +28,7 @@ from orchestrator.hosting.phase import Version, version_of
 from orchestrator.hosting.settings import with_noticed_sources
 from orchestrator.hosting.version_data import empty_data_folder, keep_data, with_club_validation
 from orchestrator.hosting.version_results import checkpoint_of
+from orchestrator.hosting.version_sources import Accepted, with_contributions
 from orchestrator.run.checkpoints.calibration import saved_run
 from orchestrator.run.checkpoints.resume import resolve_checkpoint
 from orchestrator.run.data_sizes import with_data_sizes
@@ -35,7 +37,15 @@ from orchestrator.run.resolve import resolve_data
 from orchestrator.saved.changed_settings import saved_settings
 from orchestrator.saved.saved_tokenizer import FILE, load_tokenizer, save_tokenizer
 
-FIXED = ("model.", "layout.", "checkpoint.url", "checkpoint.trustees", "checkpoint.threshold", "checkpoint.keepers")
+FIXED = (
+    "model.",
+    "layout.",
+    "checkpoint.url",
+    "checkpoint.trustees",
+    "checkpoint.threshold",
+    "checkpoint.keepers",
+    "checkpoint.admission",
+)
 """The settings that all versions share. With others, the parameters would not fit, or people would get other layers."""
 OF_ONE_VERSION = (
     "optimizer.",
@@ -73,6 +83,7 @@ class NextVersion:
         notice: the stored one.
         goal: with the new version.
         folder: the host's.
+        accepted: the members' files that it is to learn.
     """
 
     config: RunConfig
@@ -81,12 +92,16 @@ class NextVersion:
     notice: Notice
     goal: Goal
     folder: Path
+    accepted: Accepted = ()
 
     def resolved(self, console: Console) -> tuple[RunConfig, Version]:
         """Return the config with its data, its checkpoint and its schedule, and the version that it trains."""
         version = self.goal.versions[-1]
         parent = self._manifest(version.parent)
-        config = self._with_data(self._settings(), parent, console)
+        say = partial(console.print, markup=False, highlight=False, emoji=False, soft_wrap=True)
+        config, sources = with_contributions(self._settings(), self.folder.name, self.accepted, say)
+        version = replace(version, sources=sources, data=", ".join(one.name for one in sources)[:200])
+        config = self._with_data(config, parent, console)
         steps = config.train.steps
         before = saved_run(parent).codec_steps.updates_before(parent.id.commit)
         config = replace(

@@ -7,7 +7,9 @@ notice than her own answers with a `Correction`.
 
 from __future__ import annotations
 
+import contextlib
 import json
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
@@ -16,13 +18,17 @@ from pydantic import TypeAdapter
 
 from actors.membership.view import Member
 from actors.participant.storage.state_dir import CORRECTION, NOTICE
+from actors.steps.consensus.timeline import MAX_ROLLBACKS
 from actors.transport.security.identity import Owner, authority_id, is_signed
+from actors.transport.security.succession import Succession
 from actors.transport.wire.levels import NEWEST_LEVEL
 from checkpoint.format.hashing import digest
 from checkpoint.format.names import CheckpointId
+from checkpoint.sealing.charter import Charter, begins_with, is_chain
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.s3 import S3Service
 from orchestrator.config.run_config import ConfigError
+from orchestrator.hosting.charters import obeys
 from orchestrator.hosting.phase import Phase, Version, VersionState, version_of
 from orchestrator.planning.offers import Offer
 from orchestrator.run.participants.invitations import RunData, write_roster
@@ -30,6 +36,30 @@ from sharding.train_config import TrainConfig
 
 SIGNED = b"tessera/notice/1\n"
 LEVEL_OF_FIRST_NOTICES = 11
+
+
+@dataclass(frozen=True)
+class Fallback:
+    """What the host has signed in advance, so that the members can serve a version without her; see `fallback.py`."""
+
+    settings: dict[str, Any]
+    foundings: dict[str, str]
+    """The founding signature of each list of guests."""
+
+
+@dataclass(frozen=True)
+class Ending:
+    """What a member adds to the notice of a training that has ended, to make the one that serves it."""
+
+    checkpoint: str
+    manifest: str
+    first_timeline: int
+    founders: str
+    """One of the lists of the `Fallback`."""
+
+    def added_to(self, signed: bytes) -> bytes:
+        """Return the notice as it is sent and stored."""
+        return json.dumps({**json.loads(signed), "ending": asdict(self)}, indent=1).encode()
 
 
 @dataclass(frozen=True)
@@ -70,6 +100,14 @@ class Notice:
     """Follows the run id in the name of the report's folder, so that each run has its own records."""
     level: int = NEWEST_LEVEL
     """The newest level of the protocol that the host has spoken when it wrote this."""
+    charters: tuple[Charter, ...] = ()
+    """The club's first charter and all that have followed it. There is none until its founders are known."""
+    contacts: tuple[str, ...] = ()
+    """The address of the host, and those of the relays."""
+    relays: tuple[str, ...] = ()
+    relay_pass: str = ""
+    """The `RelayPass` with which members attach to them."""
+    fallback: Fallback | None = None
 
     @property
     def first_timeline(self) -> int:
@@ -89,6 +127,9 @@ class Notice:
             has_decided: whether the member has seen a decision of that notice's run. Until then, its training may
                 begin anew with other people.
         """
+        has_history = has_decided or any(one.state is not VersionState.TRAINING for one in earlier.versions)
+        if has_history and not begins_with(self.charters, earlier.charters):
+            return False
         for known in earlier.versions:
             is_under_way = known.state is VersionState.TRAINING
             if is_under_way and not has_decided:
@@ -120,14 +161,30 @@ class Notice:
         return json.dumps({"notice": values, "signature": owner.sign(_text(values)).hex()}, indent=1).encode()
 
     @staticmethod
-    def parse(data: bytes, authority: bytes) -> Notice:
-        """Read what the owner with this PEM certificate has signed. Raises ValueError for anything else."""
+    def parse(data: bytes, authority: bytes, known: Sequence[Charter] = ()) -> Notice:
+        """Read what a club's host has signed. Raises ValueError for anything else.
+
+        Args:
+            data: as it is sent and stored.
+            authority: the PEM certificate of the host.
+            known: the reader's charters. A notice whose own go on from these may be signed by a successor.
+        """
         try:
             values = json.loads(data)
+            notice = _NOTICE.validate_python(values["notice"])
+            charters = notice.charters
+            if known and begins_with(charters, known):
+                authority = charters[-1].authority.encode()
             if not is_signed(authority_id(authority), _text(values["notice"]), bytes.fromhex(values["signature"])):
                 raise ValueError("the run's owner has not signed it")
-            notice = _NOTICE.validate_python(values["notice"])
-            return notice if "phase" in values["notice"] else _with_phase(notice)
+            if "phase" not in values["notice"]:
+                notice = _with_phase(notice)
+            if not charters and notice.founders:
+                notice = replace(notice, charters=(_first_charter(notice, authority),))
+            if "ending" in values:
+                notice = _served(notice, _ENDING.validate_python(values["ending"]))
+            _check_charters(notice, authority)
+            return notice
         except (KeyError, TypeError, RecursionError):
             raise ValueError("it is no notice") from None
 
@@ -179,12 +236,56 @@ class Correction:
 
 _NOTICE = TypeAdapter(Notice)
 _APPLICATION = TypeAdapter(Application)
+_ENDING = TypeAdapter(Ending)
 _CORRECTION = TypeAdapter(Correction)
 
 
 def run_hash(notice: Notice) -> str:
     """Return `Version.run` for the training that a notice founds."""
     return digest(json.dumps([notice.settings, notice.founding], sort_keys=True).encode())[:16]
+
+
+def _check_charters(notice: Notice, authority: bytes) -> None:
+    """Raise ValueError unless the trustees have agreed to who signs a notice, and to who can open its model."""
+    charters = notice.charters
+    if charters and not (is_chain(charters) and charters[-1].authority.encode() == authority):
+        raise ValueError("its charter is not one that the trustees have signed")
+    if notice.founders and not obeys(notice.settings, charters):
+        raise ValueError("its settings are not those of its charter")
+
+
+def _first_charter(notice: Notice, authority: bytes) -> Charter:
+    """Return the rules of a club that release 4eb6c0eb has founded. Each of its notices gives the same."""
+    settings = notice.settings
+    trustees = tuple(settings["checkpoint.trustees"])
+    threshold = settings.get("checkpoint.threshold") or len(trustees) // 2 + 1
+    return Charter(notice.run_id, trustees, threshold, settings["checkpoint.owner"], notice.host, authority.decode())
+
+
+def _served(notice: Notice, ending: Ending) -> Notice:
+    """Return the notice that serves the model of a training, as its `Fallback` allows. Raises ValueError, KeyError."""
+    fallback = notice.fallback
+    training = notice.in_training
+    id = CheckpointId.parse(ending.checkpoint)
+    if fallback is None or training is None or id is None or not notice.first_timeline <= id.timeline:
+        raise ValueError("its host has allowed no serving of this checkpoint")
+    if not id.timeline < ending.first_timeline <= notice.first_timeline + MAX_ROLLBACKS + 1:
+        raise ValueError("its timeline cannot follow on those of the training")
+    start = {"resume_timeline": id.timeline, "resume_commit": id.commit, "resume_manifest": ending.manifest}
+    start |= {"first_timeline": ending.first_timeline}
+    version = replace(training, state=VersionState.FINISHED, checkpoint=ending.checkpoint, manifest=ending.manifest)
+    return replace(
+        notice,
+        number=notice.number + 1,
+        settings=fallback.settings | {f"checkpoint.{name}": value for name, value in start.items()},
+        founders=tuple(one for one in notice.founders if one.name in ending.founders.split()),
+        founding=fallback.foundings[ending.founders],
+        phase=Phase.SERVING,
+        versions=(*notice.versions[:-1], version),
+        answering=version.number,
+        report=f"{notice.report}-serve-{notice.number + 1}",
+        fallback=None,
+    )
 
 
 def _with_phase(notice: Notice) -> Notice:
@@ -214,13 +315,18 @@ def _text(values: object) -> bytes:
 def stored_notice(folder: Path, authority: bytes) -> Notice | None:
     """Return the notice in a site's folder; None if it has none. Raises ConfigError for a damaged one."""
     try:
-        return Notice.parse((folder / NOTICE).read_bytes(), authority)
+        data = (folder / NOTICE).read_bytes()
     except FileNotFoundError:
         return None
-    except ValueError:
-        raise ConfigError(
-            f"{folder / NOTICE} is damaged or of a later version of Tessera. Every member has this file: copy theirs."
-        ) from None
+    participant = folder / folder.name
+    present = [(participant / "ca.pem").read_bytes()] if (participant / "ca.pem").exists() else []
+    # A new host's first notice has yet to come, or this machine has hosted before her.
+    for signer in (authority, *present, *(one.encode() for one in Succession.load(participant).authorities)):
+        with contextlib.suppress(ValueError):
+            return Notice.parse(data, signer)
+    raise ConfigError(
+        f"{folder / NOTICE} is damaged or of a later version of Tessera. Every member has this file: copy theirs."
+    )
 
 
 def store_notice(folder: Path, signed: bytes) -> None:

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import StrEnum
+from fractions import Fraction
+
+from checkpoint.storage.bundles import Bundle
 
 
 class Phase(StrEnum):
@@ -32,6 +36,18 @@ class VersionState(StrEnum):
 
 
 @dataclass(frozen=True)
+class Source:
+    """One person's part of the data of a version."""
+
+    person: str
+    name: str
+    tokens: int
+    """Its weight in the mix."""
+    code: str = ""
+    """Of a contribution. The host's own data have none."""
+
+
+@dataclass(frozen=True)
 class Version:
     """One training of a club, and the model at its end. Release 4eb6c0eb has stored only some of these fields."""
 
@@ -45,6 +61,8 @@ class Version:
     first_timeline: int = 0
     """Its checkpoints have this timeline or a later one, below that of the next version."""
     first_commit: int = 0
+    last_commit: int = 0
+    """With which its training ends, unless it stops early."""
     steps: int = 0
     """The updates that were asked for."""
     data: str = ""
@@ -67,6 +85,18 @@ class Version:
     """The validation loss before its first step, which is that of its parent."""
     validation: str = ""
     """Names the validation set. Only losses on the same one can be compared."""
+    sources: tuple[Source, ...] = ()
+    """Whose data it learns."""
+    tokens: Bundle | None = None
+    """The copy of them that the members keep while it is being trained."""
+
+    @property
+    def people(self) -> dict[str, Fraction]:
+        """Each person's share of its data, the largest first."""
+        tokens: Counter[str] = Counter()
+        for one in self.sources:
+            tokens[one.person] += max(0, one.tokens)
+        return {person: Fraction(count, tokens.total()) for person, count in tokens.most_common() if count}
 
     @property
     def is_usable(self) -> bool:

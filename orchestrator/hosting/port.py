@@ -7,7 +7,7 @@ import contextlib
 import ipaddress
 import os
 import socket
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, replace
 
 from actors.discovery.port_mapping import mapped_port, outside_host
@@ -17,6 +17,7 @@ from actors.transport.connections.address import check_reachable, is_loopback, j
 from actors.transport.connections.sockets import lan_host
 from actors.transport.tunnel.client import attached, described
 from actors.transport.tunnel.protocol import DEFAULT_PORT as RELAY_PORT
+from actors.transport.tunnel.relay_pass import RelayPass
 from orchestrator.config.run_config import ConfigError
 from orchestrator.hosting.training import Training
 
@@ -46,7 +47,12 @@ def with_port(training: Training, mesh: MeshConfig, port: int, address: str, rel
     if not 0 <= port < 1 << 16:
         raise ConfigError(f"--port {port} has to be from 1 to 65535.")
     port = port or split_optional_port(mesh.listen)[1] or training.port
-    return replace(training, port=port, address=address, is_relayed=is_relayed)
+    return replace(training, port=port, address=address, is_relayed=is_relayed, further_relays=with_ports(mesh.relays))
+
+
+def with_ports(relays: Iterable[str]) -> tuple[str, ...]:
+    """Return the `host:port` of each relay."""
+    return tuple(join_address(host, port or RELAY_PORT) for host, port in map(split_optional_port, relays))
 
 
 def bound_host(training: Training, mesh: MeshConfig) -> str:
@@ -69,9 +75,9 @@ def opened_port(training: Training, mesh: MeshConfig, say: Callable[[str], None]
     host, outside = split_optional_port(training.address) if training.address else ("", None)
     with contextlib.ExitStack() as mapping:
         router = (outside_host() or "") if mesh.map_port and not training.is_relayed else ""
-        if training.is_relayed:
-            say(asyncio.run(_relay_state(training)))
-        elif mesh.map_port:
+        for relay in training.relays:
+            say(asyncio.run(_relay_state(training, relay)))
+        if mesh.map_port and not training.is_relayed:
             try:
                 given = mapping.enter_context(mapped_port(port))
                 host, outside = host or router, outside or given
@@ -93,16 +99,16 @@ def opened_port(training: Training, mesh: MeshConfig, say: Callable[[str], None]
         yield tuple(dict.fromkeys([first] if is_loopback(near) else [first, join_address(near, port)]))
 
 
-async def _relay_state(training: Training) -> str:
+async def _relay_state(training: Training, relay: str) -> str:
     """Try the relay, and return whether it works, or else how to start it."""
-    identity, port = training.identity(), split_optional_port(training.address)[1]
+    identity, port = training.identity(), split_optional_port(relay)[1]
     try:
-        async with attached(training.address, identity):
-            return f"Friends reach this machine through the relay at {training.address}."
+        async with attached(relay, identity):
+            return f"Friends reach this machine through the relay at {relay}."
     except (OSError, ValueError) as error:
         return (
-            f"The relay at {training.address} cannot be used yet ({described(error)}). Open TCP port {port} of that "
-            f"machine, and run this there:\ntessera relay {identity.peer_id} --port {port}"
+            f"The relay at {relay} cannot be used yet ({described(error)}). Open TCP port {port} of that "
+            f"machine, and run this there:\ntessera relay {RelayPass.of(identity).issuer} --port {port}"
         )
 
 

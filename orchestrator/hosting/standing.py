@@ -11,15 +11,20 @@ from actors.interface.spec import STATES
 from actors.participant.storage.acceptor_file import AcceptorFile, AcceptorFileError
 from actors.participant.storage.stable_storage import ACCEPTOR, BEGAN, has_begun
 from actors.participant.storage.state_dir import KEPT
+from actors.transport.tunnel.relay_pass import RelayPass
 from checkpoint.catalog import checkpoint_ids
+from checkpoint.sealing.charter import Charter, followed, stored_charters
 from checkpoint.states.snapshot_folder import delete_snapshots_from
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.store import Store
+from orchestrator.hosting.charters import install_succession
 from orchestrator.hosting.notice import Notice, store_notice
 from orchestrator.hosting.phase import Phase, Version
 
 FINISHED = "finished.notice"
 """In a member's folder: the number of the notice whose training this machine has seen to its end."""
+CONFIRMED = "confirmed.charter"
+"""In a founder's folder: the hash of the first charter, once her person has confirmed it."""
 DAMAGED = "damaged.checkpoints"
 """A folder in the host's. It has a file for each checkpoint that a run could not load."""
 
@@ -40,6 +45,22 @@ class Standing:
     manifests: frozenset[str] = frozenset()
     """The checkpoints whose manifests the host can read."""
 
+    amended: tuple[Charter, ...] = ()
+    """The notice's charters and those that the trustees have signed since, if there are any."""
+    is_unconfirmed: bool = False
+    """Whether the club's first training waits for this person to confirm its founders."""
+
+    @property
+    def charters(self) -> tuple[Charter, ...]:
+        """All that this machine knows."""
+        return self.amended or (self.notice.charters if self.notice else ())
+
+    @property
+    def has_new_host(self) -> bool:
+        """Whether a member has become the host, and her first notice has yet to come."""
+        charters = self.notice.charters if self.notice else ()
+        return bool(charters) and self.charters[-1].authority != charters[-1].authority
+
     @property
     def versions(self) -> tuple[Version, ...]:
         """All that this machine knows."""
@@ -59,12 +80,30 @@ def standing_of(folder: Path, participant: Path, notice: Notice | None) -> Stand
     mark = folder / FINISHED
     has_finished = mark.exists() and mark.read_bytes() == str(notice.number).encode()
     has_saved = notice.phase is Phase.TRAINING and newest_timeline(folder) >= notice.first_timeline
-    standing = Standing(notice, has_begun=True, has_decided=True, has_finished=has_finished)
+    charters = followed(notice.charters, stored_charters(Store.open(str(folder / KEPT)), notice.run_id))
+    standing = Standing(notice, has_begun=True, has_decided=True, has_finished=has_finished, amended=charters)
     if has_finished or has_saved:
         return standing
     if not has_begun(participant, notice.first_timeline):
-        return Standing(notice)
+        return Standing(notice, amended=charters, is_unconfirmed=is_unconfirmed(folder, notice))
     return replace(standing, has_decided=_has_decided(participant, notice.run_id))
+
+
+def is_unconfirmed(folder: Path, notice: Notice) -> bool:
+    """Whether a founder has yet to confirm the list of people. Otherwise a host could found with a false friend."""
+    if len(notice.charters) != 1 or len(notice.versions) != 1 or notice.phase is not Phase.TRAINING:
+        return False
+    (charter,) = notice.charters
+    if charter.admission != "trustees" or all(one.name != folder.name for one in notice.founders[1:]):
+        return False
+    mark = folder / CONFIRMED
+    return not (mark.exists() and mark.read_bytes() == charter.digest.encode())
+
+
+def mark_confirmed(folder: Path, charter: Charter) -> None:
+    """Store that this machine's person has confirmed a first charter. Raises OSError."""
+    with atomic_write(folder / CONFIRMED) as file:
+        file.write(charter.digest.encode())
 
 
 def _has_decided(participant: Path, run_id: str) -> bool:
@@ -82,7 +121,7 @@ def newest_timeline(folder: Path) -> int:
 
 
 def keep_notice(folder: Path, participant: Path, notice: Notice, signed: bytes, *, has_begun: bool = False) -> None:
-    """Carry out the effect `Keep`. Raises OSError."""
+    """Carry out the effect `Keep`. Raises OSError, ValueError."""
     timeline = str(notice.first_timeline).encode()
     mark = participant / BEGAN
     if notice.founders and not (mark.exists() and mark.read_bytes() in (b"", timeline)):
@@ -93,6 +132,10 @@ def keep_notice(folder: Path, participant: Path, notice: Notice, signed: bytes, 
     if has_begun and not mark.exists():  # with this mark and no vote, a participant joins its run as a new voter
         with atomic_write(mark) as file:
             file.write(timeline)
+    if notice.charters:
+        install_succession(participant, notice.charters)
+    if notice.relay_pass:
+        RelayPass.parse(notice.relay_pass).save(participant)
     store_notice(folder, signed)
 
 

@@ -8,15 +8,20 @@ from typing import Any
 
 from actors.interface.serving_setup import with_codec
 from actors.membership.view import Member
+from actors.transport.tunnel.relay_pass import RelayPass
+from checkpoint.admissions import spans_of
 from checkpoint.catalog import next_timeline
 from checkpoint.format.holdings import Holdings
+from checkpoint.sealing.charter import Charter, Seat
 from checkpoint.storage.store import Store
 from orchestrator.config.checks import check
 from orchestrator.config.loading import as_yaml
 from orchestrator.config.run_config import RunConfig
+from orchestrator.hosting.charters import with_charter
+from orchestrator.hosting.fallback import serving_after, signed_lists
 from orchestrator.hosting.goals import Goal
 from orchestrator.hosting.life_events import Present
-from orchestrator.hosting.notice import Notice, run_hash, with_first_version
+from orchestrator.hosting.notice import Fallback, Notice, run_hash, with_first_version
 from orchestrator.hosting.phase import Phase, version_of
 from orchestrator.hosting.settings import as_noticed
 from orchestrator.hosting.training import Training
@@ -81,12 +86,36 @@ class Gathering:
             return Shortfall(1.0, "Its checkpoints need a second person to keep them.")
         settings = hosted_trustees(config.checkpoint, list(dict.fromkeys(keys.values())))
         settings = replace(settings, training=config.run_id, first_timeline=self.number - 1)
-        return self._start(replace(config, layout=cut.layout, checkpoint=settings), present, stages)
+        config = replace(config, layout=cut.layout, checkpoint=settings)
+        return self._start(config, present, stages, (self._first_charter(config, present, stages),))
+
+    def _first_charter(self, config: RunConfig, present: Present, stages: Mapping[str, int]) -> Charter:
+        settings = config.checkpoint
+        model = LayerShares.of(config.model, config.layout)
+        offers = {peer: present[peer].offer for peer in stages}
+        seats = (
+            Seat(one.name, one.person, peer, spans_of(model.layers([stages[peer]]))) for peer, one in offers.items()
+        )
+        return Charter(
+            config.run_id,
+            tuple(settings.trustees),
+            settings.trustees_needed,
+            settings.owner,
+            self.training.name,
+            self.training.owner().ca_pem.decode(),
+            settings.admission,
+            tuple(sorted(seats)),
+        )
 
     def start_serving(self, present: Present) -> Notice | Shortfall:
         """Start a run from a checkpoint, to serve it or to train on. The cut stays, since another one spends shares."""
         config = self.config
         model = LayerShares.of(config.model, config.layout)
+        charters = self.goal.charters if self.goal else ()
+        if charters:
+            config = replace(config, checkpoint=with_charter(config.checkpoint, charters))
+            removed = {one.key for charter in charters for one in charter.seats if not charters[-1].seat(one.key)}
+            present = {peer: one for peer, one in present.items() if peer not in removed}
         stages = earlier_stages(model, config.layout.stages, Holdings(held_before(config)), present)
         if empty := [str(one) for one in range(config.layout.stages) if one not in stages.values()]:
             absent = sorted(set(self.training.invited()) - {one.offer.name for one in present.values()})
@@ -101,16 +130,24 @@ class Gathering:
         lowest = self.goal.first_timeline if self.goal else 0
         timeline = max(config.checkpoint.first_timeline, lowest, *(one.timeline + 1 for one in present.values()))
         config = replace(config, checkpoint=replace(config.checkpoint, first_timeline=timeline))
-        return self._start(config, present, stages)
+        return self._start(config, present, stages, charters)
 
-    def _start(self, config: RunConfig, present: Present, stages: Mapping[str, int]) -> Notice:
+    def _start(
+        self, config: RunConfig, present: Present, stages: Mapping[str, int], charters: tuple[Charter, ...]
+    ) -> Notice:
+        if charters:
+            config = replace(config, checkpoint=with_charter(config.checkpoint, charters))
         check(config)
         owner = self.training.owner()
         founders = [Member(peer, one.offer.name, stages[peer], "") for peer, one in present.items() if peer in stages]
         signature = founding_signature(config.run_id, owner, founders)
         announce(config, genesis_of(config, founders, owner.ca_pem, signature))  # guests look for it in a bucket
         sealed = invitation_entries(config, owner.ca_pem)
-        return founded(self._notice(config), founders, signature, sealed)
+        notice = replace(self._notice(config), charters=charters)
+        lists = signed_lists(config.run_id, owner, founders) if config.site.trains and not config.model.block else {}
+        if lists:
+            notice = replace(notice, fallback=Fallback(self._notice(serving_after(config)).settings, lists))
+        return founded(notice, founders, signature, sealed, config.total_steps)
 
     def _notice(self, config: RunConfig) -> Notice:
         store, settings = config.checkpoint, shared_settings(as_yaml(config))
@@ -129,10 +166,16 @@ class Gathering:
             recomputes=config.local.activation_checkpointing,
             chosen=choice_sentence(self.config, config),
             s3=shared_service(settings),
+            contacts=self.training.meeting_places,
+            relays=self.training.relays,
+            relay_pass=str(RelayPass.of(self.training.identity())),
         )
         if self.goal is None:
             return with_first_version(notice)
-        return replace(notice, versions=self.goal.versions, answering=self.goal.answering, report=self.goal.report)
+        goal = self.goal
+        return replace(
+            notice, versions=goal.versions, answering=goal.answering, report=goal.report, charters=goal.charters
+        )
 
 
 def earlier_stages(model: LayerShares, count: int, held: Holdings, present: Present) -> dict[str, int]:
@@ -159,13 +202,15 @@ def earlier_stages(model: LayerShares, count: int, held: Holdings, present: Pres
     return stages
 
 
-def founded(draft: Notice, founders: Sequence[Member], signature: str, sealed: dict[str, Any] | None) -> Notice:
+def founded(
+    draft: Notice, founders: Sequence[Member], signature: str, sealed: dict[str, Any] | None, last_commit: int = 0
+) -> Notice:
     """Return the notice that starts a run, from one that has the run's final settings."""
     phase = Phase.SERVING if draft.serves else Phase.TRAINING
     notice = replace(draft, founders=tuple(founders), founding=signature, sealed=sealed, phase=phase, missing="")
     if (version := notice.in_training) is None:
         return notice
-    version = replace(version, run=run_hash(notice), first_timeline=notice.first_timeline)
+    version = replace(version, run=run_hash(notice), first_timeline=notice.first_timeline, last_commit=last_commit)
     return replace(notice, versions=(*notice.versions[:-1], version))
 
 

@@ -85,6 +85,18 @@ class Training:
     version: Literal[1] = 1
     is_relayed: bool = False
     """Whether `address` is that of a `tessera relay`, with its port."""
+    further_relays: tuple[str, ...] = ()
+    """Those of `mesh.relays`, with their ports."""
+
+    @property
+    def relays(self) -> tuple[str, ...]:
+        """All at which the members meet."""
+        return tuple(dict.fromkeys([*[self.address] * self.is_relayed, *self.further_relays]))
+
+    @property
+    def meeting_places(self) -> tuple[str, ...]:
+        """The addresses at which a member looks for the others from anywhere."""
+        return tuple(dict.fromkeys([*self.contacts[:1], *self.further_relays]))
 
     @staticmethod
     def find(run_id: str) -> Training | None:

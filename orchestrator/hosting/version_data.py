@@ -16,10 +16,11 @@ from pydantic import TypeAdapter
 
 from checkpoint.storage.atomic_file import atomic_write
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.data.config import DataConfig
+from orchestrator.data.config import NO_CORPUS, DataConfig
 from orchestrator.data.digest import digest
 from orchestrator.data.samples.source import CorpusTokens, MixedTokens, OpenTokens, describe
 from orchestrator.data.stored.kept_tokens import ValidationSet, keep_ids
+from orchestrator.data.stored.shared_tokens import all_sources
 from orchestrator.data.tokens.tokenised import Tokenised
 from orchestrator.hosting.phase import Version
 
@@ -74,9 +75,7 @@ def keep_data(config: RunConfig, folder: Path, kept: Path) -> RunConfig:
     Raises OSError, DataError.
     """
     data = config.data
-    sources = [one for one, _ in data.sources()]
-    sources += [replace(data, source=data.validation, mix=[])] if data.validation else []
-    for source, corpus in zip(sources, OpenTokens(data, config.train).corpora(lambda: None), strict=True):
+    for source, corpus in zip(all_sources(data), OpenTokens(data, config.train).corpora(lambda: None), strict=True):
         if isinstance(corpus, Tokenised):
             keep_ids(corpus, source, kept)
     data = replace(data, kept_tokens=str(kept))
@@ -120,9 +119,8 @@ def with_version_data(config: RunConfig, folder: Path, version: Version, own: Da
     kept = folder / DATA / f"v{version.number}"
     with contextlib.suppress(OSError, ValueError):
         stored = _SECTION.validate_json((kept / SETTINGS).read_bytes())
-        found = replace(
-            config, data=replace(stored, cache=own.cache, kept_tokens=str(kept))
-        )  # the folder may have moved
+        moved = replace(stored, cache=own.cache, kept_tokens=str(kept))  # the folder may be on another machine
+        found = replace(config, data=moved)
         if _has_run_data(found, config.data.fingerprint):
             return found
     if _has_run_data(config, config.data.fingerprint):
@@ -132,6 +130,8 @@ def with_version_data(config: RunConfig, folder: Path, version: Version, own: Da
     found = with_club_validation(config, folder, empty_data_folder(folder, version.number))
     if _has_run_data(found, config.data.fingerprint):
         return keep_data(found, folder, kept)
+    if version.tokens is not None:  # the members have them
+        return replace(config, data=replace(config.data, source=NO_CORPUS, mix=[], validation=""))
     named = f" ({version.data})" if version.data else ""
     raise ConfigError(
         f"Version {version.number} has begun with other data{named} than {own.named} has now, and this machine has no "

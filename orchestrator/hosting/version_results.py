@@ -12,6 +12,7 @@ from checkpoint.catalog import CatalogEntry, CheckpointState, catalog
 from checkpoint.format.errors import DamagedError
 from checkpoint.format.manifest import Manifest
 from checkpoint.format.names import CheckpointId
+from checkpoint.sealing.charter import followed, stored_charters
 from orchestrator.hosting.notice import Notice
 from orchestrator.hosting.phase import Phase, Version, VersionState
 from orchestrator.hosting.standing import Standing
@@ -34,6 +35,8 @@ def host_standing(standing: Standing, runs: StoredRuns, last_commit: int, damage
         return standing
     readable = [one for one in catalog(runs.store) if one.state in READABLE]
     versions = list(notice.versions)
+    charters = followed(notice.charters, stored_charters(runs.store, notice.run_id))
+    standing = replace(standing, amended=charters)
     if notice.phase is Phase.TRAINING:
         own = _proven_of(versions[-1], notice, readable, runs)
         if own:
@@ -41,6 +44,9 @@ def host_standing(standing: Standing, runs: StoredRuns, last_commit: int, damage
         if any(one.manifest and (one.id.commit == last_commit or one.manifest.ends_early) for one in own):
             standing = replace(standing, has_finished=True)
             versions[-1] = _closed(versions[-1], own, runs, VersionState.DIVERGED)
+        elif standing.has_new_host:  # the run of a former host cannot go on, so it ends with its newest checkpoint
+            standing = replace(standing, has_finished=True)
+            versions[-1] = _closed(versions[-1], own, runs, VersionState.ABANDONED)
     for place, version in enumerate(versions):
         if version.is_usable and version.checkpoint in damaged:
             versions[place] = _fallen_back(version, notice, readable, runs, damaged)
@@ -54,9 +60,15 @@ def host_standing(standing: Standing, runs: StoredRuns, last_commit: int, damage
 def _proven_of(version: Version, notice: Notice, found: list[CatalogEntry], runs: StoredRuns) -> list[CatalogEntry]:
     """Return the checkpoints that a version's training has written, the newest first. Others may be forged."""
     end = min((one.first_timeline for one in notice.versions if one.number > version.number), default=math.inf)
-    owner = str(notice.settings.get("checkpoint.owner", ""))
+    owners = {one.owner for one in notice.charters}
     own = [one for one in found if version.first_timeline <= one.id.timeline < end]
-    return [one for one in own if one.manifest is not None and runs.doubt(one.manifest, lambda: owner) is None]
+    return [one for one in own if one.manifest is not None and _is_proven(one.manifest, owners, runs)]
+
+
+def _is_proven(manifest: Manifest, owners: Collection[str], runs: StoredRuns) -> bool:
+    if manifest.seal is None or (owners and manifest.seal.owner not in owners):
+        return False
+    return runs.doubt(manifest, lambda: "") is None
 
 
 def _closed(version: Version, own: list[CatalogEntry], runs: StoredRuns, otherwise: VersionState) -> Version:

@@ -16,6 +16,7 @@ FACTS = RUN_CONFIGS / "facts.jsonl"
 USES = {
     "quickstart.yaml": ("A first try, in about two minutes", "simulate --config {}"),
     "club.yaml": ("Fine-tune a model with friends, none of whom holds it", "host --config {} --expect 3"),
+    "new_model_club.yaml": ("Train a new model with friends", "host --config {} --expect 4 data.source=my-texts/"),
     "finetune.yaml": ("Teach a pretrained model the facts in facts.jsonl", "simulate --config {}"),
     "laptop.yaml": ("Your own texts, on a laptop", "simulate --config {} data.source=my-texts/"),
     "home.yaml": ("A run that others join, with `tessera ticket`", "simulate --config {} data.source=my-texts/"),

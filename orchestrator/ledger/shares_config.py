@@ -18,3 +18,5 @@ class SharesConfig:
     """Of a token of a prompt or an answer."""
     stage_cost: Literal["parameters", "compute", "equal"] = "parameters"
     """A stage's part of the model: by its `parameters`, by `compute` (those without the embedding), or `equal`."""
+    data_weight: Annotated[float, Interval(ge=0, le=1_000_000)] = 0.0
+    """Of a token that a club has trained on, for the member whose data it was."""

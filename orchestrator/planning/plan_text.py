@@ -168,6 +168,8 @@ def notes(plan: RunPlan) -> list[str]:
             f"{_number(more, 'more participant')} {verb} by ticket; the run puts each where it is needed most."
         )
     found += _stand_in_notes(plan)
+    if layout.stages > 1:
+        found.append(f"As few as {layout.stages} people, one of each stage, together hold every layer.")
     if layout.replicas == 1:
         found.append("A stage with one replica has no copy: when that machine goes off, the run pauses.")
     return [*found, *architecture_lines(plan.costs.model)]

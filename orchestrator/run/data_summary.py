@@ -79,6 +79,13 @@ def _training_lines(found: DataDescription, config: RunConfig, asked: TrainConfi
     return lines
 
 
+def file_lines(found: DataDescription, config: RunConfig, name: str) -> list[str]:
+    """Return what is worth knowing of one source, whatever the length of a run."""
+    lines = [_size_line(found, config.train.seq_len), *_taken_and_left(found.notes, name)]
+    lines += _copies(found.copies, "conversation" if found.conversations else "document")
+    return [*lines, *_lacks(found), *_fit(found.notes, found.tokens)]
+
+
 def reading_lines(notes: Notes, source: str, tokens: int) -> list[str]:
     """Return what is worth knowing of reading and encoding a source."""
     return [*_taken_and_left(notes, source.rpartition("/")[2]), *_fit(notes, tokens)]

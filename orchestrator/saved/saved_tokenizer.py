@@ -105,13 +105,18 @@ def _numbered(name: str, number: int) -> str:
 
 def advice(store_url: str, tokenizer: str) -> str:
     """Return how to use the tokenizer of the checkpoints at a URL, whose run had this `data.tokenizer_hash`."""
-    if tokenizer == "bytes":
-        return "set data.tokenizer=bytes"
     try:
-        store = Store.open(store_url)
-        if store.exists(FILE):
-            folder = store_url.rstrip("/")
-            return f"set data.tokenizer={folder if store.exists(SETTINGS_FILE) else f'{folder}/{FILE}'}"
-    except StoreError:
-        pass
-    return "use the same tokenizer"
+        return f"set data.tokenizer={stored_tokenizer(store_url, tokenizer)}"
+    except (StoreError, DataError):
+        return "use the same tokenizer"
+
+
+def stored_tokenizer(store_url: str, tokenizer: str) -> str:
+    """Return the `data.tokenizer` for the checkpoints at a URL, given its hash. Raises StoreError, DataError."""
+    if tokenizer == "bytes":
+        return tokenizer
+    store = Store.open(store_url)
+    if not store.exists(FILE):
+        raise DataError("This machine has no copy of the tokenizer yet. It gets one while it takes part.")
+    folder = store_url.rstrip("/")
+    return folder if store.exists(SETTINGS_FILE) else f"{folder}/{FILE}"

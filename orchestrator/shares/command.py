@@ -17,7 +17,7 @@ from orchestrator.ledger.genesis import LedgerError
 from orchestrator.ledger.ledger_file import NAME
 from orchestrator.ledger.shares_config import SharesConfig
 from orchestrator.shares.disputes import disputes_of
-from orchestrator.shares.division import shares_of, stated_rule
+from orchestrator.shares.division import VersionData, data_of, shares_of, stated_rule, whose_data
 from orchestrator.shares.lineage import Lineage, lineage_of, newest_resume
 from orchestrator.shares.payees import Payees, read_payees
 from orchestrator.shares.period import Counted, read_counted, save_statement
@@ -40,6 +40,7 @@ def show_shares(
     later: bool = True,
     since: str = "",
     save: str = "",
+    data: Sequence[VersionData] = (),
 ) -> int:
     """Print the shares; return 1 if a record is false, else 0. Raises ValueError if nothing can be divided.
 
@@ -52,6 +53,7 @@ def show_shares(
         later: also count runs that have trained on from that run.
         since: file with an earlier statement, whose served tokens do not count again.
         save: new file for this statement, as JSON.
+        data: whose data the versions of a club have learned.
     """
     table = read_payees(payees) if payees else Payees()
     runs = StoredRuns()
@@ -69,7 +71,7 @@ def show_shares(
             for name in before.lacking(lineage.runs)
         ]
         lineage.runs = [before.rest_of(one) for one in lineage.runs]
-        shares = shares_of(lineage.runs, rule, table.of)
+        shares = shares_of(lineage.runs, rule, table.of, data)
     except (KeyError, TypeError, AttributeError) as error:
         raise LedgerError(f"The settings in a ledger near {places[0]} are not those of a run: {error!r}") from None
     if not shares and not lineage.problems:
@@ -80,6 +82,8 @@ def show_shares(
     if since:
         notes.insert(0, f"Served tokens count since the statement {since}. Training counts in every period.")
     notes += table.doubts()
+    learned = filter(None, (data_of(one, data) for one in lineage.runs))
+    notes += [whose_data(one.number, one.people) for one in learned if one.people]
     if others := [one.genesis.run_id for one, other in stated if other != rule]:
         notes.append(f"The rule is that of run {deciding.genesis.run_id}. Another was signed in {', '.join(others)}.")
     if rule != SharesConfig() and (newer := [one.stored for one in lineage.runs if one.stored.order > deciding.order]):

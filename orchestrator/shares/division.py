@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from decimal import Decimal
 from fractions import Fraction
@@ -37,11 +37,34 @@ class Share:
     training: Fraction = Fraction(0)
     """Its part of the whole that comes from training."""
     serving: Fraction = Fraction(0)
+    data: Fraction = Fraction(0)
 
     @property
     def share(self) -> Fraction:
         """Those of all contributors add up to one."""
-        return self.training + self.serving
+        return self.training + self.serving + self.data
+
+
+@dataclass(frozen=True)
+class VersionData:
+    """Whose data one version of a club has learned."""
+
+    number: int
+    first_timeline: int
+    """Of the run that has trained it."""
+    people: Mapping[str, Fraction]
+
+
+def whose_data(number: int, people: Mapping[str, Fraction]) -> str:
+    """Return the sentence about the data of one version."""
+    parts = ", ".join(f"{person} ({float(share):.0%})" for person, share in people.items())
+    return f"Version {number} has the data of {parts}."
+
+
+def data_of(run: CountedRun, versions: Sequence[VersionData]) -> VersionData | None:
+    """Return the version that a run has trained."""
+    is_training = bool(run.trained)
+    return next((one for one in versions if is_training and one.first_timeline == run.stored.first_timeline), None)
 
 
 def stated_rule(run: CountedRun) -> SharesConfig | None:
@@ -63,7 +86,9 @@ def stage_costs(genesis: Genesis, rule: SharesConfig) -> list[Fraction]:
     return [Fraction(cost, sum(costs)) for cost in costs]
 
 
-def shares_of(runs: Sequence[CountedRun], rule: SharesConfig, payee_of: PayeeOf) -> list[Share]:
+def shares_of(
+    runs: Sequence[CountedRun], rule: SharesConfig, payee_of: PayeeOf, versions: Sequence[VersionData] = ()
+) -> list[Share]:
     """Return the contributors, the largest first; none if no work has a weight."""
     found: dict[tuple[str, str], Share] = {}
     for run in runs:
@@ -82,11 +107,21 @@ def shares_of(runs: Sequence[CountedRun], rule: SharesConfig, payee_of: PayeeOf)
             share.served_tokens += served[peer, stage]
             share.training += trained[peer, stage] * costs[stage] * Fraction(str(rule.training_weight))
             share.serving += served[peer, stage] * costs[stage] * Fraction(str(rule.serving_weight))
+    for run in runs if rule.data_weight else ():
+        version = data_of(run, versions)
+        tokens = sum(one.tokens.get(0, 0) for one in run.trained)
+        for person, part in version.people.items() if version else ():
+            peer = min((one for one, name in run.members.people.items() if name == person), default="")
+            payee = _person(run, peer, payee_of) or person
+            share = found.setdefault((payee, ""), Share(payee))
+            share.runs.add(run.stored.genesis.run_id)
+            share.data += tokens * part * Fraction(str(rule.data_weight))
     if not (total := sum(one.share for one in found.values())):
         return []
     for share in found.values():
         share.training, share.serving = share.training / total, share.serving / total
-    return sorted(found.values(), key=lambda one: (-one.share, one.name, min(one.peer_ids)))
+        share.data /= total
+    return sorted(found.values(), key=lambda one: (-one.share, one.name, min(one.peer_ids, default="")))
 
 
 def _person(run: CountedRun, peer: str, payee_of: PayeeOf) -> str:

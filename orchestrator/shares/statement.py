@@ -66,6 +66,7 @@ class Statement:
             {"name": one.name, "peer_ids": sorted(one.peer_ids), "runs": sorted(one.runs)}
             | {"trained_tokens": one.trained_tokens, "served_tokens": one.served_tokens}
             | {"training_share": float(one.training), "serving_share": float(one.serving)}
+            | {"data_share": float(one.data)}
             | {"share": float(one.share), "payout": payout}
             for one, payout in zip(self.shares, self._parts(self.amount), strict=True)
         ]
@@ -104,7 +105,9 @@ class Statement:
             did += [f"{requests:,} request{'s' * (requests != 1)}"] if requests or not run.stored.trains else []
             say(f"Run {run.stored.title}: {'; '.join(did) or 'no work'}.")
         rule = self.rule
-        say(f"Rule: training {rule.training_weight:g}, serving {rule.serving_weight:g}, stages by {rule.stage_cost}.")
+        data = f", data {rule.data_weight:g}" * bool(rule.data_weight)
+        weights = f"training {rule.training_weight:g}, serving {rule.serving_weight:g}{data}"
+        say(f"Rule: {weights}, stages by {rule.stage_cost}.")
         for table in (self._table() if self.shares else None, usage_table(self._keys())):
             if table is not None:
                 console.print()

@@ -26,6 +26,7 @@ from orchestrator.ledger.ledger_file import NAME, Ledger
 from orchestrator.ledger.parts import merged
 from orchestrator.ledger.serving_file import RunIdentity
 from orchestrator.output.files import Journal, placed_lines
+from orchestrator.telemetry.report_folders import REBUILT
 from orchestrator.verification.served_tokens import LEDGERS
 
 FIRST_EVENTS = 200
@@ -212,6 +213,11 @@ class StoredRuns:
             """A hosted training keeps its id and its owner when it goes on to serve."""
             if child is None or child.genesis.run_id != one.genesis.run_id:
                 return False
+            club = child.setting("checkpoint", "resume_manifest") and child.setting("checkpoint", "keepers")
+            if club and any(
+                folder.parent.name == REBUILT for folder in one.folders
+            ):  # its host may have changed, and its store proves it
+                return True
             return fingerprint(child.genesis.authority) == fingerprint(one.genesis.authority)
 
         def fits(one: StoredRun) -> bool:

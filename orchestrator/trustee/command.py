@@ -53,6 +53,11 @@ def trustee_command(options: argparse.Namespace, console: Console) -> int:
     return min(_approve(key, url, options, say, console) for key, url in asked or kept[:1])
 
 
+def has_export_request() -> bool:
+    """Whether an export waits for this person in one of her clubs. Raises ValueError, OSError."""
+    return any(_has_request(Store.open(url), key.key.public, "") for key, url in kept_here())
+
+
 def _has_request(store: Store, trustee: PublicKey, code: str) -> bool:
     return any(code in ("", one.request.code) for one in _open_requests(store, trustee, lambda line: None))
 
@@ -180,7 +185,7 @@ def _open_requests(store: Store, trustee: PublicKey, say: Say) -> list[ExportReq
     for one in export_requests(store):
         if isinstance(one, str):
             say(one)
-        elif one.manifest.seal and str(trustee) in one.manifest.seal.trustees:
+        elif str(trustee) in one.terms.trustees:
             found[one.request.code] = one
     return [one for one in found.values() if not has_granted(store, one.request, trustee)]
 

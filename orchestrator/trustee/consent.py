@@ -18,6 +18,7 @@ from actors.participant.storage.state_dir import state_folder
 from actors.participant.stored_proofs import PROOF
 from checkpoint.format.errors import DamagedError, SealedError, StoreError
 from checkpoint.format.manifest import Manifest
+from checkpoint.format.seal import SealTerms
 from checkpoint.format.strict_json import Fields, MalformedError
 from checkpoint.load import load_keys, load_named_manifest
 from checkpoint.sealing import mailbox
@@ -199,10 +200,18 @@ class ExportRequest:
         except (ValueError, TypeError) as error:
             raise TrusteeError(f"{path} is no request of `tessera export`: {str(error).rstrip('.')}.") from None
 
+    @property
+    def terms(self) -> SealTerms:
+        """Those that count now. The trustees may have changed since the checkpoint was written."""
+        assert self.manifest.seal is not None
+        with contextlib.suppress(DamagedError):  # `approval` says so
+            return load_keys(self.store, self.manifest).terms
+        return self.manifest.seal
+
     def lines(self) -> list[str]:
         """Return what a trustee confirms."""
-        manifest, terms = self.manifest, self.manifest.seal
-        assert terms is not None
+        manifest = self.manifest
+        terms = self.terms
         owner = PublicKey.parse(terms.owner)
         written = datetime.fromtimestamp(min(manifest.created, 1 << 37), UTC)
         whose = "the run's owner" if self.recipient == owner else "NOT the run's owner"

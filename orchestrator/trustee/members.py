@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -14,7 +14,9 @@ from checkpoint.catalog import catalog, checkpoint_ids
 from checkpoint.config import CheckpointConfig
 from checkpoint.format.seal import MAX_TRUSTEES, key_name
 from checkpoint.sealing.keys import PublicKey
+from checkpoint.sealing.resealing import charters_after
 from checkpoint.storage.store import Store
+from orchestrator.config.loading import config_hash
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.trustee.key_folder import KEY_FILE, OWNER, KeyFolder, folder_of, local_keys, played_key, played_keys
 from orchestrator.trustee.rules import Policy
@@ -44,8 +46,9 @@ def kept_here(run_id: str = "") -> list[tuple[KeyFolder, str]]:
 def _key_for(store: Path) -> KeyFolder:
     """Return the member's own key, unless only another one of this machine is a trustee, such as a restored one."""
     own = KeyFolder.load_or_create(OWNER) if (store.parent / OWNER).is_dir() else member_key(store.parent.name)
-    seals = (one.manifest.seal for one in catalog(Store.open(str(store))) if one.manifest and one.manifest.seal)
-    trustees = next((seal.trustees for seal in seals), ())
+    kept = Store.open(str(store))
+    seal = next((one.manifest.seal for one in catalog(kept) if one.manifest and one.manifest.seal), None)
+    trustees = set() if seal is None else set(seal.trustees).union(*(x.trustees for x in charters_after(kept, seal)))
     return next((one for one in (own, *local_keys()) if str(one.key.public) in trustees), own)
 
 
@@ -77,22 +80,21 @@ def hosted_trustees(settings: CheckpointConfig, founders: Sequence[str]) -> Chec
     return replace(settings, trustees=named or list(founders[:MAX_TRUSTEES]), owner=founders[0])
 
 
-def trustee_names(settings: CheckpointConfig, host: str) -> list[str]:
-    """Return the names by which the members know the trustees."""
-    return [host if one == settings.owner else key_name(one) for one in settings.trustees]
+def trustee_names(settings: CheckpointConfig, host: str, known: Mapping[str, str] | None = None) -> list[str]:
+    """Return the names by which the members know the trustees. `known` has those of earlier hosts, by their keys."""
+    names = {settings.owner: host, **(known or {})}
+    return [names.get(one) or key_name(one) for one in settings.trustees]
 
 
-def who_can_open(settings: CheckpointConfig, host: str) -> str:
+def who_can_open(settings: CheckpointConfig, host: str, known: Mapping[str, str] | None = None) -> str:
     """Return a line that says who can open the model, and which losses it survives."""
-    *first, last = trustee_names(settings, host)
+    *first, last = trustee_names(settings, host, known)
     people = f"{', '.join(first)} and {last}" if first else last
     needed, spare = settings.trustees_needed, len(settings.trustees) - settings.trustees_needed
     who = f"Any {needed} of {people}" if spare else f"Only {people}"
     opens = f"{who}{' together' * (needed > 1)} can open the model"
     if not spare:
-        return (
-            f"{opens}, so it survives a lost disk only if each keeps a copy of their key in {folder_of(OWNER).parent}."
-        )
+        return f"{opens}, so it survives a lost disk only if each has made a `tessera backup`."
     if not settings.keepers:
         return f"{opens}, and it survives the loss of {spare} of their keys, but not that of its store."
     disks = min(spare, settings.keepers - 1)
@@ -104,8 +106,12 @@ def who_can_open(settings: CheckpointConfig, host: str) -> str:
 def member_trustee(config: RunConfig, key: KeyFolder, say: Callable[[str], None]) -> Iterator[None]:
     """Give members the keys of their own stages while a run lasts. `say` tells the person of requests for more."""
     settings = config.checkpoint
-    url, policy = settings.url or settings.resume, Policy(frozenset({PublicKey.parse(settings.owner)}))
+    url = settings.url or settings.resume
+    # The member has checked this run against her club's charter. So she serves no other, and this one may differ from
+    # the runs before it in its trustees and its host.
+    policy = Policy(frozenset({PublicKey.parse(settings.owner)}), allows_changes=True, config_hash=config_hash(config))
     folders = {one.key.public: one for one in (*local_keys(), key)}  # a restored key may have any name
-    named = [one for one in folders.values() if url and str(one.key.public) in settings.trustees]
+    # Her own key answers also if it is no trustee's: it may become one, or still hold shares of older checkpoints.
+    named = [one for one in folders.values() if url and (one is key or str(one.key.public) in settings.trustees)]
     with answering([Trustee(one, StoredRuns(Store.open(url)), policy, log.info, ask_person=say) for one in named]):
         yield

@@ -63,6 +63,14 @@ def run_refusal(policy: Policy, terms: SealTerms, run: CheckpointConfig, model: 
     return None
 
 
+def admission_refusal(before: CheckpointConfig, run: CheckpointConfig) -> Refusal | None:
+    """Return why a run must not continue a checkpoint of a run with the settings `before`: it would admit others."""
+    is_same = (run.admission, run.club) == (before.admission, before.club) and set(run.admitted) <= set(before.admitted)
+    if before.admission == "host" or is_same:
+        return None
+    return Refusal("the run admits other machines than that of the checkpoint, which needs --allow-changes")
+
+
 def granted_layers(
     decision: Decision,
     start: NamedManifest | None,

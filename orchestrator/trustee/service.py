@@ -10,23 +10,32 @@ from dataclasses import replace
 from actors.interface.seal_terms import share_limit
 from actors.participant.stored_proofs import unpacked
 from actors.steps.consensus.holdings import group_of, holdings_of
+from checkpoint.admissions import Admissions
 from checkpoint.format.errors import DamagedError, NoCheckpointError, StoreError
 from checkpoint.format.holdings import Holdings
 from checkpoint.format.manifest import Manifest
+from checkpoint.format.seal import SealTerms
 from checkpoint.format.strict_json import MalformedError
-from checkpoint.load import load_keys, load_named_manifest
+from checkpoint.load import load_first_keys, load_named_manifest
 from checkpoint.sealing import mailbox
 from checkpoint.sealing.keys import PublicKey
 from checkpoint.sealing.requests import KeyAnswer, KeyRequest
+from checkpoint.sealing.resealing import present_keys
 from checkpoint.sealing.shares import KeySet
 from checkpoint.storage.store import Store
+from orchestrator.trustee.dealer import DEALER, keys_for_dealer
 from orchestrator.trustee.key_folder import KeyFolder, TrusteeError
-from orchestrator.trustee.rules import Policy, Refusal, granted_layers, run_refusal
+from orchestrator.trustee.rules import Policy, Refusal, admission_refusal, granted_layers, run_refusal
 from orchestrator.trustee.stored_runs import UNPROVEN, StoredRuns
 from sharding.plan.partition import is_within
 
+RUNS = f"{mailbox.TRUST}/runs"
 LOCAL_POLL_S, REMOTE_POLL_S = 0.3, 5.0
 """Between two looks for requests. A bucket charges for each."""
+
+
+class TooEarlyError(Exception):
+    """A request cannot be answered until a further file has come to the store."""
 
 
 class Trustee:
@@ -60,13 +69,20 @@ class Trustee:
         """The checkpoint's folder, by request. On the members' disks, a request can arrive before its manifest."""
         self._keys: tuple[str, KeySet] | None = None
         """Of the manifest with this hash: all members ask for the same one."""
+        self._known: object = None
+        """The files that were there when those requests were last tried."""
         self._problem = ""
 
     def answer_all(self) -> bool:
         """Answer the new requests; return False if the store fails. The next call tries again."""
         try:
+            # Requests that stay unanswered for good must not cost a look at each of them, three times a second.
             folders = self.store.folders() if self._early else ()
-            for path in [path for path, folder in self._early.items() if folder in folders]:
+            awaited = {*self._early.values()} & {*folders}
+            known = {name: self.store.files(name).keys() for name in (*awaited, RUNS)} if awaited else {}
+            has_changed = known != self._known
+            self._known = known
+            for path in [path for path, folder in self._early.items() if has_changed and folder in folders]:
                 del self._early[path]
                 self._seen.discard(path)
             for path in mailbox.listed(self.store, mailbox.REQUESTS, skip=self._seen):
@@ -89,7 +105,7 @@ class Trustee:
             if request.is_export:
                 if not self._is_open(request):
                     self._early[path] = request.checkpoint.folder
-                elif request.asker != str(key.public) and not self._has_consent(request):
+                elif request.asker != str(key.public) and self._needs_consent(request):
                     self._ask_person(
                         f"Request {request.code} asks for the whole model. `tessera trustee approve` shows it."
                     )
@@ -97,12 +113,17 @@ class Trustee:
             if not self._runs.signatures.verify(request.asker, request.text, request.signature):
                 raise MalformedError("its participant has not signed it")
             manifest = load_named_manifest(self.store, request.checkpoint, request.manifest)
-            if manifest.seal is None or key.public not in map(PublicKey.parse, manifest.seal.trustees):
+            if manifest.seal is None:
                 return
-            answer = self._decided(request, manifest)
+            if request.run.startswith(DEALER):
+                answer = self._for_dealer(request, manifest)
+            elif key.public in map(PublicKey.parse, self._terms_of(manifest).trustees):
+                answer = self._decided(request, manifest)
+            else:
+                return
         except StoreError:
             raise
-        except NoCheckpointError:  # of long ago, or still being copied
+        except (NoCheckpointError, TooEarlyError):  # of long ago, or still being copied
             self._early[path] = request.checkpoint.folder
             return
         except ValueError as error:
@@ -115,22 +136,42 @@ class Trustee:
         """Whether the checkpoint of a request still exists. Requests stay in the store."""
         return self.store.exists(request.checkpoint.manifest)
 
-    def _has_consent(self, request: KeyRequest) -> bool:
-        """Whether enough other trustees have approved an export, so that this one's person need not be asked."""
-        seal = load_named_manifest(self.store, request.checkpoint, request.manifest).seal
-        if seal is None:
-            return False
+    def _needs_consent(self, request: KeyRequest) -> bool:
+        """Whether this one's person is a trustee, and too few others have approved an export."""
+        manifest = load_named_manifest(self.store, request.checkpoint, request.manifest)
+        if manifest.seal is None:
+            return True
+        seal = self._terms_of(manifest)
         agreed = (
             one == request.asker or has_granted(self.store, request, PublicKey.parse(one)) for one in seal.trustees
         )
-        return sum(agreed) >= seal.threshold
+        return self._folder.key.public in map(PublicKey.parse, seal.trustees) and sum(agreed) < seal.threshold
+
+    def _terms_of(self, manifest: Manifest) -> SealTerms:
+        assert manifest.seal is not None
+        with contextlib.suppress(DamagedError):  # the answer then says so
+            return self._keys_of(manifest).terms
+        return manifest.seal
+
+    def _for_dealer(self, request: KeyRequest, manifest: Manifest) -> KeyAnswer | None:
+        key = self._folder.key
+        try:
+            wanted = keys_for_dealer(self.store, request, manifest)
+        except DamagedError:  # an index has yet to arrive
+            wanted = None
+        if wanted is None:
+            raise TooEarlyError
+        if isinstance(wanted, Refusal):
+            return KeyAnswer.refusing(request, key, wanted.reason)
+        is_trustee = key.public in map(PublicKey.parse, wanted.terms.trustees)
+        return KeyAnswer.granting(request, key, wanted.shares_of(key)) if is_trustee else None
 
     def _decided(self, request: KeyRequest, manifest: Manifest) -> KeyAnswer | None:
         try:
             outcome = self._grant(request, manifest)
         except DamagedError as error:
             outcome = Refusal(str(error), damaged=True)
-        except StoreError:
+        except (StoreError, TooEarlyError):
             raise
         except (TrusteeError, OSError) as error:
             self._say(str(error))
@@ -145,8 +186,9 @@ class Trustee:
 
     def _grant(self, request: KeyRequest, manifest: Manifest) -> KeyAnswer | Refusal | None:
         """Return None for a run that is not this trustee's matter. Raises ValueError."""
-        policy, terms, proven = self._policy, manifest.seal, unpacked(request.decision)
-        assert terms is not None
+        policy = self._policy
+        terms = self._terms_of(manifest)
+        proven = unpacked(request.decision)
         runs = [run for run in self._runs.named(request.run) if policy.config_hash in ("", run.genesis.config_hash)]
         if (run := next((run for run in runs if run.proves(proven)), None)) is None:
             why = "the store lacks the proof that a quorum of the run has signed the decision"
@@ -157,6 +199,8 @@ class Trustee:
         checkpoint = (manifest.id.timeline, manifest.id.commit, bytes.fromhex(request.manifest))
         if (naming := self._runs.naming(manifest)) is not None:
             before = holdings_of(naming[1], naming[0].model).entries
+            if not policy.allows_changes and (refused := admission_refusal(naming[0].checkpoint, settings)):
+                return refused
         elif policy.allows_unproven or (checkpoint in decision.manifests and request.run == manifest.run):
             before = decision.held_before
         else:
@@ -168,11 +212,16 @@ class Trustee:
             layers = granted_layers(decision, start, model, known, request.asker, checkpoint, run.published)
             if isinstance(layers, Refusal):
                 return layers
+            admissions = Admissions(settings)
+            if admissions.is_needed:
+                admissions.read(self.store)
+            if not admissions.admits(request.asker, layers):
+                raise TooEarlyError  # an approval may still come
             group = group_of(decision, request.asker)
             share = model.share(layers | model.layers(decision.stages_by_group.get(group, ())))
             if not (is_within(share, max(terms.max_share, policy.max_share)) or self._allows(request, group, share)):
                 return Refusal(f"one site would get {share:.0%} of the model, which needs its person or --max-share 1")
-            shares = self._keys_of(manifest, request.manifest).of_layers(layers).shares_of(self._folder.key)
+            shares = self._keys_of(manifest).of_layers(layers).shares_of(self._folder.key)
             given.add(request.asker, group, layers)
         member = decision.view.member(request.asker)
         self._say(
@@ -188,10 +237,10 @@ class Trustee:
             self._confirmed[request.run, group] = self._confirm(question)
         return self._confirmed[request.run, group]
 
-    def _keys_of(self, manifest: Manifest, digest: str) -> KeySet:
-        if self._keys is None or self._keys[0] != digest:
-            self._keys = digest, load_keys(self.store, manifest)
-        return self._keys[1]
+    def _keys_of(self, manifest: Manifest) -> KeySet:
+        if self._keys is None or self._keys[0] != manifest.digest:
+            self._keys = manifest.digest, load_first_keys(self.store, manifest)
+        return present_keys(self.store, self._keys[1])
 
 
 def has_granted(store: Store, request: KeyRequest, trustee: PublicKey) -> bool:

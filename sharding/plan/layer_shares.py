@@ -12,6 +12,8 @@ from sharding.config import LayoutConfig, ModelConfig
 from sharding.plan.partition import StageSpec, is_within, partition
 from sharding.plan.presets import embedding_parameters, head_parameters, layer_parameters, parameter_count
 
+MAX_SEARCHED = 64
+
 
 def stage_layers(stage: StageSpec) -> range:
     """Return the layers of a stage."""
@@ -48,6 +50,22 @@ class LayerShares:
     def allows(self, layers: Iterable[int]) -> bool:
         """Whether one key or group may have all these layers."""
         return is_within(self.share(layers), self.limit)
+
+    def fewest_with_all(self, held: Iterable[frozenset[int]]) -> int:
+        """Return how few of these sets of layers together have the whole model; 0 if even all of them do not.
+
+        It is exact unless the search gets too wide. Then it is too high at worst.
+        """
+        whole = frozenset(range(len(self.shares)))
+        distinct = set(held)
+        lacking = {whole}
+        for count in range(1, len(distinct) + 1):
+            # Somebody has to bring the first layer that is lacking, so only those who have it are tried.
+            lacking = {rest - one for rest in lacking for one in distinct if min(rest) in one}
+            if frozenset() in lacking:
+                return count
+            lacking = set(sorted(lacking, key=lambda rest: (len(rest), sorted(rest)))[:MAX_SEARCHED])
+        return 0
 
     def without_stand_in(self) -> dict[int, float]:
         """Return the stages that no holder of another stage may take over, with the least share that one would get."""

@@ -19,6 +19,7 @@ from actors.transport.relay.forwarding import RelayBudget
 from actors.transport.security.identity import Identity, Owner
 from actors.transport.tunnel import protocol
 from actors.transport.tunnel.client import attached, keep_tunnel
+from actors.transport.tunnel.relay_pass import RelayPass, proven_member
 from actors.transport.tunnel.server import TunnelServer
 from orchestrator.cli.main import main
 from tests.docs.pages import ROOT
@@ -113,6 +114,42 @@ def test_only_the_host_gets_connections_and_it_learns_where_they_come_from(tmp_p
         asyncio.run(run(listener, sockets))
 
 
+def test_members_behind_routers_meet_at_the_relay_without_the_host_and_strangers_do_not(tmp_path: Path) -> None:
+    owner = Owner.create(tmp_path / "owner")
+    host, stranger = (Identity.load_or_create(tmp_path / name) for name in ("host", "stranger"))
+    for name in ("ada", "bo"):
+        RelayPass.of(host).save(Identity.load_or_create(tmp_path / name).folder)
+
+    async def run(listener: socket.socket) -> None:
+        address = address_of(listener.getsockname())
+        serving = asyncio.create_task(TunnelServer(host.peer_id, RelayBudget(), lambda line: None).serve(listener))
+        mesh = replace(SPEC.mesh, hosted=True, has_ticket=True, contacts=[address], relays=[address])
+        hidden = {"address": ListenAddress(HERE, 0, NOWHERE), "mesh": mesh}
+        members = [await listening(owner, tmp_path / name, stage, **hidden) for stage, name in enumerate(("ada", "bo"))]
+        for one in members:
+            await one.start([address])
+        await until(lambda: any(record.step > 2 for record in members[0].poll(0, 0, 0).records))
+        assert all(one._tcp.relays == (address,) and "wrong-identity" not in one._tcp.refused for one in members)
+        assert [link.state for link in members[0]._tcp.links()] in (["punched"], ["relayed"])
+        with pytest.raises(ValueError, match="another key"):
+            async with attached(address, stranger, is_host=False):
+                pass
+        await asyncio.gather(*(one.end() for one in members))
+        serving.cancel()
+        await asyncio.wait([serving])
+
+    with socket.create_server((HERE, 0)) as listener:
+        asyncio.run(run(listener))
+
+
+def test_a_pass_proves_only_its_own_machine_for_one_challenge(tmp_path: Path) -> None:
+    host, ada, bo = (Identity.load_or_create(tmp_path / name) for name in ("host", "ada", "bo"))
+    proof = RelayPass.of(host).proof(ada, "challenge")
+    assert proven_member(host.peer_id, "challenge", proof) == ada.peer_id
+    assert not proven_member(host.peer_id, "another", proof) and not proven_member(bo.peer_id, "challenge", proof)
+    assert not proven_member(host.peer_id, "challenge", proof.replace(ada.peer_id, bo.peer_id))
+
+
 def test_wrong_arguments_get_one_sentence(capsys) -> None:
     with socket.create_server((HERE, 0)) as taken:
         for arguments, said in (
@@ -122,6 +159,8 @@ def test_wrong_arguments_get_one_sentence(capsys) -> None:
             (["host", "--dry-run", "--relay", "a b"], "--relay: "),
             (["host", "--dry-run", "--relay", HERE, "--address", HERE], "not both"),
             (["simulate", "--dry-run", f"mesh.relay={HERE}"], "tessera host"),
+            (["simulate", "--dry-run", f"mesh.relays=[{HERE}]"], "tessera host"),
+            (["host", "--dry-run", "mesh.relays=[a b]"], "mesh.relays: "),
         ):
             assert main(arguments) == 2
             (line,) = capsys.readouterr().err.splitlines()

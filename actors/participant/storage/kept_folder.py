@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from actors.keeping.listing import MAX_FILE_BYTES, Blob, Kind, Place, place_of
+from actors.keeping.listing import HANDED_OVER, MAX_FILE_BYTES, Blob, Kind, Place, place_of
 from checkpoint.catalog import CheckpointState, catalog, checkpoint_ids
 from checkpoint.format.errors import StoreError
 from checkpoint.format.hashing import block_digests
@@ -147,6 +147,8 @@ class KeptFolder:
                 self._verify(path, place, data)
             elif place.kind is Kind.INDEX:
                 parse_index(data)
+            elif place.kind is Kind.TEXT and not path.endswith(Blob.of(data).digest.hex()):
+                raise ValueError("it does not have the hash in its name")
             elif place.kind is Kind.MANIFEST and place.checkpoint is not None:
                 manifest = parse_manifest(data)
                 self._manifests[place.checkpoint] = replace(manifest, id=place.checkpoint), manifest.digest
@@ -202,6 +204,13 @@ class KeptFolder:
             raise StoreError(f"checkpoints would take more than {limit}")
         self._scanned = None
         self.store.create(path, data)
+
+    def mark_handed_over(self, *, is_done: bool) -> None:
+        """Tell the command with which this member leaves whether others have her files. All have to be listed."""
+        if is_done and self._scanned is not None:
+            self.store.create(HANDED_OVER, b"1")
+        else:
+            self.store.delete([HANDED_OVER])
 
     # Making room
 

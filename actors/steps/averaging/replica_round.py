@@ -333,6 +333,9 @@ class ReplicaRound(Part):
         context, order = self._context, self.order
         assert order is not None and self._reduce is not None
         for out in slices:
+            if not context.setup.admits(out.to, context.me.stage):  # all updates together are the trained weights
+                context.ignore("a slice for a replica that the trustees have not admitted")
+                continue
             message = GradientSlice(context.step_id, order.slot, order.ballot, order.number, out.phase, out.chunk)
             if self._judged is not None:
                 message = replace(message, part=self._judged[0].own)

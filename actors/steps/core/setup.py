@@ -82,6 +82,8 @@ class StepSetup(StepSections):
     """Votes are valid for this run only."""
     trusted_decision: str = ""
     """`Decision.reference` of a change of view from which a newcomer checks later decisions; empty for none."""
+    admits: Callable[[str, int], bool] = field(default=lambda peer, stage: True, compare=False)
+    """Whether a club's trustees let a peer have the trained weights of a stage. No decision can overrule it."""
     first_commit: int = 0
     """The commit that the run begins with."""
     first_timeline: int = 0

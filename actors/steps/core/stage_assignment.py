@@ -44,7 +44,7 @@ def held_by(decision: Decision, peer: str) -> set[int]:
 def within_share(setup: StepSetup, decision: Decision, peer: str, stage: int) -> bool:
     """Whether a key and its group may each have a stage, with all that they have held in this run and before it."""
     model, given = setup.layers, dict(decision.above_share)
-    if not allowed(setup, (*decision.assignments.get(peer, ()), stage)):
+    if not allowed(setup, (*decision.assignments.get(peer, ()), stage)) or not setup.admits(peer, stage):
         return False
     return setup.stages == 1 or all(
         stage in given.get(holder, ()) or model.allows(layers_held(decision, model, holder) | model.layers([stage]))
@@ -134,7 +134,9 @@ def may_hold(context: StepContext, peer: str, stage: int) -> bool:
     decision = context.decision
     if decision.is_barred(peer) or decision.assignments.get(peer, ())[-1:] != (stage,):
         return False
-    return decision.view_number == 0 or within_share(context.setup, decision, peer, stage)
+    if decision.view_number == 0:
+        return context.setup.admits(peer, stage)
+    return within_share(context.setup, decision, peer, stage)
 
 
 def assignments_error(

@@ -152,6 +152,8 @@ class _Draft:
         for peer, wanted in waiting.stage_requests.items():
             if peer in self.assignments or peer not in context.peers.reachable or peer in context.peers.gone:
                 continue
+            if not any(context.setup.admits(peer, stage) for stage in range(context.setup.stages)):
+                continue  # it asks the trustees, and its request stays here
             poor: Mapping[int, float] = {**standing_by} if wanted.spare else strength
             if has_store(context, peer):
                 unsaved = without_store(context, {one.peer_id: one.stage for one in self.members.values()})

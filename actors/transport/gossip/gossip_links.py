@@ -241,12 +241,15 @@ class GossipLinks:
                     None,
                     self._known.fallbacks(where, peer_id),
                 )
-                self._remember(address, connection.peer_id)
+                is_shared = where in self._known.shared
+                if not (is_shared and connection.peer_id == self._own_id):  # later, somebody else may answer there
+                    self._remember(address, connection.peer_id)
                 if not peer_id:
                     self._known.add(where, connection.peer_id)
                 if peer_id and connection.peer_id != peer_id:
                     detail = f"expected {peer_id[:8]} at {where}, found {connection.peer_id[:8]}"
-                    self._refusals.count("wrong-identity", detail, connection.peer_id)
+                    if not is_shared:
+                        self._refusals.count("wrong-identity", detail, connection.peer_id)
                 elif connection.peer_id != self._own_id:
                     ends = {connection.agreed, connection.closed}
                     await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)

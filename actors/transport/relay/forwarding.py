@@ -93,7 +93,7 @@ class Forwarding:
     """Accepts calls and answers of members, and copies bytes between them."""
 
     run_id: str
-    """Of the run."""
+    """Of the run. It is empty at a `tessera relay`, which knows its members only by their keys."""
     is_member: Callable[[str], bool]
     """Whether a peer belongs to the run."""
     verify: Callable[[str, bytes, bytes], bool]
@@ -115,7 +115,7 @@ class Forwarding:
         try:
             set_options(sock, None)
             request = await read_request(sock, self.verify, ANSWER_S)
-            if request is None or request.run_id != self.run_id or not self.is_member(request.sender):
+            if request is None or self.run_id not in ("", request.run_id) or not self.is_member(request.sender):
                 self.refusals.count("relay", f"{source} is no member of this run", source)
             elif request.to:
                 await self._call(request, sock)

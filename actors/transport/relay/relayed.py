@@ -23,7 +23,7 @@ from actors.transport.connections.sockets import address_of, connect
 from actors.transport.links.link import PeerLink
 from actors.transport.relay.forwarding import ANSWER_S, Forwarding
 from actors.transport.relay.punching import inside_address, punch, punch_one
-from actors.transport.relay.request import TOKEN_BYTES, RelayRequest
+from actors.transport.relay.request import TO_TUNNEL, TOKEN_BYTES, RelayRequest
 from actors.transport.security.identity import Identity, is_signed
 from actors.transport.wire.schema import Lane
 from actors.transport.wire.values import Path, Peer
@@ -40,6 +40,11 @@ UNKNOWN_S = 1.0
 """Round trip of a relay that has not answered a ping yet."""
 MAX_ANSWERS = 64
 """Calls that are answered at the same time, each for `PUNCH_S`; others are ignored, and repeated."""
+
+
+def tunnel_peer(address: str) -> Peer:
+    """Return what stands for a `tessera relay`. It has no key."""
+    return Peer("", f"the relay at {address}", address)
 
 
 @dataclass
@@ -117,6 +122,8 @@ class RelayedConnections:
         self._known = known or KnownAddresses()
         self.hidden = False
         """Whether others cannot connect to this participant."""
+        self.tunnels: set[str] = set()
+        """The address of each `tessera relay` to which this participant is attached now."""
         self.adopt: Adopt | None = None
         """Set while this participant accepts connections."""
         self._seconds = seconds
@@ -133,12 +140,14 @@ class RelayedConnections:
         links = [link for link in self._links.values() if link.peer.address and link.peer != peer]
         round_trips = {link.peer.peer_id: link.info().rtt_s or UNKNOWN_S for link in links if link.up}
         round_trips |= {link.peer.peer_id: UNKNOWN_S + random.random() for link in links if link.on_standby}
+        round_trips |= dict.fromkeys(sorted(self.tunnels), 0.0)  # they stay on, and cost no member's uplink
         if not round_trips:
             raise ConnectionError(f"no participant can relay to {peer.name}")
         loop = asyncio.get_running_loop()
         self._choices = {key: choice for key, choice in self._choices.items() if key[0] in self._links}
         choice = self._choices.setdefault((peer.peer_id, lane), RelayChoice())
-        relay = self._links[choice.next(round_trips, loop.time())].peer
+        chosen = choice.next(round_trips, loop.time())
+        relay = tunnel_peer(chosen) if chosen in self.tunnels else self._links[chosen].peer
         return await self.call_through(relay, peer, seconds)
 
     async def call_through(self, relay: Peer, peer: Peer, seconds: float, *, ipv6: bool = True) -> RelayedCall:
@@ -196,12 +205,13 @@ class RelayedConnections:
     async def _send(self, relay: Peer, to: str, token: str, seconds: float, *, ipv6: bool = True) -> socket.socket:
         """Connect to a relay and send a request."""
         async with asyncio.timeout(seconds):
-            fallbacks = self._known.fallbacks(relay.address, relay.peer_id)
+            fallbacks = self._known.fallbacks(relay.address, relay.peer_id) if relay.peer_id else []
             sock = await connect(relay.address, None, shared=True, fallbacks=fallbacks)
             try:
                 inside = (inside_address if ipv6 else address_of)(sock.getsockname()[:2])
                 request = RelayRequest(self._run_id, self._identity.peer_id, to, token, inside)
-                await asyncio.get_running_loop().sock_sendall(sock, request.encode(self._identity.sign))
+                prefix = b"" if relay.peer_id else TO_TUNNEL
+                await asyncio.get_running_loop().sock_sendall(sock, prefix + request.encode(self._identity.sign))
             except BaseException:
                 sock.close()
                 raise

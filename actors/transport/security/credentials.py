@@ -13,6 +13,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from actors.transport.security.identity import CERTIFICATE_ERRORS, Identity, chain_as_der, is_signed, read_chain
+from actors.transport.security.succession import Succession
 from actors.transport.security.vouchers import holder_of, ticket_of
 from actors.transport.wire.errors import IdentityError
 
@@ -49,6 +50,8 @@ class RunCrypto:
         self._identity = identity
         self._run_id = run_id
         self._authority = x509.load_pem_x509_certificate(identity.ca_path.read_bytes())
+        self._succession = Succession.load(identity.folder)
+        self._earlier = [x509.load_pem_x509_certificate(one.encode()) for one in self._succession.authorities]
         self._known: OrderedDict[bytes, _Certificate] = OrderedDict()
 
     def sign(self, body: bytes) -> bytes:
@@ -104,7 +107,8 @@ class RunCrypto:
     def _read(self, credential: bytes) -> _Certificate | None:
         try:
             chain = read_chain(credential)
-            for issued, issuer in pairwise([*chain, self._authority]):
+            authority = next((one for one in self._earlier if one.subject == chain[-1].issuer), self._authority)
+            for issued, issuer in pairwise([*chain, authority]):
                 issued.verify_directly_issued_by(issuer)
             subjects = [tuple(str(attribute.value) for attribute in one.subject) for one in chain]
             key, ticket = chain[0].public_key(), ticket_of(chain[1]) if len(chain) > 1 else ""
@@ -119,5 +123,11 @@ class RunCrypto:
         if issuers != [name, name.partition("_")[0]][: len(issuers)]:  # so the name of a delegate revokes its tickets
             return None
         raw = key.public_bytes(serialization.Encoding.Raw, serialization.PublicFormat.Raw)
+        if authority != self._authority:
+            if raw.hex() not in self._succession.members:
+                return None
+            ticket = ticket or raw.hex()[:32]  # the former host is a guest now
+        if raw.hex() == self._succession.host:
+            ticket = ""
         begin, end = max(one.not_valid_before_utc for one in chain), min(one.not_valid_after_utc for one in chain)
         return _Certificate(raw.hex(), name, begin, end, ticket, holder_of(chain))

@@ -12,6 +12,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
 from actors.transport.security.identity import CERTIFICATE_ERRORS, Identity, check_private
+from actors.transport.security.succession import Succession
 from actors.transport.wire.errors import IdentityError
 
 GOSSIP = "tessera-gossip/1"
@@ -58,6 +59,8 @@ def _context(identity: Identity, side: int) -> ssl.SSLContext:
     context.check_hostname = False
     context.verify_mode = ssl.CERT_REQUIRED
     context.load_verify_locations(cafile=str(identity.ca_path))
+    for earlier in Succession.load(identity.folder).authorities:  # `RunCrypto` knows for whom they still count
+        context.load_verify_locations(cadata=earlier)
     context.load_cert_chain(str(identity.cert_path), str(identity.key_path))
     return context
 

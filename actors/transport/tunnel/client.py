@@ -1,4 +1,4 @@
-"""The host's end of a tunnel: it stays attached to its relay, and fetches the connections that arrive there."""
+"""A member's end of a tunnel: it stays attached to a relay, and fetches the connections that arrive there."""
 
 from __future__ import annotations
 
@@ -11,10 +11,11 @@ from collections.abc import AsyncIterator, Callable
 
 from actors.transport.connections.address import split_address
 from actors.transport.connections.sockets import connect
-from actors.transport.relay.relayed import CONNECT_S
+from actors.transport.relay.relayed import CONNECT_S, RelayedConnections, tunnel_peer
 from actors.transport.security.identity import Identity
 from actors.transport.tunnel import protocol
 from actors.transport.tunnel.protocol import read_line, write_line
+from actors.transport.tunnel.relay_pass import RelayPass
 
 logger = logging.getLogger("tessera.transport")
 RETRY_S = 1.0
@@ -32,9 +33,22 @@ class _GuestSocket(socket.socket):
 
 
 @contextlib.asynccontextmanager
-async def attached(relay: str, identity: Identity) -> AsyncIterator[asyncio.StreamReader]:
+async def attached(relay: str, identity: Identity, *, is_host: bool = True) -> AsyncIterator[asyncio.StreamReader]:
     """Keep a control connection to the relay at `host:port`, and yield its reader. Raises OSError and ValueError."""
-    reader, writer = await asyncio.open_connection(sock=await _greet(relay, protocol.ATTACH), limit=protocol.MAX_LINE)
+    async with contextlib.AsyncExitStack() as stack:
+        try:
+            token = protocol.AS_HOST if is_host else protocol.AS_MEMBER
+            reader = await stack.enter_async_context(_attached(relay, identity, token))
+        except (ConnectionResetError, ValueError):  # a relay of version 0.5.0, or one with a successor's own key
+            if not is_host:
+                raise
+            reader = await stack.enter_async_context(_attached(relay, identity, protocol.ATTACH))
+        yield reader
+
+
+@contextlib.asynccontextmanager
+async def _attached(relay: str, identity: Identity, token: bytes) -> AsyncIterator[asyncio.StreamReader]:
+    reader, writer = await asyncio.open_connection(sock=await _greet(relay, token), limit=protocol.MAX_LINE)
 
     async def ping() -> None:
         while True:
@@ -43,7 +57,11 @@ async def attached(relay: str, identity: Identity) -> AsyncIterator[asyncio.Stre
 
     with contextlib.ExitStack() as stack:
         stack.callback(writer.transport.abort)
-        write_line(writer, identity.sign(protocol.signed_text(await read_line(reader))).hex())
+        challenge = await read_line(reader)
+        if token == protocol.ATTACH:
+            write_line(writer, identity.sign(protocol.signed_text(challenge)).hex())
+        else:
+            write_line(writer, RelayPass.of(identity).proof(identity, challenge))
         if (answer := await read_line(reader)) != protocol.ATTACHED:
             raise ValueError("it was started with another key" if answer == protocol.REFUSED else "it is no relay")
         stack.callback(asyncio.create_task(ping()).cancel)
@@ -55,26 +73,37 @@ def described(error: Exception) -> str:
     return "nothing listens there" if isinstance(error, ConnectionRefusedError) else str(error) or "no answer"
 
 
-async def keep_tunnel(relay: str, identity: Identity, accept: Accept) -> None:
-    """Accept the connections that arrive at a relay, and attach again whenever it is lost. Runs until cancelled."""
+async def keep_tunnel(
+    relay: str, identity: Identity, accept: Accept, calls: RelayedConnections | None = None, *, is_host: bool = True
+) -> None:
+    """Accept the connections that arrive at a relay, and attach again whenever it is lost. Runs until cancelled.
+
+    Meanwhile `calls` reaches other members through it.
+    """
+    tunnels = set[str]() if calls is None else calls.tunnels
     fetches: set[asyncio.Task[None]] = set()
     is_lost = False
     try:
         while True:
             try:
-                async with attached(relay, identity) as reader:
+                async with attached(relay, identity, is_host=is_host) as reader:
                     if is_lost:
                         logger.warning("The relay at %s answers now.", relay)
                     is_lost = False
+                    tunnels.add(relay)
                     while True:
-                        # The relay counts a call that is not answered, and its guest connects again.
-                        if (call := await read_line(reader)) and len(fetches) < protocol.MAX_WAITING:
-                            fetches.add(task := asyncio.create_task(_fetch(relay, call, accept)))
+                        line = await read_line(reader)
+                        if (message := protocol.message_in(line)) is not None:
+                            if calls is not None:
+                                calls.on_message(tunnel_peer(relay), message)
+                        elif line and len(fetches) < protocol.MAX_WAITING:  # otherwise its guest connects again
+                            fetches.add(task := asyncio.create_task(_fetch(relay, line, accept)))
                             task.add_done_callback(fetches.discard)
             except (OSError, ValueError) as error:
                 if not is_lost:
                     logger.warning("The relay at %s cannot be used (%s). It is tried again.", relay, described(error))
                 is_lost = True
+            tunnels.discard(relay)
             await asyncio.sleep(RETRY_S)
     finally:
         for task in fetches:

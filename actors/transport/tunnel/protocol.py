@@ -1,36 +1,61 @@
-"""What a host and its relay say to each other. Guests know nothing of it: to them, the relay's port is the host's.
+"""What the members of a club and a relay say to each other. TLS runs from end to end.
 
-Each connection of the host begins with `GREETING` and a token. With the token `ATTACH`, it is the control connection,
+Each such connection begins with `GREETING` and a token. With `AS_HOST` or `AS_MEMBER`, it is the control connection,
 which carries lines of text:
 
-    relay: a random challenge      host: its signature      relay: `attached`, or `refused`
-    relay: TOKEN HOST:PORT, for each guest that connects
-    host: an empty line every `PING_S`, which the relay returns
+    relay: a random challenge      member: `RelayPass.proof`      relay: `attached`, or `refused`
+    relay: TOKEN HOST:PORT, for each connection that begins otherwise
+    relay: `call` or `answer`, TOKEN and addresses, for a `RelayCall` or a `RelayAnswer`
+    member: an empty line every `PING_S`, which the relay returns
 
-The host answers each token with a new connection, and the relay joins that to the guest's. TLS runs from end to end.
+Whoever simply connects to the relay's port reaches the host, or while she is off the member that has attached first.
+That one answers the token with a new connection, and the relay joins the two. With the token `CALL`, a `RelayRequest`
+follows, and the relay introduces any two members as a member with an open port would.
+
+A host of version 0.5.0 attaches with `ATTACH` and her own signature, and gets no calls.
 """
 
 from __future__ import annotations
 
 import asyncio
 
-GREETING = b"T1"
+from actors.transport.connections.messages import RelayAnswer, RelayCall
+from actors.transport.relay.request import TO_TUNNEL
+
+GREETING, CALL = TO_TUNNEL[:2], TO_TUNNEL[2:]
 TOKEN_BYTES = 16
 ATTACH = bytes(TOKEN_BYTES)
+AS_HOST, AS_MEMBER = (number.to_bytes(TOKEN_BYTES, "big") for number in (1, 2))
 ATTACHED, REFUSED = "attached", "refused"
 DEFAULT_PORT = 7470
-MAX_LINE = 256
+MAX_LINE = 1024
 MAX_WAITING = 128
 """Connections that the relay has not joined yet."""
 PING_S = 3.0
-"""A host notices within this time that the relay's machine has restarted. Pings also keep its routers' entries."""
+"""A member notices within this time that the relay's machine has restarted. Pings also keep its routers' entries."""
 SILENCE_S = 20.0
 """The limit of every wait for the other side."""
 
 
 def signed_text(challenge: str) -> bytes:
-    """Return what the host signs. The prefix keeps a relay from getting a signature for any other purpose."""
+    """Return what a member signs. The prefix keeps a relay from getting a signature for any other purpose."""
     return b"tessera/tunnel/1\n" + challenge.encode()
+
+
+def line_of(message: RelayCall | RelayAnswer) -> str:
+    """Return a message as a line. A member chooses one of its addresses, so whatever is no plain word is left out."""
+    addresses = (one for one in message.addresses if one.isascii() and one.isprintable() and " " not in one)
+    return " ".join(["call" if isinstance(message, RelayCall) else "answer", message.token, *addresses])
+
+
+def message_in(line: str) -> RelayCall | RelayAnswer | None:
+    """Return the message of `line_of`, or None for another line."""
+    match line.split():
+        case ["call", token, *addresses]:
+            return RelayCall(token, tuple(addresses))
+        case ["answer", token, *addresses]:
+            return RelayAnswer(token, tuple(addresses))
+    return None
 
 
 async def read_line(reader: asyncio.StreamReader) -> str:

@@ -7,6 +7,7 @@ import contextlib
 import secrets
 import socket
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from actors.transport.connections.acceptor import (
     FIRST_BYTES,
@@ -16,25 +17,35 @@ from actors.transport.connections.acceptor import (
     MemberSources,
     source_of,
 )
+from actors.transport.connections.messages import RelayAnswer, RelayCall
 from actors.transport.connections.refusals import Refusals
 from actors.transport.connections.sockets import address_of, set_options
-from actors.transport.relay.forwarding import MAX_PER_CALLER, RelayBudget, splice
+from actors.transport.relay.forwarding import MAX_PER_CALLER, Forwarding, RelayBudget, splice
 from actors.transport.relay.request import read_exactly
 from actors.transport.security.identity import is_signed
 from actors.transport.tunnel import protocol
 from actors.transport.tunnel.protocol import read_line, write_line
+from actors.transport.tunnel.relay_pass import proven_member
 
 MAX_JOINED = 400
 """Each takes two files of this process, of which many systems allow 1,024. A guest has three connections."""
+MAX_ATTACHED = 128
+
+
+@dataclass(frozen=True)
+class _Attached:
+    writer: asyncio.StreamWriter
+    token: bytes
+    """With which it has attached."""
 
 
 class TunnelServer:
-    """Lends a port to one host.
+    """Lends a port to one club.
 
     Args:
-        host_id: the public key of the host's participant, in hex. Nobody else can attach.
+        host_id: the public key of its first host's participant, in hex. Only she and those with her pass can attach.
         budget: limits the rate, of which all source addresses get equal parts.
-        say: tells the relay's person when the host comes and goes.
+        say: tells the relay's person when members come and go.
     """
 
     def __init__(self, host_id: str, budget: RelayBudget, say: Callable[[str], None]) -> None:
@@ -44,7 +55,11 @@ class TunnelServer:
         self._rate = FairRate(HANDSHAKES_PER_S, self._hosts_sources)
         self._waiting = FairPlaces[socket.socket](protocol.MAX_WAITING, self._hosts_sources)
         self._tasks: dict[socket.socket, asyncio.Task[None]] = {}
-        self._control: asyncio.StreamWriter | None = None
+        self._attached: dict[str, _Attached] = {}
+        """By peer id, in the order in which they have come."""
+        self._turn = 0
+        self._forwarding = Forwarding("", self._attached.__contains__, is_signed, self._tell, self.refusals)
+        self._forwarding.budget = budget
         self._calls: dict[bytes, asyncio.Future[socket.socket]] = {}
         """By token, the guests that wait for the host's connection."""
 
@@ -88,48 +103,82 @@ class TunnelServer:
                 token = await _token(sock)
             if token is None:
                 await self._join(sock, source)
-            elif token == protocol.ATTACH:
-                await self._attach(sock, source)
+            elif token in (protocol.ATTACH, protocol.AS_HOST, protocol.AS_MEMBER):
+                await self._attach(sock, source, token)
+            elif token == protocol.CALL:
+                await self._introduce(sock, source)
             elif (call := self._calls.get(token)) is not None and not call.done():
                 call.set_result(sock.dup())
         except (OSError, EOFError, ValueError) as error:
             self.refusals.count("connection", f"{source}: {str(error) or type(error).__name__}", source)
 
-    async def _attach(self, sock: socket.socket, source: str) -> None:
+    async def _attach(self, sock: socket.socket, source: str, token: bytes) -> None:
         reader, writer = await asyncio.open_connection(sock=sock.dup(), limit=protocol.MAX_LINE)
+        own = _Attached(writer, token)
+        who = "A member" if token == protocol.AS_MEMBER else "The host"
+        peer_id = ""
         try:
             write_line(writer, challenge := secrets.token_hex(16))
-            if not is_signed(self._host_id, protocol.signed_text(challenge), bytes.fromhex(await read_line(reader))):
+            if not (peer_id := self._proven(token, challenge, await read_line(reader))):
                 write_line(writer, protocol.REFUSED)
-                raise ValueError("it is not the host whose key this relay was given")
+                raise ValueError("it is not the host whose key this relay was given, nor in her club")
+            if (earlier := self._attached.pop(peer_id, None)) is not None:  # its machine may have lost its power
+                earlier.writer.transport.abort()
+            if len(self._attached) >= MAX_ATTACHED and token == protocol.AS_MEMBER:
+                raise ValueError(f"{MAX_ATTACHED} members are here already")
             self._waiting.remove(sock)
             self._hosts_sources.add(source)
-            if self._control is not None:  # that of a process before, whose machine may have lost its power
-                self._control.transport.abort()
-            self._control = writer
+            self._attached[peer_id] = own
             write_line(writer, protocol.ATTACHED)
-            self._say(f"The host has connected from {source}.")
+            self._say(f"{who} has connected from {source}.")
             with contextlib.suppress(OSError):
                 while not await read_line(reader):
                     write_line(writer, "")
         finally:
             writer.transport.abort()
-            if self._control is writer:
-                self._control = None
-                self._say(f"The host is away. {self._budget.relayed_bytes / 1e6:,.1f} MB were relayed so far.")
+            if self._attached.get(peer_id) is own:
+                del self._attached[peer_id]
+                self._say(f"{who} is away. {self._budget.relayed_bytes / 1e6:,.1f} MB were relayed so far.")
+
+    def _proven(self, token: bytes, challenge: str, answer: str) -> str:
+        """Return the peer id of a machine that may attach, or else an empty text. Raises ValueError."""
+        if token != protocol.ATTACH:
+            return proven_member(self._host_id, challenge, answer)
+        return self._host_id if is_signed(self._host_id, protocol.signed_text(challenge), bytes.fromhex(answer)) else ""
+
+    async def _introduce(self, sock: socket.socket, source: str) -> None:
+        if source not in self._hosts_sources:  # a stranger must not get past the limit of waiting connections
+            raise ValueError("it calls a member, but no member has attached from there")
+        self._waiting.remove(sock)
+        await self._forwarding.take(sock.dup(), source)
+
+    def _tell(self, peer_id: str, message: RelayCall | RelayAnswer) -> bool:
+        member = self._attached.get(peer_id)
+        if member is None or member.token == protocol.ATTACH:
+            return False
+        write_line(member.writer, protocol.line_of(message))
+        return True
+
+    def _answering(self) -> _Attached | None:
+        """Return who takes a connection that names nobody. All get the same member, so that they form one mesh."""
+        hosts = [one for one in self._attached.values() if one.token != protocol.AS_MEMBER]
+        self._turn += 1
+        if hosts:  # there are two until a former host hears of her successor
+            return hosts[self._turn % len(hosts)]
+        return next(iter(self._attached.values()), None)
 
     async def _join(self, guest: socket.socket, source: str) -> None:
-        if self._control is None:
-            return  # guests try again until the host is back
+        if (member := self._answering()) is None:
+            return  # guests try again until somebody is back
         if self._budget.total >= MAX_JOINED or self._budget.connections(source) >= MAX_PER_CALLER:
             raise ValueError("it asks for more connections than there may be")
         token = secrets.token_bytes(protocol.TOKEN_BYTES)
-        write_line(self._control, f"{token.hex()} {address_of(guest.getpeername())}")
+        write_line(member.writer, f"{token.hex()} {address_of(guest.getpeername())}")
         call = self._calls[token] = asyncio.get_running_loop().create_future()
         self._budget.open(source)
         try:
             if not (await asyncio.wait([call], timeout=protocol.SILENCE_S))[0]:
-                raise TimeoutError("the host has not answered")
+                raise TimeoutError("the member has not answered")
             self._waiting.remove(guest)
             await splice(guest, call.result(), self._budget, source)
         finally:

@@ -9,10 +9,12 @@ import re
 import shlex
 import signal
 import subprocess
+import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +25,8 @@ from benchmarks.testbed.netlab.router import SiteConfig
 
 GUIDE = ROOT / "docs" / "howto" / "club.md"
 HANGS_S = 900.0
+CONSENT = re.compile(r"To agree, run `tessera trustee approve --request (\S+)`")
+QUESTION = re.compile("To agree, run|shows it, and asks for your consent")
 NOT_INHERITED = ("RAY_", "XDG_", "HF_", "TESSERA_")
 
 
@@ -30,6 +34,11 @@ def from_guide(beginning: str) -> list[str]:
     """Return the arguments of the guide's first command that begins with these words."""
     line = next(one for one in GUIDE.read_text().splitlines() if one.startswith(f"tessera {beginning}"))
     return shlex.split(line, comments=True)[1:]
+
+
+def say(text: str) -> None:
+    """Tell whoever runs a benchmark how far its story is."""
+    sys.stderr.write(f"{time.strftime('%H:%M:%S')} {text}\n")
 
 
 class Friend:
@@ -44,6 +53,7 @@ class Friend:
         """What the person repeats each morning."""
         self.process: subprocess.Popen[bytes] | None = None
         self._started: list[subprocess.Popen[bytes]] = []
+        self._questions = 0
 
     def install(self, tree: Path) -> None:
         """Let later commands use the sources in this folder."""
@@ -87,6 +97,23 @@ class Friend:
         """Return what a command has printed so far."""
         return (self.folder / output).read_text() if (self.folder / output).exists() else ""
 
+    def has_said(self, text: str) -> bool:
+        """Whether the command that takes part has printed a text."""
+        return text in self.said()
+
+    def steps(self, run: str) -> list[dict[str, Any]]:
+        """Return all steps that are recorded in a folder of `outputs`, also those that were repeated."""
+        lines = self.said(f"outputs/{run}/metrics.jsonl").split("\n")[:-1]  # the last may be incomplete
+        return [one for one in map(json.loads, lines) if one.get("loss") is not None]
+
+    def consent(self) -> None:
+        """Agree to the lists of founders, the newcomers and the proposals that the terminal has named since."""
+        if (asked := len(QUESTION.findall(self.said()))) > self._questions:
+            self._questions = asked
+            self.spawn(["trustee", "approve"], f"questions-{asked}.txt").wait(HANGS_S)
+            for code in CONSENT.findall(self.said(f"questions-{asked}.txt")):
+                self.spawn(["trustee", "approve", "--request", code], "approvals.txt").wait(HANGS_S)
+
     def switch_on(self) -> None:
         """Connect the machine, and run its command."""
         subprocess.run(["ip", "-n", self.site.edge, "link", "set", "wan", "up"], check=True)
@@ -118,6 +145,14 @@ class Club:
 
     def __init__(self, friends: Sequence[Friend], relay: Friend | None = None) -> None:
         self.friends, self.host, self.relay = friends, friends[0], relay
+        self.consents = True
+        """Whether everybody agrees to what the club's rules ask her, while the story waits."""
+
+    @property
+    def relay_address(self) -> str:
+        """At which all homes reach the relay."""
+        assert self.relay is not None
+        return self.relay.site.address
 
     def wait(self, condition: Callable[[], object], what: str) -> None:
         """Raises RuntimeError if a command ends meanwhile, or the condition does not come true."""
@@ -127,13 +162,18 @@ class Club:
             if has_ended or time.monotonic() > deadline:
                 outputs = "\n".join(f"--- {one.name}\n{one.said()[-2500:]}" for one in self.friends)
                 raise RuntimeError(f"The wait for {what} has failed.\n{outputs}")
+            for one in self.friends if self.consents else ():
+                if one.process:
+                    one.consent()
             time.sleep(0.1)
 
-    def begin(self, *settings: str) -> None:
+    def begin(self, *settings: str, config: str = "") -> None:
         """Write the shipped configs and start the host."""
         host = self.host
         host.run(*from_guide("init"))
         host.command = [*(host.site.address if "example" in one else one for one in from_guide("host")), *settings]
+        if config:
+            host.command[host.command.index("--config") + 1] = config
         if self.relay is not None:
             at = host.command.index("--address")
             host.command[at : at + 2] = "--relay", self.relay.site.address
@@ -153,8 +193,7 @@ class Club:
 
     def steps(self, run: str = "club") -> list[dict[str, Any]]:
         """Return all steps that the host has recorded in a run's folder, also those that were repeated."""
-        lines = self.host.said(f"outputs/{run}/metrics.jsonl").split("\n")[:-1]  # the last may be incomplete
-        return [one for one in map(json.loads, lines) if one.get("loss") is not None]
+        return self.host.steps(run)
 
     def train_until(self, step: int, run: str = "club") -> None:
         """Wait until so many steps are committed."""
@@ -190,33 +229,47 @@ class Club:
         return found
 
     def export(
-        self, trustee: Friend, before_consent: Callable[[], None] = lambda: None, arguments: Sequence[str] = ()
+        self,
+        trustee: Friend,
+        before_consent: Callable[[], None] = lambda: None,
+        arguments: Sequence[str] = (),
+        further: Sequence[Friend] = (),
     ) -> Path:
-        """Let the host ask for the model and a trustee consent. Return the model's folder."""
+        """Let the host ask for the model, and a trustee and further ones consent. Return the model's folder."""
         command = from_guide("export")
+        if (self.host.folder / command[-1]).exists():
+            command[-1] += "-again"
+        known = len(trustee.said())
         export = self.host.spawn([*command, *arguments], "export.txt")
         pattern = re.compile(r"Request (\S+) asks for the whole model")
-        self.wait(lambda: pattern.search(trustee.said()) or export.poll() is not None, "the request at a trustee")
-        for code in pattern.findall(trustee.said())[:1]:
+        self.wait(
+            lambda: pattern.search(trustee.said(), known) or export.poll() is not None, "the request at a trustee"
+        )
+        for code in pattern.findall(trustee.said(), known)[:1]:
             before_consent()
-            trustee.run(*from_guide("trustee approve"), "--request", code)
+            for one in (trustee, *further):
+                self.wait(partial(one.has_said, code), "the request at a trustee")
+                one.run(*from_guide("trustee approve"), "--request", code)
         if export.wait(HANGS_S):
             raise RuntimeError(f"The export has failed: {self.host.said('export.txt')}")
         return self.host.folder / command[-1]
 
 
 @contextlib.contextmanager
-def club(folder: Path, names: Sequence[str], up_mbps: float, *, relayed: bool = False) -> Iterator[Club]:
+def club(
+    folder: Path, names: Sequence[str], up_mbps: float, *, relayed: bool = False, routers: Sequence[str] = ()
+) -> Iterator[Club]:
     """Yield friends whose machines are still off. All but the host are behind routers.
 
     relayed: only a further machine has an open port. The host and the first guest are then behind two routers each.
+    routers: the same, but with this kind of router in each home.
     """
     sites = [
         SiteConfig(name, f"tsc{os.getpid()}-{n}", f"198.51.100.{n + 1}", up_mbps, 100, 8, nat=PORT_RESTRICTED * bool(n))
         for n, name in enumerate(names)
     ]
-    if relayed:
-        sites[:2] = (replace(site, nat=DOUBLE) for site in sites[:2])
+    if kinds := routers or [DOUBLE] * 2 * relayed:
+        sites[: len(kinds)] = [replace(site, nat=kind) for site, kind in zip(sites, kinds, strict=False)]
         sites.append(SiteConfig("relay", f"tsc{os.getpid()}-x", "198.51.100.200", 100, 100, 2))
     with lab(*sites), contextlib.ExitStack() as stack:
         friends = []
@@ -224,4 +277,4 @@ def club(folder: Path, names: Sequence[str], up_mbps: float, *, relayed: bool = 
             temp = stack.enter_context(tempfile.TemporaryDirectory(prefix="tm-", dir="/tmp"))
             friends.append(Friend(site, folder / site.name, temp))
             stack.callback(friends[-1].cut_power)
-        yield Club(friends[: len(names)], friends[-1] if relayed else None)
+        yield Club(friends[: len(names)], friends[-1] if kinds else None)

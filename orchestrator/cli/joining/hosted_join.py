@@ -13,6 +13,9 @@ from rich.console import Console
 from actors.limits.allowance import Allowance
 from actors.participant.storage.state_dir import NOTICE
 from actors.transport.security.credentials import RunCrypto
+from checkpoint.format.errors import StoreError
+from checkpoint.sealing.charter import Charter, machine_code
+from checkpoint.storage.store import Store
 from orchestrator.cli.joining.background import (
     STARTED_AGAIN,
     Waiting,
@@ -38,15 +41,28 @@ from orchestrator.doctor.path import measure_speed
 from orchestrator.hosting import life_events as life
 from orchestrator.hosting.asking import ask_all, correct
 from orchestrator.hosting.backup import remember_command
+from orchestrator.hosting.duties import doing_duties
+from orchestrator.hosting.fallback import ending_of
+from orchestrator.hosting.governance import Governance, ask
 from orchestrator.hosting.guest_life import UNFINISHED_S as UNFINISHED_S
 from orchestrator.hosting.guest_life import GuestLife
 from orchestrator.hosting.life_driver import LifeDriver
 from orchestrator.hosting.life_events import Answer
 from orchestrator.hosting.member import printable, start_lines, take_over_folder
+from orchestrator.hosting.membership import Membership
 from orchestrator.hosting.notice import Application, Correction, Notice, stored_notice, write_founders
+from orchestrator.hosting.port import with_ports
 from orchestrator.hosting.settings import kept_url, with_club_store
+from orchestrator.hosting.shared_text import with_shared_tokens
 from orchestrator.hosting.standing import FINISHED as FINISHED
-from orchestrator.hosting.standing import Standing, keep_notice, mark_finished, newest_timeline, standing_of
+from orchestrator.hosting.standing import (
+    Standing,
+    is_unconfirmed,
+    keep_notice,
+    mark_finished,
+    newest_timeline,
+    standing_of,
+)
 from orchestrator.output.standard_streams import finish_output
 from orchestrator.planning.offers import own_offer
 from orchestrator.run.interrupts import INTERRUPTED, end_with_terminal, sigterm_raises
@@ -55,6 +71,7 @@ from orchestrator.run.local.sleep import WorkClock
 from orchestrator.run.participants.guest_store import RESUME, URL, with_store_if_there
 from orchestrator.run.participants.tickets import Ticket
 from orchestrator.trustee.members import member_key
+from orchestrator.trustee.stored_runs import StoredRuns
 from tessera import runs
 from tessera.consent import check_consent
 
@@ -73,6 +90,7 @@ def join_hosted(
     with only_join(folder, by_user=by_user) as note:
         if by_user:
             check_before_joining(config, console)
+        if by_user and ticket.voucher.key:  # a former host has no ticket
             remember_command(folder, ["join", ticket.encode(), *settings])
         if how is How.HERE:
             return HostedJoin(ticket, settings, block, Waiting(folder, note, console), console).take_part(command_line)
@@ -106,18 +124,25 @@ class HostedJoin:
         self._greeter = greeter(self.ticket, self._folder)
         self._own = joining_config(self.ticket, self._folder, self.settings)
         self._addresses = known_addresses(self.ticket, self._folder, self._own.mesh)
+        self._addresses += with_ports(self._own.mesh.relays)
         self._say = partial(self.console.print, highlight=False, markup=False, soft_wrap=True)
         self._driver = LifeDriver(GuestLife(), self._execute)
         self._applied: tuple[Answer | None, bytes] = None, b""
         self._started: life.StartRun | None = None
         self._stop: Callable[[], None] = lambda: None
         self._restarts = False
+        self._charters: tuple[Charter, ...] = ()
+        self._asked = ""
+        """The code of the list of founders that the person has been shown."""
 
     def take_part(self, command_line: str) -> int:
         """Work until this machine goes away, and return the exit code. A later notice starts the command again."""
         end_with_terminal()
         with sigterm_raises():
             take_over_folder(self._folder, self._say)
+            if not (self._folder / NOTICE).exists():
+                own = machine_code(self._greeter.identity.peer_id)
+                self._say(f"The code of this machine is {own}. A friend may ask you for it, to admit you.")
             self.waiting.until_allowed(Allowance(self._own.limits, self._folder))
             notice, answer = self.await_start()
             config = self.config(notice, answer.decision if answer else "")
@@ -130,6 +155,7 @@ class HostedJoin:
             with (
                 advertised(config, self.settings, self._greeter, accepting, self.console) as config,
                 self._driver.in_background(lambda: [life.Tick(watcher.steps)]),
+                doing_duties(self._folder, notice, self._say, config.limits),
             ):
                 code = runs.run("join", with_corpus_if_there(config, self.console), command_line, self.console, watcher)
         self._driver.tell(life.RunEnded(runs.OUTCOMES[code], INTERRUPTED.is_set(), watcher.damaged))
@@ -157,11 +183,17 @@ class HostedJoin:
             case life.Inspect():
                 return life.Inspected(self._inspect())
             case life.Ask(draft):
-                return life.Answered(ask_all(self._greeter, self._addresses, self._request(draft)))
+                return life.Answered(ask_all(self._greeter, self._addresses, self._request(draft), self._charters))
+            case life.Confirm():
+                self._confirm()
+                return life.Inspected(self._inspect())
+            case life.ServeWithoutHost():
+                return life.Answered(self._without_host())
             case life.Correct(address, has_decided):
                 correct(self._greeter, address, Correction((self._folder / NOTICE).read_text(), has_decided))
             case life.Keep(notice, signed):
                 keep_notice(self._folder, self._folder / self.ticket.name, notice, signed)
+                self._charters = notice.charters
             case life.MarkFinished(notice):
                 mark_finished(self._folder, notice)
             case life.Wait(reason):
@@ -178,7 +210,36 @@ class HostedJoin:
 
     def _inspect(self) -> Standing:
         notice = stored_notice(self._folder, self._greeter.identity.ca_path.read_bytes())
-        return standing_of(self._folder, self._folder / self.ticket.name, notice)
+        standing = standing_of(self._folder, self._folder / self.ticket.name, notice)
+        if notice is not None:
+            self._charters = notice.charters
+            learned = (*notice.contacts, *(address for one in standing.charters[-1:] for address in one.contacts))
+            self._addresses = list(dict.fromkeys([*self._addresses, *learned]))
+        return standing
+
+    def _club(self) -> Membership:
+        notice = self._inspect().notice
+        assert notice is not None
+        return Membership(self._folder, notice)
+
+    def _confirm(self) -> None:
+        for question in Governance(self._club()).questions():
+            if self._asked != question.code:
+                self._asked = question.code
+                ask(question, self.console)
+            elif is_unconfirmed(self._folder, self._club().notice):
+                self.waiting.wait("you have yet to confirm the founders with `tessera trustee approve`", ASK_S)
+
+    def _without_host(self) -> tuple[Answer, ...]:
+        club = self._club()
+        try:
+            ending = ending_of(club.notice, StoredRuns(Store.open(club.url)))
+        except StoreError:  # this guest may have no key for the club's bucket
+            return ()
+        if ending is None:
+            return ()
+        signed = ending.added_to((self._folder / NOTICE).read_bytes())
+        return (Answer("", Notice.parse(signed, self._greeter.identity.ca_path.read_bytes()), signed, ""),)
 
     def _request(self, draft: Answer | None) -> bytes:
         """Return this machine's application to a notice, for which it is measured once."""
@@ -213,6 +274,10 @@ class HostedJoin:
         founds = any(one.peer_id == self._greeter.identity.peer_id for one in notice.founders)
         decision = "" if founds else decision
         ticket = replace(self.ticket, settings=notice.settings, data=notice.data, decision=decision, s3=notice.s3)
+        known = [address for _, address in ticket.addresses]
+        relays = list(dict.fromkeys([*notice.relays, *with_ports(self._own.mesh.relays)]))
+        learned = [(notice.host, one) for one in dict.fromkeys([*notice.contacts, *relays]) if one not in known]
+        ticket = replace(ticket, addresses=(*ticket.addresses, *learned))
         config = joining_config(ticket, self._folder, [*notice.local_settings, *self.settings])
         check_consent(config.model, self._folder, self.block, self.console)
         if founds:
@@ -222,4 +287,5 @@ class HostedJoin:
         else:
             place = {URL: notice.settings.get(RESUME if notice.serves else URL, "")}
             url = with_store_if_there(config, place, ticket.name, self._say).checkpoint.url
-        return replace(with_club_store(config, notice, url), mesh=replace(config.mesh, joins=not founds))
+        mesh = replace(config.mesh, joins=not founds, relays=relays)
+        return with_shared_tokens(replace(with_club_store(config, notice, url), mesh=mesh), self._folder, notice)

@@ -30,6 +30,7 @@ from actors.run_events.participant import LanUnusable
 from actors.transport.connections.address import is_loopback, join_address, split_address
 from actors.transport.connections.sockets import own_addresses, source_address
 from actors.transport.security.identity import Identity
+from actors.transport.security.succession import Succession
 from checkpoint.format.errors import StoreError
 from orchestrator.cli.joining.background import (
     STARTED_AGAIN,
@@ -170,7 +171,11 @@ def prepare(ticket: Ticket) -> Path:
     identity = Identity.load_or_create(folder / ticket.name)
     authority = x509.load_der_x509_certificate(ticket.authority).public_bytes(serialization.Encoding.PEM)
     if not identity.has_certificate:
+        if ticket.earlier_authorities:  # the first notice says for whom they count
+            Succession(ticket.earlier_authorities).save(identity.folder, authority.decode())
         ticket.voucher.redeem(identity, authority)
+    elif authority.decode() in Succession.load(identity.folder).authorities:  # the club has a new host since
+        return folder
     elif ticket.is_hosted and identity.ca_path.read_bytes() != authority:  # people's names repeat, unlike random ones
         raise ConfigError(
             f"This machine is already {ticket.name} in another training called {ticket.run_id}: ask for a ticket with "
@@ -259,11 +264,17 @@ def _own_address(ticket: Ticket) -> str:
 
 def with_corpus_if_there(config: RunConfig, console: Console) -> RunConfig:
     """Return the config without a corpus if this machine does not have that of the run. It then only computes."""
+    if config.data.source == NO_CORPUS and config.data.kept_tokens:
+        console.print("This machine keeps the training's text as tokens, so that it needs no host.", highlight=False)
     try:
-        resolve_data(config)
+        resolve_data(dataclasses.replace(config, data=dataclasses.replace(config.data, kept_tokens="")))
     except ValueError as error:
         data = dataclasses.replace(config.data, source=NO_CORPUS)
         text = "This machine computes without the run's text, which it does not need."
+        if config.mesh.hosted:
+            text = "This machine's data.source is not learned. `tessera contribute FILE` offers a file to the club."
         console.print(f"{text} Why it has none: {error}", markup=False, highlight=False, soft_wrap=True)
         return dataclasses.replace(config, data=data)
-    return config
+    if config.data.source == NO_CORPUS:
+        return config
+    return dataclasses.replace(config, data=dataclasses.replace(config.data, kept_tokens=""))

@@ -15,11 +15,13 @@ from actors.interface.status import MeshStatus
 from actors.transport.connections.address import on_loopback, split_address
 from actors.transport.connections.sockets import lan_host
 from actors.transport.security.identity import DAYS, Owner, chain_as_der
+from actors.transport.security.succession import Succession
 from actors.transport.security.vouchers import Delegate, Voucher
 from actors.transport.wire.errors import IdentityError
 from checkpoint.config import CheckpointConfig
 from checkpoint.storage.user_folders import absolute_path
 from orchestrator.config.run_config import ConfigError
+from orchestrator.hosting.take_over import is_succeeded
 from orchestrator.hosting.training import Training, checked_person, free_name, hosted_here, person_group
 from orchestrator.installation.install_line import install_command
 from orchestrator.run.participants.guest_store import URL, rights_advice, shared_service, shared_url, store_settings
@@ -75,6 +77,10 @@ def print_ticket(
     holder = site_group(site) if site else ""
     person = person and checked_person(person)
     if not (address or owner or delegate) and (training := hosted_here(run_id)) is not None:
+        if is_succeeded(training):
+            raise ConfigError(
+                f"This machine does not host {training.run_id} any more. Its new host prints the tickets."
+            )
         if renews:
             return _print_renewal(training, person, days, holder)
         return _print_hosted(training, person, machines, days, holder, install)
@@ -148,11 +154,12 @@ def _print_renewal(training: Training, name: str, days: int, holder: str) -> int
 def _hosted_ticket(training: Training, name: str, days: int, holder: str) -> Ticket:
     """A club may rest for years, so a ticket that was used does not end. The host can revoke it."""
     owner = training.owner()
-    addresses = tuple((training.name, address) for address in training.contacts)
+    addresses = tuple((training.name, address) for address in (*training.contacts, *training.further_relays))
     voucher = Voucher.issue(owner, name, training.run_id, DAYS, holder=holder)
     use_by = round(time.time() + days * 86400)
     authority = chain_as_der(owner.ca_pem)
-    return Ticket(training.run_id, name, HOSTED, RunData("", 0, ""), addresses, authority, voucher, use_by=use_by)
+    ticket = Ticket(training.run_id, name, HOSTED, RunData("", 0, ""), addresses, authority, voucher, use_by=use_by)
+    return replace(ticket, earlier_authorities=Succession.load(training.folder / training.name).authorities)
 
 
 def _print_commands(ticket: Ticket, install: str) -> None:

@@ -35,6 +35,7 @@ from orchestrator.data.samples.windows import plan_windows
 from orchestrator.data.stored.kept_tokens import ValidationSet, find_kept
 from orchestrator.data.stored.opening import CorpusIds, checked_tokenizer, leaving_out_copies, open_ids
 from orchestrator.data.stored.shards import find_shards
+from orchestrator.data.stored.shared_tokens import shared_data
 from orchestrator.data.tokens.id_store import Tokens, TokenSequence
 from orchestrator.data.tokens.tokenised import Tokenised, tokenise_like
 from orchestrator.data.tokens.tokenizer import SubwordTokenizer, Tokenizer
@@ -515,7 +516,24 @@ def _check_mix(corpora: Sequence[tuple[str, CorpusIds]]) -> None:
 
 def tokens_opener(data: DataConfig, train: TrainConfig, begin: FirstSample) -> TokenSourceOpener:
     """Return what opens the corpus in a participant's process."""
-    return _no_tokens if data.source == NO_CORPUS else OpenTokens(data, train, begin)
+    if data.source != NO_CORPUS:
+        return OpenTokens(data, train, begin)
+    return OpenSharedTokens(Path(data.kept_tokens), train, begin) if data.kept_tokens else _no_tokens
+
+
+@dataclass(frozen=True)
+class OpenSharedTokens:
+    """Implements `TokenSourceOpener` for a member of a club, to whom the others send the tokens."""
+
+    folder: Path
+    train: TrainConfig
+    begin: FirstSample
+    may_arrive: bool = True
+
+    def __call__(self) -> CorpusTokens | MixedTokens | None:
+        """Open them; return None until they are here. Raises DataError."""
+        data = shared_data(self.folder)
+        return None if data is None else OpenTokens(data, self.train, self.begin)()
 
 
 def _no_tokens() -> None:

@@ -66,6 +66,8 @@ class Ticket:
     """When a club's ticket ends unless it was used, in seconds since 1970. Its voucher lasts for years."""
     renews: bool = False
     """Whether it only gives new certificates to the machine that has its name already."""
+    earlier_authorities: tuple[str, ...] = ()
+    """Those of a club's former hosts, in PEM. Its members still show their certificates."""
 
     @property
     def expiry(self) -> datetime:
@@ -90,7 +92,14 @@ class Ticket:
             self.voucher.key,
             self.decision,
         ]
-        added = [self.s3.endpoint, self.s3.region, self.adapts, self.use_by, self.renews]
+        added = [
+            self.s3.endpoint,
+            self.s3.region,
+            self.adapts,
+            self.use_by,
+            self.renews,
+            list(self.earlier_authorities),
+        ]
         if any(added):  # a ticket without them stays as short as it was
             values += added if self.use_by else added[: 2 + self.adapts]
         return wrapped(zlib.compress(msgpack.packb(values), 9))
@@ -130,6 +139,7 @@ class Ticket:
                 later[3:4] == [True],
                 _typed(later[4], int) if later[4:] else 0,
                 later[5:6] == [True],
+                tuple(_typed(one, str) for one in later[6]) if later[6:] else (),
             )
             ticket.voucher.check(ticket.authority)
             beginning = ticket.voucher.beginning

@@ -22,6 +22,24 @@ OF_ABSENCE = GOES | {
     )
 }  # fmt: skip
 """The events that a machine causes by being switched off and on."""
+CUT_OFF = "; they may be on, but no machine with an open port is there to connect them: see `tessera relay`"
+
+
+def _ways(status: MeshStatus) -> dict[str, str]:
+    """Return by their addresses the machines through which members behind routers find each other now."""
+    present = (one for one in status.participants if one.state not in ("dead", "left"))
+    return {one.address: one.name for one in present if one.address} | {x: f"the relay at {x}" for x in status.relays}
+
+
+def only_way(status: MeshStatus) -> str:
+    """Return a warning if the members of a club meet through a single machine, or else an empty text."""
+    ways = list(_ways(status).values())
+    if not status.hosted or len(ways) != 1 or sum(not one.address for one in status.participants) < 2:
+        return ""
+    return (
+        f"only {ways[0]} can be reached from outside: while that machine is off, the others may not find each other. "
+        "A further open port (mesh.map_port) or relay (mesh.relays) removes that."
+    )
 
 
 def waiting_for(status: MeshStatus) -> str:
@@ -40,7 +58,7 @@ def waiting_for(status: MeshStatus) -> str:
     if lost and lacking > 0:
         needs.append(f"{f'{lacking} of ' * (lacking < len(lost))}{names(lost)} (to vote)")
     if needs:
-        return f"waiting for {names(needs)}"
+        return f"waiting for {names(needs)}{CUT_OFF * (status.hosted and not _ways(status))}"
     return status.paused and f"waiting: {status.paused}"
 
 
@@ -58,7 +76,7 @@ class Absences:
         name = str(event.data.get("name", event.participant))
         if event.name in GOES and name not in self._since and not self.history.is_over:
             self._since[name] = at
-            self._tell(at, name, "is away")
+            self._tell(at, name, "cannot be reached" if event.name == MemberDied.__name__ else "is away")
         elif event.name in (MemberJoined.__name__, ProcessRestarted.__name__) and name in self._since:
             self._tell(at, name, f"is back after {about(at - self._since.pop(name))}")
         return event.name in OF_ABSENCE

@@ -16,7 +16,7 @@ from actors.steps.consensus.commit_record import CommitRecord
 from orchestrator.output.files import plain
 from orchestrator.telemetry.format.states import empty_stages, group_name, look_of, members_with_other_view
 from orchestrator.telemetry.format.text import count, duration, flops, layers, loss, moment, share, shorten, size
-from orchestrator.telemetry.incidents.waiting import OF_ABSENCE, waiting_for
+from orchestrator.telemetry.incidents.waiting import OF_ABSENCE, only_way, waiting_for
 from orchestrator.telemetry.profile.bottleneck import find_bottleneck
 from orchestrator.telemetry.profile.run_profile import ACTIVITIES, layers_by_stage, time_shares
 from sharding.plan.partition import is_within
@@ -104,6 +104,10 @@ def render_status(status: MeshStatus) -> RenderableType:
         who = group_name(most.group, [*(member.name for member in status.participants), *status.away])
         line = f"largest share ever held: {share(most.share)} by {shorten(who, 60)} (limit {share(most.limit)})"
         parts.append(Text(line, "dim" if is_within(most.share, most.limit) else "yellow"))
+    if status.fewest_people:
+        parts.append(Text(f"fewest people who together have held every layer: {status.fewest_people}", "dim"))
+    if warning := only_way(status):
+        parts.append(Text(shorten(warning, 400), "yellow"))
     if status.without_stand_in:
         stages = _first([str(stage) for stage in status.without_stand_in])
         parts.append(Text(f"because of the share limit, only a newcomer could take over stage {stages}", "dim"))

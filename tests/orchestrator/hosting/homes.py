@@ -5,25 +5,37 @@ from __future__ import annotations
 import contextlib
 import io
 import json
+import shutil
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from itertools import permutations
 from unittest.mock import patch
 
 from rich.console import Console
 
+from actors.keeping.listing import Kind, place_of
+from actors.participant.storage.state_dir import KEPT
+from checkpoint.storage.bundles import WISH
+from checkpoint.storage.store import Store
 from orchestrator.cli.joining import hosted_join
 from orchestrator.cli.joining.background import Waiting
 from orchestrator.cli.joining.join import is_renewed, prepare
 from orchestrator.cli.main import main
 from orchestrator.config.loading import given_keys, load
 from orchestrator.hosting import host
+from orchestrator.hosting.duties import Duties
 from orchestrator.hosting.lobby import LobbyPort
+from orchestrator.hosting.membership import Membership
 from orchestrator.planning.offers import Offer
 from orchestrator.run.participants.tickets import Ticket
+from orchestrator.trustee.key_folder import local_keys
+from orchestrator.trustee.rules import Policy
+from orchestrator.trustee.service import Trustee
+from orchestrator.trustee.stored_runs import StoredRuns
 from tessera.own_parts import prepared
 from tests.ports import free_ports
-from tests.releases.clubs import state_home
+from tests.releases.clubs import PEOPLE, site_folder, state_home
 
 
 def write_chats(path, numbers, answer="spoon"):
@@ -112,3 +124,43 @@ class Homes:
 def _pause():
     """Lets the other threads work between two looks."""
     threading.Event().wait(0.05)
+
+
+def copy_kept_files(homes, names=PEOPLE):
+    """Do what the members' participants would: each gets the small files of the others, and the bundles she wants."""
+    stores = [site_folder(homes.folders[name]) / KEPT for name in names]
+    for source, target in permutations(stores, 2):
+        for file in source.rglob("*"):
+            path = str(file.relative_to(source))
+            place = place_of(path) if file.is_file() else None
+            if place is None or place.kind in (Kind.DATA, Kind.WISH) or (target / path).exists():
+                continue
+            if place.kind is not Kind.TEXT or (target / f"{WISH}{place.part}").exists():
+                (target / path).parent.mkdir(parents=True, exist_ok=True)
+                shutil.copyfile(file, target / path)
+
+
+class Machines:
+    """The duties and the trustees of the members whose commands are running."""
+
+    def __init__(self, homes, names=PEOPLE):
+        self._homes = homes
+        self.said = {name: [] for name in names}
+        self._work = {}
+        for name in names:
+            homes.at(name)
+            club = Membership.find("club")
+            policy = Policy(frozenset(), allows_changes=True)
+            keys = local_keys()
+            trustees = [Trustee(key, StoredRuns(Store.open(club.url)), policy, lambda line: None) for key in keys]
+            self._work[name] = Duties(club, self.said[name].append), trustees
+
+    def settle(self, rounds=8):
+        for _ in range(rounds):
+            copy_kept_files(self._homes, list(self._work))
+            for name, (duties, trustees) in self._work.items():
+                self._homes.at(name)
+                duties.look()
+                for one in trustees:
+                    one.answer_all()
+        copy_kept_files(self._homes, list(self._work))

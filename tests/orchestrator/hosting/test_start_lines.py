@@ -31,10 +31,10 @@ def test_only_a_newcomer_is_told_that_she_is_no_trustee():
 
 def test_no_lost_disk_is_promised_to_be_harmless_once_a_trustee_is_gone():
     assert "While all of them have their keys, it survives the loss of any one disk" in told("Ada")
-    assert "lost for good, copy" not in told("Ada")
+    assert "lost for good" not in told("Ada")
     members = tuple(replace(one, name=one.name.replace("Bo", "Cy")) for one in NOTICE.founders)
     serving = replace(NOTICE, founders=members, settings={"serve.only": True})
-    assert "If the key of Bo is lost for good, copy" in told("Ada", serving)
+    assert "If the key of Bo is lost for good, replace it now" in told("Ada", serving)
 
 
 def test_a_host_who_is_alone_hears_how_many_people_she_expects():

@@ -1,0 +1,74 @@
+"""Reads the trustees' approvals from the store, and asks for this machine's own while it has none."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+
+from actors.interface.spec import ParticipantSpec
+from actors.run_events.base import RunEvent
+from actors.run_events.shares import AdmissionAwaited
+from actors.steps.consensus.membership_messages import StageRequest
+from actors.steps.core import events
+from actors.steps.core.stage_assignment import stage_for, strengths
+from actors.steps.core.step_state import StepContext
+from checkpoint.admissions import Admissions, Applicant, spans_of
+from checkpoint.format.errors import StoreError
+from checkpoint.sealing.charter import machine_code
+from checkpoint.storage.store import Store
+
+LOOK_S, BUCKET_LOOK_S = 2.0, 20.0
+"""The time between two looks into the store. Each request to a bucket costs money."""
+
+
+@dataclass(eq=False, repr=False)
+class AdmissionDriver:
+    """Runs in the participant's event loop, in a club whose trustees admit."""
+
+    spec: ParticipantSpec
+    admissions: Admissions
+    """Those that the step protocol asks."""
+    context: StepContext
+    credential: bytes
+    tell: Callable[[events.Event], None]
+    report: Callable[[RunEvent], None]
+    _asked: int = -1
+    """The stage that this machine has asked for last."""
+
+    async def run(self) -> None:
+        """Look until the participant closes."""
+        rules = self.spec.checkpoint
+        while url := rules.url or rules.resume:
+            with contextlib.suppress(StoreError):  # the next look may reach it, and the run reports such failures
+                store = await asyncio.to_thread(Store.open, url)
+                if await asyncio.to_thread(self.admissions.read, store):
+                    self.tell(events.Tick())
+                await self._apply(store)
+            await asyncio.sleep(LOOK_S if rules.keepers else BUCKET_LOOK_S)
+
+    async def _apply(self, store: Store) -> None:
+        me = self.context.me
+        stage = self._wanted_stage()
+        if stage is None or stage == self._asked:
+            return
+        spans = spans_of(self.context.setup.layers.layers([stage]))
+        applicant = Applicant(me.name, me.peer_id, self.credential.hex(), stage, spans)
+        await asyncio.to_thread(applicant.post, store, self.spec.checkpoint.training)
+        self._asked = stage
+        self.report(AdmissionAwaited(me.name, stage, machine_code(me.peer_id)))
+
+    def _wanted_stage(self) -> int | None:
+        """Return the stage that the run has given this machine, or would give it, unless it is admitted."""
+        context = self.context
+        me = context.me
+        if me.stage >= 0:
+            return None if context.setup.admits(me.peer_id, me.stage) else me.stage
+        if self.admissions.layers(me.peer_id) or not context.view.members:
+            return None
+        wanted = StageRequest(0, me.generation, me.name, context.setup.wished_stage, context.process.memory, "", False)
+        unlimited = replace(context, setup=replace(context.setup, admits=lambda peer, stage: True))
+        groups = (*context.decision.groups, (me.peer_id, context.setup.group))
+        decision = replace(context.decision, groups=tuple(sorted(set(groups))))
+        return stage_for(unlimited, me.peer_id, wanted, strengths(context), decision)

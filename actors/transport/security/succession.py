@@ -1,0 +1,50 @@
+"""What a member knows of the earlier authorities of a club whose host has changed.
+
+Members keep the certificates that they have, so that one who was away can still reach the others and hear of the
+change. But an earlier authority's certificate counts only for the machines that had a seat when she was succeeded.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from pydantic import TypeAdapter
+
+from actors.transport.wire.errors import IdentityError
+from checkpoint.storage.atomic_file import atomic_write
+
+FILE = "succession.json"
+"""In a participant's folder, beside `ca.pem`, which has the present authority."""
+
+
+@dataclass(frozen=True)
+class Succession:
+    """Without a change of the host, it is empty."""
+
+    authorities: tuple[str, ...] = ()
+    """The earlier ones, in PEM."""
+    members: tuple[str, ...] = ()
+    """The peer ids for which their certificates count."""
+    host: str = ""
+    """The peer id of the present host. She counts as having no ticket, and all other members as having one."""
+
+    @staticmethod
+    def load(folder: Path) -> Succession:
+        """Return that of a participant's folder. Raises IdentityError."""
+        try:
+            return _SUCCESSION.validate_json((folder / FILE).read_bytes())
+        except FileNotFoundError:
+            return Succession()
+        except (OSError, ValueError):
+            raise IdentityError(f"{folder / FILE} is damaged; delete it, and repeat the command") from None
+
+    def save(self, folder: Path, authority: str) -> None:
+        """Store it with the present authority. After a crash in between, the old one is trusted. Raises OSError."""
+        for name, content in ((FILE, _SUCCESSION.dump_json(self)), ("ca.pem", authority.encode())):
+            if not (folder / name).exists() or (folder / name).read_bytes() != content:
+                with atomic_write(folder / name, 0o644) as file:
+                    file.write(content)
+
+
+_SUCCESSION = TypeAdapter(Succession)

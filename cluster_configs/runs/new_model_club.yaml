@@ -1,0 +1,34 @@
+# Friends train a new model over weeks: tessera host --config new_model_club.yaml --expect 4 data.source=my-texts/
+#
+# The model has two stages, and each stage two people, so anybody can be off, the host too. Replicas take local steps
+# and average rarely, and `mesh.profile: wan` compresses what passes between the stages.
+run_id: club
+model:
+  preset: 10m
+layout:
+  stages: 2
+  replicas: 2
+data:
+  tokenizer: bpe  # learned from the first version's text, and kept for all later ones
+local:
+  dtype: auto
+averaging:  # `tessera plan` finds the interval for your links
+  interval: 32
+  bits: 4
+  outer_lr: 0.8
+mesh:
+  profile: wan
+train:
+  steps: 4000
+  num_microbatches: 16
+  microbatch_size: 4
+  seq_len: 256
+  validate_every: 128
+optimizer:
+  lr: 0.002
+  warmup_steps: 100
+  beta2: 0.99  # each replica's AdamW sees only its own tokens, so it has to remember more steps
+checkpoint:
+  keep_model: true  # also when this file is tried with `tessera simulate`
+  interval: 128
+  admission: trustees  # the host alone cannot give anybody trained weights; among strangers, write `host`

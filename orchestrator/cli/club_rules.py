@@ -1,0 +1,64 @@
+"""The actions of `tessera trustee` that are about a club's people: `approve`, `join`, `remove` and `rule`."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Callable
+
+from rich.console import Console
+
+from orchestrator.config.run_config import ConfigError
+from orchestrator.hosting.charters import change_lines
+from orchestrator.hosting.governance import Governance, Question, ask
+from orchestrator.hosting.member import printable
+from orchestrator.hosting.membership import Membership, club_named
+from orchestrator.run.local.join_lock import running_join
+from orchestrator.trustee.command import has_export_request, trustee_command
+
+
+def club_rules_command(options: argparse.Namespace, console: Console) -> int:
+    """Run an action of `tessera trustee`, and return the exit code. Raises ValueError, OSError."""
+
+    def say(line: str) -> None:  # names in a store are anybody's
+        console.print(printable(line), markup=False, highlight=False, emoji=False, soft_wrap=True)
+
+    if options.action in ("join", "remove", "rule"):
+        return _propose(options, say)
+    if options.action != "approve" or options.key:
+        return trustee_command(options, console)
+    code = options.request.strip().lower()
+    questions = _questions(options, code)
+    if not questions:
+        return trustee_command(options, console)
+    agreed = [ask(question, console, is_confirmed=bool(code)) for question in questions]
+    if not code and has_export_request():
+        agreed.append(trustee_command(options, console) == 0)
+    return 0 if any(agreed) else 1
+
+
+def _questions(options: argparse.Namespace, code: str) -> list[Question]:
+    if options.name or options.stage is not None:
+        if not (options.name and code and options.stage is not None):
+            raise ConfigError("To admit somebody in advance, give her --name, her --stage, and her code as --request.")
+        return [Governance(club_named(options.club)).in_advance(options.name, code, options.stage)]
+    clubs = [one for one in Membership.all(options.club) if one.notice.charters]
+    found = [question for club in clubs for question in Governance(club).questions() if code in ("", question.code)]
+    if code and len(found) > 1:  # a newcomer has asked for several stages in turn, and needs only one
+        raise ConfigError(f"{code} has asked for several stages. Choose one with --name and --stage.")
+    return found
+
+
+def _propose(options: argparse.Namespace, say: Callable[[str], None]) -> int:
+    club = club_named(options.club)
+    rules = Governance(club)
+    if options.action == "join":
+        proposal = rules.with_own_trustee()
+    else:
+        proposal = rules.without(options.name) if options.action == "remove" else rules.with_rule(options.rule)
+    missing = rules.propose(proposal)
+    say(" ".join(change_lines(rules.charters, proposal)))
+    if missing:
+        say(f"It needs {missing} more of the trustees to run `tessera trustee approve`. Its code is {proposal.code}.")
+    if running_join(club.folder) is None:
+        say("The others hear of it once your own command runs again.")
+    return 0

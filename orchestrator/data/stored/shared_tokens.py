@@ -1,0 +1,72 @@
+"""A training's token ids in the form in which a club's members get them: without any name of the host's machine.
+
+They are the files of `kept_tokens.py` for sources with made-up names, and `tokens.json`, which says how to mix them.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from pydantic import TypeAdapter
+
+from orchestrator.data.config import DataConfig, MixedSource
+from orchestrator.data.errors import DataError
+from orchestrator.data.stored.kept_tokens import VALIDATION, find_kept, kept_name
+from orchestrator.data.tokens import id_store
+from orchestrator.data.tokens.tokenised import key_without_copies
+
+FILE = "tokens.json"
+
+
+@dataclass(frozen=True)
+class _Mix:
+    weights: list[float]
+    holdout: float
+    packing: bool
+    has_validation: bool
+
+    def data(self, folder: Path) -> DataConfig:
+        mix = [MixedSource(f"kept-{number}", weight) for number, weight in enumerate(self.weights)]
+        validation = "kept-validation" * self.has_validation
+        return DataConfig(
+            mix=mix, holdout=self.holdout, packing=self.packing, validation=validation, kept_tokens=str(folder)
+        )
+
+
+_MIX = TypeAdapter(_Mix)
+
+
+def all_sources(data: DataConfig) -> list[DataConfig]:
+    """Return the settings of each source as if it were the only one, and last those of `data.validation`."""
+    validation = [replace(data, source=data.validation, mix=[])] if data.validation else []
+    return [*(one for one, _ in data.sources()), *validation]
+
+
+def shared_files(data: DataConfig) -> dict[str, Path | bytes]:
+    """Return by their names the files for the members. There are none unless all sources have kept ids."""
+    folder = Path(data.kept_tokens)
+    mix = _Mix([weight for _, weight in data.sources()], data.holdout, data.packing, bool(data.validation))
+    files: dict[str, Path | bytes] = {FILE: _MIX.dump_json(mix)}
+    for own, shared in zip(all_sources(data), all_sources(mix.data(folder)), strict=True):
+        if not id_store.paths(folder, kept_name(own))[0].exists():
+            return {}
+        names = kept_name(own), kept_name(shared)
+        for name, new in (names, map(key_without_copies, names)):
+            pairs = zip(id_store.paths(folder, name), id_store.paths(folder, new), strict=True)
+            files |= {renamed.name: path for path, renamed in pairs if path.exists()}
+    return files | ({VALIDATION: folder / VALIDATION} if (folder / VALIDATION).exists() else {})
+
+
+def shared_data(folder: Path) -> DataConfig | None:
+    """Return the settings that read what `shared_files` has named; None until that is here. Raises DataError."""
+    try:
+        data = _MIX.validate_json((folder / FILE).read_bytes()).data(folder)
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError):
+        raise DataError(f"{folder / FILE} is damaged. Delete its folder, which is then written again.") from None
+    # Otherwise the name of a source would be looked up on this machine.
+    if not data.mix or any(find_kept(one) is None for one in all_sources(data)):
+        raise DataError(f"{folder} lacks tokens. Delete it, and it is written again.")
+    return data

@@ -1,0 +1,51 @@
+"""Whose data a version learns: the host's own, and the files that she has accepted from the members."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from orchestrator.config.run_config import RunConfig
+from orchestrator.data.config import DataConfig, MixedSource
+from orchestrator.data.samples.source import OpenTokens
+from orchestrator.hosting.contributions import Contribution
+from orchestrator.hosting.phase import Source
+from orchestrator.hosting.version_data import data_name
+
+Accepted = Sequence[tuple[Contribution, Path | None]]
+
+
+def with_contributions(
+    config: RunConfig, host: str, accepted: Accepted, say: Callable[[str], None]
+) -> tuple[RunConfig, tuple[Source, ...]]:
+    """Return the config that mixes the accepted files into the host's data, and whose data it has. Raises DataError.
+
+    Each file weighs as much as it has tokens, as if it were appended. One that cannot be used is named, and left out.
+    """
+    data = config.data
+    own = OpenTokens(replace(data, validation=""), config.train).corpora(lambda: None)
+    tokens = sum(one.record.tokens for one in own)
+    weights = sum(weight for _, weight in data.sources())
+    mix = [MixedSource(one.source, tokens * weight / weights, one.field) for one, weight in data.sources()]
+    sources = [Source(host, data_name(data), tokens)]
+    known = {one.record.fingerprint for one in own}
+    for one, path in accepted:
+        try:
+            if path is None or config.train.has_pairs:
+                raise ValueError("it has not arrived here yet" if path is None else "this version learns from pairs")
+            alone = replace(data, source=str(path), field=one.field, mix=[], validation="", holdout=0.0)
+            corpus = OpenTokens(alone, config.train).corpora(lambda: None)[0]
+            if not config.train.auto_seq_len:
+                OpenTokens(alone, replace(config.train, validate_every=0))()
+            if corpus.record.fingerprint in known:
+                raise ValueError("another source has the same data")
+        except ValueError as error:
+            say(f"{one.file} of {one.person} is left out of this version: {str(error).rstrip('.')}.")
+            continue
+        known.add(corpus.record.fingerprint)
+        mix.append(MixedSource(str(path), corpus.record.tokens, one.field))
+        sources.append(Source(one.person, one.file, corpus.record.tokens, one.code))
+    if len(sources) > 1:
+        config = replace(config, data=replace(data, source=DataConfig.source, mix=mix))
+    return config, tuple(sources)

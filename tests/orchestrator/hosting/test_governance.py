@@ -1,0 +1,206 @@
+"""The trustees of the last release's club change its rules, themselves and its host."""
+
+from __future__ import annotations
+
+import re
+import shutil
+from dataclasses import replace
+
+import pytest
+
+from actors.keeping.listing import HANDED_OVER, LEAVING
+from checkpoint.load import load_first_keys, load_keys, load_manifest
+from checkpoint.sealing import resealing
+from checkpoint.sealing.charter import post_charters, post_consent
+from checkpoint.sealing.keys import PrivateKey
+from checkpoint.storage.store import Store
+from orchestrator.config.loading import load
+from orchestrator.config.run_config import ConfigError
+from orchestrator.hosting import take_over
+from orchestrator.hosting.governance import Governance
+from orchestrator.hosting.leaving import is_sealed_for, what_is_left
+from orchestrator.hosting.membership import Membership
+from orchestrator.hosting.notice import Notice
+from orchestrator.hosting.settings import DEFAULTS
+from orchestrator.hosting.training import Training
+from orchestrator.hosting.version_results import checkpoint_of
+from orchestrator.trustee.key_folder import local_keys
+from tests.orchestrator.hosting.homes import Machines, copy_kept_files
+from tests.releases.clubs import state_home
+
+pytestmark = pytest.mark.connected
+
+
+def rules(homes, name):
+    homes.at(name)
+    return Governance(Membership.find("club"))
+
+
+def approve(homes, capsys, name, printed):
+    """Let a trustee agree to the proposal whose code a command has printed."""
+    copy_kept_files(homes)
+    homes.at(name)
+    code = re.findall(r"code (?:is )?(\S+?)\.?\s", printed)[-1]
+    assert code in homes.run(capsys, "trustee", "approve", code=1)
+    homes.run(capsys, "trustee", "approve", "--request", code)
+    copy_kept_files(homes)
+
+
+def opened_by(homes, *names):
+    """Return the keys of the model as these people get them with their trustee keys, from the first one's disk."""
+    keys = [(homes.at(name), *local_keys())[-1].key for name in names]
+    homes.at(names[0])
+    club = Membership.find("club")
+    store = Store.open(club.url)
+    sealed = load_keys(store, load_manifest(store, checkpoint_of(club.notice.versions[0])))
+    return sealed.combine({sealed.terms.trustees.index(str(key.public)): sealed.shares_of(key) for key in keys})
+
+
+def replace_lost_key(homes, capsys):
+    shutil.rmtree(state_home(homes.at("Bo")) / "tessera" / "trustees")
+    printed = homes.run(capsys, "trustee", "join")
+    assert "It needs 2 more" in printed
+    for name in ("Ada", "Olga"):
+        approve(homes, capsys, name, printed)
+
+
+def test_an_existing_club_keeps_its_rule_until_enough_trustees_change_it(finished, capsys):
+    printed = finished.run(capsys, "trustee", "rule", "trustees")
+    copy_kept_files(finished)
+    assert "It needs 1 more" in printed and rules(finished, "Bo").charter.admission == "host"
+
+    approve(finished, capsys, "Ada", printed)
+    charter = rules(finished, "Bo").charter
+    assert charter.admission == "trustees" and [one.name for one in charter.seats] == ["Ada", "Bo", "Olga"]
+    config, _ = finished.gather()
+    assert config.checkpoint.admission == "trustees" and len(config.checkpoint.admitted) == 3
+
+
+@pytest.mark.parametrize("change", ["trustees", "seats", "admission"])
+def test_the_host_alone_changes_no_rule_also_with_keys_that_she_has_made_up(finished, capsys, change):
+    approve(finished, capsys, "Ada", finished.run(capsys, "trustee", "rule", "trustees"))
+    olga = rules(finished, "Olga")
+    false = PrivateKey("Eve")
+    changes = {
+        "trustees": (olga.charter.owner, str(false.public)),
+        "seats": tuple(replace(one, spans=((0, 99),)) for one in olga.charter.seats),
+        "admission": "host",
+    }
+    proposal = replace(olga.charter, number=2, previous=olga.charter.digest, signatures=(), **{change: changes[change]})
+    for key in (olga.own_key.key, false):
+        post_consent(Store.open(Membership.find("club").url), proposal, key)
+    notice = replace(Membership.find("club").notice, charters=(*olga.charters, proposal))
+    owner = Training.find("club").owner()
+    copy_kept_files(finished)
+
+    assert rules(finished, "Bo").charter == olga.charter
+    with pytest.raises(ValueError, match="not one that the trustees have signed"):
+        Notice.parse(notice.signed(owner), owner.ca_pem, olga.charters)
+    if change == "seats":
+        with pytest.raises(ConfigError, match="knows no admission"):
+            rules(finished, "Bo").questions()[0].agree()
+
+
+def test_a_lost_key_is_replaced_once_every_stage_has_been_opened_through_the_new_one(finished, capsys):
+    keys = opened_by(finished, "Olga", "Ada")
+    replace_lost_key(finished, capsys)
+    Machines(finished, ["Olga", "Ada"]).settle()
+    charter = rules(finished, "Ada").charter
+    assert not is_sealed_for(Membership.find("club"), charter) and opened_by(finished, "Olga", "Ada") == keys
+
+    Machines(finished).settle()
+    assert is_sealed_for(Membership.find("club"), charter)
+    assert opened_by(finished, "Bo", "Ada") == opened_by(finished, "Olga", "Bo") == keys
+
+
+def test_a_dealer_learns_only_the_keys_of_her_own_layers(finished, capsys, monkeypatch):
+    dealt = {}
+    deal = resealing.Dealing.of
+
+    def recording(sealed, keys, charter, dealer):
+        dealt[dealer] = {one.sealed.layer for one in sealed.keys}
+        return deal(sealed, keys, charter, dealer)
+
+    monkeypatch.setattr(resealing.Dealing, "of", recording)
+    replace_lost_key(finished, capsys)
+    Machines(finished).settle()
+    seats = rules(finished, "Ada").charter.seats
+    assert dealt.keys() == {one.key for one in seats} and all(dealt[one.key] <= one.layers for one in seats)
+
+
+def test_a_change_does_not_count_if_a_dealer_has_split_wrong_keys(finished, capsys, monkeypatch):
+    keys = opened_by(finished, "Olga", "Ada")
+    deal = resealing.Dealing.of
+    monkeypatch.setattr(resealing.Dealing, "of", lambda sealed, keys, *rest: deal(sealed, keys[::-1], *rest))
+    replace_lost_key(finished, capsys)
+    Machines(finished).settle()
+
+    club = Membership.find("club")
+    store = Store.open(club.url)
+    manifest = load_manifest(store, checkpoint_of(club.notice.versions[0]))
+    assert load_keys(store, manifest) == load_first_keys(store, manifest)
+    assert opened_by(finished, "Olga", "Ada") == keys
+
+
+@pytest.mark.parametrize("consents", ["Bo", "Olga"])
+def test_a_successor_invites_and_the_former_host_decides_nothing(finished, capsys, monkeypatch, consents):
+    said = []
+    running = iter([object(), None])
+    monkeypatch.setattr(take_over, "running_join", lambda folder: next(running))
+
+    def wait(seconds):
+        approve(finished, capsys, consents, said[-1])
+        finished.at("Ada")
+
+    config = load("club.yaml", [], defaults=DEFAULTS)
+    finished.at("Ada")
+    take_over.take_over(config, finished.port, "127.0.0.1", "", said.append, wait)
+    assert said[-1] == "Ada is the host of club from now on."
+    assert "tessera join" in finished.run(capsys, "ticket", "--name", "Di")
+
+    finished.at("Olga")
+    assert "does not host club any more" in finished.run(capsys, "ticket", "--name", "Eve", code=2)
+    former = Training.find("club").owner()
+    charters = rules(finished, "Bo").charters
+    notice = replace(Membership.find("club").notice, number=9, charters=charters)
+    with pytest.raises(ValueError, match="has not signed it"):
+        Notice.parse(notice.signed(former), former.ca_pem, charters)
+
+
+def test_nobody_makes_herself_the_host(finished):
+    ada = rules(finished, "Ada")
+    assert ada.propose(ada.with_own_host(b"a certificate", ("127.0.0.1:1",))) == 1
+    copy_kept_files(finished)
+    assert rules(finished, "Bo").charter.host == "Olga"
+
+
+def test_a_member_leaves_only_once_others_have_her_stage_her_copies_and_new_shares(finished, capsys):
+    finished.at("Bo")
+    club = Membership.find("club")
+    store = Store.open(club.url)
+    assert "Nobody else has stage" in what_is_left(club) and not store.exists(LEAVING)
+
+    bo = rules(finished, "Bo")
+    seats = {one.name: one for one in bo.seats()}
+    seats["Ada"] = replace(seats["Ada"], spans=(*seats["Ada"].spans, *seats["Bo"].spans))  # in place of a newcomer
+    charter = replace(bo.charter, number=1, previous=bo.charter.digest, seats=tuple(seats.values()))
+    post_charters(store, [bo.charter])
+    for name in ("Olga", "Ada"):
+        post_consent(store, charter, rules(finished, name).own_key.key)
+    finished.at("Bo")
+    assert "The others fetch" in what_is_left(club) and store.exists(LEAVING)
+
+    store.create(HANDED_OVER, b"1")
+    approve(finished, capsys, "Ada", what_is_left(club) + "\n")
+    finished.at("Bo")
+    assert "new shares" in what_is_left(club)
+    Machines(finished).settle()
+    finished.at("Bo")
+    assert what_is_left(club) == "" and len(rules(finished, "Ada").charter.trustees) == 2
+
+
+def test_the_host_and_the_last_two_trustees_cannot_be_removed(finished, capsys):
+    assert "--take-over" in finished.run(capsys, "trustee", "remove", "Olga", code=2)
+    assert "no trustee and no member called Eve" in finished.run(capsys, "trustee", "remove", "Eve", code=2)
+    approve(finished, capsys, "Ada", finished.run(capsys, "trustee", "remove", "Bo"))
+    assert "needs two trustees" in finished.run(capsys, "trustee", "remove", "Ada", code=2)
