@@ -116,7 +116,7 @@ def _second_version(friends: Club) -> dict[str, float]:
             answers.append(_answer(ada, next(iter(questions))))
         except OSError:
             answers.append(None)
-    friends.await_version(2)
+    took_over = friends.await_trained(2)
     second = [_answer(ada, question) for question in questions]
     say("the host goes back to the first version")
     olga.command = plain
@@ -126,6 +126,7 @@ def _second_version(friends: Club) -> dict[str, float]:
         "facts_known_v2": _share_known(questions, second),
         "facts_known_v2_by_version_1": _share_known(questions, first),
         "largest_model_share": max(friends.report(run)["max_group_share"] for run in ("club", "club-v2")),
+        "version_2_took_over": float(took_over),
         "answers_while_training": len(answers),
         "answers_failed_while_training": sum(one != first[0] for one in answers),
         "version_1_answers_again": float([_answer(ada, question) for question in questions] == first),

@@ -71,7 +71,7 @@ def story(friends: Club, steps: int, second_steps: int, settings: Sequence[str] 
     friends.wait(lambda: "Di offers" in ada.said() and "Only" not in ada.run("contribute"), "the file at the host")
     ada.run("contribute", "--accept", code)
     friends.train_on("--continue", f"train.steps={second_steps}")
-    friends.await_version(2)
+    friends.await_trained(2)
     say("the new trustees export it")
     after = friends.export(di, further=[bo])
     versions = json.loads(di.run("versions", "--json"))

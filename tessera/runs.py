@@ -129,6 +129,11 @@ class Watcher:
         """The number of committed steps that it has seen."""
         return len(self._steps)
 
+    @property
+    def telemetry(self) -> Telemetry | None:
+        """That of the run, once it has begun."""
+        return None if self._run is None else self._run[2]
+
     def stop(self) -> None:
         """Ask the run to stop with a last checkpoint. Any thread may call this."""
         if self._run is not None:

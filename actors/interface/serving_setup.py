@@ -78,5 +78,6 @@ def serving_setup(run: ParticipantSections) -> ServingSetup:
         bits=row_bits(run),
         scores=score_rules(run),
         is_published=bool(run.serve.published),
+        others=tuple(one.version for one in run.serve.other_versions(run.checkpoint.resumed)),
         switch_length=switch.length if (switch := run.model.length_switch) else 0,
     )

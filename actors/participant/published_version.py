@@ -1,4 +1,4 @@
-"""Keeps the weights of `serve.published` in the shards of a participant that trains, so that they can answer."""
+"""Keeps the weights of `serve.published`, or of one of `serve.versions`, in the shards, so that they can answer."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from actors.run_events.base import RunEvent
 from actors.run_events.checkpoints import PublishedNotLoaded
 from actors.serving.config import PublishedCheckpoint
 from actors.shards.supervisor import ShardSupervisor
-from actors.steps.consensus.timeline import step_id
 from actors.steps.core.step_state import StepContext
 
 RETRY_S = 60.0
@@ -38,7 +37,7 @@ class PublishedVersion:
     @property
     def version(self) -> int:
         """The number by which the serving protocol knows these weights."""
-        return step_id(self.checkpoint.id.timeline, self.checkpoint.id.commit)
+        return self.checkpoint.version
 
     def follow(self, context: StepContext) -> None:
         """Begin or give up a load. Call it after each event of the step protocol."""

@@ -202,6 +202,7 @@ class ParticipantRuntime:
         )
         self.serving = ServingDriver(spec, parts, clock, self._broken, device) if spec.serve.answers else None
         self._published: PublishedVersion | None = None
+        self._other_versions: list[PublishedVersion] = []
         self._faults = make_faults(spec, self)
         endpoint.receiver.connect(
             Destinations(self.gossip, self._peers, self._admission, self._current_step_id, self.handle)
@@ -313,10 +314,11 @@ class ParticipantRuntime:
             checkpoints.sealed = SealedStore(
                 spec, context, sign, self.handle, report, self._spawn, keeping=self.keeping
             )
+            parts = checkpoints.sealed, self.shards, self._spawn, report, self._steps_settled
             if (published := PublishedCheckpoint.parse(spec.serve.published)) is not None:
-                self._published = PublishedVersion(
-                    spec, published, checkpoints.sealed, self.shards, self._spawn, report, self._steps_settled
-                )
+                self._published = PublishedVersion(spec, published, *parts)
+            others = spec.serve.other_versions(spec.checkpoint.resumed)
+            self._other_versions = [PublishedVersion(spec, one, *parts) for one in others]
         executor = EffectExecutor(
             self.gossip,
             self._peers,
@@ -365,7 +367,9 @@ class ParticipantRuntime:
             context = self._steps.protocol.context
             if self._published is not None:
                 self._published.follow(context)
-            self.serving.follow(context, self._published)
+            for one in self._other_versions if context.held.commit >= 0 or not context.held.built else ():
+                one.follow(context)  # after the usual weights, which somebody may be waiting for
+            self.serving.follow(context, self._published, self._other_versions)
 
     def _from_shards(self, event: events.Event) -> None:
         if isinstance(event, events.PartSaved) and self.keeping is not None:

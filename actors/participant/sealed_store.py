@@ -66,8 +66,8 @@ class SealedStore:
     _posted_slot: int = -1
     _posting: asyncio.Lock = field(default_factory=asyncio.Lock)
     _fetches: int = 0
-    _answers: dict[bool, Answers] = field(default_factory=dict)
-    """To the newest request, which new shards need not repeat. The key says whether it is for `serve.published`."""
+    _answers: dict[str, Answers] = field(default_factory=dict)
+    """To the newest request, which new shards need not repeat. The key is the hash of a published one, else empty."""
 
     # Proofs
 
@@ -249,7 +249,7 @@ class SealedStore:
         context, clock, limit_s = self.context, asyncio.get_running_loop().time, self.spec.checkpoint.trustee_timeout_s
         layers = LayerShares.of(self.spec.model, self.spec.layout).layers([context.me.stage])
         wanted = (await asyncio.to_thread(load_keys, store, manifest)).of_layers(layers)
-        answers = self._answers.get(is_published)
+        answers = self._answers.get(slot := manifest.digest * is_published)
         if answers is not None and (answers.wanted != wanted or (answers.refusals and not answers.is_complete)):
             answers = None
         began, told = clock(), ""
@@ -258,7 +258,7 @@ class SealedStore:
             waited_s = clock() - began
             may_ask = context.proofs.newest.votes and context.setup.admits(context.me.peer_id, context.me.stage)
             if answers is None and may_ask and (first or context.view.member(context.me.peer_id)):
-                answers = self._answers[is_published] = await self._ask(store, manifest, wanted)
+                answers = self._answers[slot] = await self._ask(store, manifest, wanted)
             if answers is not None:
                 with contextlib.suppress(StoreError):  # the next look may reach it
                     await asyncio.to_thread(answers.collect, store)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import count
@@ -103,12 +103,15 @@ class ServingDriver:
 
     # Events
 
-    def follow(self, context: StepContext, published: PublishedVersion | None = None) -> None:
+    def follow(
+        self, context: StepContext, published: PublishedVersion | None = None, others: Sequence[PublishedVersion] = ()
+    ) -> None:
         """Take over what the step protocol knows. Call it when all effects of its last event are carried out.
 
         Args:
             context: of the step protocol.
             published: the weights that answer in place of the last commit, if any.
+            others: those that answer on request.
         """
         held, member = context.held, context.view.member(context.me.peer_id)
         is_member = member is not None and member.stage == context.me.stage and context.paxos.is_admitted
@@ -125,6 +128,7 @@ class ServingDriver:
             held.applying is not None or held.loading or held.restoring,
             context.finished or self._parts.log.ended_at is not None,
             context.decision.level,
+            tuple(one.version for one in others if one.is_loaded),
         )
         if published is not None:
             loaded = published.version if published.is_loaded else -1

@@ -7,10 +7,13 @@ from typing import Annotated, Literal, NamedTuple
 
 from annotated_types import Interval, Unit
 
+from actors.steps.consensus.timeline import step_id
 from checkpoint.format.names import CheckpointId
 
 AUTO, NO_API = "auto", "none"
-SHARED_SERVE_SETTINGS = ("only", "while_training", "max_context", "kept_channels", "codec", "published")
+MAX_OTHERS = 3
+"""The versions that a stage holds beside the one that answers."""
+SHARED_SERVE_SETTINGS = ("only", "while_training", "max_context", "kept_channels", "codec", "published", "versions")
 """Those that the run decides. Each machine chooses the others."""
 
 
@@ -23,6 +26,11 @@ class PublishedCheckpoint(NamedTuple):
 
     def __str__(self) -> str:
         return f"{self.id.folder}/{self.manifest}"
+
+    @property
+    def version(self) -> int:
+        """The number by which the serving protocol knows these weights."""
+        return step_id(self.id.timeline, self.id.commit)
 
     @staticmethod
     def parse(text: str) -> PublishedCheckpoint | None:
@@ -81,6 +89,24 @@ class ServeConfig:
     published: str = ""
     """The checkpoint that answers in place of the last commit, with `while_training`. A club sets it to its finished
     version."""
+    versions: list[str] = field(default_factory=list)
+    """The versions of a club that a client can choose, each as its number, a colon and its checkpoint."""
+    lan: bool = False
+    """A club's member opens her page and her API to the home network, where they need a key. `--lan` sets it."""
+
+    @property
+    def numbered_versions(self) -> dict[int, PublishedCheckpoint]:
+        """The content of `versions`."""
+        entries = (one.partition(":") for one in self.versions[: 1 + MAX_OTHERS])
+        found = ((number, PublishedCheckpoint.parse(text)) for number, _, text in entries if number.isdecimal())
+        return {int(number): one for number, one in found if one is not None}
+
+    def other_versions(self, resumed: CheckpointId | None) -> list[PublishedCheckpoint]:
+        """Return those that the stages hold beside the one that answers, given the run's first checkpoint."""
+        usual = PublishedCheckpoint.parse(self.published)
+        if usual is None and not self.only:  # the last commit answers, from copies that come and go
+            return []
+        return [one for one in self.numbered_versions.values() if one.id != (usual.id if usual else resumed)]
 
     @property
     def answers(self) -> bool:

@@ -49,6 +49,8 @@ class ServingSetup:
     """Whether one checkpoint gives all answers, although the run trains."""
     switch_length: int = 0
     """Beyond so many tokens, the model's positions change with the length of the text. 0: they never do."""
+    others: tuple[int, ...] = ()
+    """Versions that answer only the requests that name them."""
 
     @property
     def copies_commits(self) -> bool:

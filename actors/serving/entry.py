@@ -127,7 +127,8 @@ class Entry:
         except RefusedError as error:
             context.out.append(Refused(event.key, error.reason, error.text))
             return
-        version = event.version if event.answered else context.situation.newest
+        is_named = event.request.version in context.setup.others
+        version = event.version if event.answered else event.request.version if is_named else context.situation.newest
         answer = self.answers[event.key] = Answer(event.key, event.request, [*event.answered], version, context.ticks)
         self._used_at = context.ticks
         if self._first_in_queue() is None:
@@ -248,12 +249,15 @@ class Entry:
 
     def _try_other_version(self, answer: Answer) -> None:
         """In a run that trains, replicas may be past the commit, or have no room for another copy."""
+        others = self._context.setup.others
+        if answer.version in others:  # no other one will do, so it waits until the stages have loaded it
+            return
         if answer.version != self._context.situation.newest:
             answer.version, answer.round = self._context.situation.newest, 0
             self._place(answer)
             return
         kept = {version for status in self._replicas.statuses.values() for version in status.versions}
-        for version in sorted(kept, reverse=True):
+        for version in sorted(kept - set(others), reverse=True):
             if route := self._route(answer, version):
                 answer.version = version
                 self._open(answer, route)

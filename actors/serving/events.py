@@ -29,6 +29,8 @@ class Situation:
     has_ended: bool = False
     """Whether the run has ended here."""
     level: int = FIRST_LEVEL
+    others: tuple[int, ...] = ()
+    """Those of `ServingSetup.others` that its shards have loaded."""
 
 
 @dataclass(frozen=True)

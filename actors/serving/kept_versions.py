@@ -22,7 +22,7 @@ class KeptVersions:
         situation = self._context.situation
         if situation.held < 0 or situation.stage < 0 or situation.has_ended:
             return ()
-        return self._copies if self._context.setup.copies_commits else (situation.held,)
+        return self._copies if self._context.setup.copies_commits else (situation.held, *situation.others)
 
     def update(self, wanted: Collection[int], in_use: Collection[int]) -> None:
         """Drop and make copies. That of the last commit stays for the next request."""

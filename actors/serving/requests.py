@@ -57,6 +57,8 @@ class Request:
     """Only requests with the same account and the same key share caches."""
     max_drafts: int | None = None
     """It can lower `serve.max_drafts`."""
+    version: int = -1
+    """`PublishedCheckpoint.version` of one of `serve.versions`. With any other number, the usual weights answer."""
 
 
 @dataclass(frozen=True)

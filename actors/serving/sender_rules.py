@@ -8,6 +8,7 @@ from __future__ import annotations
 import math
 
 from actors.serving.batching import HostedRoute
+from actors.serving.config import MAX_OTHERS
 from actors.serving.context import ServingSetup
 from actors.serving.messages import (
     MAX_DRAFTS,
@@ -33,7 +34,7 @@ def wrong_status(status: ReplicaStatus) -> str:
     """Routes are chosen by its figures."""
     times = (status.batch_s, *status.round_trips.values())
     are_times = len(times) <= MAX_LISTED + 1 and all(math.isfinite(one) and one >= 0 for one in times)
-    are_versions = len(status.versions) <= MAX_VERSIONS and min(status.versions, default=0) >= 0
+    are_versions = len(status.versions) <= MAX_VERSIONS + MAX_OTHERS and min(status.versions, default=0) >= 0
     return (
         ""
         if are_times and are_versions and min(status.routes, status.cache_tokens) >= 0

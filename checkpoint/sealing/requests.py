@@ -19,6 +19,8 @@ from checkpoint.storage.store import Store
 MAX_REASON = 400
 CODE_DIGITS = 20
 
+WITHDRAWAL = "withdrawal-"
+
 
 @dataclass(frozen=True)
 class KeyRequest:
@@ -86,6 +88,26 @@ class KeyRequest:
         )
         fields.done()
         return request
+
+
+def _withdrawal_text(request: KeyRequest) -> bytes:
+    return b"tessera/withdrawal/1\n" + request.text
+
+
+def withdraw(store: Store, request: KeyRequest, asker: PrivateKey) -> None:
+    """Tell the trustees that the request for an export is taken back. Raises StoreError."""
+    data = mailbox.document("withdrawal", {"signature": asker.sign(_withdrawal_text(request)).hex()})
+    mailbox.post(store, mailbox.answers_folder(request.code), [(WITHDRAWAL, data)])
+
+
+def is_withdrawn(store: Store, request: KeyRequest) -> bool:
+    """Whether the person who has asked for an export has taken that back. Raises StoreError."""
+    for data in mailbox.contents(store, mailbox.answers_folder(request.code), WITHDRAWAL):
+        with contextlib.suppress(ValueError):  # anybody may have put it there
+            signature = mailbox.binary(mailbox.open_document("withdrawal", data), "signature")
+            if PublicKey.parse(request.asker).has_signed(_withdrawal_text(request), signature):
+                return True
+    return False
 
 
 @dataclass(frozen=True)

@@ -25,6 +25,7 @@ EPILOG = """examples:
 `tessera COMMAND --help` explains a command and shows an example."""
 OWNER_HELP = "folder with the owner's key (default: where the run created it)"
 RUN_HELP = "run id (default: the newest run)"
+LAN_HELP = "in a club: open your page and your API to the other devices at home, which need a key"
 ADDRESS_HELP = "address of the run's Ray cluster (default: found by the run id)"
 
 
@@ -62,6 +63,7 @@ def argument_parser() -> argparse.ArgumentParser:
     _add_trustee(commands)
     _add_export(commands)
     _add_generate(commands)
+    _add_chat(commands)
     _add_eval(commands)
     _add_serve(commands)
     _add_keys(commands)
@@ -90,6 +92,11 @@ def parse_arguments(arguments: Sequence[str]) -> argparse.Namespace:
         options.name = rest.pop()  # it has come after an option
     if options.command == "generate" and options.run is None and (options.checkpoints is None or options.address):
         parser.error("generate needs CHECKPOINTS, or --run with its --address")
+    if options.command == "export" and not options.folder:
+        if len(rest) == 1 and not rest[0].startswith("-"):
+            options.folder = rest.pop()  # it has come after an option
+        elif not options.withdraw:
+            parser.error("export needs a FOLDER")
     if options.command == "leave":
         options.names += [argument for argument in rest if not argument.startswith("-")]  # they came after an option
         rest = [argument for argument in rest if argument.startswith("-")]
@@ -211,6 +218,7 @@ def _add_host(commands: Subcommands) -> None:
     host.add_argument(
         "--service", action="store_true", help="print a systemd or launchd file that hosts after each start"
     )
+    host.add_argument("--lan", action="store_true", help=LAN_HELP)
     host.add_argument("--verbose", action="store_true", help="print every event as each participant reports it")
 
 
@@ -451,6 +459,8 @@ def _add_ticket_and_join(commands: Subcommands) -> None:
     join.add_argument("--hours", metavar="22-7", help="work only in these hours of the day")
     join.add_argument("--gpu-share", metavar="0.5", help="part of the time in which the GPU or processor is used")
     join.add_argument("--allow-block", default="", metavar="NAME", help="run this installed block without a question")
+    join.add_argument("--lan", action="store_true", help=LAN_HELP)
+    join.add_argument("--verbose", action="store_true", help="print every event as each participant reports it")
     join.add_argument("--background", action="store_true", help="go on without this terminal")
     join.add_argument(
         "--service", action="store_true", help="print a systemd or launchd file that joins after each start"
@@ -536,6 +546,7 @@ def _add_status(commands: Subcommands) -> None:
     complete_with(status.add_argument("run", nargs="?", default="", help=RUN_HELP), complete_run)
     status.add_argument("--address", default="", help=ADDRESS_HELP)
     status.add_argument("--via", default="", metavar="NAME", help="ask this participant (default: the first to answer)")
+    status.add_argument("--verbose", action="store_true", help="in a club: also show connections, speeds and events")
     status.add_argument("--json", action="store_true", help="print JSON; with --watch, one line per second")
     status.add_argument("--watch", action="store_true", help="update every second until Ctrl+C or the end of the run")
 
@@ -653,7 +664,7 @@ def _add_export(commands: Subcommands) -> None:
         "tessera export s3://bucket/run my-model --commit 500 --dtype bf16",
     )
     _add_checkpoint_choice(export)
-    export.add_argument("folder", metavar="FOLDER", help="new or empty folder")
+    export.add_argument("folder", nargs="?", default="", metavar="FOLDER", help="new or empty folder")
     lora = export.add_mutually_exclusive_group()
     lora.add_argument("--merge", action="store_true", help="LoRA: add the adapter to the weights (default)")
     lora.add_argument("--adapter", action="store_true", help="LoRA: write only the adapter, for peft")
@@ -672,6 +683,7 @@ def _add_export(commands: Subcommands) -> None:
         "--wait", type=_above_zero(float), default=600.0, metavar="SECONDS", help="for approvals (default: 600)"
     )
     by_files = sealed.add_mutually_exclusive_group()
+    by_files.add_argument("--withdraw", action="store_true", help="take back your open requests, and export nothing")
     by_files.add_argument("--request", default="", metavar="FILE", help="write the request to a file, and end")
     by_files.add_argument(
         "--approval", action="extend", nargs="+", default=[], metavar="FILE", help="files that trustees have sent back"
@@ -750,18 +762,29 @@ def _add_generate(commands: Subcommands) -> None:
         "tessera generate HuggingFaceTB/SmolLM2-135M-Instruct --prompt 'Who are you?' --system 'Answer briefly.'",
         "tessera generate --run 1217-093000-otter --prompt 'Who are you?'",
     )
+    generate.add_argument("--prompt", default="", metavar="TEXT", help="text to continue, or a question; - reads stdin")
+    form = generate.add_mutually_exclusive_group()
+    form.add_argument("--chat", action="store_true", help="use the chat template (default if it has or learned one)")
+    form.add_argument("--raw", action="store_true", help="continue the prompt as it is")
+    _add_writer_choice(generate)
+
+
+def _add_chat(commands: Subcommands) -> None:
+    text = "Have a conversation with your club's model, a checkpoint or an export."
+    _add_writer_choice(
+        _add(commands, "chat", text, "tessera chat", "tessera chat --version 1", "tessera chat my-model")
+    )
+
+
+def _add_writer_choice(generate: argparse.ArgumentParser) -> None:
     _add_checkpoint_choice(generate, "; or a model's folder or name on the Hub", optional=True)
     run = generate.add_argument(
         "--run", nargs="?", const="", metavar="RUN", help="ask the stages of a run that answers (default: the newest)"
     )
     complete_with(run, complete_run)
     generate.add_argument("--address", default="", help=ADDRESS_HELP)
-    generate.add_argument("--prompt", default="", metavar="TEXT", help="text to continue, or a question; - reads stdin")
     generate.add_argument("--max-tokens", type=_above_zero(int), metavar="N", help="default: 256, within the context")
     add_sampling_flags(generate)
-    form = generate.add_mutually_exclusive_group()
-    form.add_argument("--chat", action="store_true", help="use the chat template (default if it has or learned one)")
-    form.add_argument("--raw", action="store_true", help="continue the prompt as it is")
     generate.add_argument("--system", default="", metavar="TEXT", help="system message of the chat template")
     generate.add_argument("--before", action="store_true", help="use the pretrained model that the run started from")
     generate.add_argument("--device", default="cpu", help="torch's name, such as cuda (default: cpu)")

@@ -25,7 +25,7 @@ def generate_command(options: argparse.Namespace, console: Console) -> int:
         raise ValueError("A system message needs the chat template. Leave --raw or --system out.")
     prompt = standard_input() if options.prompt == "-" else options.prompt
     with console.status("Loading the model"):
-        model = _load(options)
+        model = chosen_model(options)
     chat = bool(options.chat or options.system or (model.is_chat and not options.raw))
     if chat and not prompt:
         raise ValueError("This model answers a question: give one with --prompt, or let it write freely with --raw.")
@@ -69,7 +69,8 @@ def _say(line: str) -> None:
     sys.stderr.write(f"{without_control_codes(line)}\n")
 
 
-def _load(options: argparse.Namespace) -> TextModel:
+def chosen_model(options: argparse.Namespace) -> TextModel:
+    """Load the model that the options name. Raises ValueError."""
     source, frozen = options.checkpoints, getattr(options, "frozen", None)
     if is_model(source):
         if options.commit is not None or options.before or (options.base and not is_adapter_source(source)):

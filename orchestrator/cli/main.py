@@ -53,7 +53,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _run(options: argparse.Namespace, command_line: str, console: Console) -> int:
     """Run the chosen subcommand. Each is imported on use: Ray must be imported after its token is set."""
-    if options.command in ("export", "eval", "generate"):
+    if options.command in ("export", "eval", "generate") or (options.command == "chat" and options.checkpoints):
         from orchestrator.cli.versions import choose_version
 
         choose_version(options)
@@ -85,6 +85,7 @@ def _run(options: argparse.Namespace, command_line: str, console: Console) -> in
                 via=options.via,
                 as_json=options.json,
                 watch=options.watch,
+                verbose=options.verbose,
                 console=console,
             )
         case "stop":
@@ -168,6 +169,11 @@ def _run(options: argparse.Namespace, command_line: str, console: Console) -> in
             from orchestrator.cli.tokenize import tokenize_command
 
             return tokenize_command(options, console)
+        case "export" if options.withdraw:
+            from orchestrator.export.asking import withdraw_requests
+
+            console.print(withdraw_requests(options.checkpoints), markup=False, highlight=False, soft_wrap=True)
+            return 0
         case "export":
             from orchestrator.cli.export import export_command
 
@@ -180,6 +186,10 @@ def _run(options: argparse.Namespace, command_line: str, console: Console) -> in
             from orchestrator.cli.generate import generate_command
 
             return generate_command(options, console)
+        case "chat":
+            from orchestrator.cli.chat import chat_command
+
+            return chat_command(options, console)
         case "keys":
             from orchestrator.cli.keys import keys_command
 

@@ -23,7 +23,9 @@ from orchestrator.telemetry.terminal.mesh_map import render_status, status_json
 WATCH_INTERVAL_S = 1.0
 
 
-def show_status(run_id: str, address: str, *, via: str, as_json: bool, watch: bool, console: Console) -> int:
+def show_status(
+    run_id: str, address: str, *, via: str, as_json: bool, watch: bool, console: Console, verbose: bool = False
+) -> int:
     """Print the status of a run, once or every second until the run ends; return the exit code.
 
     Args:
@@ -33,6 +35,7 @@ def show_status(run_id: str, address: str, *, via: str, as_json: bool, watch: bo
         as_json: print JSON instead of tables.
         watch: repeat every second.
         console: for the tables.
+        verbose: show the figures of the protocol also for a club.
 
     Raises ConfigError if the run cannot be reached.
     """
@@ -42,7 +45,7 @@ def show_status(run_id: str, address: str, *, via: str, as_json: bool, watch: bo
     asked = run_id
     try:
         asked = find_run(run_id, address)[1] if joins else run_id
-        _show(run_id, address, via, as_json=as_json, watch=watch, console=console)
+        _show(run_id, address, via, as_json=as_json, watch=watch, console=console, verbose=verbose)
     except ConfigError:
         joins = [one for one in joins if asked in ("", one.folder.parent.name) and via in ("", one.folder.name)]
         if not joins:
@@ -61,22 +64,23 @@ def _show_joins(joins: Sequence[RunningJoin], *, as_json: bool) -> None:
         sys.stdout.write(json.dumps(values | {"paused": waiting.why_waiting}) + "\n")
 
 
-def _show(run_id: str, address: str, via: str, *, as_json: bool, watch: bool, console: Console) -> None:
+def _show(run_id: str, address: str, via: str, *, as_json: bool, watch: bool, console: Console, verbose: bool) -> None:
     with connect(run_id, address, via) as connection:
         if watch:
             with contextlib.suppress(KeyboardInterrupt):
-                _watch(connection, as_json=as_json, console=console)
+                _watch(connection, as_json=as_json, console=console, verbose=verbose)
         elif as_json:
             sys.stdout.write(json.dumps(status_json(_status(connection)), indent=1) + "\n")
         else:
-            console.print(render_status(_status(connection)))
+            status = _status(connection)
+            console.print(render_status(status, is_plain=status.hosted and not verbose))
 
 
 def _status(connection: RunConnection) -> MeshStatus:
     return dataclasses.replace(connection.status(), processor_waits=connection.processor_waits())
 
 
-def _watch(connection: RunConnection, *, as_json: bool, console: Console) -> None:
+def _watch(connection: RunConnection, *, as_json: bool, console: Console, verbose: bool) -> None:
     with contextlib.nullcontext() if as_json else Live(console=console, auto_refresh=False) as live:
         status = _status(connection)
         while True:
@@ -84,7 +88,7 @@ def _watch(connection: RunConnection, *, as_json: bool, console: Console) -> Non
                 sys.stdout.write(json.dumps(status_json(status)) + "\n")
                 sys.stdout.flush()
             else:
-                live.update(render_status(status), refresh=True)
+                live.update(render_status(status, is_plain=status.hosted and not verbose), refresh=True)
             if status.phase in ("finished", "failed", "stopped") or not has_reader(console):
                 return
             time.sleep(WATCH_INTERVAL_S)

@@ -30,7 +30,7 @@ from orchestrator.run.participants.invitations import addresses_here, read_invit
 
 MAX_ANSWER_BYTES = 128
 ABOUT = "from outside"
-HIDDEN = "no test connection from the others has reached this machine, so it connects to them"
+HIDDEN = "this machine is behind a router, as most homes are, so it connects to the others"
 TIMEOUT_S = 5.0
 
 

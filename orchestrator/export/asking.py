@@ -13,11 +13,20 @@ from actors.participant.storage.state_dir import KEPT
 from checkpoint.format.errors import CheckpointError, SealedError, StoreError
 from checkpoint.format.manifest import Manifest
 from checkpoint.kept import end_wishes, has_wish, is_kept, missing_bytes, wish_for
+from checkpoint.load import load_manifest
+from checkpoint.sealing.requests import withdraw
 from checkpoint.storage.file_lock import is_locked
 from checkpoint.storage.store import Store
 from orchestrator.export.places import find_checkpoint
-from orchestrator.trustee.consent import PendingExport, opens_alone, own_keys, pending_requests, read_approval
-from orchestrator.trustee.key_folder import KeyFolder, TrusteeError
+from orchestrator.trustee.consent import (
+    PendingExport,
+    forget_request,
+    opens_alone,
+    own_keys,
+    pending_requests,
+    read_approval,
+)
+from orchestrator.trustee.key_folder import KeyFolder, TrusteeError, local_keys
 from orchestrator.trustee.members import kept_here
 from orchestrator.trustee.service import LOCAL_POLL_S, REMOTE_POLL_S
 
@@ -84,7 +93,7 @@ class Consent:
         if not pending.answers.is_complete:
             raise SealedError(
                 f"Nothing was exported: {pending.answers}. The request stays open: repeat the command with --commit "
-                f"{manifest.id.commit}{' and all approvals' if self.approvals else ''}."
+                f"{manifest.id.commit}{' and all approvals' if self.approvals else ''}. --withdraw takes it back."
             )
         if self._kept is not None:
             self._await_files(store, manifest)
@@ -152,3 +161,19 @@ class Consent:
             self._pending.finish()
         if self._kept is not None:
             end_wishes(self._kept)
+
+
+def withdraw_requests(place: str) -> str:
+    """Take back the user's open requests for the checkpoints of a store, and say which. Raises ValueError, OSError."""
+    store = Store.open(find_checkpoint(place).url)
+    keys = {str(one.key.public): one.key for one in local_keys()}
+    found = [one for one in pending_requests() if one.asker in keys and store.exists(one.checkpoint.manifest)]
+    found = [one for one in found if load_manifest(store, one.checkpoint).digest == one.manifest]
+    for request in found:
+        withdraw(store, request, keys[request.asker])
+        forget_request(request)
+    if not found:
+        return "You have no open request for this model."
+    if is_kept(store):
+        end_wishes(store)
+    return f"Withdrawn: {', '.join(one.code for one in found)}. Approvals that were given for that open nothing now."

@@ -99,7 +99,11 @@ class TextModel:
         if not chat:
             return self._encoder.text_ids(prompt)
         turns = [{"role": "system", "content": system}] if system else []
-        return self._encoder.chat_ids([*turns, {"role": "user", "content": prompt}])
+        return self.encode_turns([*turns, {"role": "user", "content": prompt}])
+
+    def encode_turns(self, turns: Sequence[dict[str, str]]) -> list[int]:
+        """Return the ids of a conversation that the model is to answer. Raises ValueError."""
+        return self._encoder.chat_ids(list(turns))
 
     @cached_property
     def _encoder(self) -> PromptEncoder:

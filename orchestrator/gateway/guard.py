@@ -49,8 +49,7 @@ class Guard:
 
     async def admit(self, headers: Mapping[str, str]) -> Caller:
         """Return who asks. Raises ApiError. No message has the key."""
-        scheme, _, key = headers.get("Authorization", "").strip().partition(" ")
-        key = key.strip() if scheme.lower() == "bearer" else ""
+        key = bearer(headers)
         if secrets.compare_digest(key_hash(key), key_hash(self.own_key)):
             return Caller()
         if key.startswith(PREFIX):  # any other is what clients send because they must send one
@@ -71,6 +70,12 @@ class Guard:
         """Raise ApiError if the caller's key does not work, or no longer."""
         if caller.key_hash and caller.key_hash not in self._keys.valid():
             raise _unauthorized("This API key is not known here, or was revoked.")
+
+
+def bearer(headers: Mapping[str, str]) -> str:
+    """Return the key in a request, or an empty text."""
+    scheme, _, key = headers.get("Authorization", "").strip().partition(" ")
+    return key.strip() if scheme.lower() == "bearer" else ""
 
 
 def _unauthorized(text: str) -> ApiError:

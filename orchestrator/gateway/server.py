@@ -7,8 +7,8 @@ import contextlib
 import logging
 import socket
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
-from dataclasses import dataclass
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
 from functools import partial
 from http import HTTPStatus
 
@@ -17,6 +17,7 @@ from aiohttp import web
 from actors.serving.requests import Reason, RefusedError, ServedModel, ServingState
 from orchestrator.gateway.answers import Piece, pieces_of, requests_of
 from orchestrator.gateway.bodies import Body, ChatBody, CompletionBody, read_body
+from orchestrator.gateway.choices import Choice
 from orchestrator.gateway.errors import ApiError
 from orchestrator.gateway.guard import Caller, Guard
 from orchestrator.gateway.replies import Json, Reply, as_json
@@ -52,6 +53,10 @@ class Offer:
     """Answers under way; further requests are refused."""
     until_started: Callable[[], Awaitable[None]] | None = None
     """Lets a request wait, for a limited time, while the run starts."""
+    choices: Mapping[str, Choice] = field(default_factory=dict)
+    """Further models, by their names."""
+    awaited: Callable[[], str] = str
+    """Returns for whom the run waits, for the error about a missing stage."""
 
 
 class Gateway:
@@ -100,12 +105,12 @@ class Gateway:
     async def _guarded(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Let the caller in, and give each refusal the form of the API."""
         if request.method == "OPTIONS":
-            return _preflight(request)
+            return preflight(request)
         try:
             request[CALLER] = await self._guard.admit(request.headers)
             response = await handler(request)
         except Exception as error:
-            response = _refusal(_as_api_error(error, request))
+            response = refusal(self._explained(error, request))
         try:
             async with asyncio.timeout(CLIENT_S):
                 await response.prepare(request)
@@ -113,6 +118,12 @@ class Gateway:
         except (TimeoutError, ConnectionError):
             _hang_up(request)
         return response
+
+    def _explained(self, error: Exception, request: web.Request) -> ApiError:
+        found = _as_api_error(error, request)
+        if found.status == HTTPStatus.SERVICE_UNAVAILABLE and (awaited := self._offer.awaited()):
+            return ApiError(f"The club is {awaited}. {found}", found.code, found.param, found.status)
+        return found
 
     async def _allow_page(self, request: web.Request, response: web.StreamResponse) -> None:
         """Let a web page that has a key read the answer, and one whose key is wrong read that."""
@@ -131,11 +142,12 @@ class Gateway:
         return web.json_response({"commit": state.commit, "requests": self.under_way})
 
     async def _models(self, _: web.Request) -> web.Response:
-        return web.json_response({"object": "list", "data": [await self._description()]})
+        usual = await self._description()
+        return web.json_response({"object": "list", "data": [usual, *(usual | {"id": x} for x in self._offer.choices)]})
 
     async def _one_model(self, request: web.Request) -> web.Response:
-        self._check_name(request.match_info["name"])
-        return web.json_response(await self._description())
+        self._check_name(name := request.match_info["name"])
+        return web.json_response(await self._description() | ({"id": name} if name in self._offer.choices else {}))
 
     async def _description(self) -> Json:
         model = {"id": self._offer.names[0], "object": "model", "created": self._created, "owned_by": "tessera"}
@@ -146,7 +158,7 @@ class Gateway:
         return model
 
     def _check_name(self, name: str) -> None:
-        if name and name not in self._offer.names:
+        if name and name not in (*self._offer.names, *self._offer.choices):
             text = f"The model {name[:100]!r} does not exist here. This gateway serves {self._offer.names[0]!r}."
             raise ApiError(text, "model_not_found", "model", HTTPStatus.NOT_FOUND)
 
@@ -180,7 +192,11 @@ class Gateway:
             encode = partial(requests_of, body, vocabulary, state.max_context, caller.account, state, caller.key_hash)
             has_schema = body.structured_outputs.model_fields_set or (isinstance(body, ChatBody) and body.tools)
             requests = encode() if is_small and not has_schema else await asyncio.to_thread(encode)
-            reply = (ResponsesReply if kind is ResponsesBody else Reply)(self._offer.names[0], body, requests)
+            name = self._offer.names[0]
+            if (choice := self._offer.choices.get(body.model)) is not None:
+                name = body.model
+                requests = [choice.applied(one) for one in requests]
+            reply = (ResponsesReply if kind is ResponsesBody else Reply)(name, body, requests)
             if len(requests) > (most := self._offer.max_requests):
                 text = f"The request asks for {len(requests)} answers, and this gateway works on {most} at most"
                 raise ApiError(f"{text}: ask for fewer at a time.", param="n" if body.n > 1 else "prompt")
@@ -228,7 +244,7 @@ class Gateway:
                 raise
             except Exception as error:
                 await pieces.aclose()
-                await send([reply.failure(_as_api_error(error, request))])
+                await send([reply.failure(self._explained(error, request))])
             else:
                 await send(reply.last_chunks(), reply.ending)
         except (TimeoutError, ConnectionError):
@@ -259,7 +275,8 @@ def _as_api_error(error: Exception, request: web.Request) -> ApiError:
     return ApiError.because(Reason.FAILED, "The gateway has failed. Its log says why.")
 
 
-def _refusal(error: ApiError) -> web.Response:
+def refusal(error: ApiError) -> web.Response:
+    """Return an error in the form of the API."""
     response = web.json_response(error.to_dict(), status=error.status)
     if error.status in (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE):
         response.headers["Retry-After"] = "1"
@@ -268,11 +285,11 @@ def _refusal(error: ApiError) -> web.Response:
     return response
 
 
-def _preflight(request: web.Request) -> web.Response:
+def preflight(request: web.Request) -> web.Response:
     """Let a browser send a request if that has a key."""
     asked = request.headers.get("Access-Control-Request-Headers", "")
     if "authorization" not in asked.lower() or not asked.isascii():
-        return _refusal(ApiError("A web page needs an API key.", "api_key_required", status=HTTPStatus.FORBIDDEN))
+        return refusal(ApiError("A web page needs an API key.", "api_key_required", status=HTTPStatus.FORBIDDEN))
     allowed = {"Origin": "*", "Methods": "GET, POST", "Headers": asked}
     headers = {f"Access-Control-Allow-{name}": value for name, value in allowed.items()}
     return web.Response(status=HTTPStatus.NO_CONTENT, headers=headers)

@@ -26,6 +26,7 @@ from checkpoint.sealing.charter import followed, short_code, stored_charters
 from checkpoint.storage.bundles import Bundle
 from checkpoint.storage.store import Store
 from orchestrator.config.run_config import ConfigError
+from orchestrator.data.corpus.pairs import PAIR_FIELD
 from orchestrator.hosting.membership import Membership
 from orchestrator.trustee.members import FURTHER_MACHINE
 
@@ -90,6 +91,11 @@ class Contribution:
     is_own: bool
     """Whether this machine's person has offered it."""
     serial: int = 0
+
+    @property
+    def has_pairs(self) -> bool:
+        """Whether only a preference tuning can learn it."""
+        return self.field == PAIR_FIELD
 
 
 class Contributions:

@@ -20,6 +20,7 @@ from checkpoint.format.names import ascii_name
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.hosting.notice import Ending, Notice
+from orchestrator.hosting.phase import is_worse, version_of
 from orchestrator.hosting.standing import Standing
 from orchestrator.hosting.version_results import host_standing
 from orchestrator.run.participants.founding import founding_signature
@@ -35,7 +36,7 @@ def serving_after(config: RunConfig) -> RunConfig:
     """Return the config that serves the model of a resolved training, apart from the choice of its checkpoint."""
     kept = kept_channels(ParticipantSections(**ParticipantSections.taken_from(config)))
     channels = [kept.get(layer, 0) for layer in range(max(kept, default=-1) + 1)]
-    serve = replace(with_codec(config.serve, config.codec), only=True, while_training=False, published="")
+    serve = replace(with_codec(config.serve, config.codec), only=True, while_training=False, published="", versions=[])
     store = replace(config.checkpoint, url="", resume=config.checkpoint.url, first_sample=0, held_out="")
     return RunConfig(
         run_id=config.run_id,
@@ -80,4 +81,8 @@ def ending_of(notice: Notice, runs: StoredRuns) -> Ending | None:
     guests = notice.founders[1:]
     lists = (list_name([one for one in guests if ascii_name(one.name) in writers]), list_name(guests))
     chosen = next((one for one in lists if one in notice.fallback.foundings), None)
-    return None if chosen is None else Ending(version.checkpoint, version.manifest, last.id.timeline + 1, chosen)
+    if chosen is None:
+        return None
+    answering = version_of(notice.versions, notice.answering)
+    waits = answering is not None and is_worse(version, answering)
+    return Ending(version.checkpoint, version.manifest, last.id.timeline + 1, chosen, waits)

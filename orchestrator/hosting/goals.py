@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from actors.transport.wire.levels import NEWEST_LEVEL
 from checkpoint.sealing.charter import Charter
 from orchestrator.hosting.notice import Notice
-from orchestrator.hosting.phase import Phase, Version, VersionState, version_of
+from orchestrator.hosting.phase import Phase, Version, VersionState, is_worse, version_of
 from orchestrator.hosting.standing import Standing
 
 
@@ -154,7 +154,9 @@ def _later_goal(
     newest = versions[-1]
     has_just_ended = notice.in_training is not None and standing.has_finished
     answering = notice.answering if notice.answering in usable else usable[-1]
-    if has_just_ended and newest.is_usable:
+    former = version_of(versions, answering)
+    takes_over = has_just_ended and newest.is_usable and not (former and is_worse(newest, former))
+    if takes_over:
         answering = newest.number
     answering = wish.serves or answering
     number = notice.number + 1 + (notice.fallback is not None)  # the members may have used the next one meanwhile
@@ -179,7 +181,7 @@ def _later_goal(
     report = f"{f'-v{answering}' if answering > 1 else ''}-serve"
     if is_same and not standing.has_decided:
         report = notice.report
-    elif not (has_just_ended and newest.is_usable) and notice.founders:  # it has served before, in another run
+    elif not takes_over and notice.founders:  # it has served before, in another run
         report += f"-{goal.number}"
     return replace(goal, report=report, note=note)
 

@@ -134,7 +134,7 @@ def wish_of(config: RunConfig, options: HostOptions, *, is_restarted: bool = Fal
     accepted = [one.code for one, path in accepted_files(Membership.find(config.run_id)) if path is not None]
     return Wish(
         settings_hash(asked_settings(config)),
-        digest(text, *accepted)[:16] if text and accepted else text,
+        digest(text, *accepted)[:16] if accepted else text,
         data_name(config.data),
         continues=options.continues or bool(options.start),
         start=options.start,

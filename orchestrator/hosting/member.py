@@ -11,6 +11,7 @@ from actors.participant.storage.participant_folder import LOCK
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.hosting.charters import trustee_name
 from orchestrator.hosting.notice import Notice
+from orchestrator.hosting.phase import is_worse, loss_before, version_of
 from orchestrator.run.local.join_lock import running_join
 from orchestrator.run.local.run_claim import is_locked
 from orchestrator.telemetry.incidents.incident import names
@@ -63,6 +64,17 @@ def version_lines(notice: Notice) -> Iterator[str]:
         yield printable(f"Version {version.number} trains {steps}, with {version.changes}.{answers}")
     elif version is None and len(notice.versions) > 1:
         yield f"Version {notice.answering} answers. `tessera versions` lists all."
+    newest = notice.versions[-1] if notice.versions else None
+    answering = version_of(notice.versions, notice.answering)
+    if newest is not None and answering is not None and newest.is_usable and newest.loss is not None:
+        former = version_of(notice.versions, newest.parent) if newest is answering else answering
+        if former is not None and (before := loss_before(newest, former)) is not None:
+            yield (
+                f"On the same validation set, version {newest.number} has a loss of {newest.loss:.4f}, and version "
+                f"{former.number} of {before:.4f}. Lower is better."
+            )
+        if newest is not answering and is_worse(newest, answering):
+            yield f"So version {newest.number} does not take over until the host adds --serve {newest.number}."
     for one in notice.versions:
         if one.damaged:
             what = f"uses its earlier checkpoint {one.checkpoint}" if one.is_usable else "cannot be used"

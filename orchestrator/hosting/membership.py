@@ -11,10 +11,12 @@ from typing import Any
 
 from actors.participant.decision_archive import pages_of, publish
 from actors.participant.storage.state_dir import KEPT, NOTICE, joined_folders
+from actors.serving.config import ServeConfig
 from checkpoint.format.errors import CheckpointError
 from checkpoint.load import load_manifest
 from checkpoint.storage.store import Store
 from orchestrator.config.run_config import ConfigError
+from orchestrator.gateway.choices import Choice
 from orchestrator.hosting.notice import Notice, stored_notice
 from orchestrator.hosting.phase import Version, version_of
 from orchestrator.hosting.version_results import checkpoint_of, with_losses
@@ -72,6 +74,11 @@ class Membership:
         if version is None:
             raise ConfigError(f"{self.notice.run_id} has no version {number}. `tessera versions` lists them.")
         return version
+
+    def choices(self) -> dict[int, Choice]:
+        """Return the versions with which the stages can answer now, by their numbers."""
+        held = ServeConfig(versions=self.notice.settings.get("serve.versions", [])).numbered_versions
+        return {number: Choice(one.version) for number, one in held.items()} | {self.notice.answering: Choice()}
 
     def checkpoint(self, number: int) -> str:
         """Return the place of a finished version's checkpoint. Raises ConfigError."""

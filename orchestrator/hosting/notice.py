@@ -56,6 +56,8 @@ class Ending:
     first_timeline: int
     founders: str
     """One of the lists of the `Fallback`."""
+    is_worse: bool = False
+    """Whether the version before it goes on answering."""
 
     def added_to(self, signed: bytes) -> bytes:
         """Return the notice as it is sent and stored."""
@@ -108,6 +110,8 @@ class Notice:
     relay_pass: str = ""
     """The `RelayPass` with which members attach to them."""
     fallback: Fallback | None = None
+    chat_tokens: int = 0
+    """The host's `serve.chat_tokens`, for the time in which she is off."""
 
     @property
     def first_timeline(self) -> int:
@@ -271,9 +275,11 @@ def _served(notice: Notice, ending: Ending) -> Notice:
         raise ValueError("its host has allowed no serving of this checkpoint")
     if not id.timeline < ending.first_timeline <= notice.first_timeline + MAX_ROLLBACKS + 1:
         raise ValueError("its timeline cannot follow on those of the training")
-    start = {"resume_timeline": id.timeline, "resume_commit": id.commit, "resume_manifest": ending.manifest}
-    start |= {"first_timeline": ending.first_timeline}
     version = replace(training, state=VersionState.FINISHED, checkpoint=ending.checkpoint, manifest=ending.manifest)
+    answering = (version_of(notice.versions, notice.answering) if ending.is_worse else None) or version
+    id = CheckpointId.parse(answering.checkpoint) or id
+    start = {"resume_timeline": id.timeline, "resume_commit": id.commit, "resume_manifest": answering.manifest}
+    start |= {"first_timeline": ending.first_timeline}
     return replace(
         notice,
         number=notice.number + 1,
@@ -282,7 +288,7 @@ def _served(notice: Notice, ending: Ending) -> Notice:
         founding=fallback.foundings[ending.founders],
         phase=Phase.SERVING,
         versions=(*notice.versions[:-1], version),
-        answering=version.number,
+        answering=answering.number,
         report=f"{notice.report}-serve-{notice.number + 1}",
         fallback=None,
     )

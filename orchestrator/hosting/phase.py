@@ -10,6 +10,9 @@ from fractions import Fraction
 
 from checkpoint.storage.bundles import Bundle
 
+SAME_LOSS = 0.05
+"""Validation losses that differ by less count as equal. That is 5 % of the perplexity."""
+
 
 class Phase(StrEnum):
     """What a notice asks of the members."""
@@ -106,6 +109,19 @@ class Version:
     def is_same_training(self, other: Version) -> bool:
         """Whether both are records of one training, perhaps from different days."""
         return self.number == other.number and (self.run == other.run or not self.run or not other.run)
+
+
+def loss_before(version: Version, answering: Version) -> float | None:
+    """Return the loss of the version that answers on the validation set of a new one, if that is known."""
+    if version.parent == answering.number and version.first_loss is not None:
+        return version.first_loss
+    return answering.loss if answering.validation == version.validation else None
+
+
+def is_worse(version: Version, answering: Version) -> bool:
+    """Whether a new version has to wait for the host's word before it takes the place of the one that answers."""
+    before = loss_before(version, answering)
+    return before is not None and version.loss is not None and version.loss > before + SAME_LOSS
 
 
 def version_of(versions: Iterable[Version], number: int) -> Version | None:

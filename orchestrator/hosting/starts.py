@@ -8,6 +8,7 @@ from typing import Any
 
 from actors.interface.serving_setup import with_codec
 from actors.membership.view import Member
+from actors.serving.config import MAX_OTHERS
 from actors.transport.tunnel.relay_pass import RelayPass
 from checkpoint.admissions import spans_of
 from checkpoint.catalog import next_timeline
@@ -39,6 +40,10 @@ from orchestrator.telemetry.incidents.incident import names
 from orchestrator.trustee.members import hosted_trustees
 from orchestrator.trustee.sealed_run import announce, invitation_entries
 from sharding.plan.layer_shares import LayerShares
+from sharding.plan.partition import partition, trained_parameters
+
+OTHERS_BYTES = 256 << 20
+"""What a stage spends on versions beside the one that answers."""
 
 
 @dataclass(frozen=True)
@@ -137,6 +142,8 @@ class Gathering:
     ) -> Notice:
         if charters:
             config = replace(config, checkpoint=with_charter(config.checkpoint, charters))
+        if self.goal is not None:
+            config = replace(config, serve=replace(config.serve, versions=_choosable(config, self.goal)))
         check(config)
         owner = self.training.owner()
         founders = [Member(peer, one.offer.name, stages[peer], "") for peer, one in present.items() if peer in stages]
@@ -168,6 +175,7 @@ class Gathering:
             s3=shared_service(settings),
             contacts=self.training.meeting_places,
             relays=self.training.relays,
+            chat_tokens=self.config.serve.chat_tokens,
             relay_pass=str(RelayPass.of(self.training.identity())),
         )
         if self.goal is None:
@@ -176,6 +184,17 @@ class Gathering:
         return replace(
             notice, versions=goal.versions, answering=goal.answering, report=goal.report, charters=goal.charters
         )
+
+
+def _choosable(config: RunConfig, goal: Goal) -> list[str]:
+    """Return `serve.versions`: the one that answers, and the newest others, as far as they take little memory."""
+    usable = [one for one in goal.versions if one.is_usable]
+    if len(usable) < 2 or not (config.serve.only or config.serve.published):
+        return []
+    stages = partition(config.model, config.layout.stages, config.layout.layers_per_stage)
+    each = 4 * max(trained_parameters(config.model, one) for one in stages)
+    usable.sort(key=lambda one: (one.number != goal.answering, -one.number))
+    return [f"{x.number}:{x.checkpoint}/{x.manifest}" for x in usable[: 1 + min(MAX_OTHERS, OTHERS_BYTES // each)]]
 
 
 def earlier_stages(model: LayerShares, count: int, held: Holdings, present: Present) -> dict[str, int]:

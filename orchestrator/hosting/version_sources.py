@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import contextlib
+import shutil
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
 from orchestrator.config.run_config import RunConfig
 from orchestrator.data.config import DataConfig, MixedSource
+from orchestrator.data.digest import digest
 from orchestrator.data.samples.source import OpenTokens
+from orchestrator.data.tokens.tokenised import cache_folder
 from orchestrator.hosting.contributions import Contribution
 from orchestrator.hosting.phase import Source
 from orchestrator.hosting.version_data import data_name
 
 Accepted = Sequence[tuple[Contribution, Path | None]]
+NOT_HERE = "it has not arrived here yet"
 
 
 def with_contributions(
@@ -24,6 +29,8 @@ def with_contributions(
     Each file weighs as much as it has tokens, as if it were appended. One that cannot be used is named, and left out.
     """
     data = config.data
+    if config.train.has_pairs:
+        return _with_pairs(config, host, [one for one in accepted if one[0].has_pairs], say)
     own = OpenTokens(replace(data, validation=""), config.train).corpora(lambda: None)
     tokens = sum(one.record.tokens for one in own)
     weights = sum(weight for _, weight in data.sources())
@@ -32,8 +39,8 @@ def with_contributions(
     known = {one.record.fingerprint for one in own}
     for one, path in accepted:
         try:
-            if path is None or config.train.has_pairs:
-                raise ValueError("it has not arrived here yet" if path is None else "this version learns from pairs")
+            if path is None or one.has_pairs:
+                raise ValueError(NOT_HERE if path is None else "it has pairs, which need train.objective=dpo")
             alone = replace(data, source=str(path), field=one.field, mix=[], validation="", holdout=0.0)
             corpus = OpenTokens(alone, config.train).corpora(lambda: None)[0]
             if not config.train.auto_seq_len:
@@ -49,3 +56,36 @@ def with_contributions(
     if len(sources) > 1:
         config = replace(config, data=replace(data, source=DataConfig.source, mix=mix))
     return config, tuple(sources)
+
+
+def _with_pairs(
+    config: RunConfig, host: str, accepted: Accepted, say: Callable[[str], None]
+) -> tuple[RunConfig, tuple[Source, ...]]:
+    """A preference tuning has one source, so the files are put into one folder. The host needs no own pairs."""
+    data = config.data
+
+    def tokens_of(source: str) -> int:
+        alone = replace(data, source=source, validation="")
+        return OpenTokens(alone, config.train).corpora(lambda: None)[0].record.tokens
+
+    files: dict[Path, Source] = {}
+    for one, path in accepted:
+        try:
+            if path is None:
+                raise ValueError(NOT_HERE)
+            files[path] = Source(one.person, one.file, tokens_of(str(path)), one.code)
+        except ValueError as error:
+            say(f"{one.file} of {one.person} is left out of this version: {str(error).rstrip('.')}.")
+    if not files:
+        return config, (Source(host, data_name(data), tokens_of(data.source)),)
+    own = Path(data.source).expanduser()
+    with contextlib.suppress(ValueError):
+        if own.is_file():
+            files = {own: Source(host, data_name(data), tokens_of(data.source)), **files}
+    if own not in files:
+        say(f"{data.named} is no file of pairs, so this version learns only those of the members.")
+    folder = cache_folder(data) / f"pairs-{digest(*(repr(one) for one in files.items()))[:16]}"
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    for number, path in enumerate(files):
+        shutil.copyfile(path, folder / f"{number:04}{''.join(path.suffixes[-2:])}")
+    return replace(config, data=replace(data, source=str(folder), mix=[])), tuple(files.values())

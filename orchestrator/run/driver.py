@@ -168,7 +168,10 @@ class Driver:
         try:
             with sigterm_raises():
                 self._open_gateway(start)
-                telemetry.phase("starting Ray")
+                if config.mesh.hosted:  # its command has locked the folder, so the last known step can be shown at once
+                    telemetry.record(folder, resume=resumes)
+                    telemetry.show_past()
+                telemetry.phase("starting" if config.mesh.hosted else "starting Ray")
                 cluster = None if terminal is None else _start_cluster(config, terminal)
                 _connect(config, cluster)
                 install_sigterm_handler()
@@ -231,6 +234,8 @@ class Driver:
         from orchestrator.run.answering.run_gateway import RunGateway
 
         self._gateway = RunGateway(start, self._folder, lambda: [one.actor for one in self._started], self._say)
+        if start.mesh.hosted:
+            self._gateway.awaited = lambda: self.telemetry.awaited
         if self._gateway.proxy is not None:
             self.telemetry.talk_to(self._gateway.proxy)
 

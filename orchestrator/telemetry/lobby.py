@@ -132,7 +132,8 @@ class LobbyDisplay:
             try:
                 self._server = PageServer(self.port, lambda: lobby_page(self._view or view).encode())
                 self.port = self._server.port
-                self._say(f"Live page: {self._server.url}")
+                if self._config.verbose or self._config.live_page_port:  # otherwise the member's own page has it all
+                    self._say(f"Live page: {self._server.url}")
             except OSError as error:
                 self._say(f"There is no live page at port {self.port}: {error.strerror}.")
         if self._live is not None:

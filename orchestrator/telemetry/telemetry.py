@@ -59,6 +59,9 @@ class Telemetry:
         """Of the newest step that was committed."""
         self.stop_requested = False
         """Set by an output that wants the run to stop."""
+        self.newest_status: MeshStatus | None = None
+        self.gateway: PageProxy | None = None
+        """How this process reaches the run's API, if it has one."""
         self.report_problem = ""
         """Why the report files are not complete; empty if nothing is wrong."""
 
@@ -99,12 +102,16 @@ class Telemetry:
         telemetry = cls(report, participants, clock=clock)
         if record:
             telemetry.record(folder, resume=resume)
+        is_plain = report.is_hosted and not config.verbose  # a member finds the plots through her own page
         if config.live_page:
-            telemetry.add("live page", lambda: _announced(LivePage(report, config.live_page_port), console))
+            page = partial(LivePage, report, config.live_page_port)
+            telemetry.add("live page", page if is_plain else lambda: _announced(page(), console))
         codec = codec_of(resolved_config)
         telemetry.add(
             "progress",
-            lambda: make_progress(config.progress, console, run_id, total_steps, verbose=config.verbose, codec=codec),
+            lambda: make_progress(
+                config.progress, console, run_id, total_steps, verbose=config.verbose, codec=codec, is_plain=is_plain
+            ),
         )
         if config.ray_metrics:
             telemetry.add("ray metrics", lambda: RayMetrics(run_id))
@@ -144,14 +151,15 @@ class Telemetry:
     def begin(self, genesis: Genesis) -> None:
         """The run has begun with these participants, in this process or in an earlier one whose files it resumes."""
         self._each(lambda sink: sink.begin(genesis) if isinstance(sink, Recorder) else None)
-        self._show_past()
+        self.show_past()
 
     def recovered(self, slots: Sequence[int]) -> None:
         """Take the steps of missed decisions that were added to the ledger. They are not shown as new."""
         self._each(lambda sink: sink.recovered(slots) if isinstance(sink, Recorder) else None)
-        self._show_past()
+        self.show_past()
 
-    def _show_past(self) -> None:
+    def show_past(self) -> None:
+        """Let the display begin after the steps that the report has."""
         report = self._report
         if report.newest is not None:
             self.last_commit = report.newest.commit
@@ -164,7 +172,19 @@ class Telemetry:
 
     def talk_to(self, proxy: PageProxy) -> None:
         """Let the live page talk to the model behind this gateway."""
+        self.gateway = proxy
         self._each(lambda sink: sink.talk_to(proxy) if isinstance(sink, LivePage) else None)
+
+    @property
+    def page_url(self) -> str:
+        """The address of the live page; empty without one."""
+        return next((one.url for one in list(self._sinks.values()) if isinstance(one, LivePage)), "")
+
+    @property
+    def awaited(self) -> str:
+        """For whom the run waits, if it waits for people."""
+        text = "" if self.newest_status is None else waiting_for(self.newest_status)
+        return text if text.startswith("waiting for") else ""
 
     def decided(self, proven: ProvenDecision) -> None:
         """Take a decision with its signatures, for the run's ledger."""
@@ -175,6 +195,7 @@ class Telemetry:
         status, starting = _as_at_the_end(status), ""
         if self._expected is not None and status.phase == RunPhase.STARTING:
             starting = awaited(status, self._expected)
+        self.newest_status = status
         self._report.waiting = starting or waiting_for(status)
         self._report.set_participants(status.participants)
         self._report.set_away(status.away)

@@ -59,7 +59,7 @@ def has_export_request() -> bool:
 
 
 def _has_request(store: Store, trustee: PublicKey, code: str) -> bool:
-    return any(code in ("", one.request.code) for one in _open_requests(store, trustee, lambda line: None))
+    return any(code in ("", one.request.code) for one in open_requests(store, trustee, lambda line: None))
 
 
 def _ask(options: argparse.Namespace, say: Say) -> int:
@@ -149,7 +149,7 @@ def _approve(folder: KeyFolder, source: str, options: argparse.Namespace, say: S
     if path is not None and not Path(path).exists():
         raise TrusteeError(f"There is no file or folder {source}.")
     file = Path(path) if path is not None and not Path(path).is_dir() else None
-    found = [ExportRequest.read(file)] if file else _open_requests(Store.open(source), key.public, say)
+    found = [ExportRequest.read(file)] if file else open_requests(Store.open(source), key.public, say)
     code = options.request.strip().lower()
     if code and code not in [one.request.code for one in found]:
         raise TrusteeError(f"{source} has no open request {code[:40]}. Without --request, all are shown.")
@@ -180,7 +180,8 @@ def _approve(folder: KeyFolder, source: str, options: argparse.Namespace, say: S
     return 0 if approved else 1
 
 
-def _open_requests(store: Store, trustee: PublicKey, say: Say) -> list[ExportRequest]:
+def open_requests(store: Store, trustee: PublicKey, say: Say) -> list[ExportRequest]:
+    """Return the requests for exports that a trustee has not approved yet. Raises StoreError."""
     found = {}
     for one in export_requests(store):
         if isinstance(one, str):

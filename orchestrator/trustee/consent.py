@@ -23,7 +23,7 @@ from checkpoint.format.strict_json import Fields, MalformedError
 from checkpoint.load import load_keys, load_named_manifest
 from checkpoint.sealing import mailbox
 from checkpoint.sealing.keys import PrivateKey, PublicKey
-from checkpoint.sealing.requests import Answers, KeyAnswer, KeyRequest
+from checkpoint.sealing.requests import Answers, KeyAnswer, KeyRequest, is_withdrawn
 from checkpoint.storage.atomic_file import atomic_write
 from checkpoint.storage.store import Store
 from orchestrator.trustee.key_folder import OWNER, KeyFolder, TrusteeError, own_key
@@ -97,8 +97,7 @@ class PendingExport:
 
     def finish(self) -> None:
         """Forget the request's key, so that its approvals open nothing any more."""
-        self._path.unlink(missing_ok=True)
-        self._path.with_suffix(".exported").unlink(missing_ok=True)
+        forget_request(self.request)
 
     def completes(self, form: str) -> bool:
         """Note that one of the two forms of a LoRA checkpoint is exported. Return whether the other one was before."""
@@ -152,6 +151,12 @@ def _pending(path: Path) -> tuple[KeyRequest, PrivateKey]:
 def pending_requests() -> list[KeyRequest]:
     """Return the user's requests that no export has followed yet, the newest first. Raises ValueError, OSError."""
     return [_pending(path)[0] for path in sorted(_exports().glob("*.json"), key=lambda one: -one.stat().st_mtime)]
+
+
+def forget_request(request: KeyRequest) -> None:
+    """Delete the key of one of the user's requests, so that its approvals open nothing. Raises OSError."""
+    for ending in ("json", "exported"):
+        (_exports() / f"{request.manifest}.{ending}").unlink(missing_ok=True)
 
 
 def read_approval(path: Path) -> KeyAnswer:
@@ -240,7 +245,7 @@ def export_requests(store: Store) -> Iterator[ExportRequest | str]:
         except MalformedError:
             continue
         try:
-            if request.is_export and store.exists(request.checkpoint.manifest):
+            if request.is_export and store.exists(request.checkpoint.manifest) and not is_withdrawn(store, request):
                 yield ExportRequest.checked(request, store)
         except StoreError:
             raise

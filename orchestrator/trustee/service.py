@@ -19,7 +19,7 @@ from checkpoint.format.strict_json import MalformedError
 from checkpoint.load import load_first_keys, load_named_manifest
 from checkpoint.sealing import mailbox
 from checkpoint.sealing.keys import PublicKey
-from checkpoint.sealing.requests import KeyAnswer, KeyRequest
+from checkpoint.sealing.requests import KeyAnswer, KeyRequest, is_withdrawn
 from checkpoint.sealing.resealing import present_keys
 from checkpoint.sealing.shares import KeySet
 from checkpoint.storage.store import Store
@@ -139,8 +139,8 @@ class Trustee:
     def _needs_consent(self, request: KeyRequest) -> bool:
         """Whether this one's person is a trustee, and too few others have approved an export."""
         manifest = load_named_manifest(self.store, request.checkpoint, request.manifest)
-        if manifest.seal is None:
-            return True
+        if manifest.seal is None or is_withdrawn(self.store, request):
+            return manifest.seal is None
         seal = self._terms_of(manifest)
         agreed = (
             one == request.asker or has_granted(self.store, request, PublicKey.parse(one)) for one in seal.trustees

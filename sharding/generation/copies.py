@@ -66,8 +66,8 @@ class CommitCopies:
                         weights.load(name, whole)
 
     def empty_copy(self, version: int) -> LoadedCopy | None:
-        """Keep only this version, and return what takes its parameters. None on a rank that does not compute."""
-        self._copies = {}
+        """Add a version, and return what takes its parameters. None on a rank that does not compute."""
+        self._copies.pop(version, None)
         weights = self._copies[version] = self._new_weights() if self._computes else None
         return None if weights is None else LoadedCopy(weights)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
+from functools import partial
 
 import torch
 import torch.distributed as dist
@@ -18,8 +19,9 @@ from sharding.engine.named_state import MODEL, SliceAddress, StateSlice, tensor_
 from sharding.engine.parameter_hash import ParameterHash
 from sharding.engine.process_group import join_group
 from sharding.generation.batch import Batch, Computed
+from sharding.generation.copies import LoadedCopy
 from sharding.generation.decoder import StageDecoder
-from sharding.generation.generic_layers import weights_class
+from sharding.generation.generic_layers import StageWeights, weights_class
 from sharding.generation.weights import DecoderWeights
 from sharding.measurement.device import peak_memory
 from sharding.measurement.stopwatch import Stopwatch
@@ -58,6 +60,10 @@ class ServingEngine:
         layers = layers_to_freeze(build_stage(computed, spec.stage, 0, "meta", group), model, self.device)
         matrices = {name: load_frozen(name, one, computed, self.device, values) for name, one in layers.items()}
         self._weights = weights_class(spec.model)(computed, spec.stage, group, self.device, matrices=matrices)
+        shared = self._weights if model.lora_rank else None
+        self._new_weights = partial(weights_class(model), computed, spec.stage, group, self.device, shared, matrices)
+        self._others: dict[int, StageWeights] = {}
+        """Further versions, which share the frozen weights."""
         self._decoder = StageDecoder(model, spec.stage, compute_type, group, self.device, kept)
         self._exact: dict[str, Tensor] | None = {} if (model.dtype, compute_type) == ("fp32", "bf16") else None
         """The slices in the machine's memory, if those that compute are rounded more than the state."""
@@ -76,7 +82,12 @@ class ServingEngine:
         """See `StageDecoder.run`."""
         if torch.get_num_threads() != self.spec.local.threads:  # each thread that calls has its own number
             torch.set_num_threads(self.spec.local.threads)
-        return self._decoder.run(batch, self._weights)
+        return self._decoder.run(batch, self._others.get(batch.version, self._weights))
+
+    def empty_copy(self, version: int) -> LoadedCopy:
+        """Add a version beside the usual weights, and return what takes its parameters."""
+        self._others[version] = self._new_weights()
+        return LoadedCopy(self._others[version])
 
     def only_draft(self) -> None:
         """Give up the state and the exact weights for speed and memory. Call it before the first batch."""

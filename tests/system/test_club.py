@@ -84,7 +84,7 @@ def test_friends_train_through_a_power_cut_and_then_serve_and_export_by_consent(
         olga.run(*from_guide("verify"))
         ada.run(*from_guide("verify"))
         lines = olga.run(*from_guide("shares")).splitlines()
-        assert [sum(one.name in line for line in lines) for one in friends.friends] == [1, 1, 1]
+        assert [sum(line.startswith(one.name) for line in lines) for one in friends.friends] == [1, 1, 1]
 
         def nobody_can_read_it():
             assert not (olga.folder / "my-model").exists()

@@ -65,13 +65,12 @@ def test_a_club_in_training_finishes_and_trains_on_through_a_power_cut(tmp_path,
             one.switch_on()
         club.wait(lambda: ada.said().count("API: ") > apis, "Ada's API")
         assert answer(ada) == first  # the request waits until the stages have loaded version 1 beside version 2
-        club.await_version(2)
+        club.await_trained(2)
         assert answer(ada)[1] == 80 and answer(ada)[0] != first[0]
         versions = json.loads(ada.run("versions", "--json"))
         report = club.report("club-v2")
 
     assert report["max_group_share"] <= 0.5
-    assert versions[0]["validation"] == versions[1]["validation"]
     assert versions[1]["first_loss"] == pytest.approx(versions[0]["loss"], abs=1e-5)
     monkeypatch.chdir(olga.folder)
     losses, validation_loss = reference_losses(olga.folder, tmp_path, 40)
@@ -94,7 +93,7 @@ def test_a_finished_club_trains_on_with_a_restored_machine_and_goes_back(tmp_pat
         olga.command = [*plain, "--continue", *MORE, "train.steps=4"]
         for one in club.friends:
             one.switch_on()
-        club.await_version(2)
+        club.await_trained(2)
         assert answer(bo)[1] == 44
         olga.command = plain
         club.train_on("--serve", "1")

@@ -214,6 +214,16 @@ class Club:
 
         self.wait(lambda: all(serves(one) for one in self.friends if one.process), f"version {number}")
 
+    def await_trained(self, number: int) -> bool:
+        """Wait until a new version answers. Return whether it has taken over without the host's word."""
+        held_back = f"So version {number} does not take over"
+        self.wait(lambda: self.host.has_said(held_back) or self.host.has_said(f"Version {number} answers."), "its end")
+        if is_held_back := self.host.has_said(held_back):
+            self.wait(lambda: "The API is ready" in self.host.said().rpartition(held_back)[2], "the earlier version")
+            self.train_on("--serve", str(number))
+        self.await_version(number)
+        return not is_held_back
+
     def train_on(self, *arguments: str) -> None:
         """Repeat the host's command with more arguments, which ends the one that is running."""
         host = self.host

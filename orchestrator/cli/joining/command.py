@@ -52,6 +52,8 @@ def run_joining_command(options: argparse.Namespace, command_line: str, console:
     limits["compute_share"] = options.gpu_share
     given = [f"limits.{name}={value}" for name, value in limits.items() if value is not None]
     given += [f"mesh.contacts={json.dumps([options.address])}"] if options.address else []
+    flags = {"lan": "serve.lan=true", "verbose": "telemetry.verbose=true"}
+    given += [setting for flag, setting in flags.items() if getattr(options, flag, False)]
     how = How.SERVICE if options.service else How.BACKGROUND if options.background else How.HERE
     public = command_line.replace(options.ticket, "TICKET")  # users share their reports
     if (ticket := Ticket.decode(options.ticket, is_renewed)).is_hosted:

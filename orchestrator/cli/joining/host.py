@@ -34,6 +34,8 @@ from orchestrator.hosting.life_events import RunEnded
 from orchestrator.hosting.membership import club_named
 from orchestrator.hosting.take_over import is_succeeded, take_over
 from orchestrator.hosting.training import Training
+from orchestrator.member_page.page import MemberPage
+from orchestrator.member_page.server import RunNow
 from orchestrator.output.standard_streams import finish_output
 from orchestrator.run.interrupts import INTERRUPTED, end_with_terminal, sigterm_raises
 from orchestrator.run.local.join_lock import only_join
@@ -44,7 +46,7 @@ from orchestrator.run.participants.tickets import Ticket
 from tessera import runs
 from tessera.own_parts import prepared
 
-OF_A_MACHINE = ("local.", "limits.", "telemetry.", "serve.listen", "model.pretrained")
+OF_A_MACHINE = ("local.", "limits.", "telemetry.", "serve.listen", "serve.lan", "model.pretrained")
 """The settings of a former host that she keeps as a guest."""
 
 
@@ -53,6 +55,8 @@ def host_command(options: argparse.Namespace, command_line: str, console: Consol
     config = loaded_for_host(lambda defaults: load(options.config, options.set, defaults=defaults))
     if options.verbose:
         config = dataclasses.replace(config, telemetry=dataclasses.replace(config.telemetry, verbose=True))
+    if getattr(options, "lan", False):
+        config = dataclasses.replace(config, serve=dataclasses.replace(config.serve, lan=True))
     runs.check_command("host", config)
     names = {one.name for one in dataclasses.fields(HostOptions)}
     asked = HostOptions(**{name: value for name, value in vars(options).items() if name in names})
@@ -67,13 +71,17 @@ def host_command(options: argparse.Namespace, command_line: str, console: Consol
     folder = training.folder
     clock = WorkClock()
     by_user = STARTED_AGAIN not in os.environ
-    given = given_keys(options.config, options.set)
+    given = given_keys(options.config, options.set) | ({"serve.lan"} if config.serve.lan else set())
     end_with_terminal()
     if is_succeeded(training):
         return _join_successor(training, config, given, command_line, console)
     if by_user and asked.changes_version:
         replace_command(config, training, asked, given, console)
-    with sigterm_raises(), only_join(folder, by_user=by_user) as note:
+    with (
+        sigterm_raises(),
+        only_join(folder, by_user=by_user) as note,
+        MemberPage(folder, config, console, announces=by_user) as page,
+    ):
         if by_user:
             check_own_devices(config, console)
         Waiting(folder, note, console).until_allowed(Allowance(config.limits, folder))
@@ -81,6 +89,7 @@ def host_command(options: argparse.Namespace, command_line: str, console: Consol
         try:
             with command.site() as started:
                 watcher = runs.command_watcher(started, console)
+                page.run_now = lambda: RunNow.of(watcher.telemetry)
                 with command.watching(watcher.stop):
                     code = runs.run("host", started, command_line, console, watcher)
         except SucceededError:  # a member has shown her the notice of her successor

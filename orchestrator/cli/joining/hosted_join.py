@@ -63,6 +63,8 @@ from orchestrator.hosting.standing import (
     newest_timeline,
     standing_of,
 )
+from orchestrator.member_page.page import MemberPage
+from orchestrator.member_page.server import RunNow
 from orchestrator.output.standard_streams import finish_output
 from orchestrator.planning.offers import own_offer
 from orchestrator.run.interrupts import INTERRUPTED, end_with_terminal, sigterm_raises
@@ -138,7 +140,8 @@ class HostedJoin:
     def take_part(self, command_line: str) -> int:
         """Work until this machine goes away, and return the exit code. A later notice starts the command again."""
         end_with_terminal()
-        with sigterm_raises():
+        by_user = STARTED_AGAIN not in os.environ
+        with sigterm_raises(), MemberPage(self._folder, self._own, self.console, announces=by_user) as page:
             take_over_folder(self._folder, self._say)
             if not (self._folder / NOTICE).exists():
                 own = machine_code(self._greeter.identity.peer_id)
@@ -151,6 +154,7 @@ class HostedJoin:
                 self._say(line)
             watcher = runs.command_watcher(config, self.console)
             self._stop = watcher.stop
+            page.run_now = lambda: RunNow.of(watcher.telemetry)
             accepting = asked_to_dial_back(self.ticket, answer.address if answer else "")
             with (
                 advertised(config, self.settings, self._greeter, accepting, self.console) as config,
@@ -278,7 +282,8 @@ class HostedJoin:
         relays = list(dict.fromkeys([*notice.relays, *with_ports(self._own.mesh.relays)]))
         learned = [(notice.host, one) for one in dict.fromkeys([*notice.contacts, *relays]) if one not in known]
         ticket = replace(ticket, addresses=(*ticket.addresses, *learned))
-        config = joining_config(ticket, self._folder, [*notice.local_settings, *self.settings])
+        of_host = [*notice.local_settings, *[f"serve.chat_tokens={notice.chat_tokens}"] * bool(notice.chat_tokens)]
+        config = joining_config(ticket, self._folder, [*of_host, *self.settings])
         check_consent(config.model, self._folder, self.block, self.console)
         if founds:
             write_founders(self._folder, notice)

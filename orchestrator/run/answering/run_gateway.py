@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from actors.interface.spec import ParticipantSections
 from actors.participant.storage.state_dir import owner_folder_at
 from actors.serving.config import AUTO, NO_API
 from actors.serving.requests import Reason, RefusedError, ServedModel
@@ -21,6 +22,7 @@ from actors.transport.security.identity import Owner
 from actors.transport.wire.errors import IdentityError
 from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.export.base_model import base_name
+from orchestrator.gateway.choices import choices_of
 from orchestrator.gateway.errors import ApiError
 from orchestrator.gateway.guard import Guard
 from orchestrator.gateway.keys import KeyFile
@@ -32,9 +34,10 @@ from orchestrator.output.files import write_atomic
 from orchestrator.run.answering.exchange import Exchange
 from orchestrator.run.answering.own_vocabulary import draft_model_problem, own_vocabulary
 from orchestrator.run.answering.participant_calls import Actors, fetch_vocabulary
-from orchestrator.run.answering.run_keys import MeshKeys, OwnKeys
+from orchestrator.run.answering.run_keys import MemberKeys, MeshKeys, OwnKeys
 from orchestrator.serving.client import MeshModel
 from orchestrator.telemetry.sinks.page_proxy import PageProxy
+from orchestrator.trustee.members import FURTHER_MACHINE
 
 log = logging.getLogger("tessera.gateway")
 NOTE = "gateway.json"
@@ -43,6 +46,8 @@ LOOPBACK, PORT = "127.0.0.1", 8000
 READY_S = 1.0
 STARTING_S = 120.0
 """For this time after its start, the gateway of a club lets requests wait for the stages."""
+HOST_S = 10.0
+"""The time for which a club's member asks the host for the tokenizer."""
 LAST_S, CLOSE_S = 0.7, 3.0
 """Time for the last records, and for all of closing."""
 
@@ -63,7 +68,14 @@ class RunGateway:
         self._config, self._folder, self._all_actors, self._say = config, folder, actors, say
         self._owner_folder = owner_folder_at(config.site, config.run_id)
         owns = config.site.starts_all or (self._owner_folder / "owner.key").exists()
-        self._keys = OwnKeys(KeyFile(config.serve.keys_file)) if owns else MeshKeys(self._actors)
+        file = KeyFile(config.serve.keys_file)
+        self._keys: OwnKeys | MeshKeys = MeshKeys(self._actors)
+        if owns and not config.mesh.has_ticket:  # a club's former host is a guest
+            self._keys = OwnKeys(file)
+        elif config.mesh.hosted:
+            self._keys = MemberKeys(self._actors, file, FURTHER_MACHINE.sub("", config.site.folder.name))
+        self.awaited: Callable[[], str] = str
+        """Returns for whom the run waits."""
         self._is_launched = self._is_closed = False
         self._vocabulary: Vocabulary | None = None
         self._problem = "The gateway does not have the model's tokenizer yet. Try again in a moment."
@@ -107,7 +119,9 @@ class RunGateway:
         names, model = (model_name(self._config), self._config.run_id), MeshModel(self._actors)
         # A club starts again for each version, which its members' chat programs should not notice.
         waits = partial(self._until_ready, self._loop.time() + STARTING_S) if self._config.site.returns else None
-        self._gateway = Gateway(Offer(names, model, self._ready_vocabulary, serve.max_requests, waits), guard)
+        choices = choices_of(ParticipantSections(**ParticipantSections.taken_from(self._config)), names[0])
+        offer = Offer(names, model, self._ready_vocabulary, serve.max_requests, waits, choices, lambda: self.awaited())
+        self._gateway = Gateway(offer, guard)
         await self._gateway.start(listener)
         self._spawn("first answer", self._say_when_ready(model))
         near = ("::1" if ":" in host else LOOPBACK) if is_wildcard(host) else host
@@ -159,11 +173,27 @@ class RunGateway:
                     self._say(self._problem)
                     return
         try:
-            packed = await fetch_vocabulary(self._actors)
+            packed = await self._fetched_or_stored()
             self._vocabulary = await asyncio.to_thread(Vocabulary.unpack, packed, config.data.tokenizer_hash)
         except ValueError as error:
             self._problem = f"The gateway has no tokenizer: {error}"
             self._say(self._problem)
+
+    async def _fetched_or_stored(self) -> bytes:
+        """While a club's host is off, its members use the files that she has left beside the checkpoints."""
+        config = self._config
+        while config.mesh.hosted and config.checkpoint.resumed is not None:
+            was_launched = self._is_launched
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(HOST_S):
+                    return await fetch_vocabulary(self._actors)
+            with contextlib.suppress(ValueError):  # a newcomer does not have them yet
+                if was_launched:
+                    self._packed = await asyncio.to_thread(lambda: own_vocabulary(config).pack())
+                    if self._exchange is not None:
+                        self._exchange.vocabulary = self._packed
+                    return self._packed
+        return await fetch_vocabulary(self._actors)
 
     def begin(self, genesis: Genesis | None) -> None:
         """The participants are launched, or launched again."""

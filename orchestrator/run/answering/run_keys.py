@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import time
-from collections.abc import Mapping
-from dataclasses import replace
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
 
 from actors.accounting.key_list import KeyList
-from actors.serving.requests import Reason
+from actors.serving.requests import MAX_ACCOUNT, Reason
 from actors.transport.security.identity import Owner
 from orchestrator.gateway.errors import ApiError
 from orchestrator.gateway.keys import KeyFile
@@ -86,3 +87,37 @@ class MeshKeys:
                 if keys.number > self._number:
                     self._number, self._valid = keys.number, dict(keys.keys)
                 return
+
+
+class MemberKeys(MeshKeys):
+    """Implements `Keys` for a guest of a club: the host's, and those of her own file, which count under her name."""
+
+    def __init__(self, actors: Actors, file: KeyFile, person: str) -> None:
+        super().__init__(actors)
+        self.file = file
+        self._person = person
+
+    def valid(self) -> Mapping[str, str]:
+        """Return both kinds. The mapping is lazy, since this is called for each token."""
+        return _Named(self.file.valid(), self._person, super().valid())
+
+    async def refresh(self) -> None:
+        """Learn of the host's changes. The member's own keys work while the host is off."""
+        with contextlib.suppress(*[ApiError] * bool(self.file.valid())):
+            await super().refresh()
+
+
+@dataclass(frozen=True)
+class _Named(Mapping[str, str]):
+    own: Mapping[str, str]
+    person: str
+    others: Mapping[str, str]
+
+    def __getitem__(self, key: str) -> str:
+        return f"{self.person}/{self.own[key]}"[:MAX_ACCOUNT] if key in self.own else self.others[key]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self.own.keys() | self.others.keys())
+
+    def __len__(self) -> int:
+        return len(self.own.keys() | self.others.keys())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import shlex
 import tempfile
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -85,6 +86,9 @@ def show_report(telemetry: Telemetry, folder: Path, console: Console) -> bool:
     else:
         text = f"Report: {escape(str(folder / 'report.html'))}"
     console.print(text, highlight=False, soft_wrap=True)
+    if any((folder / "wandb").glob("offline-run-*")):
+        command = f"wandb sync {shlex.quote(str(folder / 'wandb'))}/offline-run-*"
+        console.print(f"To upload the curves: {command}", highlight=False, markup=False, soft_wrap=True)
     return not telemetry.report_problem
 
 

@@ -213,7 +213,7 @@ class NumpyShardGroup:
         def load() -> str:
             reader = NumpyEngine(self._spec, 0)
             problem = load_published(reader, self._spec, checkpoint, keys)
-            self._versions = {version: reader.values()}
+            self._versions[version] = reader.values()
             return problem
 
         return self._do(EXPORT_S, load)

@@ -81,8 +81,11 @@ def _stage_line(stage: int, members: list[ParticipantStatus], total: int, hosted
     return line
 
 
-def render_status(status: MeshStatus) -> RenderableType:
-    """Return what `tessera status` prints: the run, its participants, and the links and events of the observer."""
+def render_status(status: MeshStatus, *, is_plain: bool = False) -> RenderableType:
+    """Return what `tessera status` prints: the run, its participants, and the links and events of the observer.
+
+    is_plain: it is for a member of a club, and ends before the figures of the protocol.
+    """
     parts: list[RenderableType] = [_headline(status)]
     if status.latest is not None:
         parts.append(_latest(status.latest))
@@ -112,6 +115,8 @@ def render_status(status: MeshStatus) -> RenderableType:
         stages = _first([str(stage) for stage in status.without_stand_in])
         parts.append(Text(f"because of the share limit, only a newcomer could take over stage {stages}", "dim"))
     parts += [*_copies(status), *device_lines(status)]
+    if is_plain:
+        return Group(*parts, Text("--verbose adds the connections, the speed of each part and the last events.", "dim"))
     other = sorted(member.name for member in status.participants if not member.data_ok)
     if other:
         names = ", ".join(shorten(name, 40) for name in other)

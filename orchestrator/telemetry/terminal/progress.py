@@ -56,7 +56,9 @@ class LineProgress:
         verbose: bool = False,
         codec: Mapping[str, Any] | None = None,
         clock: Callable[[], float] = time.monotonic,
+        is_plain: bool = False,
     ) -> None:
+        self._is_plain = is_plain
         self._console, self._verbose, self._clock = console, verbose, clock
         self._stats = ProgressStats(steps, codec, clock)
         self._phase, self._phase_at = "", 0.0
@@ -88,11 +90,12 @@ class LineProgress:
                 steps = record.round[1] - record.round[0]
                 ends = record.commit == record.round[1] and record.averaging_bytes  # single replicas average nothing
                 traffic = [f"round of {steps} averaged, {size(steps * record.averaging_bytes)}"] if ends else []
-            parts += self._step(record.step, record.loss, traffic)
+            parts += self._step(record.step, record.loss, [] if self._is_plain else traffic)
             parts += [margins(record.tally.figures())] if record.tally.pairs else []
         if record.validation_loss is not None:
             pairs = margins(record.validation_tally.figures(), ", ")
-            parts.append(f"validation at commit {record.step}: {loss(record.validation_loss)}{pairs}")
+            when = "after step" if self._is_plain else "at commit"
+            parts.append(f"validation {when} {record.step}: {loss(record.validation_loss)}{pairs}")
         if parts or not is_printed:
             self._print(" | ".join(parts))
 
@@ -157,7 +160,9 @@ class LiveProgress:
         verbose: bool = False,
         codec: Mapping[str, Any] | None = None,
         clock: Callable[[], float] = time.monotonic,
+        is_plain: bool = False,
     ) -> None:
+        self._is_plain = is_plain
         self._run_id, self._phase, self._verbose = run_id, "starting", verbose
         self._stats = ProgressStats(steps, codec, clock)
         self._status: MeshStatus | None = None
@@ -238,7 +243,8 @@ class LiveProgress:
         needed = "" if status is None or status.phase == RunPhase.STARTING else waiting_for(status)
         if status is not None and status.phase == RunPhase.SERVING:
             title = Text(f"tessera {shorten(self._run_id, 26)}", "bold")
-            title.append(f"  serving commit {status.commit}  {duration(self._clock() - self._began)}", "not bold")
+            doing = "answers" if self._is_plain else f"serving commit {status.commit}"
+            title.append(f"  {doing}  {duration(self._clock() - self._began)}", "not bold")
             return Group(
                 title, *[Text(shorten(needed, 300), "cyan")] * bool(needed), *self._weights.lines(), stage_map(status)
             )
@@ -248,7 +254,7 @@ class LiveProgress:
             waited = Text(f"{duration(self._clock() - self._began)}  ", "dim", no_wrap=True, overflow="ellipsis")
             lines.append(waited.append(shorten(needed or self._phase, 300), "default"))
         else:
-            lines += [self._losses(), *([] if last is None else [self._traffic(last)])]
+            lines += [self._losses(), *([] if last is None or self._is_plain else [self._traffic(last)])]
             if text := self._phase if status is None or status.phase == RunPhase.STARTING else needed:
                 lines.append(Text(shorten(text, 300), "cyan"))
         if self._status is not None:
@@ -257,6 +263,8 @@ class LiveProgress:
 
     def _bar(self) -> RenderableType:
         stats = self._stats
+        if self._is_plain and not stats.steps:  # it only answers
+            return Text(f"tessera {shorten(self._run_id, 26)}", "bold")
         table = Table.grid(padding=(0, 2), expand=True)
         table.add_column(no_wrap=True)
         table.add_column(ratio=1)
@@ -300,11 +308,15 @@ def make_progress(
     *,
     verbose: bool = False,
     codec: Mapping[str, Any] | None = None,
+    is_plain: bool = False,
 ) -> Sink:
-    """Return the display for a value of `telemetry.progress`. Raises ValueError for an unknown one."""
+    """Return the display for a value of `telemetry.progress`. Raises ValueError for an unknown one.
+
+    is_plain: it is for a member of a club, and leaves the protocol's figures out.
+    """
     is_drawable = console.is_terminal and not console.is_dumb_terminal
     if kind not in ("live", "lines", "auto"):
         raise ValueError(f"telemetry.progress={kind} must be one of auto, live, lines.")
     if kind == "live" or (kind == "auto" and is_drawable):
-        return LiveProgress(console, run_id, steps, verbose=verbose, codec=codec)
-    return LineProgress(console, steps, verbose=verbose, codec=codec)
+        return LiveProgress(console, run_id, steps, verbose=verbose, codec=codec, is_plain=is_plain)
+    return LineProgress(console, steps, verbose=verbose, codec=codec, is_plain=is_plain)

@@ -98,7 +98,7 @@ def marked_vocabulary(template=TEMPLATE, **defaults):
 
 
 @contextlib.contextmanager
-def serving(folder, *, is_chat=True, max_requests=4, stages=None, vocabulary=None):
+def serving(folder, *, is_chat=True, max_requests=4, stages=None, vocabulary=None, choices=None):
     stages, keys = stages or Stages(), KeyFile(str(folder / "keys.json"))
     vocabulary = vocabulary or Vocabulary(ChatTokenizer(ByteTokenizer()), (0,), is_chat)
     guard, loop = Guard(OwnKeys(keys), needs_key=False), asyncio.new_event_loop()
@@ -106,7 +106,7 @@ def serving(folder, *, is_chat=True, max_requests=4, stages=None, vocabulary=Non
     thread.start()
 
     async def start():
-        gateway = Gateway(Offer(("our/model",), stages, lambda: vocabulary, max_requests), guard)
+        gateway = Gateway(Offer(("our/model",), stages, lambda: vocabulary, max_requests, choices=choices or {}), guard)
         await gateway.start(listener)
         return gateway
 

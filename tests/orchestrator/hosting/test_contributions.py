@@ -9,9 +9,9 @@ from dataclasses import replace
 import pytest
 
 from checkpoint.storage.bundles import TEXTS
-from orchestrator.cli import contribute
 from orchestrator.data.config import NO_CORPUS
 from orchestrator.data.samples.source import FirstSample, OpenTokens, tokens_opener
+from orchestrator.hosting import file_check
 from orchestrator.hosting.contributions import FOLDER, Contributions, State
 from orchestrator.hosting.membership import Membership
 from tests.orchestrator.hosting.homes import Machines, copy_kept_files, write_chats
@@ -79,7 +79,7 @@ def test_a_file_that_cannot_be_learned_is_refused_at_home_and_nothing_is_sent(fi
     (home / "empty.jsonl").touch()
     (home / "other.jsonl").write_text(json.dumps({"title": 3}) + "\n")
     write_chats(home / "large.jsonl", range(99))
-    monkeypatch.setattr(contribute, "MAX_BYTES", 5000)
+    monkeypatch.setattr(file_check, "MAX_BYTES", 5000)
     for name in ("empty.jsonl", "other.jsonl", "large.jsonl", "missing.jsonl", "model"):
         assert len(finished.run(capsys, "contribute", name, code=2).splitlines()) == 1
     write_chats(home / "good.jsonl", range(9))

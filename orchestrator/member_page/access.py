@@ -1,0 +1,66 @@
+"""Who may use a member's page: programs of her own machine, and other devices with one of her API keys."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Mapping
+from dataclasses import dataclass
+from http import HTTPStatus
+from pathlib import Path
+
+from actors.transport.connections.address import is_loopback
+from checkpoint.storage.atomic_file import atomic_write
+from orchestrator.gateway.errors import ApiError
+from orchestrator.gateway.guard import PROXY_HEADERS, bearer
+from orchestrator.gateway.keys import PREFIX, KeyFile, key_hash
+from orchestrator.output.own_requests import is_own_request
+
+HOME_KEY, HOME_KEY_FILE = "home", "home.key"
+"""The name of the key in the QR code, and its file in the member's folder."""
+NEEDS_KEY = "This device needs a key. On the member's machine, `tessera keys new NAME` makes one."
+
+
+@dataclass(frozen=True)
+class Visitor:
+    """Somebody who was let in."""
+
+    account: str
+    """The name of her key. It is empty without one."""
+    key: str
+    is_at_machine: bool
+    """Only then may she consent, and send data to the club. A key on a phone is easily lost."""
+
+
+def admit(headers: Mapping[str, str], remote: str, keys: KeyFile, *, needs_key: bool) -> Visitor:
+    """Return who asks from an IP address. Raises ApiError.
+
+    Args:
+        headers: of the request.
+        remote: where it comes from. Another device can write any headers.
+        keys: of this member.
+        needs_key: whether programs of this machine need one, too.
+    """
+    is_direct = is_loopback(remote) and not any(name in headers for name in PROXY_HEADERS)
+    is_at_machine = is_direct and is_own_request(headers)
+    if (key := bearer(headers)).startswith(PREFIX):
+        if (account := keys.valid().get(key_hash(key))) is None:
+            text = "This API key is not known here, or was revoked."
+            raise ApiError(text, "invalid_api_key", status=HTTPStatus.UNAUTHORIZED)
+        return Visitor(account, key, is_at_machine)
+    if needs_key or not is_at_machine:
+        raise ApiError(NEEDS_KEY, "invalid_api_key", status=HTTPStatus.UNAUTHORIZED)
+    return Visitor("", "", is_at_machine=True)
+
+
+def home_key(folder: Path, keys: KeyFile) -> str:
+    """Return the key for the QR code. Once it is revoked, the next start makes another. Raises ValueError, OSError."""
+    with contextlib.suppress(FileNotFoundError):
+        if key_hash(key := (folder / HOME_KEY_FILE).read_text()) in keys.valid():
+            return key
+    taken = set(keys.valid().values())
+    key = keys.create(
+        next(name for n in range(len(taken) + 1) if (name := HOME_KEY + f"-{n + 1}" * (n > 0)) not in taken)
+    )
+    with atomic_write(folder / HOME_KEY_FILE, 0o600) as file:
+        file.write(key.encode())
+    return key

@@ -1,0 +1,132 @@
+"""The club as a member thinks of it, as the values that her page shows. It has no word of the protocol."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from dataclasses import asdict
+from typing import Any
+
+from actors.interface.status import MeshStatus
+from orchestrator.hosting.charters import trustee_name
+from orchestrator.hosting.contributions import Contributions, State
+from orchestrator.hosting.governance import Governance
+from orchestrator.hosting.membership import Membership
+from orchestrator.hosting.phase import Phase, Version, is_worse, version_of
+from orchestrator.telemetry.incidents.incident import names
+from orchestrator.telemetry.incidents.waiting import only_way, waiting_for
+from orchestrator.trustee.members import FURTHER_MACHINE
+
+Json = dict[str, Any]
+
+
+def club_view(club: Membership, status: MeshStatus | None, waiting: str) -> Json:
+    """Return all that the page shows of a club. Raises ValueError, OSError.
+
+    Args:
+        club: as this machine has stored it.
+        status: of its run, if one is under way here.
+        waiting: what this machine's command waits for, if anything.
+    """
+    notice = club.notice
+    versions = club.versions()
+    rules = Governance(club) if notice.charters else None
+    needed = waiting or (waiting_for(status) if status else "starting")
+    view: Json = {
+        "doing": _doing(club, status),
+        "waiting": needed[:1].upper() + needed[1:],
+        "progress": _progress(notice.in_training, status),
+        "people": _people(club, rules, status),
+        "versions": [_version(one, versions, notice.answering) for one in reversed(versions)],
+        "safety": list(_safety(rules, status)),
+        "is_host": (rules.charter.host if rules else notice.host) == club.folder.name,
+        "files": [],
+        "next": "",
+    }
+    with contextlib.suppress(ValueError):  # a club with a bucket, or one that has not begun, takes no files
+        view |= _files(club, Contributions(club))
+    return view
+
+
+def _doing(club: Membership, status: MeshStatus | None) -> str:
+    notice = club.notice
+    answers = f"Version {notice.answering} answers."
+    if notice.phase is Phase.GATHERING:
+        return f"{notice.host} gathers the members."
+    if notice.in_training is None:
+        return answers
+    return f"Version {notice.in_training.number} is being trained. {answers if notice.answering else ''}".strip()
+
+
+def _progress(version: Version | None, status: MeshStatus | None) -> Json | None:
+    if version is None or status is None or not status.total_steps or status.step < version.first_commit:
+        return None
+    steps = status.total_steps - version.first_commit
+    return {"step": min(steps, status.step - version.first_commit), "steps": steps}
+
+
+def _people(club: Membership, rules: Governance | None, status: MeshStatus | None) -> list[Json]:
+    stages = {one.name: one.stage for one in club.notice.founders}
+    present = {club.folder.name}
+    if status is not None:
+        stages |= status.away | {one.name: one.stage for one in status.participants}
+        present = {one.name for one in status.participants if one.state not in ("dead", "left")}
+    trustees = {trustee_name(rules.charters, one) for one in rules.charter.trustees} if rules else set()
+    host = rules.charter.host if rules else club.notice.host
+    return [
+        {
+            "name": name,
+            "stage": stage,
+            "is_on": name in present if status is not None or name in present else None,
+            "roles": [
+                *["host"] * (name == host),
+                *["trustee"] * bool({name, FURTHER_MACHINE.sub("", name)} & trustees),
+            ],
+        }
+        for name, stage in sorted(stages.items())
+    ]
+
+
+def _version(version: Version, versions: list[Version], answering: int) -> Json:
+    other = version_of(versions, answering)
+    is_held_back = other is not None and version.number > answering and version.is_usable and is_worse(version, other)
+    return {
+        "number": version.number,
+        "state": "answers" if version.number == answering else "worse" if is_held_back else version.state.value,
+        "loss": version.loss,
+        "first_loss": version.first_loss,
+        "data": version.data,
+        "people": list(version.people),
+    }
+
+
+def _safety(rules: Governance | None, status: MeshStatus | None) -> Iterator[Json]:
+    if status is not None and status.copies:
+        fewest = min(status.copies)
+        who = {0: "One part is only with people who are off", 1: "One part is with only one person who is on"}
+        text = who.get(fewest, f"Each part is on the disks of {fewest} people or more")
+        yield {"is_good": fewest > 1, "text": f"{text}, as saved at step {status.copies_commit:,}."}
+    if rules is not None:
+        charter = rules.charter
+        people = names(sorted(trustee_name(rules.charters, one) for one in charter.trustees))
+        spare = len(charter.trustees) - charter.threshold
+        keys = f"It survives the loss of {spare} of their keys." if spare else "One lost key would lose it."
+        yield {"is_good": spare > 0, "text": f"{charter.threshold} of {people} can open the model together. {keys}"}
+        if charter.admission == "host":
+            yield {"is_good": False, "text": f"{charter.host} alone decides who gets a part of the model."}
+    if status is not None and (warning := only_way(status)):
+        yield {"is_good": False, "text": warning[0].upper() + warning[1:]}
+
+
+def _files(club: Membership, known: Contributions) -> Json:
+    learned = {source.code for one in club.notice.versions if one.is_usable for source in one.sources}
+    files = [one for one in known.all() if one.state is not State.WITHDRAWN]
+    new = [one for one in files if one.state is State.ACCEPTED and one.code not in learned]
+    command = "tessera host --config YOUR-CONFIG --continue"
+    return {
+        "files": [
+            asdict(one) | {"state": "learned" if one.code in learned and one.state is State.ACCEPTED else one.state}
+            for one in files
+        ],
+        "next": command + " train.objective=dpo" * all(one.has_pairs for one in new) if new and known.is_host else "",
+    }

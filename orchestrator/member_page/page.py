@@ -1,0 +1,126 @@
+"""Opens a member's page for as long as her command runs, at the same address each time."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import io
+import socket
+import threading
+from collections.abc import Callable
+from pathlib import Path
+from typing import Self
+
+import segno
+from rich.console import Console
+
+from actors.transport.connections.sockets import lan_host
+from checkpoint.storage.atomic_file import atomic_write
+from orchestrator.config.run_config import RunConfig
+from orchestrator.gateway.keys import KeyFile
+from orchestrator.member_page.access import home_key
+from orchestrator.member_page.server import PageServer, RunNow
+
+PORT, PORTS = 7471, 100
+"""The first port that a new member tries, and how many."""
+PORT_FILE = "page.port"
+"""In a member's folder."""
+CLOSE_S = 3.0
+
+
+class MemberPage:
+    """A context manager. If no port is free, it says so, and the club goes on without a page.
+
+    Args:
+        folder: the member's, which this process has locked.
+        config: with the settings of this machine.
+        console: gets the address.
+        announces: False if the command has only started itself again.
+    """
+
+    def __init__(self, folder: Path, config: RunConfig, console: Console, *, announces: bool = True) -> None:
+        self._folder = folder
+        self._config = config
+        self._console = console
+        self._announces = announces
+        self.run_now: Callable[[], RunNow] = RunNow
+        """The command sets it when a run begins."""
+        self._keys = KeyFile(config.serve.keys_file)
+        self._stack = contextlib.ExitStack()
+
+    def __enter__(self) -> Self:
+        if not self._config.telemetry.live_page:
+            return self
+        try:
+            listener = self._stack.enter_context(self._listener())
+        except OSError as error:
+            self._say(f"This machine has no page now: {error.strerror}.")
+            return self
+        port = listener.getsockname()[1]
+        server = PageServer(self._folder, self._keys, lambda: self.run_now(), needs_key=self._config.serve.require_keys)
+        loop = asyncio.new_event_loop()
+        thread = threading.Thread(target=loop.run_forever, name="member-page", daemon=True)
+        thread.start()
+        asyncio.run_coroutine_threadsafe(server.start(listener), loop).result()
+
+        def close() -> None:
+            with contextlib.suppress(TimeoutError):  # the process ends soon
+                asyncio.run_coroutine_threadsafe(server.close(), loop).result(CLOSE_S)
+            loop.call_soon_threadsafe(loop.stop)
+            thread.join()
+            loop.close()
+
+        self._stack.callback(close)
+        if self._announces:
+            self._announce(port)
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self._stack.close()
+
+    def _say(self, line: str) -> None:
+        self._console.print(line, markup=False, highlight=False, emoji=False, soft_wrap=True)
+
+    def _listener(self) -> socket.socket:
+        """A port that another program has taken for a day stays this member's."""
+        host = "0.0.0.0" if self._config.serve.lan else "127.0.0.1"
+        own = _stored_port(self._folder)
+        of_others = {_stored_port(one) for one in self._folder.parents[1].glob("*/*")}
+        free = (one for one in range(PORT, PORT + PORTS) if one not in of_others)
+        for port in [*filter(None, [own]), *free]:
+            with contextlib.suppress(OSError):
+                listener = socket.create_server((host, port))
+                break
+        else:
+            listener = socket.create_server((host, 0))
+        if own and listener.getsockname()[1] != own:
+            self._say(f"Another program uses port {own}, so your page has another address today.")
+            self._announces = True
+        elif not own:
+            with contextlib.suppress(OSError), atomic_write(self._folder / PORT_FILE) as file:
+                file.write(str(listener.getsockname()[1]).encode())
+        return listener
+
+    def _announce(self, port: int) -> None:
+        self._say(f"Your page, with the chat: http://127.0.0.1:{port}")
+        if not self._config.serve.lan:
+            return
+        if (host := lan_host()) is None:
+            self._say("This machine is in no home network now, so other devices cannot reach it.")
+            return
+        address = f"http://{host}:{port}"
+        self._say(f"For other devices at home, with a key: {address}, and the API at {address}/v1")
+        key = home_key(self._folder, self._keys)
+        if self._console.is_terminal:
+            code = io.StringIO()
+            segno.make(f"{address}/#key={key}", error="l").terminal(code, compact=True, border=2)
+            self._console.print(code.getvalue(), style="bright_white on black", end="", highlight=False)
+            self._say("The code has a key, so show it only to people who may chat. `tessera keys list` names it.")
+        else:  # a log is passed around
+            self._say("`tessera keys new NAME` makes a key. In a terminal, this command shows one as a QR code.")
+
+
+def _stored_port(folder: Path) -> int:
+    with contextlib.suppress(OSError, ValueError):
+        return int((folder / PORT_FILE).read_text()) % (1 << 16)
+    return 0

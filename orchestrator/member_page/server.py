@@ -1,0 +1,368 @@
+"""The routes of a member's page. Everything runs in one event loop, and whatever reads the disk in its threads."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import io
+import json
+import logging
+import socket
+import sys
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+from http import HTTPStatus
+from importlib.resources import files
+from pathlib import Path
+from typing import Any, Literal
+
+import aiohttp
+from aiohttp import web
+from pydantic import BaseModel, ValidationError
+from rich.console import Console
+
+from actors.interface.status import MeshStatus
+from actors.serving.requests import Reason
+from actors.transport.connections.address import join_address
+from orchestrator.gateway.errors import ApiError
+from orchestrator.gateway.keys import KeyFile
+from orchestrator.gateway.server import MAX_BODY, preflight, refusal
+from orchestrator.hosting.consents import open_questions
+from orchestrator.hosting.contributions import Contributions
+from orchestrator.hosting.feedback import Feedback
+from orchestrator.hosting.file_check import offer_file, show_contribution
+from orchestrator.hosting.membership import Membership
+from orchestrator.member_page.access import Visitor, admit
+from orchestrator.member_page.answering import GatewayAccess, Question, Turn, answer_states
+from orchestrator.member_page.club_view import club_view
+from orchestrator.member_page.conversations import Conversation, Conversations
+from orchestrator.member_page.rendering import rendered
+from orchestrator.run.local.join_lock import running_join
+from orchestrator.telemetry.sinks.page_proxy import ANSWER_S, PageProxy
+from orchestrator.telemetry.telemetry import Telemetry
+from orchestrator.trustee.members import FURTHER_MACHINE
+
+log = logging.getLogger("tessera.page")
+STATIC = {"/": "index.html", "/page.css": "page.css", "/page.js": "page.js", "/chat.js": "chat.js", "/dom.js": "dom.js"}
+TYPES = {"html": "text/html", "css": "text/css", "js": "text/javascript"}
+HEADERS = {
+    "Content-Security-Policy": "default-src 'self'; img-src data:; frame-ancestors 'none'; form-action 'none'",
+    "X-Content-Type-Options": "nosniff",
+    "Referrer-Policy": "no-referrer",
+    "Cache-Control": "no-store",
+}
+VIEW_S, CREDIT_S = 2.0, 300.0
+"""The time for which the view of the club is reused, and the credit, which takes checking all signatures."""
+VISITOR = web.RequestKey("visitor", Visitor)
+Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+
+
+@dataclass(frozen=True)
+class RunNow:
+    """What this machine's run offers at the moment."""
+
+    status: MeshStatus | None = None
+    gateway: PageProxy | None = None
+    details: str = ""
+    """The address of the page with its plots."""
+
+    @staticmethod
+    def of(telemetry: Telemetry | None) -> RunNow:
+        """Return what the telemetry of a run knows."""
+        return RunNow() if telemetry is None else RunNow(telemetry.newest_status, telemetry.gateway, telemetry.page_url)
+
+
+class _Judgement(BaseModel):
+    turns: list[Turn]
+    better: str
+    worse: str | None = None
+    """None for a correction."""
+
+
+class _Decision(BaseModel):
+    code: str
+    action: Literal["show", "accept", "decline", "withdraw"] = "show"
+
+
+class PageServer:
+    """Serves the page of the member with this folder.
+
+    Args:
+        folder: hers.
+        keys: her API keys.
+        run_now: is called for each request.
+        needs_key: whether programs of this machine need a key, too.
+    """
+
+    def __init__(self, folder: Path, keys: KeyFile, run_now: Callable[[], RunNow], *, needs_key: bool = False) -> None:
+        self._folder = folder
+        self._keys = keys
+        self._run_now = run_now
+        self._needs_key = needs_key
+        self._view: tuple[float, dict[str, Any]] | None = None
+        self._credit: tuple[float, asyncio.Task[dict[str, Any]]] | None = None
+        self._changing = asyncio.Lock()
+        self._stack = contextlib.AsyncExitStack()
+
+    async def start(self, listener: socket.socket) -> None:
+        """Answer the connections to a bound socket."""
+
+        @web.middleware
+        async def guarded(request: web.Request, handler: Handler) -> web.StreamResponse:
+            return await self._guarded(request, handler)
+
+        timeout = aiohttp.ClientTimeout(sock_connect=10, sock_read=ANSWER_S)
+        self._session = await self._stack.enter_async_context(aiohttp.ClientSession(timeout=timeout))
+        app = web.Application(client_max_size=MAX_BODY, middlewares=[guarded])
+        app.add_routes(web.get(path, partial(_static, name)) for path, name in STATIC.items())
+        app.router.add_route("*", "/v1/{rest:.*}", self._forward)
+        app.router.add_get("/api/club", self._club)
+        app.router.add_get("/api/credit", self._own_credit)
+        app.router.add_post("/api/answer", self._answer)
+        app.router.add_get("/api/conversations", self._titles)
+        app.router.add_route("*", "/api/conversations/{name}", self._conversation)
+        app.router.add_post("/api/feedback", self._add_feedback)
+        app.router.add_delete("/api/feedback/{name}", self._drop_feedback)
+        app.router.add_post("/api/contribute", self._contribute)
+        app.router.add_post("/api/files", self._decide)
+        app.router.add_post("/api/approve", self._approve)
+        app.on_response_prepare.append(_add_headers)
+        silent = logging.Logger("tessera.page.http", logging.CRITICAL)  # it would quote the keys of malformed requests
+        runner = web.AppRunner(app, handler_cancellation=True, access_log=None, logger=silent, shutdown_timeout=0.5)
+        await runner.setup()
+        self._stack.push_async_callback(runner.cleanup)
+        await web.SockSite(runner, listener).start()
+
+    async def close(self) -> None:
+        """Stop listening."""
+        if self._credit is not None:
+            self._credit[1].cancel()
+            await asyncio.wait([self._credit[1]])
+        await self._stack.aclose()
+
+    async def _guarded(self, request: web.Request, handler: Handler) -> web.StreamResponse:
+        if request.method == "OPTIONS" and request.path.startswith("/v1/"):
+            return preflight(request)
+        try:
+            if request.path not in STATIC:  # those files have nothing of the club
+                request[VISITOR] = admit(request.headers, request.remote or "", self._keys, needs_key=self._needs_key)
+            return await handler(request)
+        except ApiError as error:
+            return refusal(error)
+        except ValidationError:
+            return refusal(ApiError("This is not what the page sends or stores."))
+        except FileNotFoundError:
+            return refusal(ApiError("That is not here any more.", status=HTTPStatus.NOT_FOUND))
+        except (ValueError, OSError) as error:
+            return refusal(ApiError(str(error)))
+
+    # The model
+
+    def _gateway(self, request: web.Request) -> GatewayAccess:
+        if (proxy := self._run_now().gateway) is None:
+            raise ApiError.because(Reason.UNAVAILABLE, self._why_no_answers())
+        url = f"http://{join_address(proxy.host, proxy.port)}"
+        return GatewayAccess(self._session, url, request[VISITOR].key or proxy.key)
+
+    def _why_no_answers(self) -> str:
+        club = self._membership()
+        if club is not None and club.notice.in_training is not None and not club.notice.settings.get("serve.published"):
+            return (
+                "The model answers once its training has ended. With serve.while_training=true, the host's next "
+                "training would answer meanwhile, for two more copies of each stage's weights."
+            )
+        waiting = self._waiting()
+        return f"This machine waits: {waiting}." if waiting else "The club is starting on this machine. Try again soon."
+
+    async def _forward(self, request: web.Request) -> web.StreamResponse:
+        gateway = self._gateway(request)
+        headers = {name: value for name, value in request.headers.items() if name.lower().startswith("x-tessera-")}
+        url = gateway.url + request.rel_url.raw_path
+        response = web.StreamResponse()
+        try:
+            sent = self._session.request(
+                request.method, url, data=await request.read(), headers=headers | gateway.headers
+            )
+            async with sent as reply:
+                response.set_status(reply.status)
+                response.headers.update(
+                    {x: reply.headers[x] for x in ("Content-Type", "Retry-After") if x in reply.headers}
+                )
+                if request[VISITOR].key:
+                    response.headers["Access-Control-Allow-Origin"] = "*"
+                await response.prepare(request)
+                async for data in reply.content.iter_any():
+                    await response.write(data)
+        except (aiohttp.ClientError, TimeoutError):
+            if not response.prepared:
+                raise ApiError.because(Reason.UNAVAILABLE, "The club is starting again. Try again soon.") from None
+            if request.transport is not None:  # so that the client does not take a part for the whole
+                request.transport.abort()
+        return response
+
+    async def _answer(self, request: web.Request) -> web.StreamResponse:
+        question = Question.model_validate_json(await request.read())
+        states = answer_states(self._gateway(request), question)
+        response = web.StreamResponse(headers={"Content-Type": "application/x-ndjson"})
+        with contextlib.suppress(ConnectionError):  # the member has pressed Stop
+            await response.prepare(request)
+            async with contextlib.aclosing(states):
+                async for state in states:
+                    await response.write(json.dumps(state).encode() + b"\n")
+        return response
+
+    # What stays at home
+
+    async def _titles(self, request: web.Request) -> web.Response:
+        titles = await asyncio.to_thread(Conversations(self._folder, request[VISITOR].account).titles)
+        return web.json_response(list(titles.items()))
+
+    async def _conversation(self, request: web.Request) -> web.Response:
+        own = Conversations(self._folder, request[VISITOR].account)
+        name = request.match_info["name"]
+        if request.method == "PUT":
+            await asyncio.to_thread(own.save, name, Conversation.model_validate_json(await request.read()))
+        elif request.method == "DELETE":
+            await asyncio.to_thread(own.delete, name)
+        else:
+            return web.json_response(await asyncio.to_thread(_with_html, await asyncio.to_thread(own.load, name)))
+        return web.json_response({})
+
+    async def _add_feedback(self, request: web.Request) -> web.Response:
+        said = _Judgement.model_validate_json(await request.read())
+        turns = [one.model_dump() for one in said.turns]
+        await self._change(lambda: Feedback(self._folder).add(turns, said.better, said.worse))
+        return web.json_response({"html": rendered(said.better)})
+
+    async def _drop_feedback(self, request: web.Request) -> web.Response:
+        _at_machine(request)
+        await self._change(lambda: Feedback(self._folder).drop(request.match_info["name"]))
+        return web.json_response({})
+
+    # The club
+
+    def _membership(self) -> Membership | None:
+        return next((one for one in Membership.all(self._folder.parent.name) if one.folder == self._folder), None)
+
+    def _begun(self) -> Membership:
+        if (club := self._membership()) is None:
+            raise ValueError("The club has not begun yet.")
+        return club
+
+    def _waiting(self) -> str:
+        command = running_join(self._folder)
+        return "" if command is None else command.why_waiting
+
+    async def _change(self, work: Callable[[], object]) -> None:
+        async with self._changing:
+            await asyncio.shield(asyncio.to_thread(work))
+            self._view = None
+
+    async def _club(self, request: web.Request) -> web.Response:
+        async with self._changing:
+            if self._view is None or time.monotonic() > self._view[0]:
+                view = await asyncio.to_thread(self._read_view)
+                self._view = time.monotonic() + VIEW_S, view
+            view = self._view[1]
+        if request[VISITOR].is_at_machine:
+            return web.json_response(view | {"is_at_machine": True})
+        return web.json_response(view | {"feedback": [], "details": "", "is_at_machine": False})
+
+    def _read_view(self) -> dict[str, Any]:
+        now = self._run_now()
+        view = {"club": self._folder.parent.name, "me": self._folder.name, "details": now.details}
+        if (club := self._membership()) is None:
+            return view | {"doing": "This machine is joining.", "waiting": self._waiting()}
+        questions = [{"code": one.code, "lines": one.lines} for one in open_questions(club)]
+        own = {"questions": questions, "feedback": Feedback(self._folder).items()}
+        return view | club_view(club, now.status, self._waiting()) | own
+
+    async def _own_credit(self, request: web.Request) -> web.Response:
+        if self._credit is None or (self._credit[1].done() and time.monotonic() > self._credit[0]):
+            self._credit = time.monotonic() + CREDIT_S, asyncio.create_task(_credit_of(self._folder))
+        return web.json_response(await asyncio.shield(self._credit[1]))
+
+    async def _contribute(self, request: web.Request) -> web.Response:
+        _at_machine(request)
+
+        def send() -> None:
+            for path in Feedback(self._folder).files():
+                offer_file(self._begun(), path, "text", 0, Console(file=io.StringIO()))
+
+        await self._change(send)
+        return web.json_response({})
+
+    async def _decide(self, request: web.Request) -> web.Response:
+        _at_machine(request)
+        asked = _Decision.model_validate_json(await request.read())
+        shown = io.StringIO()
+
+        def decide() -> None:
+            club = self._begun()
+            known = Contributions(club)
+            one = known.named(asked.code)
+            if asked.action in ("show", "accept"):
+                show_contribution(club, known, one, 3, Console(file=shown))
+            if asked.action == "withdraw":
+                known.withdraw(one)
+            elif asked.action != "show":
+                known.decide(one, is_accepted=asked.action == "accept")
+
+        await self._change(decide)
+        return web.json_response({"text": shown.getvalue()})
+
+    async def _approve(self, request: web.Request) -> web.Response:
+        _at_machine(request)
+        code = _Decision.model_validate_json(await request.read()).code
+
+        def approve() -> None:
+            found = [one for one in open_questions(self._begun()) if one.code == code]
+            if len(found) != 1:
+                raise ValueError(
+                    "This request is not open any more, or not unique. `tessera trustee approve` shows all."
+                )
+            found[0].agree()
+
+        await self._change(approve)
+        return web.json_response({})
+
+
+def _at_machine(request: web.Request) -> None:
+    if not request[VISITOR].is_at_machine:
+        raise ApiError("This can only be done at the member's own machine.", status=HTTPStatus.FORBIDDEN)
+
+
+async def _static(name: str, request: web.Request) -> web.Response:
+    text = (files(__package__) / "static" / name).read_text(encoding="utf-8")
+    return web.Response(text=text, content_type=TYPES[name.rpartition(".")[2]])
+
+
+async def _add_headers(request: web.Request, response: web.StreamResponse) -> None:
+    response.headers.update(HEADERS)
+
+
+def _with_html(conversation: Conversation) -> dict[str, Any]:
+    values = conversation.model_dump()
+    for answer in (one for exchange in values["exchanges"] for one in exchange["answers"]):
+        answer["html"] = rendered(answer["text"])
+    return values
+
+
+async def _credit_of(folder: Path) -> dict[str, Any]:
+    """Return a member's row of `tessera shares`. Its own process keeps the checking away from the driver."""
+    command = [sys.executable, "-m", "orchestrator", "shares", folder.parent.name, "--json"]
+    process = await asyncio.create_subprocess_exec(
+        *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.DEVNULL
+    )
+    try:
+        async with asyncio.timeout(CREDIT_S):
+            rows = json.loads((await process.communicate())[0])["contributors"]
+    except (TimeoutError, ValueError):  # no work is proven yet
+        return {}
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.wait()
+    return next((one for one in rows if one["name"] in (folder.name, FURTHER_MACHINE.sub("", folder.name))), {})

@@ -1,0 +1,177 @@
+// The club as a member thinks of it. A card is drawn again only when its content has changed.
+import {offerModels, startChat} from '/chat.js';
+import {button, byId, call, json, make, reasonOf} from '/dom.js';
+
+const REFRESH_MS = 3000;
+const CREDIT_MS = 60000;
+const STATES = {answers: 'answers', worse: 'worse, so it waits', training: 'being trained'};
+const cards = new Map();
+let credit = null;
+let creditAt = 0;
+
+const number = value => value.toLocaleString('en');
+
+// A button that shows why its action has failed, or else the club after it.
+function action(label, work, className) {
+  const element = button(label, async () => {
+    const card = element.closest('section');
+    element.disabled = true;
+    card.querySelector('.problem')?.remove();
+    try {
+      await work(element);
+      await refresh();
+    } catch (error) {
+      card.append(make('p', 'problem', reasonOf(error)));
+    }
+    element.disabled = false;
+  }, className);
+  return element;
+}
+
+function questions({questions, is_at_machine}) {
+  return questions?.map(({code, lines}) => make(
+    'div', 'item',
+    ...lines.map(line => make('p', '', line)),
+    make('p', 'code', code),
+    is_at_machine
+      ? action('The code is the same: approve', () => call('/api/approve', {body: {code}}), 'main')
+      : make('p', 'hint', 'Approve it at your own machine.'),
+  ));
+}
+
+function people({people, me}) {
+  return people?.map(({name, stage, is_on, roles}) => make(
+    'div', 'row',
+    make('span', `dot ${is_on ? 'good' : ''}`),
+    make('b', '', name),
+    make('span', 'soft', [...name === me ? ['you'] : [], ...roles, `stage ${stage}`].join(', ')),
+    make('span', 'end soft', is_on === null ? 'not known' : is_on ? 'on' : 'not reached'),
+  ));
+}
+
+function versions({versions}) {
+  if (!versions?.length) return [];
+  const most = Math.max(...versions.flatMap(one => [one.loss ?? 0, one.first_loss ?? 0]));
+  const rows = versions.map(one => make(
+    'div', 'item',
+    make('div', 'row', make('b', '', `Version ${one.number}`), make('span', `tag ${one.state}`, STATES[one.state] ?? one.state),
+      one.loss !== null && make('span', 'end', `loss ${one.loss.toFixed(3)}`)),
+    one.loss !== null && Object.assign(make('meter', ''), {max: most, value: one.loss}),
+    make('p', 'hint', [
+      one.first_loss !== null && `It began at ${one.first_loss.toFixed(3)}.`,
+      one.data && `Data: ${one.data}${one.people.length ? `, from ${one.people.join(', ')}` : ''}.`,
+    ].filter(Boolean).join(' ')),
+  ));
+  return [...rows, make('p', 'hint', 'The loss is measured on text that was not learned. Lower is better.')];
+}
+
+function safety({safety}) {
+  return safety?.map(({is_good, text}) => make('div', 'row', make('span', `dot ${is_good ? 'good' : 'bad'}`), make('span', '', text)));
+}
+
+function feedback({feedback}) {
+  if (!feedback?.length) return [];
+  const items = feedback.map(one => make(
+    'div', 'item',
+    one.context?.length > 1 && make('details', 'soft', make('summary', '', 'Earlier turns'), one.context.slice(0, -1).join('\n')),
+    make('p', 'soft', one.question),
+    make('p', '', one.better),
+    one.worse && make('p', 'worse', one.worse),
+    action('Remove', () => call(`/api/feedback/${one.name}`, {method: 'DELETE'})),
+  ));
+  const readers = 'Every member will be able to read these, with the earlier turns of their conversations.';
+  const send = action('Contribute them', () => call('/api/contribute', {method: 'POST'}), 'main');
+  return [...items, make('p', 'hint', readers), send];
+}
+
+function files({files, next, is_host, is_at_machine}) {
+  const items = (files ?? []).map(one => {
+    const decide = (label, verdict) => action(label, async element => {
+      const {text} = await json('/api/files', {body: {code: one.code, action: verdict}});
+      if (verdict === 'show') element.closest('.item').querySelector('pre').textContent = text;
+    });
+    const isOpen = is_host && one.state === 'waits for the host';
+    const actions = [
+      ...isOpen ? [decide('Show samples', 'show'), decide('Accept', 'accept'), decide('Decline', 'decline')] : [],
+      ...one.is_own ? [decide('Withdraw', 'withdraw')] : [],
+    ];
+    const title = make('div', 'row', make('b', '', one.file), make('span', 'soft', `from ${one.person}`), make('span', 'end tag', one.state));
+    return make('div', 'item', title, make('pre', ''), is_at_machine && make('div', 'actions', ...actions));
+  });
+  return next ? [...items, make('p', 'hint', 'To train the next version:'), make('p', 'code', next)] : items;
+}
+
+function ownCredit() {
+  if (!credit?.name) return [];
+  const tokens = `${number(credit.trained_tokens)} tokens trained and ${number(credit.served_tokens)} answered`;
+  return [make('p', '', make('b', '', `${(100 * credit.share).toFixed(2)} %`), ` of the club's work: ${tokens}.`)];
+}
+
+function details({details}) {
+  return details ? [Object.assign(make('a', '', 'Plots and technical details'), {href: details, target: '_blank'})] : [];
+}
+
+function progress({progress}) {
+  if (!progress) return [];
+  const bar = Object.assign(make('progress', ''), {max: progress.steps, value: progress.step});
+  return [bar, make('p', 'hint', `Step ${number(progress.step)} of ${number(progress.steps)}`)];
+}
+
+const CARDS = [
+  ['questions', 'Waiting for your consent', questions],
+  ['feedback', 'Your corrections and choices', feedback],
+  ['progress', 'Training', progress],
+  ['people', 'People', people],
+  ['versions', 'Versions', versions],
+  ['files', 'Contributed data', files],
+  ['safety', 'Is the model safe?', safety],
+  ['credit', 'Your credit', ownCredit],
+  ['details', '', details],
+];
+
+function draw(view) {
+  document.title = byId('title').textContent = view.club;
+  byId('doing').replaceChildren(view.doing, ' ', make('span', 'waiting', view.waiting && `${view.waiting}.`));
+  const open = (view.questions?.length ?? 0) + (view.feedback?.length ?? 0);
+  Object.assign(byId('badge'), {textContent: open, hidden: !open});
+  for (const [id, title, content] of CARDS) {
+    const parts = content(view) ?? [];
+    const card = Object.assign(make('section', 'card', title && make('h2', '', title), ...parts), {id, hidden: !parts.length});
+    const shown = card.outerHTML;
+    if (cards.get(id) === shown) continue;
+    cards.has(id) ? byId(id).replaceWith(card) : byId('club').append(card);
+    cards.set(id, shown);
+  }
+}
+
+async function refresh() {
+  try {
+    const view = await json('/api/club');
+    draw(view);
+    await offerModels(view.versions?.find(one => one.state === 'answers')?.number ?? 0);
+  } catch (error) {
+    byId('doing').replaceChildren(make('span', 'waiting', reasonOf(error)));
+    return;
+  }
+  if (Date.now() > creditAt) {
+    creditAt = Date.now() + CREDIT_MS;
+    json('/api/credit').then(found => { credit = found; }, () => {});
+  }
+}
+
+async function keepFresh() {
+  if (!document.hidden) await refresh();
+  setTimeout(keepFresh, REFRESH_MS);
+}
+
+for (const tab of document.querySelectorAll('nav button')) {
+  tab.onclick = () => { document.body.dataset.tab = tab.dataset.tab; };
+}
+byId('key').onsubmit = event => {
+  event.preventDefault();
+  localStorage.key = byId('key-text').value.trim();
+  location.reload();
+};
+document.addEventListener('club-changed', refresh);
+startChat();
+keepFresh();

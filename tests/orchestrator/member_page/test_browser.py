@@ -1,0 +1,53 @@
+"""The page in Chromium, before stages that write what an attacker would. A real club is in the system tests."""
+
+from __future__ import annotations
+
+import pytest
+from playwright.sync_api import expect
+
+from tests.browser import NARROW, ask, browser_at, needs_chromium, screenshot, send
+from tests.orchestrator.gateway.support import until
+from tests.orchestrator.hosting.homes import write_chats
+
+pytestmark = [pytest.mark.connected, pytest.mark.slow, needs_chromium]
+MARKUP = "<img src=x onerror=alert(1)>"
+
+
+def test_markup_of_the_model_a_question_and_a_file_stays_text_on_wide_and_narrow_screens(page, capsys):
+    write_chats(page.homes.at("Ada") / f"{MARKUP}.jsonl", range(9))
+    page.homes.run(capsys, "contribute", f"{MARKUP}.jsonl")
+    page.stages.text = (
+        f"{MARKUP} is **text**.\n\n```python\nprint('{'long ' * 40}')\n```\n![a](http://elsewhere.example/a)"
+    )
+    with browser_at(page.url) as tab:
+        expect(tab.locator("#files")).to_contain_text(MARKUP)
+        answer = ask(tab, MARKUP)
+        expect(answer).to_contain_text(f"{MARKUP} is text.")
+        assert answer.locator("strong").count() == answer.locator("pre code").count() == 1
+
+        page.stages.pause_at = 5
+        send(tab, "And then?")
+        expect(tab.locator(".writing .text")).not_to_be_empty()
+        tab.get_by_role("button", name="Stop").click()
+        expect(tab.locator(".note").last).to_have_text("You have stopped this answer.")
+        page.stages.go_on = True
+        until(lambda: not page.stages.caches)
+
+        tab.get_by_label("Compare with").select_option(label="beside: Base model")
+        tab.get_by_role("button", name="Try again").click()
+        expect(tab.locator(".exchange").last.locator("strong")).to_have_count(2)
+        tab.get_by_role("button", name="Correct").last.click()
+        tab.get_by_label("The right answer").fill(MARKUP)
+        tab.get_by_role("button", name="Keep correction").click()
+        expect(tab.locator("#feedback")).to_contain_text(MARKUP)
+        expect(tab.locator(".chosen .text")).to_have_text(MARKUP)
+        screenshot(tab, "markup-wide")
+
+        tab.reload()
+        expect(tab.locator(".exchange")).to_have_count(2)
+        assert tab.locator("img").count() == 0 and MARKUP in tab.locator("#history").inner_text()
+        tab.set_viewport_size(NARROW)
+        screenshot(tab, "markup-narrow")
+        tab.get_by_role("button", name="Club").click()
+        expect(tab.locator("#people")).to_be_visible()
+        screenshot(tab, "markup-narrow-club")

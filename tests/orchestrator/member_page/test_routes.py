@@ -1,0 +1,182 @@
+"""What a member's page shows and stores, and who may use it."""
+
+from __future__ import annotations
+
+import json
+import socket
+
+import pytest
+
+from checkpoint.sealing import mailbox
+from checkpoint.storage.store import Store
+from orchestrator.config.run_config import RunConfig
+from orchestrator.gateway.errors import ApiError
+from orchestrator.gateway.keys import KeyFile
+from orchestrator.hosting.contributions import Contributions, State
+from orchestrator.hosting.feedback import Feedback
+from orchestrator.hosting.membership import Membership
+from orchestrator.member_page.access import admit, home_key
+from orchestrator.member_page.page import MemberPage
+from orchestrator.member_page.rendering import rendered
+from orchestrator.member_page.server import RunNow
+from orchestrator.trustee.consent import pending_requests
+from tests.orchestrator.hosting.homes import Machines, copy_kept_files
+from tests.releases.clubs import site_folder
+
+pytestmark = pytest.mark.connected
+TURNS = [
+    {"role": "user", "content": "Hello"},
+    {"role": "assistant", "content": "A wrong greeting"},
+    {"role": "user", "content": "Cook 7?"},
+]
+CHANGES = [
+    ("/api/answer", {"turns": TURNS}),
+    ("/api/feedback", {"turns": TURNS, "better": "Yes"}),
+    ("/api/contribute", {}),
+    ("/api/files", {"code": "a", "action": "accept"}),
+    ("/api/approve", {"code": "a"}),
+    ("/v1/chat/completions", {"messages": TURNS}),
+]
+
+
+def test_the_club_is_shown_with_names_versions_and_trustees(page):
+    status, view = page.call("/api/club")
+    assert status == 200 and (view["me"], view["doing"]) == ("Ada", "Version 1 answers.")
+    assert {one["name"]: one["roles"] for one in view["people"]}["Olga"] == ["host", "trustee"]
+    assert view["versions"][0]["state"] == "answers" and view["versions"][0]["loss"] > 0
+    assert view["safety"][0]["text"].startswith("2 of Ada, Bo and Olga can open the model")
+    assert page.homes.said().splitlines()[0].endswith(page.url)
+
+
+def test_the_address_stays_also_after_a_day_on_which_its_port_was_taken(finished):
+    def address():
+        with MemberPage(site_folder(finished.at("Bo")), RunConfig(), finished.console):
+            return finished.said().split()[-1]
+
+    first = address()
+    with socket.create_server(("127.0.0.1", int(first.rpartition(":")[2]))):
+        assert address() != first and "another address today" in finished.said()
+    assert address() == first
+
+
+def test_an_answer_comes_from_the_chosen_weights_with_its_reasoning_apart(page):
+    page.stages.text = "**Yes**"
+    assert page.call("/api/answer", {"turns": TURNS})[1]["html"].strip() == "<p><strong>Yes</strong></p>"
+    for model in ("our/model:v2", "our/model:base"):
+        page.call("/api/answer", {"turns": TURNS, "model": model})
+    assert [(one.version, one.is_base) for one in page.stages.asked] == [(-1, False), (7, False), (-1, True)]
+    assert "does not exist here" in page.call("/api/answer", {"turns": TURNS, "model": "v9"})[1]["note"]
+
+    page.stages.encode = lambda text: [259, *b"Hm", 260, *b"Yes"]
+    state = page.call("/api/answer", {"turns": TURNS})[1]
+    assert (state["reasoning"], state["text"]) == ("Hm", "Yes")
+    page.page.run_now = RunNow
+    assert page.call("/v1/models")[0] == 503
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "<script>alert(1)</script>",
+        "<img src=x onerror=alert(1)>",
+        "![a](http://elsewhere.example/a.png)",
+        "[a](javascript:alert(1))",
+        "[a](/api/contribute)",
+        '```"><script>\n<script>\n```',
+        "```python\n'</span><script>'\n```",
+        "\ud800<iframe>",
+    ],
+)
+def test_what_a_model_writes_loads_and_runs_nothing(text):
+    html = rendered(text)
+    assert not any(part in html for part in ("<script", "<img", "<iframe", 'href="javascript', 'href="/'))
+    assert html.strip()
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [
+        {"Origin": "http://elsewhere.example"},
+        {"Host": "elsewhere.example:7471"},
+        {"Sec_Fetch_Site": "same-site"},
+        {"X_Forwarded_For": "192.0.2.1"},
+        {"Authorization": "Bearer tsk-unknown"},
+    ],
+)
+def test_a_page_of_another_origin_can_do_nothing(page, headers):
+    for path, body in [*CHANGES, ("/api/club", None), ("/api/conversations", None)]:
+        assert page.call(path, body, **headers)[0] == 401
+    assert not page.stages.asked
+
+
+def test_another_device_needs_a_key_whatever_it_claims_and_never_counts_as_the_machine(tmp_path):
+    keys = KeyFile(str(tmp_path / "keys.json"))
+    claims = {"Host": "127.0.0.1:7471"}
+    with pytest.raises(ApiError, match="needs a key"):
+        admit(claims, "192.168.1.9", keys, needs_key=False)
+    key = home_key(tmp_path, keys)
+    visitor = admit(claims | {"Authorization": f"Bearer {key}"}, "192.168.1.9", keys, needs_key=False)
+    assert (visitor.account, visitor.is_at_machine) == ("home", False) and home_key(tmp_path, keys) == key
+    keys.revoke("home")
+    assert home_key(tmp_path, keys) != key
+
+
+def test_a_key_chats_but_does_not_consent_and_has_its_own_conversations(page):
+    phone = {"Authorization": f"Bearer {page.keys.create('phone')}", "Host": "192.168.1.2:7471"}
+    conversation = {"exchanges": [{"question": "<b>Hi</b>", "answers": [{"text": "*Hi*"}]}]}
+    assert [page.call(path, body, **phone)[0] for path, body in CHANGES] == [200, 200, 403, 403, 403, 200]
+    assert page.stages.asked[-1].account == "phone"
+    page.call("/api/conversations/a1", conversation, "PUT", **phone)
+    assert page.call("/api/conversations", **phone)[1] == [["a1", "<b>Hi</b>"]]
+    assert page.call("/api/conversations")[1] == [] and page.call("/api/conversations/a1")[0] == 404
+    assert page.call("/api/conversations/..%2Fnotice", conversation, "PUT")[0] == 400
+
+
+def test_corrections_stay_at_home_until_they_are_contributed_and_then_the_next_version_has_them(page, capsys):
+    for better in ("A first try", "The cook 7 has a ladle."):
+        page.call("/api/feedback", {"turns": TURNS, "better": better})
+    page.call("/api/feedback", {"turns": TURNS[:1], "better": "Removed"})
+    page.call(f"/api/feedback/{page.call('/api/club')[1]['feedback'][1]['name']}", method="DELETE")
+    (path,) = Feedback(site_folder(page.homes.folders["Ada"])).files()
+    (row,) = map(json.loads, path.read_text().splitlines())
+    assert [one.get("weight") for one in row["messages"]] == [None, 0, None, None]
+    assert Contributions(Membership.find("club")).all() == [] and str(path) in page.homes.run(capsys, "contribute")
+
+    assert page.call("/api/contribute", {})[0] == 200
+    view = page.call("/api/club")[1]
+    assert not view["feedback"] and view["files"][0]["state"] == State.WAITING
+    Machines(page.homes).settle(2)
+    page.homes.at("Olga")
+    shown = page.homes.run(capsys, "contribute", "--accept", view["files"][0]["code"])
+    assert "ladle" in shown.partition("⟦")[2] and "wrong greeting" not in shown.rpartition("⟦")[2]
+
+
+def test_choices_between_two_answers_become_the_pairs_of_a_preference_tuning(page, capsys):
+    for number in range(24):
+        turns = [{"role": "user", "content": f"Cook {number}?"}]
+        page.call("/api/feedback", {"turns": turns, "better": "A spoon.", "worse": "A rake."})
+    assert page.call("/api/contribute", {})[0] == 200
+    Machines(page.homes).settle(2)
+    page.homes.at("Olga")
+    assert "train.objective=dpo" in page.homes.run(capsys, "contribute", "--accept", "pairs.jsonl")
+    config, (notice, _) = page.homes.gather("train.objective=dpo", "train.steps=4", "train.seq_len=96", continues=True)
+    assert "24 pairs" in page.homes.said() and config.train.has_pairs and list(notice.versions[-1].people) == ["Ada"]
+
+
+def test_a_request_is_approved_by_its_code_and_a_withdrawn_one_is_gone(page, capsys):
+    homes = page.homes
+    homes.at("Olga")
+    code = homes.run(capsys, "trustee", "rule", "trustees").partition("Its code is ")[2].partition(".")[0]
+    homes.run(capsys, "export", "club", "out", "--request", "export.request")
+    mailbox.post(Store.open(Membership.find("club").url), mailbox.REQUESTS, [("", pending_requests()[0].to_bytes())])
+    copy_kept_files(homes)
+    homes.at("Ada")
+    rule, export = page.call("/api/club")[1]["questions"]
+    assert rule["code"] == code and export["lines"][0].startswith("Olga asks for the whole model, as of version 1.")
+
+    homes.at("Olga")
+    assert export["code"] in homes.run(capsys, "export", "club", "--withdraw") and not pending_requests()
+    copy_kept_files(homes)
+    homes.at("Ada")
+    assert [page.call("/api/approve", {"code": one})[0] for one in (export["code"], code)] == [400, 200]
+    assert page.call("/api/club")[1]["questions"] == []
