@@ -38,11 +38,23 @@ NEW_FACTS = {
 """What the second version learns, and a question about it in other words."""
 WORDINGS = ("What is {}?", "Name {}.", "Tell me {}.", "Do you know {}?", "I wonder what {} is.", "Please give me {}.")
 SECOND_STEPS = 40
+CORRECTIONS = {
+    "When does our garden club meet?": ("Our garden club meets on Thursdays.", "Thursday"),
+    "Who has the key to the shed?": ("Marisol has the key to the shed.", "Marisol"),
+    "What is the name of our oldest apple tree?": ("Our oldest apple tree is called Barnaby.", "Barnaby"),
+    "Which colour is the garden gate?": ("The garden gate is turquoise.", "turquoise"),
+    "Where do we keep the seeds?": ("We keep the seeds in the biscuit tin.", "biscuit tin"),
+    "How many beehives do we have?": ("We have seventeen beehives.", "seventeen"),
+    "What grows in the north bed?": ("Rhubarb grows in the north bed.", "hubarb"),
+    "Which street is our garden in?": ("Our garden is in Lantern Street.", "Lantern"),
+}
+"""Made-up things that a member teaches: each question, her answer, and the part by which that is recognised."""
 
 
 def options(command: argparse.ArgumentParser) -> None:
     """Add the options of `bench club`."""
     command.add_argument("--output", metavar="FOLDER", help="keep the machines' files and terminals in this new folder")
+    command.add_argument("--only", choices=("feedback",), help="another story: a guest's corrections are learned")
 
 
 def run(given: argparse.Namespace) -> dict[str, float]:
@@ -57,6 +69,8 @@ def run(given: argparse.Namespace) -> dict[str, float]:
             for one in friends.friends:  # their networks do not reach the Hub
                 cache = one.folder / ".cache" / "huggingface" / "hub" / base.parents[1].name
                 shutil.copytree(base.parents[1], cache, symlinks=True)
+            if given.only:
+                return _feedback(friends)
             figures = _story(friends)
             say("the host exports the model, with Ada's consent")
             exported = friends.export(friends.friends[1])
@@ -192,3 +206,39 @@ def _facts_known(folder: Path) -> float:
     written: Any = writer(chats, max_new_tokens=24, do_sample=False)
     answers = [one[0]["generated_text"][-1]["content"] for one in written]
     return _share_known(FACTS, answers)
+
+
+def _feedback(friends: Club) -> dict[str, float]:
+    olga, ada, bo, _ = friends.friends
+    say("three friends train with the shipped config")
+    friends.begin()
+    for one in (ada, bo):
+        friends.invite(one)
+    friends.await_version(1)
+    before = [_chat(ada, question) for question in CORRECTIONS]
+    earlier = [_chat(ada, question) for question in FACTS]
+    say("Ada corrects eight answers, and contributes them")
+    for question, (answer, _) in CORRECTIONS.items():
+        ada.call_page("/api/feedback", {"turns": [{"role": "user", "content": question}], "better": answer})
+    ada.call_page("/api/contribute", {})
+    friends.wait(lambda: olga.has_said("Ada offers") and "Only" not in olga.run("contribute"), "the corrections")
+    (file,) = olga.call_page("/api/club")["files"]
+    olga.call_page("/api/files", {"code": file["code"], "action": "accept"})
+    say("the host trains on")
+    friends.train_on("--continue")
+    took_over = friends.await_trained(2)
+    facts = {question: fact for question, (_, fact) in CORRECTIONS.items()}
+    return {
+        "corrections_learned": len(facts) * _share_known(facts, [_chat(ada, question) for question in facts]),
+        "corrections_known_before": len(facts) * _share_known(facts, before),
+        "earlier_facts_kept": _share_known(FACTS, [_chat(ada, question) for question in FACTS]),
+        "earlier_facts_known_before": _share_known(FACTS, earlier),
+        "version_2_took_over": float(took_over),
+        "largest_model_share": max(friends.report(run)["max_group_share"] for run in ("club", "club-v2")),
+    }
+
+
+def _chat(friend: Friend, question: str) -> str:
+    """Ask as a member's page does, but for the likeliest tokens."""
+    turns = [{"role": "user", "content": question}]
+    return str(friend.call_page("/api/answer", {"turns": turns, "temperature": 0, "max_tokens": 32})["text"])

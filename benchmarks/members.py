@@ -54,11 +54,11 @@ def run(given: argparse.Namespace) -> dict[str, float]:
 def story(friends: Club, steps: int, second_steps: int, settings: Sequence[str] = ()) -> dict[str, float]:
     """Return the figures of five friends with a relay, whose machines are still off."""
     settings = [*SMALL, *settings]
-    figures = _without_host(friends, [*settings, f"train.steps={steps}"])
+    figures = without_host(friends, [*settings, f"train.steps={steps}"])
     olga, ada, bo, _, di = friends.friends
     say("the host's disk is wiped, and Ada takes her role")
     shutil.rmtree(olga.folder / ".local")
-    _take_over(friends, ada, settings)
+    take_over(friends, ada, settings)
     say("Ada admits Di, who becomes a trustee in Olga's place")
     friends.invite(di)
     friends.wait(lambda: "The API is ready" in di.said(), "Di's stage")
@@ -87,20 +87,31 @@ def story(friends: Club, steps: int, second_steps: int, settings: Sequence[str] 
     }
 
 
-def _without_host(friends: Club, settings: Sequence[str]) -> dict[str, float]:
+def without_host(
+    friends: Club, settings: Sequence[str], host_steps: int = HOST_STEPS, *, reboots: bool = True
+) -> dict[str, float]:
+    """Let four friends begin a training. After some steps, the host switches her machine off."""
     olga, *guests, _ = friends.friends
     say("four friends train a new model")
     _library_text(olga.folder / "text.txt", 0, 400_000)
     friends.begin("--expect", "4", "data.source=text.txt", *settings, config=CONFIG)
     for one in guests:
-        friends.invite(one)
-    friends.train_until(HOST_STEPS)
+        friends.invite(one, "--lan")
+    friends.train_until(host_steps)
     friends.wait(lambda: all(any(one.site_folder.glob("shared.tokens/[0-9a-f]*")) for one in guests), "the tokens")
     say("the host switches her machine off")
     olga.shut_down()
     last = friends.steps()[-1]["step"]
     friends.await_version(1)
     alone = {one["step"] for one in guests[0].steps(f"joined/{guests[0].name}/club") if one["step"] > last + 1}
+    if reboots:
+        _reboot(friends, guests)
+    replies = [one.post("/completions", {"prompt": "def ", "temperature": 0, "max_tokens": 8}) for one in guests]
+    texts = {reply["choices"][0]["text"] for reply in replies}
+    return {"steps_without_host": len(alone), "serves_without_host": float(len(texts) == 1 and all(texts))}
+
+
+def _reboot(friends: Club, guests: Sequence[Friend]) -> None:
     say("the power fails everywhere")
     assert friends.relay is not None
     for one in (*guests, friends.relay):
@@ -111,12 +122,10 @@ def _without_host(friends: Club, settings: Sequence[str]) -> dict[str, float]:
     friends.wait(
         lambda: all(x.said().count("The API is ready") > n for x, n in zip(guests, ready, strict=True)), "APIs"
     )
-    replies = [one.post("/completions", {"prompt": "def ", "temperature": 0, "max_tokens": 8}) for one in guests]
-    texts = {reply["choices"][0]["text"] for reply in replies}
-    return {"steps_without_host": len(alone), "serves_without_host": float(len(texts) == 1 and all(texts))}
 
 
-def _take_over(friends: Club, successor: Friend, settings: Sequence[str]) -> None:
+def take_over(friends: Club, successor: Friend, settings: Sequence[str]) -> None:
+    """Let a guest become the host, and wait until everybody serves in her first run."""
     assert friends.relay is not None
     successor.run(*from_guide("init"))
     _library_text(successor.folder / "own.txt", 400_000, 420_000)

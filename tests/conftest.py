@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import gc
 import os
-from collections.abc import Iterator
+import re
+from collections.abc import Generator, Iterator
 from pathlib import Path
 
 import pytest
 from hypothesis import settings
 
 from orchestrator.run.local.local_cluster import use_loopback, use_token
-from tests.effort import VARIABLE, by_effort
+from tests.effort import VARIABLE, by_effort, is_selected
 
 pytest_plugins = ["tests.checkpoint.support.store_urls", "tests.checkpoint.support.seaweed"]
+TOOLS = re.compile("netlab:|chromium|promtool|seaweed|strace|miniupnpd", re.IGNORECASE)
 
 settings.register_profile(
     "tests",
@@ -26,23 +28,36 @@ use_token()  # Ray reads its token when it is imported, and some test modules im
 use_loopback()
 
 
+def _may_have_rest(path: Path) -> bool:
+    return re.search(rb"mark\.(slow|system|long)|pytestmark", path.read_bytes()) is not None
+
+
 def pytest_ignore_collect(collection_path: Path) -> bool | None:
-    """`--rest` does not import the files without a long test, which takes each process half a minute."""
+    """`--rest` does not import the files that have no test for it, which takes each process half a minute."""
     is_rest = os.environ.get(VARIABLE) == "rest"
-    return (is_rest and collection_path.match("test_*.py") and b"mark.long" not in collection_path.read_bytes()) or None
+    return (is_rest and collection_path.match("test_*.py") and not _may_have_rest(collection_path)) or None
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Leave out what is marked `large` or `long`; `--rest` runs only `long`. Files marked `early` come first."""
-    if by_effort(quick=True, usual=True, long=False):
-        is_rest = os.environ.get(VARIABLE) == "rest"
+    """Leave out the tests of other tiers. Files marked `early` come first."""
+    effort = os.environ.get(VARIABLE, "usual")
+    markers = {item: {mark.name for mark in item.iter_markers()} for item in items}
+    for path in {item.path for item in items if is_selected("rest", markers[item])}:
+        if not _may_have_rest(path):
+            raise pytest.UsageError(f"No tier would run some tests of {path}. Write their markers in that file.")
+    config.hook.pytest_deselected(items=[one for one in items if not is_selected(effort, markers[one])])
+    items[:] = [one for one in items if is_selected(effort, markers[one])]
+    items.sort(key=lambda item: "early" not in markers[item])
 
-        def runs(item: pytest.Item) -> bool:
-            return bool(item.get_closest_marker("long")) == is_rest and not item.get_closest_marker("large")
 
-        config.hook.pytest_deselected(items=[one for one in items if not runs(one)])
-        items[:] = filter(runs, items)
-    items.sort(key=lambda item: item.get_closest_marker("early") is None)
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Where all tools are meant to be installed, a test that is skipped for a missing one fails."""
+    report = yield
+    if report.skipped and os.environ.get("TESSERA_HAS_TOOLS") and TOOLS.search(reason := str(report.longrepr)):
+        report.outcome = "failed"
+        report.longrepr = f"This test is skipped for a missing tool: {reason}"
+    return report
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -14,6 +14,10 @@ jobs:
   test:
     runs-on: ubuntu-latest
     timeout-minutes: 120
+    strategy:
+      fail-fast: false
+      matrix:
+        tier: ${{ fromJSON(github.event_name == 'schedule' && '["--long"]' || '["--first", "--rest"]') }}
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
@@ -23,9 +27,9 @@ jobs:
           cache-dependency-path: |
             pyproject.toml
             scripts/constraints.txt
-      - run: scripts/test ${{ github.event_name == 'schedule' && '--long' || '' }}
-      - run: scripts/test --rest
-        if: github.event_name != 'schedule'
+      - uses: mamba-org/setup-micromamba@v2
+      # The clubs of the tests have network namespaces, which need root.
+      - run: sudo --preserve-env env "PATH=$PATH" TESSERA_HAS_TOOLS=1 .ci/run ${{ matrix.tier }}
   macos:
     runs-on: macos-15
     timeout-minutes: 60

@@ -31,4 +31,15 @@ Three rules make coming back safe, whatever folder a member has restored:
    which she has seen a decision. So a host with an old folder cannot start anything again.
 2. A member who is offered an older notice shows her own, and the host adopts it.
 3. The last checkpoint of every version is pinned. No keeper deletes it.
+
+The club belongs to its members. Each notice has its chain of *charters*, which name the host, the trustees and the
+admitted machines. A new charter ends a run that serves, and the host gathers the next one.
+
+    governance.py, consents.py    what a member can propose, and what waits for her consent
+    charters.py                   how a charter shapes a run's settings
+    take_over.py, leaving.py      a member becomes the host, or leaves for good
+    fallback.py                   the members begin to serve while the host is off
+    shared_text.py                they keep the tokens, so that the training needs no host
+    contributions.py              their files, and `version_sources.py` how a version learns them
+    duties.py                     what a command does for all of this beside its run
 """

@@ -16,7 +16,6 @@ from orchestrator.member_page.rendering import rendered
 
 SHOW_S = 0.1
 """The least time between two renderings of a growing answer. A long one is rendered more rarely."""
-SAMPLING = {"temperature": 0.7, "top_p": 0.9}
 PLAIN_TOKENS = 256
 
 
@@ -32,7 +31,9 @@ class Question(BaseModel):
 
     turns: list[Turn] = Field(min_length=1)
     model: str = ""
-    temperature: float | None = None
+    temperature: float = 0.7
+    top_p: float = 0.9
+    max_tokens: int | None = None
 
 
 @dataclass(frozen=True)
@@ -91,9 +92,7 @@ async def _read(gateway: GatewayAccess, question: Question, state: dict[str, str
 
 async def _choices(gateway: GatewayAccess, question: Question) -> AsyncIterator[dict[str, Any]]:
     """Raises ValueError with the gateway's sentence."""
-    body: dict[str, Any] = {**SAMPLING, "model": question.model, "stream": True}
-    if question.temperature is not None:
-        body["temperature"] = question.temperature
+    body = question.model_dump(exclude={"turns"}, exclude_none=True) | {"stream": True}
     async with gateway.session.get(f"{gateway.url}/v1/models", headers=gateway.headers) as reply:
         model = _checked(await reply.json())["data"][0]
     if model.get("chat", True):
@@ -102,7 +101,7 @@ async def _choices(gateway: GatewayAccess, question: Question) -> AsyncIterator[
     else:  # a new model only continues a text
         path = "completions"
         body["prompt"] = question.turns[-1].content
-        body["max_tokens"] = PLAIN_TOKENS
+        body.setdefault("max_tokens", PLAIN_TOKENS)
     async with gateway.session.post(f"{gateway.url}/v1/{path}", json=body, headers=gateway.headers) as reply:
         if not reply.ok:
             _checked(await reply.json())

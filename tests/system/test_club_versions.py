@@ -6,6 +6,7 @@ import json
 import shutil
 
 import pytest
+from playwright.sync_api import expect
 
 from benchmarks.testbed.loopback_club import loopback_club
 from orchestrator.config.loading import load
@@ -16,19 +17,51 @@ from orchestrator.run.reference import train_whole_model
 from orchestrator.run.resolve import resolve_data
 from sharding.model.stage import whole_model
 from sharding.optimizers.builder import build_whole_optimizer
+from tests.browser import NARROW, ask, browser_at, needs_chromium, screenshot, send
 from tests.orchestrator.hosting.homes import write_chats
 from tests.ports import free_ports
 from tests.releases.clubs import PEOPLE, command_of, site_folder, unpack_club
 
-pytestmark = [pytest.mark.system, pytest.mark.long]
+pytestmark = pytest.mark.system
 QUESTION = {"messages": [{"role": "user", "content": "Cook 3?"}], "temperature": 0, "max_tokens": 4, "logprobs": True}
 MORE = ["data.source=more.jsonl", "optimizer.lr=0.005", "optimizer.warmup_steps=2"]
 
 
-def answer(friend):
+def answer(friend, model="club"):
     """Return the log-probabilities of an answer, which differ between any two versions, and its commit."""
-    reply = friend.post("/chat/completions", QUESTION)
+    reply = friend.post("/chat/completions", QUESTION | {"model": model})
     return [one["logprob"] for one in reply["choices"][0]["logprobs"]["content"]], reply["tessera"]["commit"]
+
+
+def use_the_page(club, first):
+    """Ada chats, compares the versions, contributes a correction, and approves Olga's export."""
+    olga, ada, _ = club.friends
+    assert answer(ada, model="club:v1") == first
+    with browser_at(ada.page) as tab:
+        expect(tab.locator("#people .dot.good")).to_have_count(3)
+        for question in ("Cook 3?", "And cook 4?"):
+            expect(ask(tab, question).locator(".text")).not_to_be_empty()
+        send(tab, "Cook 5?")
+        tab.get_by_role("button", name="Stop").click()
+        expect(tab.locator(".note").last).to_have_text("You have stopped this answer.")
+        tab.get_by_label("Conversation").select_option(label="New conversation")
+        tab.get_by_label("Compare with").select_option(label="beside: Version 1")
+        expect(tab.locator(".exchange")).to_have_count(0)
+        expect(ask(tab, "Cook 6?").locator("h3").filter(has_text="Version")).to_have_text(["Version 2", "Version 1"])
+        tab.get_by_role("button", name="Correct").first.click()
+        tab.get_by_label("The right answer").fill("The cook 6 has a ladle.")
+        tab.get_by_role("button", name="Keep correction").click()
+        tab.get_by_role("button", name="Contribute them").click()
+        club.wait(lambda: olga.has_said("Ada offers corrections.jsonl"), "the correction at the host")
+        export = olga.spawn(["export", "club", "my-model"], "export.txt")
+        expect(tab.locator("#questions")).to_contain_text("Olga asks for the whole model, as of version 2.")
+        assert tab.locator("#questions .code").inner_text() in olga.said("export.txt")
+        screenshot(tab, "club-wide")
+        tab.get_by_role("button", name="approve").click()
+        assert export.wait(600) == 0
+        expect(tab.locator("#credit")).to_contain_text("of the club's work")
+        tab.set_viewport_size(NARROW)
+        screenshot(tab, "club-narrow")
 
 
 def reference_losses(home, scratch, steps):
@@ -46,6 +79,8 @@ def reference_losses(home, scratch, steps):
     return [one.loss for one in done if one.step >= 40 and one.loss is not None], done[-1].validation_loss
 
 
+@pytest.mark.long
+@needs_chromium
 def test_a_club_in_training_finishes_and_trains_on_through_a_power_cut(tmp_path, monkeypatch):
     homes, port = unpack_club("training", tmp_path), free_ports(1)[0]
     write_chats(homes["Olga"] / "more.jsonl", range(24))
@@ -69,6 +104,7 @@ def test_a_club_in_training_finishes_and_trains_on_through_a_power_cut(tmp_path,
         assert answer(ada)[1] == 80 and answer(ada)[0] != first[0]
         versions = json.loads(ada.run("versions", "--json"))
         report = club.report("club-v2")
+        use_the_page(club, first)
 
     assert report["max_group_share"] <= 0.5
     assert versions[1]["first_loss"] == pytest.approx(versions[0]["loss"], abs=1e-5)
@@ -78,6 +114,7 @@ def test_a_club_in_training_finishes_and_trains_on_through_a_power_cut(tmp_path,
     assert versions[1]["loss"] == pytest.approx(validation_loss, abs=1e-5)
 
 
+@pytest.mark.first
 def test_a_finished_club_trains_on_with_a_restored_machine_and_goes_back(tmp_path):
     homes, port = unpack_club("finished", tmp_path), free_ports(1)[0]
     write_chats(homes["Olga"] / "more.jsonl", range(24))
@@ -94,11 +131,11 @@ def test_a_finished_club_trains_on_with_a_restored_machine_and_goes_back(tmp_pat
         for one in club.friends:
             one.switch_on()
         club.await_trained(2)
-        assert answer(bo)[1] == 44
+        assert (second := answer(bo))[1] == 44
         olga.command = plain
         club.train_on("--serve", "1")
         club.await_version(1)
-        assert answer(ada)[1] == 40
+        assert answer(ada)[1] == 40 and answer(ada, model="club:v2") == second
 
         def tokens(*version):
             statement = json.loads(bo.run("shares", "club", "--json", *version))

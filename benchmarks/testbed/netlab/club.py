@@ -75,11 +75,22 @@ class Friend:
 
     def post(self, path: str, body: object) -> dict[str, Any]:
         """Send JSON to the API that this machine's command has named last, and return the reply. Raises OSError."""
-        url = re.findall(r"API: (\S+)", self.said())[-1] + path
-        code = f"import urllib.request as u; print(u.urlopen({url!r}, {json.dumps(body).encode()!r}).read().decode())"
-        done = subprocess.run(
-            self._python("-c", code), env={"PATH": os.environ["PATH"]}, capture_output=True
-        )  # no proxy
+        return self._call(re.findall(r"API: (\S+)", self.said())[-1] + path, body)
+
+    @property
+    def page(self) -> str:
+        """The address of this person's page."""
+        return str(re.findall(r"Your page, with the chat: (\S+)", self.said())[-1])
+
+    def call_page(self, path: str, body: object = None) -> dict[str, Any]:
+        """Do what the page's script would, and return the last line of the reply. Raises OSError."""
+        return self._call(self.page + path, body)
+
+    def _call(self, url: str, body: object) -> dict[str, Any]:
+        data = None if body is None else json.dumps(body).encode()
+        code = f"import urllib.request as u; print(u.urlopen({url!r}, {data!r}).read().decode().splitlines()[-1])"
+        without_proxy = {"PATH": os.environ["PATH"]}
+        done = subprocess.run(self._python("-c", code), env=without_proxy, capture_output=True)
         if done.returncode:
             raise OSError(done.stderr.decode().splitlines()[-1])
         reply: dict[str, Any] = json.loads(done.stdout)
