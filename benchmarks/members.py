@@ -55,10 +55,15 @@ def story(friends: Club, steps: int, second_steps: int, settings: Sequence[str] 
     """Return the figures of five friends with a relay, whose machines are still off."""
     settings = [*SMALL, *settings]
     figures = without_host(friends, [*settings, f"train.steps={steps}"])
-    olga, ada, bo, _, di = friends.friends
+    olga, ada, *_ = friends.friends
     say("the host's disk is wiped, and Ada takes her role")
     shutil.rmtree(olga.folder / ".local")
     take_over(friends, ada, settings)
+    return figures | _with_newcomer(friends, second_steps)
+
+
+def _with_newcomer(friends: Club, second_steps: int) -> dict[str, float]:
+    _, ada, bo, _, di = friends.friends
     say("Ada admits Di, who becomes a trustee in Olga's place")
     friends.invite(di)
     friends.wait(lambda: "The API is ready" in di.said(), "Di's stage")
@@ -78,7 +83,7 @@ def story(friends: Club, steps: int, second_steps: int, settings: Sequence[str] 
     report = friends.report("club-v2")
     contributors = json.loads(di.run("shares", "club", "--json"))["contributors"]
     own = ada.folder / "own.txt"
-    return figures | {
+    return {
         "successor_trains": float(versions[-1]["answers"] and len(report["steps"]) == second_steps),
         "contributed_loss_ratio": _loss(after, file) / _loss(before, file),
         "other_loss_ratio": _loss(after, own) / _loss(before, own),

@@ -1,4 +1,4 @@
-"""A club outlives its host. It is the story of `scripts/bench members`, with fewer steps and without its second half."""
+"""A club outlives its host. It is the first half of the story of `scripts/bench members`, with fewer steps."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ pytestmark = [
 CLIENT = """
 import openai, sys
 try:
-    reply = openai.OpenAI(base_url=sys.argv[1], api_key=sys.argv[2]).completions.create(model="club", prompt="def ", max_tokens=4)
+    client = openai.OpenAI(base_url=sys.argv[1], api_key=sys.argv[2])
+    reply = client.completions.create(model="club", prompt="def ", max_tokens=4)
     print(reply.usage.completion_tokens)
 except openai.APIStatusError as error:
     print(error.status_code)
