@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 
 from actors.keeping.listing import HANDED_OVER, LEAVING
+from actors.participant.storage.state_dir import NOTICE
 from checkpoint.load import load_first_keys, load_keys, load_manifest
 from checkpoint.sealing import resealing
 from checkpoint.sealing.charter import post_charters, post_consent
@@ -20,7 +21,7 @@ from orchestrator.hosting import take_over
 from orchestrator.hosting.governance import Governance
 from orchestrator.hosting.leaving import is_sealed_for, what_is_left
 from orchestrator.hosting.membership import Membership
-from orchestrator.hosting.notice import Notice
+from orchestrator.hosting.notice import Ending, Fallback, Notice
 from orchestrator.hosting.settings import DEFAULTS
 from orchestrator.hosting.training import Training
 from orchestrator.hosting.version_results import checkpoint_of
@@ -204,3 +205,24 @@ def test_the_host_and_the_last_two_trustees_cannot_be_removed(finished, capsys):
     assert "no trustee and no member called Eve" in finished.run(capsys, "trustee", "remove", "Eve", code=2)
     approve(finished, capsys, "Ada", finished.run(capsys, "trustee", "remove", "Bo"))
     assert "needs two trustees" in finished.run(capsys, "trustee", "remove", "Ada", code=2)
+
+
+def test_the_members_derive_the_same_notice_to_serve_without_the_host_and_nothing_else(finished):
+    _, (training, _) = finished.gather("train.steps=8", continues=True)
+    authority = Training.find("club").owner().ca_pem
+    signed = (Membership.find("club").folder / NOTICE).read_bytes()
+    assert training.fallback is None  # only Olga has her stage
+    ending = Ending(f"t{training.first_timeline:04}-c0000000048", "ab", training.first_timeline + 1, "Ada Bo")
+    with pytest.raises(ValueError, match="allowed no serving"):
+        Notice.parse(ending.added_to(signed), authority)
+
+    fallback = Fallback({**training.settings, "serve.only": True}, {"Ada Bo": "signature"})
+    signed = replace(training, fallback=fallback).signed(Training.find("club").owner())
+    served = Notice.parse(ending.added_to(signed), authority)
+    assert (served.answering, served.settings["checkpoint.resume_commit"]) == (2, 48) and served.serves
+    assert served.continues(training, has_decided=True) and {one.name for one in served.founders} == {"Ada", "Bo"}
+    held_back = Notice.parse(replace(ending, is_worse=True).added_to(signed), authority)
+    assert (held_back.answering, held_back.settings["checkpoint.resume_commit"]) == (1, 40)
+    for wrong in ({"founders": "Ada"}, {"checkpoint": "t0000-c0000000040"}, {"first_timeline": 9999}):
+        with pytest.raises(ValueError, match=r"no notice|allowed no|cannot follow"):
+            Notice.parse(replace(ending, **wrong).added_to(signed), authority)

@@ -257,3 +257,12 @@ def test_damage_while_serving_starts_the_club_again_and_ctrl_c_does_not():
     assert running_host(begun(SERVES_1)).handle(0, failed) == [life.MarkDamaged("c1"), life.End(restarts=True)]
     interrupted = life.RunEnded("finished", is_interrupted=True)
     assert running_host(begun(TRAINS_1)).handle(0, interrupted)[-1] == life.End(restarts=False)
+
+
+@pytest.mark.parametrize(("loss", "answering"), [(1.0, 2), (2.04, 2), (None, 2), (2.06, 1)])
+def test_a_worse_version_does_not_take_over_until_the_host_says_so(loss, answering):
+    first = replace(done(Version(1, run="a")), loss=2.0)
+    second = Version(2, parent=1, run="b")
+    standing = ended(notice(3, first, second, answering=1), replace(done(second), first_loss=2.0, loss=loss))
+    assert next_goal(standing, Wish(is_restarted=True)).answering == answering
+    assert next_goal(standing, Wish(serves=2)).answering == 2

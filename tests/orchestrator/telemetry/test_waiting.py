@@ -17,7 +17,7 @@ from actors.run_events.participant import ProcessRestarted
 from actors.run_events.planning import RolledBack
 from orchestrator.telemetry.incidents.arrivals import awaited
 from orchestrator.telemetry.incidents.log import IncidentLog
-from orchestrator.telemetry.incidents.waiting import waiting_for
+from orchestrator.telemetry.incidents.waiting import only_way, waiting_for
 from orchestrator.telemetry.page.html import render_page
 from orchestrator.telemetry.report.report import Report
 from orchestrator.telemetry.telemetry import Telemetry
@@ -137,3 +137,23 @@ def test_members_of_a_finished_run_have_not_left_it():
     gone = tuple(replace(one, state="left") for one in status.participants)
     telemetry.status(replace(status, participants=gone, votes=status.votes[:2]))
     assert [one["state"] for one in report.to_dict()["participants"]] == ["active", "active", "left"]
+
+
+def behind_routers(status, *reachable, **changes):
+    members = [replace(one, address=f"{one.name}:7470" * (one.name in reachable)) for one in status.participants]
+    return replace(status, participants=tuple(members), **changes)
+
+
+def test_members_hear_when_one_machine_connects_them_and_when_none_does():
+    assert only_way(behind_routers(club(3, 3), "ada")).startswith("only ada can be reached from outside")
+    assert not only_way(behind_routers(club(3, 3), "ada", relays=("relay:7470",)))
+    assert not only_way(behind_routers(club(3, 3), "ada", "ben"))
+    assert "they may be on" in waiting_for(behind_routers(club(3, 3, "ben")))
+    assert waiting_for(behind_routers(club(3, 3, "ben"), relays=("relay:7470",))) == "waiting for ben (stage 1)"
+
+
+def test_a_members_status_has_the_fewest_people_and_no_word_of_the_protocol():
+    console = watched()[3]
+    console.print(render_status(club(3, 3, fewest_people=3, view="ab"), is_plain=True))
+    shown = console.file.getvalue()
+    assert "together have held every layer: 3" in shown and "incarnation" not in shown
