@@ -90,6 +90,8 @@ class Applicant:
     stage: int
     """The one that the run would give it."""
     spans: Spans
+    number: int = 0
+    """Of a machine's requests, only the one with the highest counts."""
 
     def post(self, store: Store, training: str) -> None:
         """Put it into the store. Raises StoreError."""
@@ -107,12 +109,12 @@ _APPLICANT = TypeAdapter(Applicant)
 
 
 def stored_applicants(store: Store, training: str) -> list[Applicant]:
-    """Return all that have ever asked. Raises StoreError."""
+    """Return the requests of all that have ever asked, the newest last. Raises StoreError."""
     found = []
     for data in mailbox.contents(store, mailbox.run_folder(training), APPLICANT):
         with contextlib.suppress(ValueError):  # any member may have put it there
             found.append(Applicant.parse(data))
-    return found
+    return sorted(found, key=lambda one: (one.number, one.stage))
 
 
 class Admissions:

@@ -14,13 +14,15 @@ from actors.steps.consensus.membership_messages import StageRequest
 from actors.steps.core import events
 from actors.steps.core.stage_assignment import stage_for, strengths
 from actors.steps.core.step_state import StepContext
-from checkpoint.admissions import Admissions, Applicant, spans_of
+from checkpoint.admissions import Admissions, Applicant, spans_of, stored_applicants
 from checkpoint.format.errors import StoreError
 from checkpoint.sealing.charter import machine_code
 from checkpoint.storage.store import Store
 
 LOOK_S, BUCKET_LOOK_S = 2.0, 20.0
 """The time between two looks into the store. Each request to a bucket costs money."""
+CHANGE_S = 120.0
+"""Another stage has to be the best for this long before it is asked for, since a trustee may be on the phone."""
 
 
 @dataclass(eq=False, repr=False)
@@ -36,6 +38,8 @@ class AdmissionDriver:
     report: Callable[[RunEvent], None]
     _asked: int = -1
     """The stage that this machine has asked for last."""
+    _asked_at: float = 0.0
+    """When it has last wanted that one."""
 
     async def run(self) -> None:
         """Look until the participant closes."""
@@ -51,12 +55,19 @@ class AdmissionDriver:
     async def _apply(self, store: Store) -> None:
         me = self.context.me
         stage = self._wanted_stage()
+        now = asyncio.get_running_loop().time()
         if stage is None or stage == self._asked:
+            self._asked_at = now
             return
+        if self._asked >= 0 and now < self._asked_at + CHANGE_S:
+            return
+        stored = await asyncio.to_thread(stored_applicants, store, self.spec.checkpoint.training)
+        number = 1 + max((one.number for one in stored if one.key == me.peer_id), default=0)
         spans = spans_of(self.context.setup.layers.layers([stage]))
-        applicant = Applicant(me.name, me.peer_id, self.credential.hex(), stage, spans)
+        applicant = Applicant(me.name, me.peer_id, self.credential.hex(), stage, spans, number)
         await asyncio.to_thread(applicant.post, store, self.spec.checkpoint.training)
         self._asked = stage
+        self._asked_at = now
         self.report(AdmissionAwaited(me.name, stage, machine_code(me.peer_id)))
 
     def _wanted_stage(self) -> int | None:
@@ -65,7 +76,7 @@ class AdmissionDriver:
         me = context.me
         if me.stage >= 0:
             return None if context.setup.admits(me.peer_id, me.stage) else me.stage
-        if self.admissions.layers(me.peer_id) or not context.view.members:
+        if self.admissions.layers(me.peer_id) or not context.proofs.newest.votes:
             return None
         wanted = StageRequest(0, me.generation, me.name, context.setup.wished_stage, context.process.memory, "", False)
         unlimited = replace(context, setup=replace(context.setup, admits=lambda peer, stage: True))

@@ -43,8 +43,8 @@ def _questions(options: argparse.Namespace, code: str) -> list[Question]:
         return [Governance(club_named(options.club)).in_advance(options.name, code, options.stage)]
     clubs = [one for one in Membership.all(options.club) if one.notice.charters]
     found = [question for club in clubs for question in Governance(club).questions() if code in ("", question.code)]
-    if code and len(found) > 1:  # a newcomer has asked for several stages in turn, and needs only one
-        raise ConfigError(f"{code} has asked for several stages. Choose one with --name and --stage.")
+    if code and len(found) > 1:
+        raise ConfigError(f"Several requests have the code {code}. Choose one with --club, or with --name and --stage.")
     return found
 
 

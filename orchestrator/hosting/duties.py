@@ -93,8 +93,8 @@ class Duties:
             self._say(printable(f"The trustees have agreed. {' '.join(lines)}"))
         self._charters = rules.charters
         for question in rules.questions():
-            if question.code not in self._asked:
-                self._asked.add(question.code)
+            if (asked := question.code + question.lines[0]) not in self._asked:
+                self._asked.add(asked)
                 self._say(
                     printable(f"{question.lines[0]} `tessera trustee approve` shows it, and asks for your consent.")
                 )

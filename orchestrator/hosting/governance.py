@@ -120,7 +120,8 @@ class Governance:
             return
         crypto = RunCrypto(Identity.load_or_create(self._club.folder / self._name), self._run_id)
         removed = {one.key for charter in self.charters for one in charter.seats if self.charter.seat(one.key) is None}
-        for applicant in stored_applicants(self._store, self._run_id):
+        newest = {(one.key, one.credential): one for one in stored_applicants(self._store, self._run_id)}
+        for applicant in newest.values():
             with contextlib.suppress(ValueError):  # any member may have put it there
                 credential = bytes.fromhex(applicant.credential)
                 code = machine_code(applicant.key)
