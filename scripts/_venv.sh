@@ -7,7 +7,7 @@ ensure_venv() { # ensure_venv EXTRA
     local python="${PYTHON:-python3}" stamp wanted build
     if [ ! -x .venv/bin/python ]; then
         if "$python" -c 'import sys; sys.exit(not (3, 11) <= sys.version_info < (3, 15))'; then
-            "$python" -m venv .venv
+            _make_venv "$python"
         elif [ -n "${PYTHON:-}" ] || ! hash uv 2>/dev/null || ! uv venv --quiet --seed .venv; then # it reads pyproject.toml
             echo "Tessera needs Python 3.11 to 3.14 (this is $("$python" --version 2>&1)). Set PYTHON to one," \
                 "or leave it unset and install uv, which fetches one." >&2
@@ -16,6 +16,7 @@ ensure_venv() { # ensure_venv EXTRA
     fi
     wanted="$(cat pyproject.toml scripts/constraints.txt | cksum) $1"
     stamp=".venv/tessera-installed"
+    grep -qxF "$wanted" "$stamp" 2>/dev/null || _ensure_pip
     build="$(torch_build)"
     if [ -n "$build" ] && ! grep -qxF "torch $build" "$stamp" 2>/dev/null && _install_torch "$build"; then
         echo "torch $build" >>"$stamp"
@@ -28,6 +29,24 @@ ensure_venv() { # ensure_venv EXTRA
         (DS_ACCELERATOR=cpu .venv/bin/python -c 'import ray, torch, deepspeed, torch.distributed.checkpoint' >/dev/null 2>&1 &)
     fi
     export PATH="$PWD/.venv/bin:$PATH"
+}
+
+_make_venv() { # _make_venv PYTHON; without Debian's python3-venv, `venv` fails after it has made bin/python
+    local is_new=true
+    [ ! -e .venv ] || is_new=false
+    "$1" -m venv .venv && return
+    if $is_new; then rm -rf .venv; fi
+    hash uv 2>/dev/null && uv venv --quiet --seed --allow-existing --python "$1" .venv && return
+    echo "$1 cannot make an environment. Install its module venv (on Debian: apt install python3-venv), or uv." >&2
+    exit 1
+}
+
+_ensure_pip() { # an environment lacks it if its creation has failed halfway, or if uv has made it
+    .venv/bin/python -m pip --version >/dev/null 2>&1 && return
+    .venv/bin/python -m ensurepip >/dev/null 2>&1 && return
+    hash uv 2>/dev/null && uv pip install --quiet --python .venv pip && return
+    echo ".venv has no pip. Install Python's module venv (on Debian: apt install python3-venv), or uv." >&2
+    exit 1
 }
 
 torch_build() { # prints the build of torch that fits the driver and all cards; nothing without a card

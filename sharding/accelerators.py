@@ -62,6 +62,9 @@ class Accelerator:
         """Return the bytes of this process's tensors on a GPU, and those that its allocator has reserved there."""
         return 0, 0
 
+    def limit_to_free_memory(self) -> None:
+        """Let this process's allocations fail beyond what is free on a GPU now."""
+
     def peak_memory(self) -> int:
         """Return the most bytes that this process had on the device at any time."""
         return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
@@ -108,6 +111,11 @@ class _Nvidia(Accelerator):
 
     def own_memory(self) -> tuple[int, int]:
         return torch.cuda.memory_allocated(), torch.cuda.memory_reserved()
+
+    def limit_to_free_memory(self) -> None:
+        free, total = self.memory()
+        _, reserved = self.own_memory()
+        torch.cuda.set_per_process_memory_fraction(min(1.0, (free + reserved) / total))
 
     def peak_memory(self) -> int:
         return torch.cuda.max_memory_allocated()

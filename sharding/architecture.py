@@ -223,6 +223,11 @@ class Architecture:
         """Whether it is a mixture of experts."""
         return any(one.role is Role.ROUTER for kind in self.kinds for one in kind.tensors)
 
+    @property
+    def shares_passes(self) -> bool:
+        """Whether one pass can continue sequences of different lengths, which are padded and get their positions."""
+        return self.can_pack and self.can_roll_back and self.takes_pieces
+
     @cached_property
     def tables(self) -> tuple[TensorSpec, TensorSpec]:
         """The weights of the embedding and of the head."""

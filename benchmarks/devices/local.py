@@ -163,6 +163,20 @@ def repair_bytes_per_parameter() -> float:
     return 4 * unequal_elements_share()
 
 
+def generic_ops_8_requests_ratio() -> float:
+    """Operations of a pass for eight requests to Gemma over those for one."""
+    from benchmarks.devices import host_work  # imports transformers
+
+    return host_work.generic_ops_8_requests_ratio()
+
+
+def expert_host_ms_ratio() -> float:
+    """The host's time for a layer with 128 experts in groups, over that with one product for each."""
+    from benchmarks.devices import host_work
+
+    return host_work.expert_host_ms_ratio()
+
+
 FIGURES: dict[str, Callable[[], float]] = {
     figure.__name__: figure
     for figure in (
@@ -186,6 +200,8 @@ FIGURES: dict[str, Callable[[], float]] = {
         loop_late_share,
         unequal_elements_share,
         repair_bytes_per_parameter,
+        generic_ops_8_requests_ratio,
+        expert_host_ms_ratio,
     )
 }
 

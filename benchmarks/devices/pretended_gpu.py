@@ -1,8 +1,9 @@
 """A pretended GPU, on which the CUDA path of torch and DeepSpeed runs without a card.
 
 Values stay in the machine's memory, and some storages are said to be on `cuda:0`. As on a card, mixed operands,
-`.numpy()` of such a tensor and a host tensor in a call of NCCL are errors, and memory runs out. Copies and waits are
-counted. It cannot show kernels, races between streams, NCCL itself or speed. `change_card` makes it one of AMD's cards,
+`.numpy()` of such a tensor and a host tensor in a call of NCCL are errors, and memory runs out. So is an attention
+mask that has lost its alignment. Copies, waits and the bytes that kernels move are counted.
+It cannot show kernels, races between streams, NCCL itself or speed. `change_card` makes it one of AMD's cards,
 or Apple's GPU, which refuses float64, streams and pinned memory, and flushes subnormal results to zero.
 
     gpu = pretend()  # in a process of its own, before DeepSpeed is imported
@@ -22,6 +23,7 @@ import threading
 import weakref
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from types import FrameType, SimpleNamespace
@@ -54,6 +56,8 @@ class Card:
     backend: Literal["cuda", "rocm", "mps"] = "cuda"
     flops: float = 1e12
     """What a measurement of its speed gives. That of the processor would make equal cards unequal by chance."""
+    has_backward_thread: bool = False
+    """Whether backward passes run in a thread of their own, as with CUDA. Without one, tracebacks are shorter."""
 
     @property
     def device(self) -> torch.device:
@@ -92,6 +96,14 @@ class Counts:
     """By the line of the project that caused them."""
     bytes_at: Counter[str] = field(default_factory=Counter)
     """The same of copied bytes."""
+    moved_bytes: int = 0
+    """Of the operands and results of all operators but indexing and allocations: roughly, the memory's traffic."""
+    outer_products: int = 0
+    """Calls of `bmm` that torch would send to Triton, which needs a compiler."""
+    pinned_bytes: int = 0
+    """Of the blocks that torch has pinned, each rounded up to a power of two."""
+    calls: Counter[str] = field(default_factory=Counter)
+    """Of each operator."""
 
     @property
     def copied_bytes(self) -> int:
@@ -110,6 +122,7 @@ class PretendedGpu:
         self.gloo_groups: set[str] = set()
         """Names of further groups that were asked to be gloo."""
         self._counting: list[Counts] = []
+        self._fraction = 1.0
         self._registered: dict[int, int] = {}
 
     @contextmanager
@@ -151,7 +164,7 @@ class PretendedGpu:
         if hasattr(storage, "on_device") or storage.device.type == "meta":
             return
         size = storage.nbytes()
-        if self.used_bytes + size > self.card.memory_bytes:
+        if self.used_bytes + size > self._fraction * self.card.memory_bytes:
             raise torch.OutOfMemoryError(f"CUDA out of memory. Tried to allocate {size} bytes.")
         storage.on_device = True
         weakref.finalize(storage, self._use, -size).atexit = False
@@ -190,10 +203,25 @@ class PretendedGpu:
         if not (non_blocking and (pinned or to_device)):
             self.wait()
 
-    def launch(self, name: str, operands: list[Tensor]) -> None:
-        """Count an operator."""
+    def pin(self, tensor: Tensor) -> None:
+        """Say from now on that a tensor is in pinned memory."""
+        _storage(tensor).pinned = True
+        for counts in self._counting:
+            counts.pinned_bytes += 1 << max(0, _storage(tensor).nbytes() - 1).bit_length()
+
+    def limit(self, fraction: float, device: object = None) -> None:
+        """Stand in for `set_per_process_memory_fraction`."""
+        self._fraction = fraction
+
+    def launch(self, name: str, operands: list[Tensor], results: Iterable[Tensor] = ()) -> None:
+        """Count an operator. `results` are those that it writes in addition to reading its operands."""
+        is_whole = name not in INDEXING and "empty" not in name
+        moved = sum(one.nbytes for one in (*operands, *results)) if is_whole and self._counting else 0
         for counts in self._counting:
             counts.operations += 1
+            counts.calls[name] += 1
+            counts.moved_bytes += moved
+            counts.outer_products += name == "bmm" and operands[0].shape[-1] == 1
             if name in PRODUCTS:
                 a, b = operands[-2:]
                 counts.product_flops[a.dtype] += 2 * a.numel() * b.shape[-1]
@@ -287,7 +315,7 @@ class _Operators(TorchDispatchMode):
             if name == "sqrt" and args[0].dtype is torch.float32:  # CUDA rounds it correctly, and MKL does not
                 result.copy_(args[0].double().sqrt())
             if not func.is_view:
-                gpu.launch(name, operands)
+                gpu.launch(name, operands, () if "out" in kwargs else _tensors((result,)))
             for tensor in _tensors((result,)):
                 gpu.allocate(tensor)
         return result
@@ -323,6 +351,19 @@ def _is_number(value: Any, gpu: PretendedGpu) -> bool:
     return (not isinstance(value, Tensor) or not (value.dim() or gpu.holds(value))) and float(value) != 0
 
 
+class _KeepsMask(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, query: Tensor, bias: Tensor) -> Tensor:
+        ctx.save_for_backward(bias)
+        return query.view_as(query)
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor, None]:
+        if any(stride % 4 for stride in ctx.saved_tensors[0].stride()[:-1]):
+            raise RuntimeError("attn_bias is not correctly aligned")
+        return gradients[0], None
+
+
 class _Calls(TorchFunctionMode):
     """Answers questions about a tensor's device, and carries out the calls that name one."""
 
@@ -356,6 +397,8 @@ class _Calls(TorchFunctionMode):
             case "scaled_dot_product_attention" if gpu.holds(args[0]):
                 mask = args[3] if args[3:] else kwargs.get("attn_mask")
                 gpu.attend(args[0], masked=mask is not None, grouped=kwargs.get("enable_gqa", False))
+                if mask is not None and args[0].requires_grad and gpu.card.backend == "cuda":
+                    args = (self._with_mask(args[0], mask), *args[1:])
         pins, device = kwargs.pop("pin_memory", False), kwargs.get("device")
         if device is None:
             on_device = any(map(gpu.holds, _tensors((*args, *kwargs.values()))))
@@ -369,11 +412,20 @@ class _Calls(TorchFunctionMode):
             gpu.copy(result.nbytes, to_device=True)
         return self._pinned(result) if pins else result
 
+    def _with_mask(self, query: Tensor, mask: Tensor) -> Tensor:
+        """Keep a mask for the backward pass as CUDA does: with rows padded to eights, and broadcast to all heads."""
+        *rows, keys = mask.shape
+        with self._target.set(True, is_named=True):
+            padded = torch.empty(*rows, -(-keys // 8) * 8, dtype=query.dtype)
+        bias = padded[..., :keys].expand(*query.shape[:-1], keys)
+        kept: Tensor = _KeepsMask.apply(query, bias)  # type: ignore[no-untyped-call]
+        return kept
+
     def _pinned(self, tensor: Tensor) -> Tensor:
         self._gpu.refuse_on_apple("pinned memory")
         if self._gpu.holds(tensor):
             raise RuntimeError("only dense CPU tensors can be pinned")
-        _storage(tensor).pinned = True
+        self._gpu.pin(tensor)
         return tensor
 
     def _to(self, tensor: Tensor, *args: Any, copy: bool = False, **kwargs: Any) -> Tensor:
@@ -407,7 +459,7 @@ def pretend(card: Card = Card()) -> PretendedGpu:
     _replace_cuda(gpu)
     _replace_nccl(gpu)
     _replace_speed(gpu)
-    _watch_all_code(lambda: _Operators(gpu, target), lambda: _Calls(gpu, target))
+    _watch_all_code(gpu, lambda: _Operators(gpu, target), lambda: _Calls(gpu, target))
     return gpu
 
 
@@ -481,7 +533,9 @@ def _replace_cuda(gpu: PretendedGpu) -> None:
     for name, answer in answers.items():
         setattr(torch.cuda, name, lambda *args, _answer=answer, **kwargs: _answer())
     streams = ("Stream", "Event", "stream", "current_stream", "default_stream")
-    vars(torch.cuda).update(dict.fromkeys(streams, Finished), set_device=select)
+    vars(torch.cuda).update(
+        dict.fromkeys(streams, Finished), set_device=select, set_per_process_memory_fraction=gpu.limit
+    )
     vars(torch.backends.cuda)["can_use_flash_attention"] = has_flash
     vars(torch._C).setdefault("_cuda_getCurrentRawStream", lambda device: 0)  # bitsandbytes looks it up on import
     vars(torch.cuda.nvtx).update(dict.fromkeys(("range_push", "range_pop"), lambda *args: 0))
@@ -520,7 +574,7 @@ def _replace_nccl(gpu: PretendedGpu) -> None:
     )
 
 
-def _watch_all_code(operators: Callable[[], _Operators], calls: Callable[[], _Calls]) -> None:
+def _watch_all_code(gpu: PretendedGpu, operators: Callable[[], _Operators], calls: Callable[[], _Calls]) -> None:
     """Enter the modes here and in new threads. torch leaves `calls` for a backward pass and for saving tensors."""
 
     def watched(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -540,6 +594,14 @@ def _watch_all_code(operators: Callable[[], _Operators], calls: Callable[[], _Ca
 
     hooks.__init__ = lambda self, pack, unpack: make_hooks(self, watched(pack), watched(unpack))
     threads._bootstrap_inner = run_watched
-    vars(torch.autograd)["_engine_run_backward"] = watched(vars(torch.autograd)["_engine_run_backward"])
+    run_backward = watched(vars(torch.autograd)["_engine_run_backward"])
+
+    def backward(*args: Any, **kwargs: Any) -> Any:
+        if not gpu.card.has_backward_thread:
+            return run_backward(*args, **kwargs)
+        with ThreadPoolExecutor(1) as thread:
+            return thread.submit(run_backward, *args, **kwargs).result()
+
+    vars(torch.autograd)["_engine_run_backward"] = backward
     operators().__enter__()  # type: ignore[no-untyped-call]
     calls().__enter__()  # type: ignore[no-untyped-call]

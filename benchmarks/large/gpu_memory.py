@@ -58,6 +58,9 @@ class Memory:
     """So many stay for the microbatches that wait for their gradients."""
     peak: int
     estimate: int
+    pinned: int = 0
+    """In the machine's memory, for the activations that wait there."""
+    pinned_estimate: int = 0
 
 
 def saved_model(folder: Path, **sizes: int) -> ModelConfig:
@@ -79,16 +82,19 @@ def memory_of(gpu: PretendedGpu, model: ModelConfig, case: Case) -> Memory:
         building = counts.peak_bytes
         engine.apply(engine.export_gradient(), 1.0, 0)  # the optimizer has its state from now on
         idle = gpu.used_bytes
+        pinned = counts.pinned_bytes
         for index in range(0 if stage.head else case.in_flight):
             engine.forward((1, index), ids if stage.embedding else x, keep=True)
         waiting = gpu.used_bytes - idle
         if stage.head:
             engine.loss((1, 0), x, ids, 1.0)
-        else:
+        pinned = counts.pinned_bytes - pinned
+        if not stage.head:
             engine.backward((1, 0), x)
     work = Microbatches(1, case.tokens, case.in_flight)
-    estimate = estimate_memory(model, stage, engine.spec.optimizer, case.local, work, on_gpu=True).gpu
-    return Memory(building - before, waiting, counts.peak_bytes - before, estimate.total - GPU_CONTEXT)
+    estimate = estimate_memory(model, stage, engine.spec.optimizer, case.local, work, on_gpu=True)
+    on_card = estimate.gpu.total - GPU_CONTEXT
+    return Memory(building - before, waiting, counts.peak_bytes - before, on_card, pinned, estimate.machine.activations)
 
 
 def _ratios(folder: Path) -> dict[str, float]:

@@ -30,6 +30,10 @@ class LocalHub(ThreadingHTTPServer):
         """Says whether a request for a file is refused with the status 429."""
         self.change: Callable[[bytes], bytes] = lambda body: body
         """Returns what is sent in the place of a body."""
+        self.download_server: LocalHub | None = None
+        """GET requests are redirected to it."""
+        self.is_forbidden: Callable[[str], bool] = lambda name: False
+        """Says whether a request for a file is refused with the status 403."""
 
 
 @contextlib.contextmanager
@@ -65,6 +69,10 @@ class _Handler(BaseHTTPRequestHandler):
         error = error or ("" if name in hub.files else "EntryNotFound")
         if hub.is_limited(name):
             status, headers, body = 429, {"Retry-After": "7"}, b""
+        elif hub.is_forbidden(name):
+            status, headers, body = 403, {}, b""
+        elif hub.download_server is not None and self.command == "GET" and not error:
+            status, headers, body = 302, {"Location": hub.download_server.url + self.path}, b""
         elif error:
             status, headers, body = 401 if model == "gated" else 404, {"X-Error-Code": error}, b""
         else:

@@ -7,11 +7,22 @@ import shlex
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from sharding.packages import TORCH
+
 PYTHONS = ">=3.11,<3.14"
 """uv takes one that the machine has, or downloads one. These have wheels of all packages, including that for UPnP."""
 GET_UV = (
     'export PATH="$HOME/.local/bin:$PATH"; command -v uv >/dev/null || curl -LsSf https://astral.sh/uv/install.sh | sh'
 )
+CHOOSE_BUILD = (
+    'torch_build=$(PATH="$PATH:/usr/lib/wsl/lib" nvidia-smi --query-gpu=driver_version,compute_cap '
+    "--format=csv,noheader 2>/dev/null | awk -F, '"
+    "$2+0>0{d=$1+0;c=$2+0;if(o==0||c<o)o=c;if(c>n)n=c}"
+    'END{if(d>=580&&o>=7.5)print "cu130";else if(d>=525&&o>=5&&n<10)print "cu126";'
+    """else if(d>=570&&o>=7.5)print "cu128"}' 2>/dev/null)"""
+)
+"""The rule of `fitting_build`, from the driver and the oldest and newest card. uv's `auto` asks only for the driver,
+and so gives a GTX 10 a torch without kernels for it."""
 
 
 def install_command(source: str) -> str:
@@ -23,9 +34,10 @@ def install_command(source: str) -> str:
     Raises ValueError.
     """
     requirement = shlex.quote(f"tessera-train @ {_url(source)}")
-    install = f"uv tool install --python '{PYTHONS}' {requirement}"
+    install = f"uv tool install --python '{PYTHONS}' {requirement} --with '{TORCH}'"
+    backend = '--torch-backend "${UV_TORCH_BACKEND:-${torch_build:-auto}}"'
     # The second attempt is for an older uv, and for a network that reaches only a mirror of PyPI.
-    return f"{GET_UV}; {install} --torch-backend auto || {install}"
+    return f"{GET_UV}; {CHOOSE_BUILD}; {install} {backend} || {install}"
 
 
 def _url(source: str) -> str:

@@ -11,9 +11,10 @@ import torch
 import torch.distributed as dist
 
 from sharding.accelerators import AMD, APPLE, accelerator, has_cards
-from sharding.devices import Device, DeviceMemoryError, PassMemoryError, UnusableGpuError
+from sharding.devices import Device, DeviceMemoryError, PassMemoryError, UnusableGpuError, is_wsl
 from sharding.local_config import LocalConfig
 from sharding.measurement.nvidia import find_driver, fitting_build
+from sharding.packages import torch_command
 
 GIB = 1 << 30
 OUT_OF_MEMORY = ("out of memory", "ALLOC_FAILED", "can't allocate memory")
@@ -71,7 +72,7 @@ def _unusable(cause: str, device: str) -> UnusableGpuError:
     elif build == f"cu{torch.version.cuda}".replace(".", ""):
         remedy = "Build and driver fit; check `nvidia-smi` and CUDA_VISIBLE_DEVICES"
     else:
-        remedy = f"Run `pip install --force-reinstall torch --index-url https://download.pytorch.org/whl/{build}`"
+        remedy = f"Run `{torch_command(build)}`"
     return UnusableGpuError(problem, f"{remedy}, {instead}")
 
 
@@ -83,6 +84,8 @@ def prepare_device(device: str, local: LocalConfig, model_type: Literal["fp32", 
     if device == "cpu":
         return Device("CPU", local.compute_type(model_type, has_bf16=False))
     check_gpu(device=device)
+    if is_wsl():  # there a full card raises no error, and Windows moves its memory into the machine's
+        accelerator(device).limit_to_free_memory()
     gpu = accelerator(device).properties()
     has_bf16 = gpu.has_bf16
     if local.dtype == "auto" and local.world_size > 1:

@@ -7,7 +7,7 @@ twenty times as much, so they move only when the GPU is nearly full.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -52,6 +52,10 @@ class HostStash:
         for kept, one in zip(values, tensors, strict=False):
             one.data = kept.to(one.device, non_blocking=accelerator(one.device).has_streams)
 
+    def during_loss(self) -> AbstractContextManager[None]:
+        """Move the inputs of the last stage's blocks. Its backward pass follows at once, so nothing else has to."""
+        return self.during_forward() if self._always and torch.is_grad_enabled() else nullcontext()
+
     @contextmanager
     def during_forward(self) -> Iterator[None]:
         """Move what the forward pass inside this context keeps, unless it may stay on the device."""
@@ -62,6 +66,8 @@ class HostStash:
 
         def pack(tensor: Tensor) -> Any:
             if isinstance(tensor, nn.Parameter) or tensor.untyped_storage().data_ptr() in parameters:
+                return tensor
+            if 0 in tensor.stride():  # a copy of a broadcast mask would lose the alignment that CUDA's attention needs
                 return tensor
             return tensor.device, _to_host(tensor.detach()) if self._always else tensor.cpu()
 

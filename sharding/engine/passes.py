@@ -110,9 +110,10 @@ class StagePasses:
 
     def loss(self, given: StageInput, labels_BT: Array) -> Tensor:
         """Return the mean loss over this rank's tokens, or over its pairs, on the last stage."""
-        if self._preference is None or given.id is None:
-            return self._call(given, labels_BT)
-        return self._call(given, labels_BT, partial(self._preference, given.id, self.first_row))
+        with self._stash.during_loss():
+            if self._preference is None or given.id is None:
+                return self._call(given, labels_BT)
+            return self._call(given, labels_BT, partial(self._preference, given.id, self.first_row))
 
     def scores(self, given: StageInput, labels_BT: Array) -> Tensor:
         """Return the sum of the log-probabilities of each sequence's counted tokens, on the last stage."""

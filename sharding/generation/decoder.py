@@ -17,7 +17,7 @@ from sharding.codecs.shared_memory import on_device
 from sharding.config import ModelConfig
 from sharding.dtypes import DTYPES
 from sharding.generation.batch import Batch, Computed, NewSequence, input_width
-from sharding.generation.generic_layers import ModuleLayers
+from sharding.generation.generic_layers import BatchedModuleLayers, ModuleLayers
 from sharding.generation.last_stage import LastStage
 from sharding.generation.layers import CachedLayers, Span
 from sharding.generation.own_layers import OwnLayers
@@ -88,9 +88,11 @@ class StageDecoder:
     ) -> None:
         self._model, self._device, self._width = model, device, input_width(model, stage, kept)
         self._dtype = getattr(torch, DTYPES[compute_type].torch_name)
-        self._layers: CachedLayers = (
-            ModuleLayers() if model.generic else OwnLayers(model, stage, self._dtype, group, device, kept)
-        )
+        self._layers: CachedLayers
+        if model.generic is None:
+            self._layers = OwnLayers(model, stage, self._dtype, group, device, kept)
+        else:
+            self._layers = BatchedModuleLayers(stage.layers) if model.generic.shares_passes else ModuleLayers()
         self._last = LastStage(self._layers, model.vocab_size, device) if stage.head else None
         self.sequences: dict[int, CachedSequence] = {}
         """By slot."""
@@ -117,6 +119,8 @@ class StageDecoder:
     def _prepare_caches(self, batch: Batch, starts: Mapping[int, int]) -> None:
         if isinstance(self._layers, OwnLayers):
             self._layers.cache.limit = batch.cache_tokens
+        elif isinstance(self._layers, BatchedModuleLayers):
+            self._layers.limit = batch.cache_tokens
         for slot in batch.freed:
             self._layers.free(slot)
         for new in batch.opened:

@@ -1,12 +1,16 @@
-"""Generation with a stage of transformers' modules. Each sequence has its own cache, and its own pass.
+"""Generation with a stage of transformers' modules.
 
-Legend: R rows, W channels at a boundary, D hidden size.
+Sequences share a pass if the model's cache has only keys and values, and the model follows the positions that it is
+given. Otherwise, as with recurrent layers, each sequence has its own cache and its own pass.
+
+Legend: R rows, B sequences of a pass, T new tokens of each, W channels at a boundary, D hidden size.
 """
 
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor, nn
@@ -15,6 +19,8 @@ from sharding.config import ModelConfig
 from sharding.engine.host_copies import copy_values
 from sharding.generation.layers import Span
 from sharding.generation.weights import DecoderWeights
+from sharding.model.generic_stage import GenericStage
+from sharding.model.interface import PassContext
 from sharding.model.kv_cache import KVCache, growing_attention
 from sharding.model.loading import Values, freeze, load_slice
 from sharding.model.stage import empty_stage
@@ -22,6 +28,12 @@ from sharding.parallel.frozen import FrozenMatrix
 from sharding.parallel.group import TensorParallelGroup
 from sharding.parallel.slices import parameter_slices
 from sharding.plan.partition import StageSpec
+
+if TYPE_CHECKING:
+    from sharding.generic.pooled_cache import PooledCache
+
+PADDED_TOKENS = 1 << 15
+"""A pass gathers one layer's cache of at most so many tokens, with the padding, unless it has a single sequence."""
 
 
 class ModuleWeights:
@@ -97,8 +109,7 @@ class ModuleLayers:
 
     def logits(self, weights: ModuleWeights, x_RD: Tensor) -> Tensor:
         """Return the logits of some of these rows, in fp32."""
-        assert weights.module.head is not None
-        return weights.module.head.forward(x_RD).float()
+        return _logits(weights, x_RD)
 
     def copy(self, source: int, slot: int, tokens: int) -> None:
         """Give a new slot a copy of another slot's cache."""
@@ -107,3 +118,62 @@ class ModuleLayers:
     def free(self, slot: int) -> None:
         """Drop the cache of a slot, if it has one."""
         self._caches.pop(slot, None)
+
+
+class BatchedModuleLayers:
+    """The `CachedLayers` for `ModuleWeights` of a model that `shares_passes`. It computes these layers."""
+
+    def __init__(self, layers: range) -> None:
+        self._layers = layers
+        self._cache: PooledCache | None = None
+        self.limit = 0
+        """The number of tokens for which the cache may make room in advance; 0 for any."""
+
+    def forward(self, weights: ModuleWeights, spans: Sequence[Span], ids_R: Tensor, x_RW: Tensor | None) -> Tensor:
+        """Return the rows for the next stage, or for the head."""
+        from sharding.generic.pooled_cache import PooledCache  # it imports transformers
+
+        module = weights.module
+        assert isinstance(module, GenericStage)
+        given = ids_R if x_RW is None else x_RW
+        cache = self._cache = self._cache or PooledCache(module.library_config, self._layers, given.device)
+        cache.limit = self.limit
+        outputs: dict[int, Tensor] = {}
+        with growing_attention():
+            for group in _passes(spans):
+                slots = [span.slot for span in group]
+                positions_BT = cache.select(slots, [span.first for span in group], group[0].tokens)
+                x = torch.stack([given[span.rows] for span in group])
+                y_BTW = module.through(self._layers, x, cache, PassContext(positions=positions_BT))
+                outputs.update(zip(slots, y_BTW, strict=True))
+        return torch.cat([outputs[span.slot] for span in spans])
+
+    def logits(self, weights: ModuleWeights, x_RD: Tensor) -> Tensor:
+        """Return the logits of some of these rows, in fp32."""
+        return _logits(weights, x_RD)
+
+    def copy(self, source: int, slot: int, tokens: int) -> None:
+        """Give a new slot a copy of the first tokens of another slot's cache."""
+        assert self._cache is not None
+        self._cache.copy(source, slot, tokens)
+
+    def free(self, slot: int) -> None:
+        """Drop the cache of a slot, if it has one."""
+        if self._cache is not None:
+            self._cache.free(slot)
+
+
+def _passes(spans: Sequence[Span]) -> Iterator[list[Span]]:
+    """Yield the spans that share a pass. They have equally many new tokens, and the longest sequence is the first."""
+    group: list[Span] = []
+    for span in sorted(spans, key=lambda one: (one.tokens, -one.first)):
+        if group and (span.tokens != group[0].tokens or (len(group) + 1) * len(group[0].ids) > PADDED_TOKENS):
+            yield group
+            group = []
+        group.append(span)
+    yield group
+
+
+def _logits(weights: ModuleWeights, x_RD: Tensor) -> Tensor:
+    assert weights.module.head is not None
+    return weights.module.head.forward(x_RD).float()

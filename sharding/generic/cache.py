@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
+from torch import Tensor
+
 from sharding.generic.library import library
 
 
@@ -36,16 +38,22 @@ class StageCache:
             mask hides them. That needs `has_only_attention`.
     """
 
+    visible: Tensor | None = None
+    """If the sequences are padded, this [batch, tokens] is false for the padding."""
+
     def __init__(self, config: Any, layers: range, *, keeps_all: bool) -> None:
         import transformers
 
         self.inner, self._layers = transformers.DynamicCache(config=config), layers
-        held = [transformers.DynamicLayer() if keeps_all else one for one in self.inner.layers]
+        held = [self._whole_layer() if keeps_all else one for one in self.inner.layers]
         # Models ask the first layer of each kind for the sizes of their masks. On a later stage it would stay empty.
         own = {type(held[layer]): held[layer] for layer in layers}
         self.inner.layers = [one if layer in layers else own.get(type(one), one) for layer, one in enumerate(held)]
         attending = {layer: held[layer] for layer in layers if isinstance(held[layer], transformers.DynamicLayer)}
         self._lengths = self.inner.get_seq_length = _Lengths(attending)
+
+    def _whole_layer(self) -> Any:
+        return library().DynamicLayer()
 
     @property
     def tokens(self) -> int:

@@ -1,17 +1,23 @@
 """Computes transformers' fused experts with one linear layer for each expert.
 
 So an expert's matrices are read, quantised and updated like all others, and only those in use are ever dequantised.
+On a GPU, experts that are not trained are computed in groups; see `expert_groups.py`.
 
 Legend: N tokens, K experts of each token, R rows (N x K), D hidden size.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import cache, partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+
+from sharding.generic.expert_groups import ExpertGroup, expert_groups, grouped_product
+from sharding.parallel.frozen import DenseMatrix
+from sharding.plan.frozen_sizes import experts_in_a_group
 
 MATRICES = ("gate_up_proj", "up_proj", "down_proj")
 
@@ -47,24 +53,42 @@ def experts_forward(module: Any, hidden_states: Tensor, *routing: Tensor, **name
     return (y_NKD * weights_NK[..., None]).sum(-2).to(hidden_states.dtype)
 
 
+def works_in_groups(x: Tensor) -> bool:
+    """Whether the device of a tensor gains by fewer calls. A CPU gains more by keeping one matrix in its cache."""
+    return not (x.is_cpu or x.is_meta)
+
+
 def _by_expert(module: Any, x_RD: Tensor, rows: Sequence[int]) -> Tensor:
     """Return the outputs for rows that are sorted by expert."""
+    groups = cache(partial(expert_groups, rows, device=x_RD.device)) if works_in_groups(x_RD) else None
+    project = partial(_project, module, rows=rows, groups=groups)
     if _takes_sorted_rows(module):
-        gate, up = _project(module, "gate_up_proj", x_RD, rows).chunk(2, -1)
+        gate, up = project("gate_up_proj", x_RD).chunk(2, -1)
         inner = module.act_fn(gate) * up
     elif module.has_gate:
-        inner = module._apply_gate(_project(module, "gate_up_proj", x_RD, rows))
+        inner = module._apply_gate(project("gate_up_proj", x_RD))
     else:
-        inner = module.act_fn(_project(module, "up_proj", x_RD, rows))
-    return _project(module, "down_proj", inner, rows)
+        inner = module.act_fn(project("up_proj", x_RD))
+    return project("down_proj", inner)
 
 
-def _project(module: Any, matrix: str, x: Tensor, rows: Sequence[int]) -> Tensor:
+def _project(
+    module: Any, matrix: str, x: Tensor, rows: Sequence[int], groups: Callable[[int], list[ExpertGroup]] | None
+) -> Tensor:
+    """`groups` returns those with at most so many experts. Without it, each expert has its own product."""
     parts = [one for name, one in module.named_children() if name.rpartition("_")[0] == matrix]
+    first = parts[0][0]
+    is_trained = any(one.requires_grad for one in first.parameters())
+    most = experts_in_a_group(first.in_features * first.out_features)
     # Data parallel ranks add each gradient together, so in training an expert without tokens needs one, too.
-    needs_all = torch.is_grad_enabled() and any(one.requires_grad for one in parts[0][0].parameters())
-    used = [(expert, own) for expert, own in enumerate(torch.split(x, list(rows))) if len(own) or needs_all]
-    outputs = [torch.cat([part[expert](own) for expert, own in used]) for part in parts]
+    needs_all = torch.is_grad_enabled() and is_trained
+    used = [expert for expert, count in enumerate(rows) if count or needs_all]
+    if groups is not None and most > 1 and not is_trained:
+        matrices = [[one.frozen or DenseMatrix(one.weight) for one in part] for part in parts]
+        outputs = [grouped_product(x, one, groups(most)) for one in matrices]
+    else:
+        own = torch.split(x, list(rows))
+        outputs = [torch.cat([part[expert](own[expert]) for expert in used]) for part in parts]
     y = outputs[0] if len(outputs) == 1 else torch.cat(outputs, -1)
     bias = getattr(module, f"{matrix}_bias", None)
-    return y if bias is None else y + torch.cat([bias[expert].expand(len(own), -1) for expert, own in used])
+    return y if bias is None else y + torch.cat([bias[expert].expand(rows[expert], -1) for expert in used])

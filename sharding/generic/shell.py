@@ -3,7 +3,7 @@
 The model's own `forward` runs on every stage, so masks, positions and scalings are the library's. What another stage
 holds is zeros without memory, and the pass is left by an exception as soon as the stage's output exists.
 
-Legend: B batch, T tokens, D hidden size.
+Legend: B batch, T tokens, S those with the cached ones, D hidden size.
 """
 
 from __future__ import annotations
@@ -107,13 +107,17 @@ class Shell:
         head: Callable[[Tensor], Tensor] = end_pass,
         cache: Any = None,
         positions_BT: Tensor | None = None,
+        visible_BS: Tensor | None = None,
     ) -> Tensor:
         """Return what is given to `end_pass`, which is by default the head's input, or else the logits.
 
         `compute` returns the output of each layer, and `look_up` the vectors of token ids; without it they are zero.
+        `visible_BS` is false for the padding among the cached and the new tokens.
         """
         self._compute, self._look_up, vars(self._head)["forward"] = compute, look_up, head
         given = {self._cache_argument: cache} | ({} if positions_BT is None else {"position_ids": positions_BT})
+        if visible_BS is not None:
+            given["attention_mask"] = visible_BS
         try:
             result: Tensor = self.model(input_ids=ids_BT, use_cache=cache is not None, **given).logits
         except PassEnded as ended:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Self
+from typing import Any, Self
 
 import torch
 from torch import Tensor, nn
@@ -17,6 +17,7 @@ from torch.utils.checkpoint import checkpoint
 from sharding.architecture import Architecture, TensorSpec
 from sharding.config import ModelConfig
 from sharding.dtypes import DTYPES
+from sharding.generic.attention import keep_attention_fused
 from sharding.generic.cache import StageCache
 from sharding.generic.conversion import convert_layer, empty_parameter, read_parameter, read_type, redirect
 from sharding.generic.library import empty_model
@@ -44,6 +45,8 @@ class GenericStage(StageModule):
         assert model.generic is not None
         self._architecture = architecture = model.generic
         self._own, self._dtype = spec.layers, getattr(torch, DTYPES[model.dtype].torch_name)
+        if device not in ("cpu", "meta"):
+            keep_attention_fused()
         whole = empty_model(architecture.config, self._dtype)
         self._shell = Shell(whole, architecture.layers_path, architecture.returns, device)
         with torch.device("meta"):
@@ -89,6 +92,11 @@ class GenericStage(StageModule):
         self.training = mode
         return self
 
+    @property
+    def library_config(self) -> Any:
+        """transformers' config of the model."""
+        return self._shell.model.config
+
     def new_cache(self, layers: range | None = None) -> StageCache:
         """Return an empty cache for the stage's layers, or for some of them."""
         return StageCache(self._shell.model.config, layers or self._own, keeps_all=self._architecture.can_roll_back)
@@ -128,6 +136,7 @@ class GenericStage(StageModule):
             look_up=None if layers.start else self.embedding,
             cache=None if cache is None else cache.inner,
             positions_BT=context.positions,
+            visible_BS=None if cache is None else cache.visible,
         )
         if cache is not None:
             cache.advance(x.shape[1])

@@ -3,7 +3,7 @@
 They are no parameters of torch, so DeepSpeed neither moves, converts nor splits them, and a backward pass keeps nothing
 for them.
 
-Legend: R rows of an input, I inputs, O outputs, o the outputs of one tile.
+Legend: R rows of an input, I inputs, O outputs, G matrices of a group, o the outputs of one tile.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import importlib
 import math
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
 from typing import Any
 
@@ -25,7 +25,10 @@ from sharding.pretrained.hub import PretrainedError
 from sharding.pretrained.published import NO_BITSANDBYTES, has_bitsandbytes
 from sharding.pretrained.value_types import BLOCK, Items
 
-DECODED_ROWS = 16
+DECODED_ROWS = 512
+"""Up to so many rows, bitsandbytes decides by the card and the shape whether its fused 4-bit product is faster."""
+ALWAYS_FUSED_ROWS = 4
+"""With more rows it may widen all that it is given instead, so it gets one tile at a time."""
 
 
 @cache
@@ -56,6 +59,10 @@ class FrozenMatrix(ABC):
     @abstractmethod
     def rows(self, rows: slice, like: Tensor) -> Tensor:
         """Return some rows, with the type and device of another tensor."""
+
+    def stacked(self, others: Sequence[FrozenMatrix], like: Tensor) -> Tensor:
+        """Return this matrix and others of its shape as [G, O, I], with the type and device of another tensor."""
+        return torch.stack([one.rows(slice(0, self.shape[0]), like) for one in (self, *others)])
 
     def __call__(self, x: Tensor) -> Tensor:
         """Return x W', with a backward pass for x."""
@@ -109,6 +116,13 @@ class DenseMatrix(FrozenMatrix):
         """Return some rows, with the type and device of another tensor."""
         return self._values[rows].to(like.device).to(like.dtype)
 
+    def stacked(self, others: Sequence[FrozenMatrix], like: Tensor) -> Tensor:
+        """Return this matrix and others of its shape as [G, O, I], with the type and device of another tensor."""
+        alike = [one._values for one in others if isinstance(one, DenseMatrix)]
+        if len(alike) < len(others):
+            return super().stacked(others, like)
+        return torch.stack([self._values, *alike]).to(like.device).to(like.dtype)
+
     def lookup(self, ids: Tensor, dtype: torch.dtype) -> Tensor:
         """Return the row of each id, on the device of the ids."""
         return torch.embedding(self._values, ids.to(self._values.device)).to(ids.device).to(dtype)
@@ -150,25 +164,46 @@ class QuantizedMatrix(FrozenMatrix):
         """Return some rows, with the type and device of another tensor."""
         start, stop = (self._skipped_values + row * self._width for row in (rows.start, rows.stop))
         blocks = slice(start // BLOCK, -(-stop // BLOCK))
-        codes, scales = self._codes[blocks].to(like.device), self._scales[blocks].to(like.device)
-        if self._operators is None:
-            values = codes.to(like.dtype).mul_(scales[:, None])
-        else:
-            shape = (len(scales), BLOCK)
-            values = self._operators.dequantize_4bit.default(codes, scales, BLOCK, self._kind, shape, like.dtype)
+        values = self._widened(self._codes[blocks], self._scales[blocks], like)
         whole_rows = values.view(-1).narrow(0, start % BLOCK, stop - start).view(-1, self._width)
         return whole_rows.narrow(1, self._skipped_columns, self.shape[1])
 
+    def stacked(self, others: Sequence[FrozenMatrix], like: Tensor) -> Tensor:
+        """Return this matrix and others of its shape as [G, O, I]. One call widens all of them."""
+        alike = [one for one in others if isinstance(one, QuantizedMatrix) and one._kind == self._kind]
+        if len(alike) < len(others) or len(self._scales) * BLOCK != math.prod(self.shape):
+            return super().stacked(others, like)
+        codes = torch.cat([one._codes for one in (self, *alike)])
+        scales = torch.cat([one._scales for one in (self, *alike)])
+        return self._widened(codes, scales, like).view(-1, *self.shape)
+
+    def _widened(self, codes: Tensor, scales: Tensor, like: Tensor) -> Tensor:
+        codes = codes.to(like.device)
+        scales = scales.to(like.device)
+        if self._operators is not None:
+            shape = (len(scales), BLOCK)
+            values: Tensor = self._operators.dequantize_4bit.default(
+                codes, scales, BLOCK, self._kind, shape, like.dtype
+            )
+            return values
+        if like.is_cpu:  # the tile stays in its cache, and operands of mixed types would be converted apart anyway
+            return codes.to(like.dtype).mul_(scales[:, None])
+        return torch.mul(codes, scales[:, None], out=like.new_empty(codes.shape))
+
     def product(self, x: Tensor) -> Tensor:
-        """Return x W'. For the few rows of a decoding step, a GPU has a kernel that widens nothing in its memory."""
+        """Return x W'. For few rows, as in decoding, a GPU has a kernel that widens nothing in its memory."""
         is_whole_blocks = self._width == self.shape[1] and not self._width % BLOCK
         is_decoding = 0 < x.numel() <= DECODED_ROWS * self.shape[1]
         if self._operators is None or not (self._codes.is_cuda and is_whole_blocks and is_decoding):
             return super().product(x)
-        y: Tensor = self._operators.gemm_4bit.default(
-            x.contiguous(), self._codes.view(-1, 1), self.shape, self._scales, BLOCK, self._kind
-        )
-        return y
+        outputs, inputs = self.shape
+        x = x.contiguous()
+        parts: list[Tensor] = []
+        for tile in self._tiles(x) if x.numel() > ALWAYS_FUSED_ROWS * inputs else [slice(0, outputs)]:
+            blocks = slice(tile.start * inputs // BLOCK, tile.stop * inputs // BLOCK)
+            weight = self._codes[blocks].view(-1, 1), (tile.stop - tile.start, inputs), self._scales[blocks]
+            parts.append(self._operators.gemm_4bit.default(x, *weight, BLOCK, self._kind))
+        return parts[0] if len(parts) == 1 else torch.cat(parts, -1)
 
 
 def _kept_blocks(

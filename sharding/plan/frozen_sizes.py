@@ -46,8 +46,17 @@ def weight_bytes(model: ModelConfig, stage: StageSpec, size: int, *, on_gpu: boo
     return WeightBytes(size * others, frozen, 2 * table * stage.embedding)
 
 
+def experts_in_a_group(values: int) -> int:
+    """Return how many experts' matrices of this size a GPU widens and multiplies at once."""
+    return max(1, GPU_TILE // values)
+
+
 def tile_bytes(model: ModelConfig, size: int, *, on_gpu: bool) -> int:
-    """Return the memory of the part of a frozen matrix that is widened for a product."""
+    """Return the memory of the part of a frozen matrix that is widened for a product, or of a group of experts."""
+    kinds = model.generic.kinds if model.generic and model.lora_rank and on_gpu else ()
+    if experts := max((one.size for kind in kinds for one in kind.matrices if one.experts), default=0):
+        gathered = BYTES_PER_PARAMETER.get(model.frozen, 0)
+        return round((size + gathered) * min(GPU_TILE, max(experts, largest_matrix(model))))
     if model.frozen == "model" or BYTES_PER_PARAMETER[model.frozen] == size:
         return 0
     return size * min(GPU_TILE if on_gpu else CPU_TILE, largest_matrix(model))

@@ -53,6 +53,8 @@ ALLOCATOR_GAPS = 0.05
 """This share of the activations is left for the gaps in CUDA's allocator. It was not measured on a card."""
 CHECKPOINT_SHARE = 0.35
 """Of a block's activations, which a CPU's heap keeps in spite of activation checkpointing."""
+FINAL_NORM_COPIES = 6
+"""The last norm keeps at most so many times the bytes of its input, since it computes in fp32."""
 LOGIT_COPIES = 3
 """fp32 copies of a chunk's logits in the loss and its gradient, at most."""
 UPDATE_COPIES = {0: (3.2, 0.0), 1: (1.3, 2.6), 2: (1.3, 2.6), 3: (2.4, 0.0)}
@@ -215,11 +217,17 @@ def _outside_the_engine(weights: int, moments: int, local: LocalConfig, duties: 
 
 
 def _waiting_on_host(model: ModelConfig, stage: StageSpec, local: LocalConfig, work: Microbatches, size: int) -> int:
-    """Return the bytes that `HostStash` keeps off a GPU: the input of each block, and the stage's input and output."""
-    if stage.head or not local.activation_checkpointing:
+    """Return the bytes that `HostStash` keeps off a GPU: the input of each block, and the stage's input and output.
+
+    They are pinned, and torch rounds each pinned block up to a power of two.
+    """
+    if not local.activation_checkpointing:
         return 0
     tokens = -(-work.sequences // local.data_parallel) * work.tokens
-    return work.in_flight * tokens * (len(stage.layers) + 2) * size * model.boundary_width
+    block = 1 << (tokens * size * model.boundary_width - 1).bit_length()
+    if stage.head:
+        return (len(stage.layers) + FINAL_NORM_COPIES) * block
+    return work.in_flight * (len(stage.layers) + 2) * block
 
 
 def _gpu_temporaries(
@@ -289,8 +297,8 @@ def _activations(
     size, layers, columns = 2 if is_bf16 else FP32, len(stage.layers), round(model.intermediate_size * share)
     blocks = _blocks_bytes(model, stage, local, work, share, size, on_gpu=on_gpu)
     block = max(blocks, default=0)
-    if local.activation_checkpointing and on_gpu:  # the inputs of the blocks wait on the host, except on the last stage
-        kept = (layers + 1 if stage.head else 3) * size * model.boundary_width + block
+    if local.activation_checkpointing and on_gpu:  # the inputs of the blocks wait on the host
+        kept = 3 * size * model.boundary_width + block
     elif local.activation_checkpointing:  # inputs of the blocks; one block is computed again, and has gradients
         kept = flying * sum(round(CHECKPOINT_SHARE * one) for one in blocks) + 2 * block
     else:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from sharding.pretrained.retries import RATE_LIMITED, response_of, retried
+from sharding.pretrained.retries import RATE_LIMITED, refusing_server, response_of, retried
 
 CONFIG = "config.json"
 HUB_NAME = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?", re.ASCII)
@@ -178,6 +178,11 @@ def _sentence(error: Exception, source: str, revision: str) -> str:
     if status == RATE_LIMITED:
         return (
             f"The Hub limits this machine's requests for the model {source}: try later, or {login} for a higher limit."
+        )
+    if server := refusing_server(response_of(error)):
+        return (
+            f"The Hub has the model {source}, but its download server {server} refuses the files: try later, or check "
+            "whether a proxy or a firewall blocks that server."
         )
     if isinstance(error, errors.GatedRepoError):
         return f"The model {source} is gated: accept its terms on its page on the Hub, then {login} on this machine."

@@ -13,6 +13,8 @@ RATE_LIMITED = 429
 PATIENCE_S = {RATE_LIMITED: 330.0} | dict.fromkeys((408, 500, 502, 503, 504), 30.0)
 """For so long a request is repeated after each status. A rate limit may last for five minutes."""
 BROKEN_PATIENCE_S = 30.0
+REFUSED_PATIENCE_S = 60.0
+"""The Hub's download servers sometimes answer a valid request with the status 403."""
 FIRST_DELAY_S, MAX_DELAY_S = 0.5, 30.0
 log = logging.getLogger(__name__)
 
@@ -21,6 +23,13 @@ def response_of(error: BaseException) -> Any:
     """Return the HTTP response that has caused an error of the Hub's client; None if there was no answer."""
     responses = (getattr(one, "response", None) for one in (error, error.__cause__))
     return next((one for one in responses if one is not None), None)
+
+
+def refusing_server(response: Any) -> str:
+    """Return the name of the download server that has answered with 403 after the Hub's redirect; else empty."""
+    if response is None or response.status_code != 403 or not response.history:
+        return ""
+    return "" if response.url.netloc == response.history[0].url.netloc else str(response.url.host)
 
 
 def retried(request: Callable[[], Result], *, reconnects: bool = False) -> Result:
@@ -35,6 +44,8 @@ def retried(request: Callable[[], Result], *, reconnects: bool = False) -> Resul
                 patience, wait = BROKEN_PATIENCE_S * (reconnects and is_broken_connection(error)), delay
             else:
                 patience, wait = PATIENCE_S.get(response.status_code, 0.0), max(delay, _asked_wait(response))
+            if refusing_server(response):
+                patience = REFUSED_PATIENCE_S
             if monotonic() + wait > failed_at + patience:
                 raise
             reason = type(error).__name__ if response is None else f"status {response.status_code}"

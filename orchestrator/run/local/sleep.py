@@ -36,7 +36,9 @@ def inhibitor() -> list[str]:
     if is_wsl():
         return [shutil.which("powershell.exe") or POWERSHELL, "-NoProfile", "-Command", WINDOWS_SCRIPT]
     if SYSTEMD.is_dir():
-        return ["systemd-inhibit", "--what=idle:sleep", "--who=Tessera", "--why=It takes part in a run", "cat"]
+        # Without a local login, Debian's rules refuse a lock on sleep, but allow one on idleness.
+        lock = "systemd-inhibit --what={} --who=Tessera --why='It takes part in a run' cat"
+        return ["sh", "-c", f"{lock.format('idle:sleep')} || exec {lock.format('idle')}"]
     return []
 
 

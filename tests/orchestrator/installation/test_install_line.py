@@ -13,7 +13,9 @@ import pytest
 from orchestrator.cli.joining.packages import INSTALLER, install_needed
 from orchestrator.cli.main import main
 from orchestrator.hosting.training import Training
+from orchestrator.installation.import_path import ROOT
 from orchestrator.installation.install_line import install_command
+from sharding.packages import TORCH, torch_command
 
 
 def program(path, text):
@@ -63,3 +65,32 @@ def test_what_a_run_needs_is_added_only_to_an_environment_that_tessera_has_to_it
             install_needed({"checkpoint.url": "s3://bucket/run"})
             assert capfd.readouterr().out == expected
             (tmp_path / "uv-receipt.toml").touch()
+
+
+@pytest.mark.parametrize(
+    ("cards", "build"),
+    [
+        ("580.95.05, 8.9", "cu130"),
+        ("580.95.05, 6.1", "cu126"),
+        ("580.95.05, 8.6\\n580.95.05, 6.1", "cu126"),
+        ("570.172.08, 12.0", "cu128"),
+        ("No devices were found", "auto"),
+    ],
+)
+def test_the_line_installs_a_torch_with_kernels_for_the_oldest_card(tmp_path, cards, build):
+    program(tmp_path / "nvidia-smi", f"printf '{cards}\\n'")
+    program(tmp_path / "uv", 'echo "$@"')
+    variables = {"HOME": str(tmp_path), "PATH": f"{tmp_path}:{os.defpath}"}
+    line = install_command("file:///t.whl")
+    done = subprocess.run(["/bin/sh", "-c", line], env=variables, capture_output=True, text=True, check=True)
+    assert done.stdout.endswith(f"--with {TORCH} --torch-backend {build}\n")
+    assert TORCH in (ROOT / "scripts/constraints.txt").read_text().splitlines()
+
+
+def test_the_advice_for_another_torch_reaches_the_environment_of_a_uv_tool(tmp_path, monkeypatch):
+    program(tmp_path / "uv", "")
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    with mock.patch.object(sys, "prefix", str(tmp_path)):
+        assert torch_command("cu126").startswith("pip install")
+        (tmp_path / "uv-receipt.toml").touch()
+        assert f"--python {sys.executable} --reinstall-package torch --torch-backend cu126" in torch_command("cu126")

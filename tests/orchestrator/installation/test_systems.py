@@ -118,3 +118,15 @@ def test_windows_gets_one_sentence_that_names_wsl2():
     code += "sys.platform = 'win32'; sys.exit(main())"
     done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 2 and done.stderr.count("\n") == 1 and "WSL2" in done.stderr
+
+
+def test_a_service_that_may_not_block_sleep_blocks_idleness(program, tmp_path, monkeypatch):
+    monkeypatch.setattr(sys, "platform", "linux")
+    monkeypatch.setattr(platform, "release", lambda: "6.8")
+    monkeypatch.setattr(sleep, "SYSTEMD", tmp_path)
+    monkeypatch.setattr(sleep, "END_S", 600)
+    program("systemd-inhibit", f"""[ "$1" = --what=idle ] && cat && touch '{tmp_path}/held'""")
+    said = []
+    with sleep.kept_awake(said.append):
+        pass
+    assert (tmp_path / "held").exists() and not said

@@ -72,3 +72,33 @@ def test_a_build_that_cannot_be_installed_is_reported_and_tried_again(install):
 def test_uv_chooses_the_build_for_an_amd_card(install):
     (torch, _), _ = install("", amd="gfx1100")
     assert "--torch-backend auto " in torch
+
+
+@pytest.mark.parametrize("is_left_over", [False, True])
+def test_an_environment_without_pip_is_repaired_by_uv_or_explained(tmp_path, is_left_over):
+    """Debian's Python without python3-venv makes bin/python, and then fails."""
+    shutil.copytree(ROOT / "scripts", tmp_path / "scripts")
+    shutil.copy(ROOT / "pyproject.toml", tmp_path)
+    (tmp_path / "bin").mkdir()
+    for name in ("dirname", "cat", "cksum", "grep", "rm", "mkdir", "cp", "sed", "tr"):
+        (tmp_path / "bin" / name).symlink_to(shutil.which(name))
+
+    def program(path, text):
+        (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / path).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / path).chmod(0o755)
+
+    def run():
+        command = [shutil.which("bash"), "-c", 'source scripts/_venv.sh; ensure_venv ""']
+        return subprocess.run(command, cwd=tmp_path, env={"PATH": f"{tmp_path}/bin"}, capture_output=True, text=True)
+
+    make = "mkdir -p .venv/bin; cp -n python .venv/bin/"
+    program("python", "test -e .venv/has-pip")
+    program("bin/python3", f'[ "$1" = -c ] && exit; {make}; exit 1')
+    if is_left_over:
+        program(".venv/bin/python", "test -e .venv/has-pip")
+    failed = run()
+    assert failed.returncode == 1 and "python3-venv" in failed.stderr
+    assert (tmp_path / ".venv").exists() == is_left_over
+    program("bin/uv", f"{make}; : >.venv/has-pip")
+    assert run().returncode == 0 and (tmp_path / ".venv/tessera-installed").exists()

@@ -35,3 +35,10 @@ def test_an_offloaded_stage_is_never_whole_on_the_device(model):
     (whole,) = on_gpus(measured, model, Case("model", 1, FP32, 8))
     (offloaded,) = on_gpus(measured, model, Case("model", 1, replace(FP32, zero_stage=3, offload="cpu"), 8))
     assert offloaded.building < whole.building / 4
+
+
+def test_the_estimate_counts_that_pinned_blocks_are_rounded_up(model):
+    case = Case("int8", 1, FP32, tokens=40)
+    (found,) = on_gpus(measured, model, case)
+    unrounded = case.in_flight * (3 + 2) * 4 * case.tokens * model.hidden_size
+    assert 1.2 * unrounded < found.pinned <= found.pinned_estimate

@@ -14,7 +14,7 @@ from rich.console import Console
 from actors.interface.status import Event
 from actors.shards import source_weights
 from benchmarks.large.shapes import write_model
-from benchmarks.testbed.hub import COMMIT, NAME
+from benchmarks.testbed.hub import COMMIT, NAME, serving
 from orchestrator.simulation.runtime.numpy_model import base_spec
 from orchestrator.telemetry.terminal.weight_bars import WeightBars
 from sharding.config import ModelConfig
@@ -124,3 +124,13 @@ def test_a_participant_has_a_bar_while_it_downloads_and_quantises(model, monkeyp
 
     source_weights.SourceWeights(spec.serving(1), show, lambda: True).prepare()
     assert all(f"Ada {work}  ━" in console.file.getvalue() for work in ("downloads", "quantises")) and not bars.lines()
+
+
+def test_a_download_server_that_refuses_is_asked_again_and_then_named(model, server, saved):
+    with serving(saved) as server.download_server:
+        server.download_server.is_forbidden = lambda name: name == SINGLE
+        with pytest.raises(PretrainedError, match=r"its download server 127\.0\.0\.1 refuses"):
+            fetch(model)
+        refusals = itertools.cycle([True, True, False])
+        server.download_server.is_forbidden = lambda name: next(refusals)
+        assert content(fetch(model)) == content([saved / SINGLE])

@@ -1,0 +1,25 @@
+"""How packages are added to the environment that Tessera runs in. Does not import torch."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import sys
+
+TORCH = "torch<2.14"
+"""The versions that Tessera's installers choose from, as in `scripts/constraints.txt`."""
+
+
+def uv_installer() -> list[str]:
+    """Return the command that adds packages to an environment of `uv tool install`; empty in any other one."""
+    uv = shutil.which("uv") or shutil.which("uv", path=os.path.expanduser("~/.local/bin"))  # a service has a short PATH
+    is_tool = os.path.exists(os.path.join(sys.prefix, "uv-receipt.toml"))
+    return [uv, "pip", "install", "--python", sys.executable] if uv and is_tool else []
+
+
+def torch_command(build: str) -> str:
+    """Return the shell command that replaces this environment's torch by a build such as cu126."""
+    if installer := uv_installer():
+        return shlex.join([*installer, "--reinstall-package", "torch", "--torch-backend", build, TORCH])
+    return f"pip install --force-reinstall '{TORCH}' --index-url https://download.pytorch.org/whl/{build}"
