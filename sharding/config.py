@@ -271,6 +271,14 @@ class CodecConfig:
     update, in up to 256 steps on top of train.steps. 0: 16 times the hidden size."""
     calibration_steps: list[Annotated[int, Interval(ge=0, le=2_000_000_000)]] = field(default_factory=list, hash=False)
     """The steps that calibrate, set by the launcher when a run resumes."""
+    bits: Annotated[float, Interval(ge=0, le=8)] = 0.0
+    """`transform` with model.pretrained: bits of a value in each direction, from 3 to 8, in the place of `ratio` and
+    without a calibration. It is meant for two stages, and a plan with it has no more. 0: `ratio` decides."""
+
+    @property
+    def even_bits(self) -> float:
+        """`bits` if the codec follows it, and else 0."""
+        return self.bits if self.name == "transform" else 0.0
 
     def at(self, boundary: int) -> CodecConfig:
         """Return the settings of the boundary between stage `boundary` and the next one, without `overrides`."""

@@ -9,6 +9,14 @@ import sys
 
 TORCH = "torch<2.14"
 """The versions that Tessera's installers choose from, as in `scripts/constraints.txt`."""
+INSTALLER = "TESSERA_INSTALLER"
+"""`scripts/join` owns its environment, and sets this variable to the program that installs packages there."""
+
+
+def installer() -> list[str]:
+    """Return the command that adds packages to an environment of `scripts/join` or `uv tool install`, or nothing."""
+    named = os.environ.get(INSTALLER)
+    return [named] if named else uv_installer()
 
 
 def uv_installer() -> list[str]:
@@ -20,6 +28,6 @@ def uv_installer() -> list[str]:
 
 def torch_command(build: str) -> str:
     """Return the shell command that replaces this environment's torch by a build such as cu126."""
-    if installer := uv_installer():
-        return shlex.join([*installer, "--reinstall-package", "torch", "--torch-backend", build, TORCH])
+    if command := uv_installer():
+        return shlex.join([*command, "--reinstall-package", "torch", "--torch-backend", build, TORCH])
     return f"pip install --force-reinstall '{TORCH}' --index-url https://download.pytorch.org/whl/{build}"

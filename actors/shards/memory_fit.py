@@ -9,13 +9,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from actors.interface.serving_setup import max_context
-from actors.interface.spec import ParticipantSpec, step_setup
+from actors.interface.spec import ParticipantSections, ParticipantSpec, step_setup
 from actors.serving.cache_room import MAX_PARKED_STATES
 from actors.serving.messages import MAX_VERSIONS
 from actors.steps.pipeline.schedules import schedule_of
 from sharding.devices import BF16_CAPABILITY
 from sharding.generation.batch import cache_bytes_per_token
 from sharding.generation.memory import serving_memory
+from sharding.local_config import LocalConfig
 from sharding.measurement.amd import amd_cards
 from sharding.measurement.nvidia import Card, find_driver
 from sharding.plan.memory import Duties, MemoryEstimate, Microbatches, estimate_memory
@@ -63,17 +64,22 @@ class Shortage:
 
 def participant_memory(spec: ParticipantSpec) -> MemoryEstimate:
     """Return what each shard of a participant needs."""
-    on_gpu, serve = spec.needs.gpus > 0, spec.serve
-    duties = {"checkpoints": bool(spec.checkpoint.url), "checks": spec.consensus.check_share > 0}
-    training = None if serve.only else stage_memory(spec, spec.stage, on_gpu=on_gpu, **duties)
+    return member_memory(spec, spec.stage, on_gpu=spec.needs.gpus > 0)
+
+
+def member_memory(run: ParticipantSections, stage: StageSpec, *, on_gpu: bool) -> MemoryEstimate:
+    """Return the same for the participant that would hold a stage with these settings."""
+    serve = run.serve
+    duties = {"checkpoints": bool(run.checkpoint.url), "checks": run.consensus.check_share > 0}
+    training = None if serve.only else stage_memory(run, stage, on_gpu=on_gpu, **duties)
     if training is not None and not serve.while_training:
         return training
-    per_token = cache_bytes_per_token(spec.model, spec.stage, spec.local)
-    caches = min(serve.cache_mb << 20, serve.max_requests * max_context(spec) * per_token)
-    state = sum(one.state for one in spec.model.measured(spec.stage.layers))
+    per_token = cache_bytes_per_token(run.model, stage, run.local)
+    caches = min(serve.cache_mb << 20, serve.max_requests * max_context(run) * per_token)
+    state = sum(one.state for one in run.model.measured(stage.layers))
     caches += (serve.max_requests + MAX_PARKED_STATES) * state
     copies = 1 if serve.published else MAX_VERSIONS
-    return serving_memory(spec, spec.stage, caches, on_gpu=on_gpu, training=training, copies=copies)
+    return serving_memory(run, stage, caches, on_gpu=on_gpu, training=training, copies=copies)
 
 
 def stage_memory(
@@ -102,8 +108,12 @@ def shortage(group: Sequence[ParticipantSpec], free: FreeMemory) -> Shortage | N
 
 
 def _on_old_cards(spec: ParticipantSpec) -> ParticipantSpec:
-    dtype = spec.local.compute_type(spec.model.dtype, has_bf16=False) if spec.needs.gpus else spec.local.dtype
-    return dataclasses.replace(spec, local=dataclasses.replace(spec.local, dtype=dtype))
+    return dataclasses.replace(spec, local=without_bf16(spec)) if spec.needs.gpus else spec
+
+
+def without_bf16(run: Sections) -> LocalConfig:
+    """Return the local settings with the type that they mean on cards without tensor cores for bf16."""
+    return dataclasses.replace(run.local, dtype=run.local.compute_type(run.model.dtype, has_bf16=False))
 
 
 def stage_capacity(spec: ParticipantSpec, free: FreeMemory) -> int:

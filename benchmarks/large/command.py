@@ -13,7 +13,14 @@ PARTS: dict[str, tuple[str, ...]] = {
     "frozen_losses": ("loss_error_vs_peft_nf4", *(f"validation_loss_{name}" for name in ("bf16", "int8", "nf4"))),
     "gpu_memory": ("memory_estimate_error",),
     "packing": ("bytes_per_real_token_ratio", "packing_speedup", "packed_loss_error"),
-    "predicted": ("homes_for_70b", "tokens_per_s_70b", "homes_for_32b", "efficiency_70b_16_homes"),
+    "predicted": (
+        "homes_for_70b",
+        "tokens_per_s_70b",
+        "homes_for_32b",
+        "efficiency_70b_16_homes",
+        "efficiency_70b_16_homes_short_rows",
+    ),
+    "virtual_16_homes": ("plan_virtual_error_16_homes",),
     "downloads": ("download_ratio",),
 }
 """The figures of each module of this folder. It has `measure(folder, options)`, and is imported only if it is run."""

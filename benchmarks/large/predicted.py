@@ -17,16 +17,20 @@ from orchestrator.config.loading import given_keys, load
 from orchestrator.config.run_config import ConfigError
 from orchestrator.installation.run_configs import RUN_CONFIGS
 from orchestrator.planning.command import make_plan
+from orchestrator.planning.layouts.forecasts import LayoutForecasts
 from orchestrator.planning.plan_text import settings
 from orchestrator.planning.run_plan import RunPlan
 from orchestrator.simulation.network import Quality
 from orchestrator.simulation.runtime.numpy_model import base_spec
 from orchestrator.simulation.runtime.world import RuntimeWorld
+from sharding.config import AveragingConfig
 from sharding.plan.codec_steps import CodecSteps
 
 CLUB = str(RUN_CONFIGS / "club.yaml")
 LARGE_STEP = ("train.num_microbatches=64", "train.microbatch_size=1")
 """131,072 tokens. The step of `club.yaml` is made for a few facts, and its eight rows cannot fill a pipeline."""
+SHORT_ROWS = ("train.seq_len=512", "train.num_microbatches=256", "train.microbatch_size=1")
+"""The same tokens."""
 HOME = "up_mbps: 20, down_mbps: 200, round_trip_ms: 50"
 MOST_HOMES = 16
 
@@ -52,40 +56,54 @@ async def _no_weights(weights: StageWeights) -> Prepared:
     return Prepared(weights._spec)
 
 
-def _virtual_error(plan: RunPlan) -> float:
-    """Let whole participants send messages of the true sizes, with devices that take the planned time."""
+def virtual_error(plan: RunPlan) -> float:
+    """Let whole participants send messages of the true sizes, with devices that take the planned time.
+
+    The adapter is tiny, so this checks the pipeline, and not what the plan adds for the average of a real adapter.
+    """
     layout, config, replicas = plan.best.layout, plan.chosen, plan.best.step.replicas
-    spec, home = base_spec(layout.stages, 1), plan.participants[0].connection
+    spec, home = base_spec(layout.stages, layout.replicas), plan.participants[0].connection
     train = replace(layout.applied_to(config.train), steps=STEPS, validate_every=0, local_snapshot_interval=0)
-    model = replace(config.model, lora_rank=1, lora_targets=["q_proj"])  # single replicas do not average
+    model = replace(config.model, lora_rank=1, lora_targets=["q_proj"])
+    small = replace(config, model=model, averaging=AveragingConfig())
+    step = LayoutForecasts(small, plan.participants).step(layout)
+    planned_s = replace(step, replicas=replicas).forecast().seconds
     cut = replace(spec.layout, layers_per_stage=list(layout.layers))
     spec = replace(spec, model=model, train=train, layout=cut, codec=config.codec, mesh=config.mesh)
     quality = Quality(home.delay_s, 0.0, up_bytes_per_s=home.up)
     with (
         patch.object(StageWeights, "frozen", _no_weights),
         patch.object(CodecSteps, "checks", lambda steps, step: False),  # only the first step would
-        RuntimeWorld(0, [1] * layout.stages, spec, quality, 1.0, engine=SizedEngine) as world,
+        RuntimeWorld(0, [len(group) for group in layout.groups], spec, quality, 1.0, engine=SizedEngine) as world,
     ):
-        world.speeds = {f"s{one.stage}r0": 1 / one.microbatch_s for one in replicas}
-        return abs(
-            plan.best.forecast.seconds / virtual_steps(world, 2 * STEPS * plan.best.forecast.seconds).seconds - 1
-        )
+        world.speeds = {
+            f"s{stage}r{number}": 1 / replicas[replica].microbatch_s
+            for stage, group in enumerate(step.stages)
+            for number, replica in enumerate(group)
+        }
+        return abs(planned_s / virtual_steps(world, 2 * STEPS * planned_s).seconds - 1)
 
 
 def measure(folder: Path, options: argparse.Namespace) -> dict[str, float]:
     """Return the figures. All are predictions, apart from their difference to the runs in virtual time."""
     large, medium = _fewest(folder, "llama-3.3-70b"), _fewest(folder, "qwen3-32b")
-    limited, unlimited = (
-        planned(folder, "llama-3.3-70b", MOST_HOMES, *LARGE_STEP, link=link).best.tokens_per_s
+    three = planned(folder, "llama-3.3-70b", 3, *LARGE_STEP)
+    limited, unlimited, short, short_unlimited = (
+        planned(folder, "llama-3.3-70b", MOST_HOMES, *step, link=link)
+        for step in (LARGE_STEP, SHORT_ROWS)
         for link in (HOME, "up_mbps: 0")
     )
     return {
         "homes_for_70b": len(large.participants),
-        "tokens_per_s_70b": large.best.tokens_per_s,
-        "tokens_per_s_70b_small_step": planned(folder, "llama-3.3-70b", len(large.participants)).best.tokens_per_s,
+        "tokens_per_s_70b": three.best.tokens_per_s,
+        "tokens_per_s_70b_fewest_homes": large.best.tokens_per_s,
+        "chat_tokens_per_s_70b": three.chat_tokens_per_s,
+        "tokens_per_s_70b_small_step": planned(folder, "llama-3.3-70b", 3).best.tokens_per_s,
         "homes_for_32b": len(medium.participants),
         "tokens_per_s_32b": medium.best.tokens_per_s,
-        "tokens_per_s_70b_16_homes": limited,
-        "efficiency_70b_16_homes": limited / unlimited,
-        "plan_virtual_error": max(map(_virtual_error, (large, medium))),
+        "tokens_per_s_70b_16_homes": limited.best.tokens_per_s,
+        "efficiency_70b_16_homes": limited.best.tokens_per_s / unlimited.best.tokens_per_s,
+        "tokens_per_s_70b_16_homes_short_rows": short.best.tokens_per_s,
+        "efficiency_70b_16_homes_short_rows": short.best.tokens_per_s / short_unlimited.best.tokens_per_s,
+        "plan_virtual_error": max(map(virtual_error, (three, medium))),
     }

@@ -7,7 +7,7 @@ from orchestrator.config.run_config import ConfigError, RunConfig
 from orchestrator.config.started_model import invited_model, resumed_model
 from orchestrator.config.validation import validated
 from sharding.architecture import ALL_LINEAR, parse_architecture
-from sharding.codecs.formats import MAX_PRETRAINED_RATIO, UNCALIBRATED_RATIO
+from sharding.codecs.formats import FEWEST_EVEN_BITS, MAX_PRETRAINED_RATIO, UNCALIBRATED_RATIO
 from sharding.config import ModelConfig
 from sharding.generic.version import check_transformers
 from sharding.inspection.settings import pretrained_settings
@@ -127,6 +127,7 @@ def check_pretrained(config: RunConfig) -> None:
         )
     if model.is_pretrained:
         _check_ratios(config)
+    _check_bits(config)
     steps = config.codec.calibration_steps
     if steps and (steps != sorted(set(steps)) or not model.is_pretrained):
         raise ConfigError("codec.calibration_steps is set by the launcher. Leave it out.")
@@ -141,6 +142,17 @@ def _check_frozen(model: ModelConfig) -> None:
     if model.frozen != "model" and not model.lora_rank:
         raise ConfigError(
             f"model.frozen={model.frozen} needs model.pretrained and model.lora_rank: without LoRA, nothing is frozen."
+        )
+
+
+def _check_bits(config: RunConfig) -> None:
+    codec = config.codec
+    if codec.bits and not config.model.is_pretrained:
+        raise ConfigError(f"codec.bits={codec.bits} needs model.pretrained. For a new model, set codec.ratio.")
+    if 0 < codec.bits < FEWEST_EVEN_BITS:
+        raise ConfigError(
+            f"codec.bits={codec.bits} is too few without a calibration: set it to at least {FEWEST_EVEN_BITS}, or "
+            "leave it out and raise codec.ratio."
         )
 
 

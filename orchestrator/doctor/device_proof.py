@@ -75,7 +75,7 @@ def check_own_devices(config: RunConfig, console: Console) -> None:
         return
     console.print("Comparing this machine's GPU with its CPU ...", highlight=False)
     for card in range(local.world_size):
-        results = list(results_of(local, SHORT, card))
+        results = list(results_of(local, (*SHORT, *["LoRA on 4 bits"] * (config.model.frozen == "nf4")), card))
         if wrong := next((one for one in results if one.wrong), None):
             raise ConfigError(
                 f"This machine's GPU computes wrongly ({wrong.name}, {wrong}), so it does not take part: run "

@@ -80,6 +80,7 @@ def plan_json(plan: RunPlan) -> dict[str, Any]:
         "reason": reason(plan),
         "settings": settings(plan.best, plan.traffic_settings),
         "notes": notes(plan),
+        "chat_tokens_per_s": plan.chat_tokens_per_s,
         "configured": _layout(plan.configured, plan) if plan.configured is not None else None,
         "single_machine": plan.single and dataclasses.asdict(plan.single),
         "whole_replicas": plan.whole and dataclasses.asdict(plan.whole),

@@ -44,7 +44,8 @@ def participant_figures(planned: PlannedLayout, plan: RunPlan) -> list[Participa
     for number, (replica, member) in enumerate(zip(step.replicas, planned.members, strict=True)):
         averaged = step.averaged_bytes(replica.stage, number)
         sent, received = pipeline.sent[number] + averaged, pipeline.received[number] + averaged
-        memory = plan.costs.memory(stages[replica.stage], *work, on_gpu=plan.participants[member].on_gpu)
+        machine = plan.participants[member]
+        memory = plan.costs.memory(stages[replica.stage], *work, on_gpu=machine.on_gpu, has_bf16=machine.has_bf16)
         found.append(
             ParticipantFigures(
                 name=plan.participants[member].name,

@@ -10,6 +10,7 @@ from operator import attrgetter
 
 from orchestrator.config.loading import TRANSFORM_WIDTH
 from orchestrator.config.run_config import RunConfig
+from orchestrator.planning.chat_speed import computing_tokens_per_s
 from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.machines.participant import PlannedParticipant
 from sharding.codecs.formats import UNCALIBRATED_RATIO
@@ -19,6 +20,10 @@ from sharding.plan.partition import whole_stage
 FROZEN_WORTH: dict[FrozenType, float] = {"model": 1.0, "bf16": 1.05, "int8": 1.1, "nf4": 1.5}
 TRANSFORM_WORTH, OTHER_WORTH = 1.25, 1.02
 """How many times as fast a choice has to make a step. The more it costs in loss, the higher the number."""
+TWO_STAGE_BITS, TWO_STAGE_WORTH = 3.5, 1.05
+"""With two stages each home sends in one direction only, so equal bits for both are the fastest."""
+READING_TOKENS_PER_S = 5.0
+"""Frozen weights with which a chat is slower than this have to make a step faster by the root of that factor."""
 FEWEST_IN_FLIGHT = 2
 EFFECTS = {
     "local.dtype": "GPUs compute in bf16",
@@ -27,6 +32,7 @@ EFFECTS = {
     "train.max_in_flight": "so many microbatches are under way at once",
     "train.microbatch_size": "a step has more and smaller microbatches",
     "codec.name": "half the traffic of 8 bits, at nearly the same loss",
+    "codec.bits": "both directions get equally many bits, since each machine of two stages sends in only one",
 }
 FOLLOWING = ("codec.ratio", "train.num_microbatches")
 """These change together with one of `EFFECTS`."""
@@ -44,8 +50,11 @@ def is_tight(config: RunConfig, machines: Sequence[PlannedParticipant]) -> bool:
     """Whether the memory of some machine may limit the choice of stages."""
     costs = StageCosts(config)
     whole = whole_stage(costs.model)
-    needed = {kind: costs.memory(whole, config.train, 1, on_gpu=kind) for kind in {one.on_gpu for one in machines}}
-    return any(one.memory < 2 * needed[one.on_gpu] for one in machines)  # stages keep several microbatches
+    kinds = {(one.on_gpu, one.has_bf16) for one in machines}
+    needed = {kind: costs.memory(whole, config.train, 1, on_gpu=kind[0], has_bf16=kind[1]) for kind in kinds}
+    return any(
+        one.memory < 2 * needed[one.on_gpu, one.has_bf16] for one in machines
+    )  # stages keep several microbatches
 
 
 def variants(
@@ -59,17 +68,24 @@ def variants(
     model, local, tight = config.model, config.local, is_tight(config, machines)
     frozen, recomputes, codecs = [model.frozen], [local.activation_checkpointing], [config.codec]
     if tight and model.lora_rank and model.frozen == "model" and "model.frozen" not in given:
-        in_bf16 = all(local.compute_type(model.dtype, has_bf16=one.on_gpu) == "bf16" for one in machines)
+        in_bf16 = all(
+            local.compute_type(model.dtype, has_bf16=one.on_gpu and one.has_bf16) == "bf16" for one in machines
+        )
         frozen = [one for one in FROZEN_WORTH if not (one == "bf16" and in_bf16)]
     if tight and not local.activation_checkpointing and "local.activation_checkpointing" not in given:
         recomputes.append(True)
     has_codec = config.codec.name != CodecConfig.name or any(key.startswith("codec.") for key in given)
     if model.is_pretrained and model.hidden_size >= TRANSFORM_WIDTH and len(machines) > 1 and not has_codec:
-        codecs.append(replace(config.codec, name="transform", ratio=float(UNCALIBRATED_RATIO)))
+        transform = replace(config.codec, name="transform", ratio=float(UNCALIBRATED_RATIO))
+        codecs += [replace(transform, bits=TWO_STAGE_BITS)] * tight + [transform]
     for kind, again, codec in product(frozen, recomputes, codecs):
         sections = replace(model, frozen=kind), replace(local, activation_checkpointing=again)
         worth = FROZEN_WORTH[kind] * OTHER_WORTH**again * TRANSFORM_WORTH ** (codec is not config.codec)
-        yield replace(config, model=sections[0], local=sections[1], codec=codec), worth
+        worth *= TWO_STAGE_WORTH ** (codec.bits != config.codec.bits)
+        variant = replace(config, model=sections[0], local=sections[1], codec=codec)
+        if len(frozen) > 1:
+            worth *= math.sqrt(max(1.0, READING_TOKENS_PER_S / computing_tokens_per_s(variant, machines)))
+        yield variant, worth
 
 
 def fitted(
@@ -77,16 +93,19 @@ def fitted(
     machines: Sequence[PlannedParticipant],
     given: Collection[str],
     seconds: Callable[[RunConfig], float],
+    longest: float = math.inf,
 ) -> RunConfig:
     """Return the best variant of a config, or the one that needs the least memory if none fits.
 
-    `seconds` returns how long a step takes with a config, and infinity if it does not fit.
+    `seconds` returns how long a step takes with a config, and infinity if it does not fit. Variants with which it
+    takes more than `longest` count only if all do.
     """
     choices = list(variants(config, machines, given))
     if len(choices) == 1 and not is_tight(config, machines):
         return config
-    best, cost = min(((one, seconds(one) * worth) for one, worth in choices), key=lambda pair: pair[1])
-    if cost < math.inf:
+    timed = [(one, seconds(one), worth) for one, worth in choices]
+    best, step_s, _ = min(timed, key=lambda one: (one[1] > longest, one[1] * one[2]))
+    if step_s < math.inf:
         return best
     least = choices[-1][0]
     is_open = not config.train.max_in_flight and "train.max_in_flight" not in given

@@ -7,10 +7,13 @@ import json
 import math
 import subprocess
 import sys
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
+from itertools import product
 from typing import Annotated
 
+import numpy as np
 from annotated_types import Interval, MaxLen
 
 from actors.shards.memory_fit import FreeMemory
@@ -19,14 +22,23 @@ from orchestrator.installation.import_path import ROOT
 from orchestrator.planning.fitting import fitted, is_tight, with_type
 from orchestrator.planning.layouts.forecasts import LayoutForecasts
 from orchestrator.planning.layouts.placement import Placement, PlacementSearch, StageCost, stages_of
+from orchestrator.planning.layouts.room import Room
 from orchestrator.planning.layouts.stage_costs import StageCosts
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.steps.connections import HomeConnection
 from sharding.config import LayoutConfig
+from sharding.packages import installer
 from sharding.plan.partition import StageSpec, is_within, share
+from sharding.pretrained.access import check_access, room_for_weights
+from sharding.pretrained.hub import PretrainedError
+from sharding.pretrained.published import has_bitsandbytes
 
 USABLE_MEMORY = 0.85
 """The share of the free memory that a machine offers. Ray and checkpoints need the rest."""
+SPARE_DISK = 1_000_000_000
+"""So many bytes of a disk are not offered for weights."""
+LAST_RESORT = 1e6
+"""A cut that leaves a machine out for lack of a package counts as so many times as slow."""
 SUSTAINED = 0.4
 """The share of a device's peak FLOP/s that training is expected to reach."""
 USUAL_UP_MBPS, USUAL_DELAY_MS = 20.0, 15.0
@@ -50,6 +62,16 @@ class Offer:
     up_mbps: Annotated[float, Interval(ge=0, le=1e7)] = 0.0
     """0 if it is not known."""
     on_gpu: bool = False
+    has_bf16: bool = True
+    """Whether its GPUs have tensor cores for it. Earlier releases send neither this field nor the later ones."""
+    machine_bytes: Annotated[int, Interval(ge=0, le=1 << 50)] | None = None
+    """The machine's own memory, if `memory_bytes` is that of GPUs."""
+    disk_bytes: Annotated[int, Interval(ge=0, le=1 << 60)] | None = None
+    """The room for pretrained weights."""
+    downloads: bool = True
+    """Whether it has yet to download them."""
+    has_4_bits: bool = True
+    """Whether bitsandbytes works on its device, or will be installed if the run needs it."""
 
 
 @dataclass(frozen=True)
@@ -73,26 +95,41 @@ class Shortfall:
 
 
 def own_offer(config: RunConfig, name: str) -> Offer:
-    """Measure this machine, within the limits that its person has set. Raises ConfigError."""
+    """Measure this machine, within the limits that its person has set.
+
+    Raises ConfigError, also if it could not get the pretrained model.
+    """
     local = config.local
-    device, peak, free = _measured("cuda" if local.wants_cards else local.device, local.threads)
+    needs_weights = config.model.is_pretrained and config.checkpoint.resumed is None  # later runs keep their stages
+    try:
+        downloads = needs_weights and check_access(config.model)
+    except PretrainedError as error:
+        raise ConfigError(str(error)) from None
+    device, peak, free, has_4_bits = _measured("cuda" if local.wants_cards else local.device, local.threads)
     on_gpu = bool(free.gpus)
     memory = min(sorted(free.gpus)[-local.world_size :]) * local.world_size if on_gpu else free.machine
     flops = SUSTAINED * peak * local.world_size * config.limits.compute_share
     rates = [rate for rate in (config.limits.up_mbps, config.emulate.up_mbps) if rate]
     offered = 1 << 50 if local.ignore_memory_estimate else int(USABLE_MEMORY * memory)
-    return Offer(name, name, device[:80], offered, flops, min(rates, default=0.0), on_gpu)
+    offer = Offer(name, name, device[:80], offered, flops, min(rates, default=0.0), on_gpu, downloads=downloads)
+    if on_gpu:
+        beside = None if local.ignore_memory_estimate else int(USABLE_MEMORY * free.machine)
+        offer = replace(offer, has_bf16=free.has_bf16, machine_bytes=beside)
+    if needs_weights:
+        offer = replace(offer, disk_bytes=max(0, room_for_weights(config.model, downloads=downloads) - SPARE_DISK))
+    will_install = config.mesh.has_ticket and bool(installer()) and not has_bitsandbytes()
+    return replace(offer, has_4_bits=has_4_bits or will_install)
 
 
-def _measured(device: str, threads: int) -> tuple[str, float, FreeMemory]:
+def _measured(device: str, threads: int) -> tuple[str, float, FreeMemory, bool]:
     """Measure in a process of its own, or the driver would keep torch and a part of the GPU's memory for weeks."""
     command = [sys.executable, "-m", "orchestrator.planning.machines.this_machine", device, str(threads)]
     why = f"it takes more than {MEASURE_S:.0f} s"
     with contextlib.suppress(subprocess.TimeoutExpired):
         done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=MEASURE_S, check=False)
         if not done.returncode:
-            name, peak, machine, gpus = json.loads(done.stdout.splitlines()[-1])
-            return name, peak, FreeMemory(machine, tuple(gpus))
+            name, peak, machine, gpus, has_bf16, has_4_bits = json.loads(done.stdout.splitlines()[-1])
+            return name, peak, FreeMemory(machine, tuple(gpus), has_bf16), has_4_bits
         why = (done.stderr.strip().splitlines() or [f"exit code {done.returncode}"])[-1]
     raise ConfigError(f"The speed of this machine cannot be measured ({why}). `tessera doctor` looks for the cause.")
 
@@ -100,18 +137,27 @@ def _measured(device: str, threads: int) -> tuple[str, float, FreeMemory]:
 def cut_stages(config: RunConfig, offers: Sequence[Offer], *, stages: int = 0) -> Cut | Shortfall:
     """Return the fastest cut that uses the most machines, within their memory and each person's share.
 
+    Every machine of it passes its own checks, for the training and for serving the model afterwards.
+
     The first offer is the host's, which has the text and so must get a stage. Microbatches stay as the config has them.
     `stages` or `layout.layers_per_stage` fix the cut, and `layout.replicas` is the least number for each stage.
     """
+    found = _cut(config, offers, stages)
+    return found if isinstance(found, Cut) else found()
+
+
+def _cut(config: RunConfig, offers: Sequence[Offer], stages: int) -> Cut | Callable[[], Shortfall]:
+    """Return the cut, or a function that works out why there is none, which takes as long again."""
     planner = _Planner(config, offers)
     fixed, fewest = stages or len(config.layout.layers_per_stage), 1 if config.layout.max_model_share >= 1 else 2
-    counts = [fixed] if fixed else range(fewest, min(config.model.num_layers, len(offers)) + 1)
+    most = min(config.model.num_layers, len(offers), 2 if config.codec.even_bits else len(offers))
+    counts = [fixed] if fixed else range(fewest, most + 1)
     found = [one for count in counts for one in planner.placements(count) if planner.is_allowed(one)]
     if not found and len({one.person for one in offers}) < len(offers):  # perhaps two machines of one person clash
         largest = {one.person: one for one in sorted(offers, key=lambda one: (one is offers[0], one.memory_bytes))}
-        return cut_stages(config, [one for one in offers if largest[one.person] is one], stages=stages)
+        return _cut(config, [one for one in offers if largest[one.person] is one], stages)
     if not found:
-        return planner.shortfall(max(fixed, fewest))
+        return partial(planner.shortfall, max(fixed, fewest))
     best = min(found, key=planner.rank)
     layout = replace(config.layout, stages=len(best.layers), layers_per_stage=list(best.layers), replicas=1)
     places = {offers[number].name: stage for stage, group in enumerate(best.groups) for number in group}
@@ -124,8 +170,14 @@ def fitted_to(config: RunConfig, offers: Sequence[Offer], given: Collection[str]
     config, rows = with_type(config, machines, given), max(1 + train.has_pairs, config.local.data_parallel)
 
     def seconds(one: RunConfig) -> float:
-        cut = cut_stages(one, offers, stages=stages)
-        return cut.seconds if isinstance(cut, Cut) else math.inf
+        cut = _cut(one, offers, stages)
+        if not isinstance(cut, Cut):
+            return math.inf
+        left_out = [offer for offer in offers if offer.name not in cut.stages]
+        if one.codec.bits != config.codec.bits and (left_out or cut.layout.stages != 2):
+            return math.inf
+        lacks_package = one.model.frozen == "nf4" and not all(offer.has_4_bits for offer in left_out)
+        return cut.seconds * (LAST_RESORT if lacks_package else 1.0)
 
     if is_tight(config, machines) and train.microbatch_size % rows == 0:  # a step has the same samples either way
         times = train.microbatch_size // rows
@@ -139,7 +191,18 @@ def _machines(offers: Sequence[Offer]) -> list[PlannedParticipant]:
     usual = min((one.up_mbps for one in offers if one.up_mbps), default=USUAL_UP_MBPS)
     lines = [HomeConnection.of_mbps(one.up_mbps or usual, 0, USUAL_DELAY_MS) for one in offers]
     return [
-        PlannedParticipant(one.name, one.flops, one.memory_bytes, line, one.on_gpu)
+        PlannedParticipant(
+            one.name,
+            one.flops,
+            one.memory_bytes,
+            line,
+            one.on_gpu,
+            has_bf16=one.has_bf16,
+            machine_memory=math.inf if one.machine_bytes is None else one.machine_bytes,
+            disk=math.inf if one.disk_bytes is None else one.disk_bytes,
+            downloads=one.downloads,
+            has_4_bits=one.has_4_bits,
+        )
         for one, line in zip(offers, lines, strict=True)
     ]
 
@@ -149,15 +212,19 @@ class _Planner:
         self._config, self._offers, self._costs = config, offers, StageCosts(config)
         self._machines = _machines(offers)
         self._forecasts = LayoutForecasts(config, self._machines)
-        self._search = PlacementSearch(self._machines, config.model.num_layers, self._cost, config.model)
+        room = self._room(self._machines)
+        self._search = PlacementSearch(self._machines, config.model.num_layers, self._cost, config.model, room.fits)
+
+    def _room(self, machines: Sequence[PlannedParticipant]) -> Room:
+        store = replace(self._config.checkpoint, url=self._config.checkpoint.url or "kept")  # every member writes some
+        return Room(replace(self._config, checkpoint=store), machines, is_club=True)
 
     def _cost(self, stage: StageSpec) -> StageCost:
         """A stage is above the exact limit only if so few stages leave no choice, as with two halves."""
         cost, limit = self._costs.of(stage), self._config.layout.max_model_share
         if math.isinf(cost.memory) or (stage.stages * limit > 1.01 and share(self._costs.model, stage) > limit):
             return replace(cost, memory=math.inf)
-        cpu, gpu = (self._costs.memory(stage, self._config.train, 1, on_gpu=on_gpu) for on_gpu in (False, True))
-        return replace(cost, memory=cpu, gpu_memory=gpu)
+        return replace(cost, memory=0.0, gpu_memory=0.0)  # `Room` knows what each kind of machine needs
 
     def placements(self, stages: int) -> Iterator[Placement]:
         layout, count = self._config.layout, len(self._offers)
@@ -188,25 +255,40 @@ class _Planner:
         return -sum(map(len, placement.groups)), is_above, float(seconds[0])
 
     def shortfall(self, stages: int) -> Shortfall:
-        layout, most = self._config.layout, [self._most(one, stages) for one in self._offers]
+        layout = self._config.layout
+        most = self._most(self._machines, stages)
+        remedies = " ".join(self._remedies(most, stages))
         if not most[0]:
-            return Shortfall(0.0, "The host's machine has too little free memory for even one layer of this model.")
+            too_small = "The host's machine has too little free memory for even one layer of this model."
+            return Shortfall(0.0, remedies or too_small)
         needed = stages * layout.replicas
         covered = min(sum(most), len(most) / needed, 0.99)
         more = max(1, needed - len(most), math.ceil((1 - sum(most)) / max(most) - 0.01))
         machines = "1 more machine like these is" if more == 1 else f"{more} more machines like these are"
-        return Shortfall(
-            covered, f"At least {machines} needed. Nobody may hold more than {layout.max_model_share:.0%} of the model."
-        )
+        text = f"At least {machines} needed. Nobody may hold more than {layout.max_model_share:.0%} of the model."
+        return Shortfall(covered, f"{text} {remedies}".rstrip())
 
-    def _most(self, offer: Offer, stages: int) -> float:
-        """Return the largest share of the model that a machine could hold."""
-        blocks = range(1, self._config.model.num_layers + 1)
-        choices = [StageSpec(1 - first, max(2, stages), 0, n, first, False) for n in blocks for first in (False, True)]
-        fitting = (
-            one
-            for one in choices
-            if math.isfinite((cost := self._cost(one)).memory)
-            and (cost.gpu_memory if offer.on_gpu else cost.memory) <= offer.memory_bytes
-        )
-        return max((share(self._costs.model, one) for one in fitting), default=0.0)
+    def _remedies(self, most: Sequence[float], stages: int) -> Iterator[str]:
+        """Yield a sentence for each lack that keeps machines from holding as much as their devices could."""
+        supplied = {
+            "a bitsandbytes that works (`pip install bitsandbytes`)": [
+                replace(one, has_4_bits=True) for one in self._machines
+            ],
+            "more free disk space": [replace(one, disk=math.inf) for one in self._machines],
+            "more free main memory": [replace(one, machine_memory=math.inf) for one in self._machines],
+        }
+        for lack, machines in supplied.items():
+            if machines != self._machines:
+                shares = zip(machines, most, self._most(machines, stages), strict=True)
+                if names := [one.name for one, now, then in shares if then > now]:
+                    yield f"With {lack}, {' and '.join(names)} could hold more."
+
+    def _most(self, machines: Sequence[PlannedParticipant], stages: int) -> list[float]:
+        """Return the largest share of the model that each machine could hold."""
+        room = self._room(machines)
+        most = np.zeros(len(machines))
+        for blocks, first in product(range(1, self._config.model.num_layers + 1), (False, True)):
+            stage = StageSpec(1 - first, max(2, stages), 0, blocks, first, False)
+            if math.isfinite(self._cost(stage).memory):
+                most = np.maximum(most, room.fits(stage) * share(self._costs.model, stage))
+        return list(map(float, most))

@@ -14,10 +14,12 @@ from actors.steps.core.shard_jobs import JobKind
 from orchestrator.planning.figures import participant_figures
 from orchestrator.planning.fitting import choice_sentence
 from orchestrator.planning.layouts.forecasts import PlannedLayout
+from orchestrator.planning.layouts.stage_costs import extra_rounds
 from orchestrator.planning.limits import LimitKind, speed_limit
 from orchestrator.planning.run_plan import RunPlan
 from orchestrator.planning.steps.pipeline_simulation import PipelineTimes
 from orchestrator.planning.traffic_settings import loss_costs
+from orchestrator.planning.two_stages import CUSTODY
 from orchestrator.telemetry.format.architecture import architecture_lines
 from orchestrator.telemetry.format.text import count, duration, share, shorten, size
 from orchestrator.telemetry.terminal.mesh_map import STAGE_COLOURS
@@ -29,6 +31,8 @@ MAX_PARTICIPANTS = 24
 WIDTH = 68
 """Characters of a whole step."""
 MAX_ROWS = 16
+SHORT_ROUNDS_SHARE = 0.15
+"""From this share of a run's time on, the plan names its short first rounds."""
 FORWARD, BACKWARD, LINKS, WAITING, AVERAGING, AGREEING = "░█~·=-"
 
 
@@ -45,6 +49,7 @@ def render_plan(plan: RunPlan) -> RenderableType:
         Text(reason(plan), "bold"),
         Text(settings(best, plan.traffic_settings), "cyan"),
         *map(Text, notes(plan)),
+        *map(Text, chat_speed(plan)),
         Text(),
         *map(Text, without_splitting(plan)),
         Text(),
@@ -154,6 +159,30 @@ def _stand_in_notes(plan: RunPlan) -> Iterator[str]:
             )
 
 
+def _short_rounds_note(plan: RunPlan) -> Iterator[str]:
+    config = plan.chosen
+    steps = plan.tokens / plan.best.tokens
+    if not (config.model.is_pretrained and extra_rounds(config, steps)):
+        return
+    whole_s = plan.seconds(plan.best)
+    doubling = replace(plan, chosen=replace(config, averaging=replace(config.averaging, growth=1.0)), configured=None)
+    if doubling.seconds(plan.best) < (1 - SHORT_ROUNDS_SHARE) * whole_s:
+        yield (
+            "The first rounds are short, and each ends with an average. With averaging.growth=1 their length doubles, "
+            f"and the run takes {duration(doubling.seconds(plan.best))} instead of {duration(whole_s)}. What that "
+            "costs a fine-tuning in loss has not been measured."
+        )
+
+
+def chat_speed(plan: RunPlan) -> Iterator[str]:
+    """Yield how fast a pretrained model will answer in the best layout."""
+    if plan.chosen.model.is_pretrained:
+        text = f"One chat with the trained model will get about {plan.chat_tokens_per_s:.1f} tokens/s."
+        if plan.chosen.model.frozen == "int8":
+            text += " int8 is widened for each token, and on a GPU nf4 is not."
+        yield text
+
+
 def notes(plan: RunPlan) -> list[str]:
     """Return what the best layout costs in loss and safety, and what its settings do not say."""
     layout = plan.best.layout
@@ -167,6 +196,8 @@ def notes(plan: RunPlan) -> list[str]:
         found.append(
             f"{_number(more, 'more participant')} {verb} by ticket; the run puts each where it is needed most."
         )
+    found += [CUSTODY] if plan.chosen.codec.even_bits else plan.advice
+    found += _short_rounds_note(plan)
     found += _stand_in_notes(plan)
     if layout.stages > 1:
         found.append(f"As few as {layout.stages} people, one of each stage, together hold every layer.")

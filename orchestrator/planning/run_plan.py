@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
+from itertools import combinations
 
 from actors.interface.overrides import settings_of
 from orchestrator.config.run_config import ConfigError, RunConfig
-from orchestrator.planning.fitting import chosen_settings, fitted, with_type
+from orchestrator.planning.chat_speed import chat_tokens_per_s
+from orchestrator.planning.fitting import chosen_settings, fitted, is_tight, with_type
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, PlannedLayout, RunLayout
 from orchestrator.planning.layouts.placement import PlacementSearch
 from orchestrator.planning.layouts.search import find_layouts
@@ -21,6 +24,7 @@ from orchestrator.planning.traffic_settings import (
     changed_traffic_settings,
     with_traffic_settings,
 )
+from orchestrator.planning.two_stages import two_stage_advice
 from orchestrator.planning.unsplit import Unsplit, best_single, whole_replicas
 from orchestrator.telemetry.format.architecture import architecture_lines
 from sharding.codecs.formats import Direction, message_format
@@ -89,9 +93,10 @@ def setting_changes(
             for ratio, excess in RATIO_EXCESS.items()
         ]
     if config.model.is_pretrained:
+        by_ratio = "codec.bits=0" if config.codec.even_bits else "codec.name=transform"
         transforms = [
-            ("codec.name=transform codec.ratio=4", CodecConfig("transform", ratio=4), "nearly the same loss"),
-            ("codec.name=transform codec.ratio=8", CodecConfig("transform", ratio=8), "a calibration, and more loss"),
+            (f"{by_ratio} codec.ratio=4", CodecConfig("transform", ratio=4), "nearly the same loss"),
+            (f"{by_ratio} codec.ratio=8", CodecConfig("transform", ratio=8), "a calibration, and more loss"),
         ][: 1 if config.model.boundary_width >= SLOW_CALIBRATION_WIDTH else 2]
     for settings, codec, effect in (
         ("codec.name=dense", CodecConfig("dense"), "activations and gradients are exact"),
@@ -151,6 +156,13 @@ class RunPlan:
     """The best machine alone; None if the model fits none."""
     whole: Unsplit | None = None
     """All machines as whole replicas of a public model, if the share limit forbids that and it is much faster."""
+    advice: Sequence[str] = ()
+    """Sentences on settings with which two stages would fit, if that is much faster."""
+
+    @property
+    def chat_tokens_per_s(self) -> float:
+        """The speed of one chat with the trained model in the best layout."""
+        return chat_tokens_per_s(self.chosen, self.participants, self.best.layout)
 
     @property
     def traffic_settings(self) -> dict[str, str]:
@@ -203,9 +215,7 @@ def plan_run(
     typed = config if given is None else with_type(config, participants, given)
     participants = machines = in_bf16 if in_bf16 and typed is not config else participants
     if given is not None:
-        fitting = fitted(
-            typed, machines, given, lambda one: best_seconds(one, machines, total / step_tokens(config), kept)
-        )
+        fitting = _fitted(typed, machines, given, total / step_tokens(config), kept)
     traffic = with_traffic_settings(fitting, participants, total / step_tokens(config), kept)
     forecasts = LayoutForecasts(traffic, participants)
     layouts = find_layouts(traffic, participants)
@@ -223,7 +233,29 @@ def plan_run(
         whole = whole_replicas(dataclasses.replace(typed, averaging=traffic.averaging), participants, given or ())
         whole = whole if whole and whole.tokens_per_s > MUCH_FASTER * best.tokens_per_s else None
     layouts = [best, *others]
-    return RunPlan(forecasts.costs, participants, configured, layouts, changes, total, config, traffic, single, whole)
+    advice = []
+    if given is not None and best.layout.stages > 2:
+        advice = two_stage_advice(typed, participants, given, best.forecast.seconds, total / step_tokens(config), kept)
+    costs = forecasts.costs
+    return RunPlan(costs, participants, configured, layouts, changes, total, config, traffic, single, whole, advice)
+
+
+def _fitted(
+    config: RunConfig,
+    machines: Sequence[PlannedParticipant],
+    given: Collection[str],
+    steps: float,
+    kept: Collection[str],
+) -> RunConfig:
+    """Choose the open settings. A third machine is spent on wider weights only if that is as fast as two without it."""
+
+    def chosen(some: Sequence[PlannedParticipant], longest: float = math.inf) -> RunConfig:
+        return fitted(config, some, given, lambda one: best_seconds(one, some, steps, kept), longest)
+
+    if len(machines) != 3 or not is_tight(config, machines):
+        return chosen(machines)
+    pairs = set(combinations([dataclasses.replace(one, name="") for one in machines], 2))
+    return chosen(machines, min(best_seconds(chosen(pair), pair, steps, kept) for pair in pairs))
 
 
 def _why_nothing_fits(config: RunConfig, participants: int) -> str:

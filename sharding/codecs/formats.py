@@ -23,6 +23,8 @@ FULL_WIDTH_RATIO = 6
 """Up to this ratio, `transform` sends all channels. Above it, it sends fewer, with the same bits for each."""
 UNCALIBRATED_RATIO, MAX_PRETRAINED_RATIO = 4, 8
 """With pretrained weights, `transform` needs a calibration above the first ratio, and cannot exceed the second."""
+FEWEST_EVEN_BITS = 3
+"""The lowest `codec.bits`. Half a bit less doubles the divergence from the exact model."""
 UNCALIBRATED_BACKWARD_SHARE, CALIBRATED_BACKWARD_SHARE = 0.3, 0.17
 """Their gradients need fewer bits than those of a new model, as a few tokens and directions have most of their size."""
 SHORTEST_CENTERED = 64
@@ -188,6 +190,8 @@ def message_format(codec: CodecConfig, model: ModelConfig, direction: Direction)
     forward = direction is Direction.FORWARD
     if codec.name == "quantized":
         return QuantizedFormat(8 if (codec.forward if forward else codec.backward) == "int8" else 4, codec.block_size)
+    if codec.name == "transform" and model.is_pretrained and codec.bits:
+        return AllChannelsFormat(model.boundary_width, codec.bits, forward, calibrated=False)
     if codec.name == "transform" and model.is_pretrained:
         calibrated = codec.ratio > UNCALIBRATED_RATIO
         share = CALIBRATED_BACKWARD_SHARE if calibrated else UNCALIBRATED_BACKWARD_SHARE

@@ -202,10 +202,10 @@ class LayoutForecasts:
         """Whether every participant has the memory that it would check at its start."""
         train = layout.applied_to(self._config.train)
         for stage, group in zip(stages_of(layout.layers), layout.groups, strict=True):
-            for on_gpu in (False, True):
-                sizes = (one.memory for number in group if (one := self.participants[number]).on_gpu == on_gpu)
-                least = min(sizes, default=math.inf)
-                if least < math.inf and least < self.costs.memory(stage, train, layout.replicas, on_gpu=on_gpu):
+            members = [one for number in group if (one := self.participants[number]).memory < math.inf]
+            for on_gpu, has_bf16 in {(one.on_gpu, one.has_bf16) for one in members}:
+                least = min(one.memory for one in members if (one.on_gpu, one.has_bf16) == (on_gpu, has_bf16))
+                if least < self.costs.memory(stage, train, layout.replicas, on_gpu=on_gpu, has_bf16=has_bf16):
                     return False
         return True
 

@@ -77,6 +77,7 @@ class PlacementSearch:
         layers: decoder blocks of the model.
         cost: returns the cost of a stage; it may depend on the number and the kinds of its blocks.
         model: says which blocks differ. By default none does.
+        fits: says which participants have room for a stage in other respects than its cost states.
     """
 
     def __init__(
@@ -85,7 +86,9 @@ class PlacementSearch:
         layers: int,
         cost: Callable[[StageSpec], StageCost],
         model: ModelConfig | None = None,
+        fits: Callable[[StageSpec], npt.NDArray[np.bool_]] | None = None,
     ) -> None:
+        self._fits = fits
         self._layers, self._cost, self._model = layers, cost, model or ModelConfig()
         self._first = first_stage_layers(self._model)
         self._flops = np.array([one.flops for one in participants])
@@ -138,7 +141,8 @@ class PlacementSearch:
         def rate(stage: StageSpec) -> float:
             return float(self._rates(stage)[rows[stage.index]].sum())
 
-        kinds = tuple(tuple(sorted(self._kinds[one] for one in group)) for group in groups)
+        apart = -1 if self._fits is None else 0  # `fits` may tell a club's host from equal machines
+        kinds = tuple(tuple(sorted(-1 if one == apart else self._kinds[one] for one in group)) for group in groups)
         if kinds not in self._cuts:
             self._cuts[kinds] = balanced_layers(self._layers, len(groups), rate, self._first)
         return self._placement(self._cuts[kinds], groups)
@@ -158,6 +162,8 @@ class PlacementSearch:
                     rates = np.minimum(rates, rate / nbytes)
             fits = (self._memory >= np.where(self._on_gpu, cost.gpu_memory, cost.memory)) & np.isfinite(cost.memory)
             fits &= not stage.embedding or len(stage.layers) >= self._first
+            if self._fits is not None and fits.any():
+                fits &= self._fits(stage)
             self._known[key] = np.where(fits, rates, TOO_LARGE)
         return self._known[key]
 

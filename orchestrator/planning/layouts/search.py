@@ -15,6 +15,7 @@ from actors.steps.pipeline.schedules import schedule_of
 from orchestrator.config.run_config import RunConfig
 from orchestrator.planning.layouts.forecasts import LayoutForecasts, PlannedLayout, RunLayout
 from orchestrator.planning.layouts.placement import Placement, PlacementSearch
+from orchestrator.planning.layouts.room import Room
 from orchestrator.planning.machines.participant import PlannedParticipant
 from orchestrator.planning.steps.planned_step import MAX_VISITS
 
@@ -84,9 +85,15 @@ def unsplit_estimate(config: RunConfig, participants: Sequence[PlannedParticipan
 def _placements(config: RunConfig, forecasts: LayoutForecasts) -> Iterator[Placement]:
     """Yield a placement for all numbers of stages and replicas. If few are left over, another one has them, too."""
     layers, count = config.model.num_layers, len(forecasts.participants)
-    search = PlacementSearch(forecasts.participants, layers, forecasts.costs.of, config.model)
+    fits = None
+    if not all(one.has_bf16 for one in forecasts.participants):  # a stage's cost has only the memory of newer cards
+        sequences = config.train.num_microbatches * config.train.microbatch_size
+        least = replace(config.train, microbatch_size=1, num_microbatches=sequences)
+        fits = Room(replace(config, train=least), forecasts.participants).fits
+    search = PlacementSearch(forecasts.participants, layers, forecasts.costs.of, config.model, fits)
+    most = min(layers, count, 2 if config.codec.even_bits else count)
     fewest = 1 if config.layout.max_model_share >= 1 else 2
-    for stages in _spread(fewest, min(layers, count), 1.25):
+    for stages in _spread(fewest, most, 1.25):
         for replicas in _spread(1, count // stages, 1.5):
             placement = search.search(stages, replicas, trials=REFINEMENTS // count)
             if placement.rate > 0:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import islice
 from statistics import fmean
 
-from actors.shards.memory_fit import stage_memory
+from actors.shards.memory_fit import stage_memory, without_bf16
 from actors.steps.averaging.formats import rounded_bytes
 from orchestrator.config.rounds import undisturbed_rounds
 from orchestrator.config.run_config import RunConfig
@@ -25,6 +26,7 @@ from sharding.codecs.gradient_layout import gradient_layout
 from sharding.codecs.learning_steps import collecting_share
 from sharding.config import CodecConfig, ModelConfig
 from sharding.plan.flops import backward_cost, forward_flops, muon_flops
+from sharding.plan.frozen_sizes import experts_in_a_group
 from sharding.plan.partition import (
     StageSpec,
     is_within,
@@ -67,6 +69,8 @@ UNPACKING = {"int8": 1.1, "nf4": 3083 / 2413}
 """Passes through quantised weights take this much longer. That of NF4 is torchtune's LoRA over its QLoRA."""
 BLOCK_S = 0.0015
 """Time to start the operations of one block for a microbatch, forward and backward, measured on a CPU core."""
+EXPERT_PRODUCT_S = 0.00022
+"""The same for the matrix of one expert, or for those of a group of experts."""
 GRADIENT_BYTES = 4
 """Deprecated: only programs of earlier releases read this."""
 
@@ -142,9 +146,11 @@ class StageCosts:
         cut = partition(self.model, min(stages, self.model.num_layers))
         return fmean(self.flops_per_s(stage, tokens_per_s) for stage in cut)
 
-    def memory(self, stage: StageSpec, train: TrainConfig, replicas: int, *, on_gpu: bool) -> float:
+    def memory(
+        self, stage: StageSpec, train: TrainConfig, replicas: int, *, on_gpu: bool, has_bf16: bool = True
+    ) -> float:
         """Return the bytes that a participant checks at its start, with these microbatches and replicas."""
-        run = self._sections
+        run = self._sections if has_bf16 else replace(self._sections, local=without_bf16(self._sections))
         layout = dataclasses.replace(run.layout, stages=stage.stages, replicas=replicas)
         needed = stage_memory(dataclasses.replace(run, train=train, layout=layout), stage, on_gpu=on_gpu)
         return float((needed.gpu if on_gpu else needed.machine).total * run.local.world_size)
@@ -193,8 +199,17 @@ class StageCosts:
             gpu_memory=self.memory(stage, least, 1, on_gpu=True),
             sent=float(sent),
             received=float(both - sent),
-            microbatch_s=BLOCK_S * len(stage.layers),
+            microbatch_s=BLOCK_S * len(stage.layers) + EXPERT_PRODUCT_S * self._expert_products(stage),
         )
+
+    def _expert_products(self, stage: StageSpec) -> int:
+        """Return how many products the experts of a stage start. A GPU computes frozen ones in groups."""
+        if (architecture := self.model.generic) is None:
+            return 0
+        experts = [one for layer in stage.layers for one in architecture.kind(layer).matrices if one.experts]
+        if not self.model.lora_rank:
+            return sum(one.experts for one in experts)
+        return sum(-(-one.experts // experts_in_a_group(math.prod(one.shape))) for one in experts)
 
     def _flops(self, stage: StageSpec) -> float:
         length = self._train.seq_len

@@ -20,3 +20,15 @@ class PlannedParticipant:
     connection: HomeConnection = field(default_factory=HomeConnection)
     on_gpu: bool = False
     """Whether `memory` is that of GPUs."""
+    has_bf16: bool = True
+    """Whether these have tensor cores for it. Otherwise `local.dtype=auto` means fp32."""
+    machine_memory: float = math.inf
+    """Bytes of the machine's own memory beside GPUs."""
+    disk: float = math.inf
+    """Bytes for the pretrained weights."""
+    downloads: bool = True
+    """Whether it has yet to download them."""
+    has_4_bits: bool = True
+    """Whether it can compute with `model.frozen=nf4`."""
+    memory_bytes_per_s: float = 0.0
+    """How fast its devices read their memory; 0 if that is not known."""

@@ -6,7 +6,7 @@ import math
 import re
 from collections import Counter
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Annotated, Any, Final, Literal
 
 import yaml
@@ -51,22 +51,24 @@ class GpuModel:
     fp32_tflops: float = 0.0
     """The same in fp32, which uses no tensor cores; 0: as `tflops`."""
     has_bf16: bool = True
+    gb_per_s: float = 0.0
+    """The bandwidth of its memory."""
 
 
 GPUS: Final[dict[GpuName, GpuModel]] = {
-    "t4": GpuModel(65, 16, 8.1, has_bf16=False),
-    "v100": GpuModel(125, 32, 15.7, has_bf16=False),
-    "a10": GpuModel(125, 24, 31.2),
-    "a100": GpuModel(312, 80, 19.5),
-    "h100": GpuModel(989, 80, 67),
-    "h200": GpuModel(989, 141, 67),
-    "l4": GpuModel(121, 24, 30.3),
-    "l40s": GpuModel(362, 48, 91.6),
-    "rtx-3060": GpuModel(25.6, 12, 12.7),
-    "rtx-3090": GpuModel(71, 24, 35.6),
-    "rtx-4080": GpuModel(97.5, 16, 48.7),
-    "rtx-4090": GpuModel(165, 24, 82.6),
-    "rtx-5090": GpuModel(209.5, 32, 104.8),
+    "t4": GpuModel(65, 16, 8.1, has_bf16=False, gb_per_s=320),
+    "v100": GpuModel(125, 32, 15.7, has_bf16=False, gb_per_s=900),
+    "a10": GpuModel(125, 24, 31.2, gb_per_s=600),
+    "a100": GpuModel(312, 80, 19.5, gb_per_s=2039),
+    "h100": GpuModel(989, 80, 67, gb_per_s=3350),
+    "h200": GpuModel(989, 141, 67, gb_per_s=4800),
+    "l4": GpuModel(121, 24, 30.3, gb_per_s=300),
+    "l40s": GpuModel(362, 48, 91.6, gb_per_s=864),
+    "rtx-3060": GpuModel(25.6, 12, 12.7, gb_per_s=360),
+    "rtx-3090": GpuModel(71, 24, 35.6, gb_per_s=936),
+    "rtx-4080": GpuModel(97.5, 16, 48.7, gb_per_s=717),
+    "rtx-4090": GpuModel(165, 24, 82.6, gb_per_s=1008),
+    "rtx-5090": GpuModel(209.5, 32, 104.8, gb_per_s=1792),
 }
 """NVIDIA's data sheets, and the architecture papers of Ampere, Ada and Blackwell."""
 TRAINING_SHARE: Final = 0.4
@@ -212,4 +214,7 @@ def _participant(
         assert entry.tokens_per_s is not None
         flops = flops_per_s(entry.tokens_per_s)
     connection = HomeConnection.of_mbps(entry.up_mbps, entry.down_mbps, entry.round_trip_ms / 2)
-    return PlannedParticipant(name, flops, memory * 2**30, connection, on_gpu=entry.gpu is not None)
+    found = PlannedParticipant(name, flops, memory * 2**30, connection)
+    if entry.gpu is None:
+        return found
+    return replace(found, on_gpu=True, has_bf16=gpu.has_bf16, memory_bytes_per_s=1e9 * gpu.gb_per_s * entry.gpus)

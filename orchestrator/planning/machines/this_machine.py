@@ -7,17 +7,24 @@ import json
 import os
 import sys
 import time
+from typing import TYPE_CHECKING
 
 from actors.shards.memory_fit import free_memory
 from sharding.config import NO_OWN_BLOCK, ModelConfig
 from sharding.plan.flops import BACKWARD_COST, forward_flops
 from sharding.plan.partition import StageSpec
+from sharding.pretrained.published import has_bitsandbytes
+
+if TYPE_CHECKING:
+    import torch
 
 MAX_WIDTH = 1024
 """The FLOP/s of wider models are about the same, and they would take long to measure."""
 MEASURED_FLOPS = 2e9
 """Of one measurement: a tenth of a second on one core."""
 REPEATS = 3
+TOLERANCE_4_BITS = 0.03
+"""The relative error of a product, which is rounded to bf16."""
 
 
 def measured_flops(model: ModelConfig, seq_len: int, participants: int) -> float:
@@ -55,7 +62,10 @@ def measured_flops(model: ModelConfig, seq_len: int, participants: int) -> float
 
 
 def main(device: str, threads: int) -> None:
-    """Print a device's name, its peak FLOP/s, and the free bytes of the machine and of its GPUs, as JSON."""
+    """Print a device's name, its peak FLOP/s, and the free bytes of the machine and of its GPUs, as JSON.
+
+    Then follow whether the device is fast in bf16, and whether it computes rightly with weights in 4 bits.
+    """
     import torch
 
     from sharding.accelerators import accelerator, has_cards
@@ -66,12 +76,39 @@ def main(device: str, threads: int) -> None:
     kind = accelerator(device)
     if device != "cpu" and (has_cards() if device == "cuda" else kind.count()):
         gpu = kind.properties()
-        peak = peak_flops(device, torch.bfloat16 if gpu.has_bf16 and free.has_bf16 else torch.float32)
+        has_bf16 = gpu.has_bf16 and free.has_bf16
+        dtype = torch.bfloat16 if has_bf16 else torch.float32
+        peak = peak_flops(device, dtype)
+        types = has_bf16, has_bitsandbytes() and multiplies_4_bits(device, dtype)
         # Apple's GPU has no memory of its own, and may use only a part of the machine's.
         found = gpu.name, peak, min(free.machine, gpu.memory_bytes) if device == "mps" else free.machine, free.gpus
     else:
         found = "CPU", peak_flops("cpu", torch.float32), free.machine, ()
-    sys.stdout.write(json.dumps(found) + "\n")
+        types = False, has_bitsandbytes()
+    sys.stdout.write(json.dumps((*found, *types)) + "\n")
+
+
+def multiplies_4_bits(device: str, dtype: torch.dtype) -> bool:
+    """Whether bitsandbytes' fused product and its widening run on a device, and give a CPU's results."""
+    import torch
+
+    from sharding.parallel.frozen import QuantizedMatrix
+    from sharding.parallel.slices import ParameterSlice
+    from sharding.pretrained.stored import MemoryTensor
+    from sharding.pretrained.value_types import quantize
+
+    shape = (128, 128)
+    values = torch.randn(shape, generator=torch.Generator().manual_seed(0))
+    source = MemoryTensor("NF4", shape, quantize(values.numpy().ravel(), "NF4"))
+    weight = torch.from_numpy(source.floats(range(shape[0])))
+    row = values[:1]
+    try:
+        matrix = QuantizedMatrix("NF4", source.pieces(), ParameterSlice(shape, (0, 0), shape), device)
+        found = torch.cat([call(row.to(device, dtype)) for call in (matrix.product, matrix.input_gradient)]).cpu()
+    except Exception:  # a build without kernels for this card fails in a way of its own
+        return False
+    wanted = torch.cat([row @ weight.T, row @ weight])
+    return bool((found - wanted).norm() < TOLERANCE_4_BITS * wanted.norm())
 
 
 if __name__ == "__main__":

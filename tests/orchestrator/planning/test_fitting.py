@@ -11,12 +11,13 @@ from orchestrator.config.run_config import ConfigError
 from orchestrator.hosting.settings import DEFAULTS
 from orchestrator.planning.fitting import chosen_settings
 from orchestrator.planning.offers import Offer, cut_stages, fitted_to
-from orchestrator.planning.plan_text import notes, without_splitting
+from orchestrator.planning.plan_text import chat_speed, notes, without_splitting
 
 FOR_70B = {
     "model.frozen": "nf4",
     "local.activation_checkpointing": "true",
     "codec.name": "transform",
+    "codec.bits": "3.5",
 }
 
 
@@ -51,3 +52,25 @@ def test_a_host_quantises_only_what_does_not_fit(tmp_path, shape, wanted):
     chosen = fitted_to(config, offers, ())
     assert chosen_settings(config, chosen).get("model.frozen") == wanted and len(cut_stages(chosen, offers).stages) == 3
     assert chosen.train.num_microbatches * chosen.train.microbatch_size == 8
+
+
+def test_a_third_home_never_slows_two_down(tmp_path):
+    two, three = (planned(tmp_path, "llama-3.3-70b", homes, *LARGE_STEP) for homes in (2, 3))
+    assert three.best.layout.stages == 2 and three.best.tokens_per_s >= two.best.tokens_per_s
+    assert any("any two people from different stages" in note for note in notes(three))
+
+
+def test_a_plan_says_when_shorter_rows_would_allow_two_stages(tmp_path):
+    plan = planned(
+        tmp_path, "llama-3.3-70b", 4, "train.seq_len=8192", "train.num_microbatches=16", "train.microbatch_size=1"
+    )
+    assert plan.best.layout.stages > 2
+    assert any(note.startswith("Two stages would be") and "train.seq_len=" in note for note in notes(plan))
+    assert any("any two people from different stages" in note for note in notes(plan))
+
+
+def test_a_chat_is_slower_with_int8_than_with_wider_or_narrower_weights(tmp_path):
+    plans = [planned(tmp_path, "llama-3.1-8b", 2, f"model.frozen={one}") for one in ("int8", "model", "nf4")]
+    int8, wide, nf4 = (one.chat_tokens_per_s for one in plans)
+    assert int8 < wide < nf4 < 1 / 0.05, "a token takes at least one round trip"
+    assert "int8 is widened" in next(chat_speed(plans[0]))

@@ -8,6 +8,7 @@ import pytest
 import torch
 
 from benchmarks.devices.pretended_gpu import Card
+from orchestrator.planning.machines.this_machine import multiplies_4_bits
 from sharding.engine import device_choice
 from sharding.local_config import LocalConfig
 from sharding.parallel.frozen import QuantizedMatrix
@@ -33,6 +34,9 @@ def product(dtype, rows, device, counting=mock.MagicMock):
 
 
 def products(gpu, rank, rendezvous, cases):
+    assert multiplies_4_bits("cuda", torch.bfloat16)
+    with mock.patch.object(QuantizedMatrix, "product", lambda matrix, x: 0 * x):
+        assert not multiplies_4_bits("cuda", torch.bfloat16)
     return [product(dtype, rows, "cuda", gpu.counting) for dtype, rows in cases]
 
 

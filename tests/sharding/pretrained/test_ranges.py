@@ -20,6 +20,7 @@ from orchestrator.telemetry.terminal.weight_bars import WeightBars
 from sharding.config import ModelConfig
 from sharding.plan.partition import partition, whole_stage
 from sharding.pretrained import retries
+from sharding.pretrained.access import check_access, room_for_weights
 from sharding.pretrained.files import SINGLE, WeightFiles
 from sharding.pretrained.hub import CONFIG, PretrainedError, model_file
 from sharding.pretrained.model_tensors import ModelTensors
@@ -134,3 +135,11 @@ def test_a_download_server_that_refuses_is_asked_again_and_then_named(model, ser
         refusals = itertools.cycle([True, True, False])
         server.download_server.is_forbidden = lambda name: next(refusals)
         assert content(fetch(model)) == content([saved / SINGLE])
+
+
+def test_a_machine_learns_without_a_download_whether_it_can_get_the_model(model, server, saved):
+    assert check_access(model) and SINGLE not in server.downloads
+    assert room_for_weights(model, downloads=True) > 0
+    assert not check_access(dataclasses.replace(model, pretrained=str(saved)))
+    with pytest.raises(PretrainedError, match="is gated"):
+        check_access(dataclasses.replace(model, pretrained="owner/gated"))

@@ -1,0 +1,88 @@
+"""Which machines have room for a stage, by the checks that they would make themselves when it starts."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import cache
+
+import numpy as np
+import numpy.typing as npt
+
+from actors.interface.spec import ParticipantSections
+from actors.shards.memory_fit import member_memory, without_bf16
+from orchestrator.config.run_config import RunConfig
+from orchestrator.planning.layouts.stage_costs import sized_model
+from orchestrator.planning.machines.participant import PlannedParticipant
+from sharding.config import ModelConfig
+from sharding.local_config import LocalConfig
+from sharding.plan.frozen_sizes import BYTES_PER_PARAMETER
+from sharding.plan.partition import StageSpec, stage_parameters
+
+PUBLISHED_BYTES = 2
+"""Of a parameter in a model's files. Nearly all large models are published in 16 bits."""
+
+
+class Room:
+    """Compares what stages need with the cards, the memory, the disks and the packages of some machines.
+
+    Args:
+        config: of the run.
+        machines: all that may take part.
+        is_club: the first machine hosts the run. The others have only the local settings that a notice passes on, and
+            all of them serve the model afterwards.
+    """
+
+    def __init__(self, config: RunConfig, machines: Sequence[PlannedParticipant], *, is_club: bool = False) -> None:
+        self._machines = machines
+        self._model = sized_model(config)
+        run = ParticipantSections(**ParticipantSections.taken_from(config, model=self._model))
+        self._runs = [run]
+        if is_club and not config.model.block:  # such a model cannot be served
+            self._runs.append(replace(run, serve=replace(run.serve, only=True, while_training=False)))
+        self._settings = cache(self._own_settings)
+        self._kinds = [(one.on_gpu, one.has_bf16, is_club and number > 0) for number, one in enumerate(machines)]
+
+    def fits(self, stage: StageSpec) -> npt.NDArray[np.bool_]:
+        """Return for each machine whether it could be the only replica of a stage."""
+        needs = {kind: self._needs(stage, *kind) for kind in set(self._kinds)}
+        disk = {downloads: disk_bytes(self._model, stage, downloads=downloads) for downloads in (False, True)}
+        found = []
+        for one, kind in zip(self._machines, self._kinds, strict=True):
+            on_device, beside = needs[kind]
+            has_memory = on_device <= one.memory and beside <= one.machine_memory
+            has_package = one.has_4_bits or self._model.frozen != "nf4"
+            found.append(has_memory and has_package and disk[one.downloads] <= one.disk)
+        return np.array(found)
+
+    def _needs(self, stage: StageSpec, on_gpu: bool, has_bf16: bool, is_guest: bool) -> tuple[int, int]:
+        """Return the most bytes on the devices that compute, and in the machine's memory if those are GPUs."""
+        on_device = beside = 0
+        for own in self._settings(stage.stages, has_bf16, is_guest):
+            needed = member_memory(own, stage, on_gpu=on_gpu)
+            on_device = max(on_device, (needed.gpu if on_gpu else needed.machine).total * own.local.world_size)
+            beside = max(beside, on_gpu * needed.machine.total * own.local.world_size)
+        return on_device, beside
+
+    def _own_settings(self, stages: int, has_bf16: bool, is_guest: bool) -> list[ParticipantSections]:
+        """Return those with which a kind of machine trains, and in a club those with which it serves."""
+        runs = [replace(run, layout=replace(run.layout, stages=stages, replicas=1)) for run in self._runs]
+        if is_guest:
+            runs = [replace(run, local=_guest_settings(run.local)) for run in runs]
+        return runs if has_bf16 else [replace(run, local=without_bf16(run)) for run in runs]
+
+
+def _guest_settings(host: LocalConfig) -> LocalConfig:
+    in_bf16 = host.dtype in ("auto", "bf16")
+    return LocalConfig(dtype="auto" if in_bf16 else "model", activation_checkpointing=host.activation_checkpointing)
+
+
+def disk_bytes(model: ModelConfig, stage: StageSpec, *, downloads: bool) -> float:
+    """Return what a stage's pretrained weights take on a disk: as they are published, and quantised."""
+    if not model.is_pretrained:
+        return 0.0
+    if model.published_4bit:
+        tables = (stage.embedding + stage.head) * model.vocab_size * model.hidden_size
+        return downloads * (BYTES_PER_PARAMETER["nf4"] * stage_parameters(model, stage) + PUBLISHED_BYTES * tables)
+    quantized = BYTES_PER_PARAMETER[model.frozen] if model.frozen in ("int8", "nf4") else 0.0
+    return (downloads * PUBLISHED_BYTES + quantized) * stage_parameters(model, stage)

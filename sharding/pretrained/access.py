@@ -1,0 +1,44 @@
+"""Finds out without a download whether this machine could get and store a model's weights. Does not import torch."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+from pathlib import Path
+
+from sharding.config import ModelConfig
+from sharding.pretrained.files import WeightFiles
+from sharding.pretrained.hub import downloaded_bytes, needs_download, repository_folder
+from sharding.pretrained.quantized_cache import cache_folder
+
+
+def check_access(model: ModelConfig) -> bool:
+    """Ask the Hub about one file that this machine lacks, and return whether there is such a file.
+
+    Raises PretrainedError if the Hub does not give it, as for a gated model without a token.
+    """
+    from huggingface_hub import constants
+
+    if not model.pretrained or (constants.HF_HUB_OFFLINE and downloaded_bytes(model.pretrained)):
+        return False
+    files = WeightFiles.of(model.pretrained, model.revision)
+    missing = [name for name in files.names if needs_download(model.pretrained, model.revision, name)]
+    if missing:
+        files.states_hash(missing[0], model.pretrained_hash)
+    return bool(missing)
+
+
+def room_for_weights(model: ModelConfig, *, downloads: bool) -> int:
+    """Return the free bytes for downloads and quantised weights, with those of the model's earlier downloads."""
+    if not downloads:
+        return _free_bytes(cache_folder())
+    free = min(_free_bytes(cache_folder()), _free_bytes(repository_folder(model.pretrained)))
+    return free + downloaded_bytes(model.pretrained)
+
+
+def _free_bytes(folder: Path) -> int:
+    """The folder need not exist yet."""
+    for one in (folder.absolute(), *folder.absolute().parents):
+        with contextlib.suppress(OSError):
+            return shutil.disk_usage(one).free
+    return 0
