@@ -22,7 +22,21 @@ PARTS: dict[tuple[str, ...], Part] = {
         lambda folder, given: _boundaries(tuned=False)
     ),
     ("finetuned_loss_excess_at_4x", "finetuned_loss_excess_at_8x"): lambda folder, given: _boundaries(tuned=True),
+    ("gain_kept",): lambda folder, given: _gain_kept(),
 }
+ON_REQUEST = ("gain_kept",)
+"""These take so long that they are measured only if they are named."""
+
+
+def _gain_kept() -> dict[str, float]:
+    """Measure what two stages, local steps and nf4 cost a tuning. An interrupted measurement continues."""
+    from benchmarks.finetune import gain_kept  # imports torch
+
+    folder = cache_folder(DataConfig()) / "bench-gain-kept"
+    folder.mkdir(parents=True, exist_ok=True)
+    figures = gain_kept.measure(folder)
+    shutil.rmtree(folder)
+    return figures
 
 
 def _boundaries(*, tuned: bool) -> dict[str, float]:
@@ -39,7 +53,8 @@ def _boundaries(*, tuned: bool) -> dict[str, float]:
 def options(command: argparse.ArgumentParser) -> None:
     """Add the options of `bench finetune`."""
     names = [name for figures in PARTS for name in figures]
-    command.add_argument("--only", nargs="+", choices=names, default=names, metavar="FIGURE", help=", ".join(names))
+    usual = [name for name in names if name not in ON_REQUEST]
+    command.add_argument("--only", nargs="+", choices=names, default=usual, metavar="FIGURE", help=", ".join(names))
     command.set_defaults(repeats=2)  # a third pair would take the whole benchmark above an hour of one core
 
 

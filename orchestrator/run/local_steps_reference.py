@@ -198,6 +198,14 @@ class ReplicatedModel:
         for crossing in self._crossings:
             crossing.finish_step()
 
+    def trained_weights(self) -> dict[str, Tensor]:
+        """Return the parameters that all replicas have after the last round, by name."""
+        found: dict[str, Tensor] = {}
+        for stage in self._stages:
+            pieces = torch.split(stage.start, [math.prod(shape) for shape in stage.shapes.values()])
+            found |= {name: one.view(shape) for (name, shape), one in zip(stage.shapes.items(), pieces, strict=True)}
+        return found
+
     def state_dict(self) -> dict[str, Any]:
         """Return the state between two rounds. It lacks Muon's momentum, and the calibration for a pretrained model."""
         stages = [

@@ -1,0 +1,144 @@
+"""How much of a fine-tuning's improvement remains with the settings that are chosen for large models.
+
+The gain is the fall of the held-out loss. Each tuned adapter is judged as after an export: on the original weights, and
+without a codec. The gain kept is an arm's gain over that of the dense tuning with the same seed. All arms use the
+product's boundaries and local steps, in one process as `tessera reference` does.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from statistics import fmean
+
+import torch
+from torch import Tensor
+
+from benchmarks.finetune.text import write_prose
+from orchestrator.config.loading import load
+from orchestrator.config.run_config import RunConfig
+from orchestrator.data.samples.source import OpenTokens
+from orchestrator.run.local_steps_reference import ReplicatedModel
+from orchestrator.run.reference import train_steps, train_whole_model
+from orchestrator.run.resolve import resolve_data
+from orchestrator.run.round_routes import regular_routes
+from sharding.codecs.boundary import build_boundaries
+from sharding.codecs.whole_model import Crossings
+from sharding.model.loss import mean_cross_entropy
+from sharding.model.stage import build_stage, whole_model
+from sharding.plan.codec_steps import CodecSteps
+from sharding.plan.partition import partition
+
+LOCAL_STEPS = ("layout.replicas=8", "averaging.interval=16", "averaging.bits=4")
+CONTROL = "last_stage_only"
+ARMS = {
+    "two_stages": ("codec.name=transform", "codec.bits=3.5"),
+    "8_replicas": LOCAL_STEPS,
+    "8_replicas_doubling_rounds": (*LOCAL_STEPS, "averaging.growth=1"),
+    "nf4": ("model.frozen=nf4",),
+    CONTROL: (),
+}
+"""The settings in which each arm differs from the dense tuning."""
+COMMON = (
+    *("layout.stages=2", "layout.replicas=1", "codec.name=dense", "data.holdout=0.25", "optimizer.lr=1e-3"),
+    *("model.lora_rank=16", "model.lora_targets=all-linear"),
+    *(
+        "train.microbatch_size=1",
+        "train.num_microbatches=8",
+        "train.validate_every=0",
+        "train.validation_microbatches=1",
+    ),
+)
+
+
+@dataclass(frozen=True)
+class Study:
+    """The sizes of the measurement."""
+
+    model: str = "HuggingFaceTB/SmolLM2-135M-Instruct"
+    settings: tuple[str, ...] = ("train.steps=32", "train.seq_len=64")
+    held_out_rows: int = 48
+    seeds: tuple[int, ...] = (0, 1)
+    rounded: tuple[tuple[str, str], ...] = (
+        ("360m", "HuggingFaceTB/SmolLM2-360M-Instruct"),
+        ("1_7b", "HuggingFaceTB/SmolLM2-1.7B-Instruct"),
+    )
+    """The names and sources of the models whose loss in nf4 is compared with that in bf16, without a tuning."""
+
+
+def measure(folder: Path, study: Study = Study()) -> dict[str, float]:
+    """Return the figures. Each loss is kept in the folder, so that an interrupted measurement continues."""
+    source = write_prose(folder)
+
+    def config(model: str, *more: str) -> RunConfig:
+        given = [f"model.pretrained={model}", f"data.source={source}", *COMMON, *study.settings, *more]
+        return resolve_data(load(None, given))
+
+    def tuned(arm: str, seed: int) -> float:
+        dense = config(study.model, f"train.seed={seed}")
+
+        def loss() -> float:
+            own = config(study.model, f"train.seed={seed}", *ARMS.get(arm, ()))
+            adapter = {} if arm == "untuned" else _tuned_adapter(own, is_control=arm == CONTROL)
+            return _held_out_loss(dense, study.held_out_rows, adapter)
+
+        return _kept(folder / f"{arm}-{seed}.json", loss)
+
+    def untuned(name: str, model: str, frozen: str) -> float:
+        path = folder / f"{name}-{frozen}.json"
+        return _kept(path, lambda: _held_out_loss(config(model, f"model.frozen={frozen}"), study.held_out_rows, {}))
+
+    gains = {arm: [tuned("untuned", seed) - tuned(arm, seed) for seed in study.seeds] for arm in ("dense", *ARMS)}
+    figures = {"dense_gain": fmean(gains["dense"])}
+    for arm in ARMS:
+        figures |= _shares(f"gain_kept_{arm}", gains[arm], gains["dense"])
+    for name, model in study.rounded:
+        figures[f"nf4_loss_excess_{name}"] = untuned(name, model, "nf4") / untuned(name, model, "bf16") - 1
+    return figures
+
+
+def _tuned_adapter(config: RunConfig, *, is_control: bool) -> dict[str, Tensor]:
+    """Train, and return the adapter's matrices by name. In the control, only the last stage learns."""
+    model = config.model
+    tokens = OpenTokens(config.data, config.train)()
+    if config.averaging.has_local_steps:
+        replicas = ReplicatedModel(config, regular_routes(config))
+        train_steps(replicas, config.optimizer, config.train, tokens, lambda step: None, CodecSteps())
+        return replicas.trained_weights()
+    whole = whole_model(model, config.train.seed)
+    stages = partition(model, config.layout.stages)
+    if is_control:
+        for name, _ in build_stage(model, stages[0], 0, "meta").named_parameters():
+            if "lora_" in name:
+                whole.get_parameter(name).requires_grad_(False)
+    crossings = Crossings(whole, stages, build_boundaries(config.codec, model, len(stages)))
+    train_whole_model(whole, config.optimizer, config.train, tokens, lambda step: None, expect=crossings.expect)
+    return {name: one.detach() for name, one in whole.named_parameters() if one.requires_grad}
+
+
+@torch.no_grad()
+def _held_out_loss(config: RunConfig, rows: int, adapter: dict[str, Tensor]) -> float:
+    whole = whole_model(config.model, config.train.seed)
+    for name, values in adapter.items():
+        whole.get_parameter(name).copy_(values)
+    tokens = OpenTokens(config.data, replace(config.train, validation_microbatches=rows))()
+    if tokens.description.validation_windows < rows:
+        raise ValueError(f"The held-out text has fewer than {rows} rows.")
+    samples = (torch.from_numpy(tokens.validation(index)).long() for index in range(rows))
+    return fmean(float(mean_cross_entropy(whole(ids[:, :-1]), ids[:, 1:])) for ids in samples)
+
+
+def _shares(name: str, gains: Sequence[float], dense: Sequence[float]) -> dict[str, float]:
+    """Return the mean over the seeds, and the difference between the highest and the lowest."""
+    shares = [one / whole if whole > 0 else math.nan for one, whole in zip(gains, dense, strict=True)]
+    return {name: fmean(shares), f"{name}_range": max(shares) - min(shares)}
+
+
+def _kept(path: Path, loss: Callable[[], float]) -> float:
+    if not path.exists():
+        path.with_suffix(".unfinished").write_text(json.dumps(loss()))
+        path.with_suffix(".unfinished").replace(path)
+    return float(json.loads(path.read_text()))
