@@ -147,7 +147,7 @@ def _check_frozen(model: ModelConfig) -> None:
 
 def _check_bits(config: RunConfig) -> None:
     codec = config.codec
-    if codec.bits and not config.model.is_pretrained:
+    if codec.even_bits and not config.model.is_pretrained:
         raise ConfigError(f"codec.bits={codec.bits} needs model.pretrained. For a new model, set codec.ratio.")
     if 0 < codec.bits < FEWEST_EVEN_BITS:
         raise ConfigError(

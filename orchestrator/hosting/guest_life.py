@@ -16,6 +16,9 @@ UNFINISHED_S = 60.0
 """If the others go on for this long with a training that has ended here, they need this machine to end it, too."""
 HOST_S = 45.0
 """The time that the host has to begin serving a training that has ended. Then the members begin without her."""
+REPORT_S = 120.0
+"""For so long a founder who could not start tries to tell the host, whose participant may not listen yet."""
+CUT_AGAIN = "The club cuts its stages again. Mend the cause and repeat this command to take part."
 OLD_FOLDER = "{host} offers a notice that lacks a training which this machine knows, probably from an old backup."
 
 
@@ -32,6 +35,8 @@ class State(Enum):
     """The end of a run that she has stopped, because the club is in another one."""
     FAILED = auto()
     """Whether the others have refused her because the club is in another run."""
+    REPORTING = auto()
+    """That the host gathers people again, after she has told why she could not start."""
     ENDED = auto()
 
 
@@ -50,6 +55,8 @@ class GuestLife:
         self._watch_at = math.inf
         self._fallback_at = math.inf
         self._has_warned = False
+        self._failure = ""
+        self._report_until = math.inf
 
     def handle(self, now: float, event: life.Event) -> list[life.Effect]:
         """Return the effects of an event, which have to be carried out in their order."""
@@ -83,7 +90,9 @@ class GuestLife:
             case State.STOPPING, life.Tick():  # a run that was still starting may have missed it
                 return [life.StopRun()]
             case ((State.RUNNING | State.STOPPING), life.RunEnded() as end):
-                return self._ended(end)
+                return self._ended(now, end)
+            case State.REPORTING, life.Answered(answers):
+                return self._report(now, answers)
             case State.FAILED, life.Answered(answers):
                 self.state = State.ENDED
                 return [life.End(restarts=self._newest(answers) is not None)]
@@ -178,12 +187,26 @@ class GuestLife:
         self._watch_at = now + WATCH_S
         return [life.StartRun(notice, answer)]
 
-    def _ended(self, end: life.RunEnded) -> list[life.Effect]:
+    def _report(self, now: float, answers: tuple[life.Answer, ...]) -> list[life.Effect]:
+        """Tell the host of the failure until she gathers people again. It could recur, so this machine stays out."""
+        newest = self._newest(answers)
+        if newest is not None or now >= self._report_until or any(one.decision for one in answers):
+            self.state = State.ENDED
+            is_cut_again = newest is not None and not newest.notice.founders
+            notes: list[life.Effect] = [life.Say(CUT_AGAIN)] if is_cut_again else []
+            return [*notes, life.End(restarts=newest is not None and not is_cut_again)]
+        told = [life.Correct(one.address, False, self._failure) for one in answers]
+        return [*told, life.Wait("this machine tells the host that it could not start"), *self._ask()]
+
+    def _ended(self, now: float, end: life.RunEnded) -> list[life.Effect]:
         notice = self._standing.notice
         assert notice is not None
         is_replaced = self.state is State.STOPPING
         if end.outcome == "failed" and not (is_replaced or end.is_interrupted or end.damaged):
-            self.state = State.FAILED
+            reports = bool(end.failure) and notice.is_first and not self._standing.has_decided
+            self.state = State.REPORTING if reports else State.FAILED
+            self._failure = end.failure
+            self._report_until = now + REPORT_S
             return self._ask()
         self.state = State.ENDED
         marks: list[life.Effect] = [life.MarkFinished(notice)] if end.outcome == "finished" else []

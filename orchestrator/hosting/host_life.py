@@ -158,6 +158,8 @@ class HostLife:
         own = self._notice
         assert own is not None
         self._shown = None
+        if shown.failure and shown.notice == own:
+            return self._cut_again(shown)
         is_ahead = shown.notice.number >= own.number and shown.notice != own
         if not is_ahead and own.continues(shown.notice, has_decided=shown.has_decided):
             return []
@@ -175,6 +177,15 @@ class HostLife:
             return [note, life.StopRun()]
         self.state = State.INSPECTING
         return [note, life.CloseLobby(), keep, life.Inspect()]
+
+    def _cut_again(self, shown: life.Corrected) -> list[life.Effect]:
+        """Give up the start of the first training for a founder who has failed. The command then gathers anew."""
+        names = [one.name for one in shown.notice.founders if one.peer_id == shown.peer_id]
+        if self.state is not State.RUNNING or self._standing.has_begun or not (names and shown.notice.is_first):
+            return []
+        self.state = State.STOPPING
+        reason = shown.failure.rstrip(".")
+        return [life.Say(f"{names[0]} could not start: {reason}. The stages are cut again."), life.StopRun()]
 
     def _ended(self, end: life.RunEnded) -> list[life.Effect]:
         assert self._notice is not None

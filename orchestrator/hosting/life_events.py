@@ -41,6 +41,8 @@ class RunEnded:
     """Whether the machine's person, or its shutdown, has ended the command."""
     damaged: str = ""
     """The folder of the checkpoint for lack of which the run has failed."""
+    failure: str = ""
+    """Why a guest's run has failed before it has committed any step."""
 
 
 @dataclass(frozen=True)
@@ -101,6 +103,10 @@ class Corrected:
     notice: Notice
     signed: bytes
     has_decided: bool
+    failure: str = ""
+    """Why she could not start her stage in the run of that notice."""
+    peer_id: str = ""
+    """Hers."""
 
 
 Event = Inspected | Tick | RunEnded | Answered | Drafted | Arrivals | Planned | Told | Corrected
@@ -188,6 +194,8 @@ class Correct:
 
     address: str
     has_decided: bool
+    failure: str = ""
+    """If it is not empty, the address has the same notice, and learns why this machine could not start."""
 
 
 @dataclass(frozen=True)

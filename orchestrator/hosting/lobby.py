@@ -28,6 +28,8 @@ from orchestrator.hosting.training import Training
 from orchestrator.planning.offers import Shortfall
 
 log = logging.getLogger("tessera.hosting")
+MAX_FAILURE = 400
+"""So many characters of a member's reason are shown to the host."""
 ABSENT_S = 10.0
 """A machine that has not reported for this long has gone, and the run does not begin with it."""
 LOOK_S = 0.2
@@ -179,12 +181,16 @@ class LobbyPort:
         return events
 
 
-def read_correction(request: bytes, authority: bytes, charters: Sequence[Charter] = ()) -> life.Corrected | None:
+def read_correction(
+    request: bytes, authority: bytes, charters: Sequence[Charter] = (), peer_id: str = ""
+) -> life.Corrected | None:
     """Return the event of a member's `Correction`; None unless the host has signed its notice."""
     try:
         correction = Correction.parse(request)
         signed = correction.signed.encode()
-        return life.Corrected(Notice.parse(signed, authority, charters), signed, correction.has_decided)
+        notice = Notice.parse(signed, authority, charters)
+        failure = "".join(filter(str.isprintable, correction.failure[:MAX_FAILURE]))
+        return life.Corrected(notice, signed, correction.has_decided, failure, peer_id)
     except ValueError as error:
         log.warning("A member has shown a notice that cannot be used: %s", error)
         return None
@@ -194,7 +200,7 @@ def left_corrections(folder: Path, authority: bytes, charters: Sequence[Charter]
     """Take those that members have left with the host's participant. Raises OSError."""
     events = []
     for path in (folder / CORRECTIONS).glob("[0-9a-f]*"):
-        events.append(read_correction(path.read_bytes(), authority, charters))
+        events.append(read_correction(path.read_bytes(), authority, charters, path.name))
         path.unlink()
     return list(filter(None, events))
 

@@ -123,6 +123,11 @@ class Notice:
         """The version that its run trains, or that the host gathers people for."""
         return next((one for one in self.versions[-1:] if one.state is VersionState.TRAINING), None)
 
+    @property
+    def is_first(self) -> bool:
+        """Whether it is about the club's first training, for which the stages are cut."""
+        return len(self.versions) == 1 and self.in_training is not None
+
     def continues(self, earlier: Notice, *, has_decided: bool) -> bool:
         """Whether a member who goes from an earlier notice to this one loses no training.
 
@@ -227,6 +232,8 @@ class Correction:
     """The notice as `Notice.signed` has returned it."""
     has_decided: bool
     """Whether the member has seen a decision of its run."""
+    failure: str = ""
+    """Why the member could not start her stage in that run. A host of an earlier release ignores it."""
 
     def to_bytes(self) -> bytes:
         """Return the correction as it is sent."""

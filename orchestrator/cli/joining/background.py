@@ -79,6 +79,8 @@ EnvironmentFile=-%h/.config/tessera/environment
 # The participant finishes its work, and leaves, before its processes end.
 KillMode=mixed
 TimeoutStopSec=600
+# If the kernel kills a shard for lack of memory, the participant replaces it.
+OOMPolicy=continue
 Restart=on-failure
 RestartSec=60
 SuccessExitStatus=130

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -148,7 +149,8 @@ class HostedJoin:
                 self._say(f"The code of this machine is {own}. A friend may ask you for it, to admit you.")
             self.waiting.until_allowed(Allowance(self._own.limits, self._folder))
             notice, answer = self.await_start()
-            config = self.config(notice, answer.decision if answer else "")
+            with self._reporting_refusals():
+                config = self.config(notice, answer.decision if answer else "")
             clock = WorkClock()
             for line in (*start_lines(config, notice, self.ticket.name), WHAT_IS_SENT):
                 self._say(line)
@@ -157,17 +159,28 @@ class HostedJoin:
             page.run_now = lambda: RunNow.of(watcher.telemetry)
             accepting = asked_to_dial_back(self.ticket, answer.address if answer else "")
             with (
+                self._reporting_refusals(),
                 advertised(config, self.settings, self._greeter, accepting, self.console) as config,
                 self._driver.in_background(lambda: [life.Tick(watcher.steps)]),
                 doing_duties(self._folder, notice, self._say, config.limits),
             ):
                 code = runs.run("join", with_corpus_if_there(config, self.console), command_line, self.console, watcher)
-        self._driver.tell(life.RunEnded(runs.OUTCOMES[code], INTERRUPTED.is_set(), watcher.damaged))
+        failure = "" if watcher.trains else watcher.failure
+        self._driver.tell(life.RunEnded(runs.OUTCOMES[code], INTERRUPTED.is_set(), watcher.damaged, failure))
         goes_on = self._restarts and not (code == 0 and config.model.block)  # such a model cannot be served
         if goes_on or comes_back(self._folder, runs.OUTCOMES[code], clock.awake_s, has_slept=clock.has_slept):
             finish_output(self.console)
             start_again()
         return code
+
+    @contextlib.contextmanager
+    def _reporting_refusals(self) -> Iterator[None]:
+        """Let the host hear of an error that ends this command before its participant has started."""
+        try:
+            yield
+        except ConfigError as error:
+            self._driver.tell(life.RunEnded("failed", failure=str(error)))
+            raise
 
     def await_start(self) -> tuple[Notice, Answer | None]:
         """Wait without a limit for a notice with founders. A stored one counts while nobody answers.
@@ -193,8 +206,8 @@ class HostedJoin:
                 return life.Inspected(self._inspect())
             case life.ServeWithoutHost():
                 return life.Answered(self._without_host())
-            case life.Correct(address, has_decided):
-                correct(self._greeter, address, Correction((self._folder / NOTICE).read_text(), has_decided))
+            case life.Correct(address, has_decided, failure):
+                correct(self._greeter, address, Correction((self._folder / NOTICE).read_text(), has_decided, failure))
             case life.Keep(notice, signed):
                 keep_notice(self._folder, self._folder / self.ticket.name, notice, signed)
                 self._charters = notice.charters

@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 import importlib.util
-import os
-import shutil
 import subprocess
-import sys
 from collections.abc import Mapping
 from typing import Any
 
 from orchestrator.config.run_config import ConfigError
 from orchestrator.run.participants.guest_store import names_s3
 from sharding.generic.version import installed_version, requirement
+from sharding.packages import INSTALLER as INSTALLER
+from sharding.packages import installer
 from sharding.pretrained.published import has_bitsandbytes
 
-INSTALLER = "TESSERA_INSTALLER"
-"""`scripts/join` owns its environment, and sets this variable to the program that installs packages there."""
 INSTALL_TIMEOUT_S = 3600
 
 
@@ -25,7 +22,7 @@ def install_needed(settings: Mapping[str, Any]) -> None:
 
     A ticket chooses only among these packages, and can name neither another one nor a place to get it from.
     """
-    if not (installer := _installer()):
+    if not (command := installer()):
         return
     version = str(settings.get("model.transformers_version", ""))
     needed = ["bitsandbytes"] if settings.get("model.frozen") == "nf4" and not has_bitsandbytes() else []
@@ -33,18 +30,9 @@ def install_needed(settings: Mapping[str, Any]) -> None:
     try:
         needed += [] if version in ("", installed_version()) else [requirement(version)]
         if needed:
-            subprocess.run([*installer, *needed], check=True, timeout=INSTALL_TIMEOUT_S)
+            subprocess.run([*command, *needed], check=True, timeout=INSTALL_TIMEOUT_S)
     except ValueError as error:
         raise ConfigError(str(error)) from None
     except (OSError, subprocess.SubprocessError):
         raise ConfigError(f"This run needs {' and '.join(needed)}, and the installation has failed.") from None
     importlib.invalidate_caches()
-
-
-def _installer() -> list[str]:
-    """Return the command that adds packages to an environment of `scripts/join` or `uv tool install`, or nothing."""
-    if named := os.environ.get(INSTALLER):
-        return [named]
-    uv = shutil.which("uv") or shutil.which("uv", path=os.path.expanduser("~/.local/bin"))  # a service has a short PATH
-    is_tool = os.path.exists(os.path.join(sys.prefix, "uv-receipt.toml"))
-    return [uv, "pip", "install", "--python", sys.executable] if uv and is_tool else []

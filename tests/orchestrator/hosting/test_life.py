@@ -9,7 +9,7 @@ import pytest
 from actors.membership.view import Member
 from orchestrator.hosting import life_events as life
 from orchestrator.hosting.goals import Goal, Refusal, Resume, Wish, next_goal
-from orchestrator.hosting.guest_life import UNFINISHED_S, WATCH_S, GuestLife
+from orchestrator.hosting.guest_life import REPORT_S, UNFINISHED_S, WATCH_S, GuestLife
 from orchestrator.hosting.host_life import INSPECT_S, TELL_S, HostLife
 from orchestrator.hosting.notice import Notice
 from orchestrator.hosting.phase import Phase, Version, VersionState
@@ -266,3 +266,35 @@ def test_a_worse_version_does_not_take_over_until_the_host_says_so(loss, answeri
     standing = ended(notice(3, first, second, answering=1), replace(done(second), first_loss=2.0, loss=loss))
     assert next_goal(standing, Wish(is_restarted=True)).answering == answering
     assert next_goal(standing, Wish(serves=2)).answering == 2
+
+
+def failed_founder():
+    machine = guest(Standing())
+    machine.handle(0, answer(TRAINS_1))
+    assert machine.handle(1, life.RunEnded("failed", failure="Too little memory.")) == [life.Ask()]
+    return machine
+
+
+def test_a_founder_who_fails_before_the_first_step_makes_the_host_cut_again():
+    ada = failed_founder()
+    assert kinds(ada.handle(2, life.Answered(()))) == [life.Wait, life.Ask]
+    assert ada.handle(3, answer(TRAINS_1))[0] == life.Correct("host", False, "Too little memory.")
+
+    olga = gathering_host()
+    olga.handle(0, life.Planned(TRAINS_1))
+    olga.handle(TELL_S, life.Tick())
+    assert olga.handle(20, life.Corrected(TRAINS_1, b"", False, "Too little memory.", "a")) == [life.Inspect()]
+    said, stop = olga.handle(20, life.Inspected(Standing(TRAINS_1)))
+    assert "Ada could not start: Too little memory." in said.text and stop == life.StopRun()
+    assert olga.handle(21, life.RunEnded("stopped")) == [life.End(restarts=True)]
+    assert next_goal(Standing(TRAINS_1), Wish(is_restarted=True)).number == 2
+
+    assert ada.handle(30, answer(notice(2, FIRST, founders=())))[-1] == life.End(restarts=False)
+    assert failed_founder().handle(1 + REPORT_S, life.Answered(())) == [life.End(restarts=False)]
+
+
+@pytest.mark.parametrize(("peer_id", "standing"), [("stranger", Standing(TRAINS_1)), ("a", begun(TRAINS_1))])
+def test_nobody_but_a_founder_stops_a_start_and_nobody_stops_a_run_that_has_begun(peer_id, standing):
+    machine = running_host(begun(TRAINS_1))
+    machine.handle(0, life.Corrected(TRAINS_1, b"", False, "A pretext.", peer_id))
+    assert machine.handle(0, life.Inspected(standing)) == []

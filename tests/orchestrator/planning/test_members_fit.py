@@ -16,7 +16,7 @@ from benchmarks.large.shapes import shape_of, write_config
 from orchestrator.config.loading import load
 from orchestrator.hosting.notice import Application
 from orchestrator.hosting.settings import DEFAULTS
-from orchestrator.planning.offers import Cut, Offer, cut_stages, fitted_to
+from orchestrator.planning.offers import Cut, Offer, cut_stages, fitted_to, own_offer
 from orchestrator.run.participants.specs import participant_spec
 from sharding.local_config import LocalConfig
 from tests.effort import by_effort
@@ -109,3 +109,10 @@ def test_the_offer_of_an_earlier_release_sets_no_further_limits():
     offer = {"name": "Ada", "person": "Ada", "device": "GPU", "memory_bytes": 8 * GIB, "flops": 2e13, "up_mbps": 20}
     sent = json.dumps({"credential": "", "trustee": "", "offer": offer | {"on_gpu": True}})
     assert Application.parse(sent.encode()).offer == card("Ada", 8)
+
+
+@pytest.mark.slow
+def test_this_machine_offers_its_disk_and_its_packages(club):
+    offer = own_offer(replace(club, local=replace(club.local, device="cpu")), "Olga")
+    assert offer.disk_bytes > 0 and offer.has_4_bits and not offer.downloads
+    assert offer.machine_bytes is None and offer.memory_bytes > 0

@@ -112,6 +112,7 @@ def test_a_service_runs_the_same_command(monkeypatch: pytest.MonkeyPatch) -> Non
     assert command[0] == sys.executable, "the target of this link does not have the packages of the environment"
     assert Path(command[0]).is_absolute() and command[1:] == [*given[1:4], *given[5:]]
     assert unit["Service"]["KillMode"] == "mixed", "the participant leaves before its processes end"
+    assert unit["Service"]["OOMPolicy"] == "continue", "a shard that the kernel has killed is replaced"
 
 
 def test_hours_are_those_of_this_machine(joined: Path) -> None:
