@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from actors.run_events.leadership import DecisionRefused
-from actors.steps.consensus.committed_view import CommittedView
+from actors.steps.consensus.committed_view import CommittedView, Voter
 from actors.steps.consensus.messages import Decided, DecisionRequest
 from actors.steps.consensus.proof import ProvenDecision
 from actors.steps.core.step_state import StepContext
@@ -37,6 +37,8 @@ class DecisionCheck:
         """Whether a decision that is newer than the known one was made by the run."""
         context, view, proofs = self._context, self._context.view, self._context.proofs
         if view.number < 0:
+            if self._may_be_of_another_run(peer, message):
+                return False
             if context.setup.trusted_decision:
                 return self._follows_ticket(peer, message)
             return not message.continues and self._agreed(peer, message)
@@ -59,12 +61,36 @@ class DecisionCheck:
             context.ignore("a page that does not follow on the known view")
         elif message.earlier is None:
             context.send(peer, DecisionRequest(context.decision.slot))
+        elif self._may_be_of_another_run(peer, message):
+            return False
         elif view.number == 0:  # only a guess from gossip, from which no proof may lead
             return self._agreed(peer, message)
         elif self._agreed(peer, message):  # they may have joined lately, and an older member may still answer
             self._unproven = message
             self._wait_for_others()
         return False
+
+    def _may_be_of_another_run(self, peer: str, message: Decided) -> bool:
+        """Whether the votes in a message may be for other settings, so that no agreement of others counts for it.
+
+        All runs of a club have one id and the same keys. Between two of them, some members are still in the old one.
+        """
+        context = self._context
+        if not context.setup.members_return:
+            return False
+        shown = [one for one in (*(message.earlier or ()), message.proven) if one.proof.votes]
+        views = {one.decision.view_number: one.decision.view for one in shown}
+        for first in (one.decision for one in shown if one.decision.slot == 1):
+            founders = (Voter(one.peer_id, 0, one.name, one.stage) for one in first.members)
+            views.setdefault(0, CommittedView(0, tuple(sorted(founders))))
+        checkable = [one for one in shown if one.proof.view_number in views]
+        if not checkable and message.earlier is None:
+            context.send(peer, DecisionRequest(context.decision.slot))
+            return True
+        if not checkable or any(context.proofs.proves(views[one.proof.view_number], one) for one in checkable):
+            return False
+        context.ignore("a decision of another run of the club")
+        return True
 
     def ask_for_page(self, peer: str) -> None:
         """Ask a peer for the decisions that follow on the known one."""
