@@ -43,6 +43,8 @@ COPY_S = 1800.0
 """After this time the protocol is told, so that its own timeout begins anew. Files that have arrived stay."""
 QUIET_S = 15.0
 """Time that trustees have before the user hears of them."""
+ASK_AGAIN_S = 4.0
+"""If a club's trustees change during a request, their shares do not fit. It is repeated then, ever more rarely."""
 
 
 @dataclass(eq=False, repr=False)
@@ -253,9 +255,14 @@ class SealedStore:
         if answers is not None and (answers.wanted != wanted or (answers.refusals and not answers.is_complete)):
             answers = None
         began, told = clock(), ""
+        again_s = ASK_AGAIN_S
         begins_run = first and not (context.decision.rollbacks or self.spec.mesh.hosted)  # hosted runs wait for people
         while is_awaited():
             waited_s = clock() - began
+            if answers is not None and answers.has_wrong_shares and self.spec.mesh.hosted and waited_s >= again_s:
+                wanted = (await asyncio.to_thread(load_keys, store, manifest)).of_layers(layers)
+                answers = None
+                again_s = 2 * waited_s
             may_ask = context.proofs.newest.votes and context.setup.admits(context.me.peer_id, context.me.stage)
             if answers is None and may_ask and (first or context.view.member(context.me.peer_id)):
                 answers = self._answers[slot] = await self._ask(store, manifest, wanted)

@@ -18,6 +18,7 @@ from checkpoint.storage.store import Store
 
 MAX_REASON = 400
 CODE_DIGITS = 20
+WRONG_SHARES = "its key shares are wrong"
 
 WITHDRAWAL = "withdrawal-"
 
@@ -202,7 +203,7 @@ class Answers:
             self.shares[number] = shares
             self.refusals.pop(number, None)
         elif number not in self.shares:
-            self.refusals[number] = answer if answer.refusal else replace(answer, refusal="its key shares are wrong")
+            self.refusals[number] = answer if answer.refusal else replace(answer, refusal=WRONG_SHARES)
 
     def collect(self, store: Store) -> None:
         """Count the answers that have come to the store. Raises StoreError."""
@@ -221,6 +222,11 @@ class Answers:
     def is_refused(self) -> bool:
         """Whether those that have not refused are too few."""
         return len(self.refusals) > self._spare
+
+    @property
+    def has_wrong_shares(self) -> bool:
+        """Whether a trustee's shares do not fit. While keys are dealt again, she may know other terms than these."""
+        return any(one.refusal == WRONG_SHARES for one in self.refusals.values())
 
     @property
     def is_damaged(self) -> bool:
