@@ -34,6 +34,9 @@ from sharding.plan.layer_shares import LayerShares
 
 GENESIS = "genesis-"
 UNPROVEN = "is named by no decision of its run and signed by no member, or the folder trust/ is missing beside it"
+_CHECKPOINT = TypeAdapter(CheckpointConfig)
+_MODEL = TypeAdapter(ModelConfig)
+_LAYOUT = TypeAdapter(LayoutConfig)
 
 
 def endorsement_text(run_id: str, authority: str) -> bytes:
@@ -57,7 +60,7 @@ class StoredRun:
         fields = mailbox.open_document("genesis", data)
         genesis = self.genesis = Genesis.from_dict(fields.take("genesis"))
         genesis.check()
-        self.checkpoint = TypeAdapter(CheckpointConfig).validate_python(genesis.settings.get("checkpoint"))
+        self.checkpoint = _CHECKPOINT.validate_python(genesis.settings.get("checkpoint"))
         self.owner = PublicKey.parse(self.checkpoint.owner)
         text = endorsement_text(genesis.run_id, genesis.authority)
         if not self.owner.has_signed(text, mailbox.binary(fields, "endorsement")):
@@ -73,8 +76,8 @@ class StoredRun:
     def model(self) -> LayerShares:
         """Its layers and stages. Raises ValueError."""
         settings = self.genesis.settings
-        model = TypeAdapter(ModelConfig).validate_python(settings.get("model"))
-        return LayerShares.of(model, TypeAdapter(LayoutConfig).validate_python(settings.get("layout")))
+        model = _MODEL.validate_python(settings.get("model"))
+        return LayerShares.of(model, _LAYOUT.validate_python(settings.get("layout")))
 
     @property
     def published(self) -> NamedManifest | None:
