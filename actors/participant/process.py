@@ -37,12 +37,12 @@ from actors.participant.checkpoints import keep_claim
 from actors.participant.event_log import EventLog
 from actors.participant.fallback_reporter import FallbackReporter
 from actors.participant.gateway_socket import GatewayAccess, GatewaySocket
+from actors.participant.notice_answer import notice_answer
 from actors.participant.preemption import PreemptionNotice
 from actors.participant.process_lifetime import CHECK_INTERVAL_S, ProcessLifetime
 from actors.participant.processor_watch import INTERVAL_S, ProcessorWatch, read_times
 from actors.participant.runtime import Endpoint, ParticipantRuntime
 from actors.participant.storage.participant_folder import ParticipantFolder
-from actors.participant.storage.state_dir import CORRECTION, CORRECTIONS, NOTICE
 from actors.run_events.participant import AddressChanged, RoomAwaited, StateInDoubt
 from actors.run_events.storage import ReportNotWritten
 from actors.shards.memory_fit import free_memory, stage_capacity
@@ -62,7 +62,6 @@ from actors.transport.security.identity import Identity, authority_id
 from actors.transport.security.vouchers import install_renewal
 from actors.transport.tcp import TcpTransport
 from actors.transport.wire.errors import IdentityError
-from checkpoint.storage.atomic_file import atomic_write
 
 log = logging.getLogger("tessera.participant")
 Part = TypeVar("Part")
@@ -203,23 +202,8 @@ class ParticipantProcess:
         return self.address()
 
     def _notice(self, peer_id: str, request: bytes) -> bytes:
-        """Return a line that names the newest change of view, and then the host's notice; nothing without one."""
-        if request.startswith(CORRECTION):
-            self._keep_correction(peer_id, request)
         protocol = self._runtime.protocol if self._runtime is not None else None
-        changes = protocol.context.proofs.view_changes if protocol is not None else ()
-        with contextlib.suppress(OSError):
-            notice = (self._folder.path.parent / NOTICE).read_bytes()
-            return f"{changes[-1].decision.reference if changes else ''}\n".encode() + notice
-        return b""
-
-    def _keep_correction(self, peer_id: str, request: bytes) -> None:
-        """Leave a member's notice for the command, which checks it. The member repeats it if the disk is full."""
-        folder = self._folder.path.parent / CORRECTIONS
-        with contextlib.suppress(OSError):
-            folder.mkdir(exist_ok=True)
-            with atomic_write(folder / peer_id) as file:
-                file.write(request)
+        return notice_answer(self._folder.path.parent, protocol, peer_id, request)
 
     async def listen_in_lan(self) -> str:
         """Listen at the machine's address beside loopback, and publish it; return that `host:port`.

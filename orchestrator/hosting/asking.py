@@ -58,19 +58,24 @@ def ask(greeter: Greeter, addresses: Sequence[str], known: Notice | None, reques
     return max(answers, key=lambda one: one.rank, default=None)
 
 
+def _exchange(greeter: Greeter, address: str, request: bytes) -> tuple[str, bytes]:
+    """Return the peer id at an address, and its answer. Raises OSError, ValueError, WireError."""
+    with (
+        socket.create_connection(split_address(address), TIMEOUT_S) as plain,
+        client_context(greeter.identity, gossip=True).wrap_socket(plain) as connection,
+    ):
+        peer_id = peer_id_of(connection)
+        # All at once, or the peer would use this connection for its gossip to this machine's participant.
+        frames = (FrameKind.HELLO, greeter.hello), (FrameKind.NOTICE, request), (FrameKind.BYE, b"")
+        connection.sendall(b"".join(frame(*one) for one in frames))
+        read_frame(connection)
+        return peer_id, read_frame(connection)
+
+
 def _ask(greeter: Greeter, address: str, request: bytes, charters: Sequence[Charter] = ()) -> Answer | None:
     """Return None for any failure. `check_reachable` explains those to the user."""
     try:
-        with (
-            socket.create_connection(split_address(address), TIMEOUT_S) as plain,
-            client_context(greeter.identity, gossip=True).wrap_socket(plain) as connection,
-        ):
-            peer_id = peer_id_of(connection)
-            # All at once, or the peer would use this connection for its gossip to this machine's participant.
-            frames = (FrameKind.HELLO, greeter.hello), (FrameKind.NOTICE, request), (FrameKind.BYE, b"")
-            connection.sendall(b"".join(frame(*one) for one in frames))
-            read_frame(connection)
-            data = read_frame(connection)
+        peer_id, data = _exchange(greeter, address, request)
         if not (request and data.startswith(REFUSED)):
             line, _, signed = data.partition(b"\n")
             notice = Notice.parse(signed, greeter.identity.ca_path.read_bytes(), charters)

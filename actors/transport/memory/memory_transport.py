@@ -104,10 +104,15 @@ class MemoryHub:
     def join(self, transport: MemoryTransport) -> str:
         """Register a transport and return its address, which is the same after each restart of the peer."""
         self._transports[transport.peer_id] = transport
-        known = next((address for address, peer in self._addresses.items() if peer == transport.peer_id), "")
-        address = known or f"memory:{len(self._addresses) + 1}"
-        self._addresses[address] = transport.peer_id
+        address = self.address_of(transport.peer_id)
         self.changed()
+        return address
+
+    def address_of(self, peer_id: str) -> str:
+        """Return the address at which a peer listens, or will."""
+        known = next((address for address, peer in self._addresses.items() if peer == peer_id), "")
+        address = known or f"memory:{len(self._addresses) + 1}"
+        self._addresses[address] = peer_id
         return address
 
     def leave(self, transport: MemoryTransport) -> None:
