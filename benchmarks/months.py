@@ -1,4 +1,7 @@
-"""Runs fresh seeds of the joint world with all features and faults, and counts the worlds that go wrong."""
+"""Runs fresh seeds of the joint world with all features and faults, and counts the worlds that go wrong.
+
+Two seeds of three are one training with many features. The third is a club's life, from its lobby to later versions.
+"""
 
 from __future__ import annotations
 
@@ -6,19 +9,30 @@ import argparse
 import random
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
+from functools import partial
 
 from rich.console import Console
 
+from orchestrator.simulation.life.audit import play
+from orchestrator.simulation.life.player import Player
+from orchestrator.simulation.life.story import OCCURRENCES, life_of
+from orchestrator.simulation.life.world import LifeWorld
 from orchestrator.simulation.months.audit import audit
 from orchestrator.simulation.months.planted import FAULTS, planted
 from orchestrator.simulation.months.story import NAMES, PAIRS, story_of
-from orchestrator.simulation.months.world import Convicted, MonthsWorld, Stalled
+from orchestrator.simulation.months.world import Convicted, ModelLost, MonthsWorld, Stalled
 from orchestrator.simulation.seeds import many
 
 BROKEN = "broken_worlds"
-FAILURES: dict[type[Exception], str] = {Stalled: "stalled_worlds", Convicted: "honest_convictions"}
+FAILURES: dict[type[Exception], str] = {
+    ModelLost: "lost_models",
+    Stalled: "stalled_worlds",
+    Convicted: "honest_convictions",
+}
+KINDS = ("both", "training", "life")
+LIVES = "lives"
 
 
 def options(parser: argparse.ArgumentParser) -> None:
@@ -26,6 +40,7 @@ def options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--seeds", type=int, default=500, help="the number of worlds")
     parser.add_argument("--first", type=int, help="the first seed; by default a random one")
     parser.add_argument("--jobs", type=int, default=2, help="the number of processes")
+    parser.add_argument("--kind", choices=KINDS, default=KINDS[0], help="what the seeds draw")
     parser.add_argument("--plant", choices=FAULTS, help="a former fault to bring back; some worlds should then fail")
 
 
@@ -34,30 +49,55 @@ def run(options: argparse.Namespace) -> dict[str, float]:
     first = random.randrange(10**9) if options.first is None else options.first
     say = Console().out
     say(f"Seeds {first} to {first + options.seeds - 1}.")
+    one = partial(outcome, kind=getattr(options, "kind", KINDS[0]))
     with planted(options.plant) if options.plant else nullcontext():
-        counts, unbuilt = many(outcome, range(first, first + options.seeds), options.jobs, say)
+        counts, unbuilt = many(one, range(first, first + options.seeds), options.jobs, say)
     counts[BROKEN] += len(unbuilt)
     say(pair_table(counts))
+    say("\n".join(["Lives with", *(f"{counts[_in_life(name)]:4} {name}" for name in OCCURRENCES)]))
     return {
         "worlds": options.seeds,
+        LIVES: counts[LIVES],
         **{name: counts[name] for name in (BROKEN, *FAILURES.values())},
         "pairs_that_never_met": sum(not counts[_key(pair)] for pair in PAIRS),
+        "never_in_a_life": sum(not counts[_in_life(name)] for name in OCCURRENCES),
         "core_minutes": counts["milliseconds"] / 60_000,
     }
 
 
-def outcome(seed: int) -> Counter[str]:
-    """Return the pairs that have met in the world of a seed, its kind of failure, and its processor time."""
-    counts, began = Counter[str](), time.process_time()
-    with MonthsWorld(story_of(seed)) as world:
-        try:
-            world.train()
-            audit(world)
-        except Exception as error:  # any exception breaks this world, and the others still count
-            counts[FAILURES.get(type(error), BROKEN)] = 1
-            Console().out(f"seed {seed}: {getattr(error, 'what', repr(error))}")
-    counts.update(_key(pair) for pair in PAIRS if set(pair) <= world.met)
+def outcome(seed: int, kind: str = KINDS[0]) -> Counter[str]:
+    """Return what has occurred in the world of a seed, its kind of failure, and its processor time."""
+    began = time.process_time()
+    is_life = kind == "life" or (kind == "both" and seed % 3 == 2)
+    counts = _life(seed) if is_life else _training(seed)
     return counts + Counter(milliseconds=round(1000 * (time.process_time() - began)))
+
+
+def _training(seed: int) -> Counter[str]:
+    with MonthsWorld(story_of(seed)) as world:
+        counts = _failures(seed, world.train, partial(audit, world))
+    return counts + Counter(_key(pair) for pair in PAIRS if set(pair) <= world.met)
+
+
+def _life(seed: int) -> Counter[str]:
+    with LifeWorld(seed) as world:
+        player = Player(world, life_of(seed))
+        counts = _failures(seed, partial(play, player))
+    return counts + Counter([LIVES, *map(_in_life, player.met)])
+
+
+def _failures(seed: int, *parts: Callable[[], None]) -> Counter[str]:
+    try:
+        for part in parts:
+            part()
+    except Exception as error:  # any exception breaks this world, and the others still count
+        Console().out(f"seed {seed}: {getattr(error, 'what', repr(error))}")
+        return Counter([FAILURES.get(type(error), BROKEN)])
+    return Counter()
+
+
+def _in_life(name: str) -> str:
+    return f"life with {name}"
 
 
 def pair_table(counts: Counter[str]) -> str:

@@ -22,8 +22,9 @@ from orchestrator.shares import stored_runs
 from orchestrator.shares.division import shares_of
 from orchestrator.shares.lineage import lineage_of
 from orchestrator.simulation.months.clients import records_folder
-from orchestrator.simulation.months.world import MonthsWorld
+from orchestrator.simulation.months.world import ModelLost, MonthsWorld
 from orchestrator.simulation.runtime.numpy_engine import NumpyEngine
+from orchestrator.simulation.trace import Trace
 from orchestrator.trustee.stored_runs import StoredRuns
 from orchestrator.verification import proven_run, served_tokens
 
@@ -38,6 +39,9 @@ def audit(world: MonthsWorld) -> None:
     runs = StoredRuns(Store.open(url), world.signatures)
     try:
         _open_model(world, runs, url)
+    except ValueError as error:
+        raise ModelLost(world.seed, str(error), world.trace or Trace()) from error
+    try:
         verify = world.signatures.verify
         with patch.object(proven_run, "is_signed", verify), patch.object(served_tokens, "is_signed", verify):
             _pay(world, runs)

@@ -6,6 +6,7 @@ import asyncio
 import errno
 import os
 import stat
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -15,9 +16,9 @@ from checkpoint.format.errors import StoreError
 from checkpoint.storage.store import Store
 
 
-def _caller() -> str:
-    """Return the name of the home whose process runs now. It is empty for the world itself."""
-    return getattr(asyncio._get_running_loop(), "name", "")
+def caller() -> str:
+    """Return the name of the home whose process or command runs now, or else that of the world's thread."""
+    return getattr(asyncio._get_running_loop(), "name", threading.current_thread().name)
 
 
 @contextmanager
@@ -29,17 +30,17 @@ def failing_disks(full: set[str], cut_off: set[str]) -> Iterator[None]:
     repeat, free_bytes = Store._repeat, Store.free_bytes
 
     def fsync(handle: int) -> None:
-        if _caller() in full and stat.S_ISREG(os.fstat(handle).st_mode):
+        if caller() in full and stat.S_ISREG(os.fstat(handle).st_mode):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def attempt(store: Store, doing: str, operation: Callable[[], Any]) -> Any:
-        if _caller() in cut_off and store._root.endswith(".checkpoints"):  # snapshots are read through a Store, too
+        if caller() in cut_off and store._root.endswith(".checkpoints"):  # snapshots are read through a Store, too
             raise StoreError(f"{doing} failed: timed out.")
         return repeat(store, doing, operation)
 
     with (
         patch.object(os, "fsync", fsync),
         patch.object(Store, "_repeat", attempt),
-        patch.object(Store, "free_bytes", lambda store: 0 if _caller() in full else free_bytes(store)),
+        patch.object(Store, "free_bytes", lambda store: 0 if caller() in full else free_bytes(store)),
     ):
         yield

@@ -6,6 +6,14 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from unittest.mock import patch
 
+from orchestrator.hosting.guest_life import GuestLife
+from orchestrator.hosting.life_events import Answer
+
+
+def _follows_the_host_anywhere(guest: GuestLife, answer: Answer) -> bool:
+    return answer.notice != guest._standing.notice and answer.address in answer.notice.contacts
+
+
 FAULTS: dict[str, tuple[str, Callable[..., object]]] = {
     # A member that was away cannot fetch the decisions, or the changes of view, that it has missed.
     "lost-decisions": ("actors.participant.decision_archive.DecisionArchive.decided", lambda *given: None),
@@ -22,6 +30,15 @@ FAULTS: dict[str, tuple[str, Callable[..., object]]] = {
         "actors.steps.checks.records.Records._most_inner_steps",
         lambda self: len(self._context.plan.losses) + 2,
     ),
+    # A host whose backup is from before the founding begins another training, and her guests follow it.
+    "early-copy": ("orchestrator.hosting.guest_life.GuestLife._may_follow", _follows_the_host_anywhere),
+    # A manifest alone lets keepers delete the checkpoints before it, also if its data are lost.
+    "restored-copies": (
+        "actors.participant.storage.kept_folder.KeptFolder.replaced",
+        lambda self, spared: set(self.good()[1:]),
+    ),
+    # A checkpoint of which nobody has a good copy is never given up for an older one.
+    "last-copy": ("actors.participant.keeping_driver.KeepingDriver.is_given_up", lambda *given: False),
 }
 """For each fault's name, the function that is replaced and its replacement."""
 

@@ -49,6 +49,10 @@ class Stalled(Violation):
     """All faults have ended, but the training does not go on."""
 
 
+class ModelLost(Violation):
+    """The members cannot open a version that they have finished."""
+
+
 class Convicted(Violation):
     """A member was removed for wrong work or a lie, although all are honest."""
 

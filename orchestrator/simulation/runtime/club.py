@@ -57,7 +57,7 @@ def club_spec(stages: int, steps: int, file: str = "club.yaml") -> ParticipantSp
         averaging=shipped.averaging,
         consensus=shipped.consensus,
         mesh=MeshConfig(profile=shipped.mesh.profile, hosted=True, contacts=[HOST_ADDRESS]),
-        checkpoint=replace(shipped.checkpoint, keepers=KEEPERS, trustees=[], training=tiny.run_id),
+        checkpoint=replace(shipped.checkpoint, keepers=KEEPERS, trustees=[], training=tiny.run_id, admission="host"),
     )
 
 

@@ -227,7 +227,7 @@ class NumpyShardGroup:
         stage, inputs = self._spec.stage, batch.ids if batch.inputs is None else batch.inputs
         if inputs is None or batch.ids is None:
             return np.empty(0, np.int32)
-        values = self._versions[batch.version]
+        values = self.engine.values() if self._spec.serve.only else self._versions[batch.version]
         x_RD = forward(values, stage, inputs).hidden[-1]
         if not stage.head:
             return x_RD

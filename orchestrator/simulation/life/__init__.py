@@ -1,0 +1,13 @@
+"""The whole life of a club in virtual time, with the product's commands `tessera host` and `tessera join`.
+
+program.py         runs a blocking command in virtual time
+machine.py         a person's machine, with its state folder and its backups
+machine_world.py   how the machines reach each other, and their participants
+seams.py           what the commands get in place of clocks, sockets, signals and Ray
+driver.py          starts a command's participant, and reports how its run has ended
+world.py           what people type at the machines
+story.py           what a seed draws
+mishaps.py         what goes wrong
+player.py          takes a club through the chapters of a story
+audit.py           opens the model as the members could, and checks their shares and their credit
+"""

@@ -1,0 +1,123 @@
+"""Does for a command what `orchestrator/run/driver.py` does, without Ray and without a report."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from actors.interface.spec import ParticipantSpec
+from actors.interface.status import RunPhase
+from actors.limits.allowance import LEAVE
+from checkpoint.format.names import CheckpointId
+from orchestrator.config.run_config import RunConfig
+from orchestrator.run.checkpoints.old_snapshots import delete_snapshots
+from orchestrator.run.checkpoints.resume import resolve_checkpoint
+from orchestrator.run.checkpoints.store_claim import claimed_store
+from orchestrator.run.driver import EXIT_CODES
+from orchestrator.run.interrupts import INTERRUPTED
+from orchestrator.run.participants.founding import genesis_of
+from orchestrator.run.participants.invitations import invited_specs, read_founding, read_invitation
+from orchestrator.run.participants.site_shares import held_before
+from orchestrator.run.resolve import resolve_config
+from orchestrator.simulation.life.machine_world import MachineWorld
+from orchestrator.simulation.life.program import Program
+from orchestrator.simulation.runtime.home import Home
+from orchestrator.trustee.members import member_key, member_trustee
+from orchestrator.trustee.sealed_run import announce, owner_key
+
+POLL_S = 1.0
+LEAVE_S = 90.0
+"""A participant that has not left after this time is killed."""
+ENDS = {
+    RunPhase.FINISHED: "finished",
+    RunPhase.FAILED: "failed",
+    RunPhase.STOPPED: "stopped",
+    RunPhase.LEFT: "stopped",
+}
+
+
+@dataclass
+class Watcher:
+    """What a command learns of its run, as from `tessera.runs.Watcher`."""
+
+    steps: int = 0
+    damaged: str = ""
+    is_stopped: bool = False
+
+    def stop(self) -> None:
+        """Let this machine's participant go away."""
+        self.is_stopped = True
+
+
+class SimulatedDriver:
+    """Drives one run on the machine of the program that makes it."""
+
+    def __init__(self, world: MachineWorld, watcher: Watcher) -> None:
+        self._world = world
+        self._watcher = watcher
+        self._program = Program.current()
+        self._machine = world.current
+
+    def run(self, config: RunConfig) -> int:
+        """Return the exit code when the run has ended here. Raises ValueError, OSError."""
+        config = resolve_checkpoint(resolve_config(config))
+        site = config.site
+        key = owner_key(config.checkpoint) if site.manages else member_key(site.names[0])
+        with claimed_store(config, self._say), member_trustee(config, key, self._say):
+            home = self._world.launch(self._machine, self._announced(config), tuple(site.contacts))
+            try:
+                outcome = self._wait(home)
+            finally:
+                self._world.end_participant(home)
+        if outcome == "finished":
+            delete_snapshots([home.spec])
+        self._say(f"its run has {outcome}")
+        return EXIT_CODES[outcome]
+
+    def _say(self, text: str) -> None:
+        self._world.tell(self._machine, text)
+
+    @staticmethod
+    def _announced(config: RunConfig) -> ParticipantSpec:
+        _, members = read_invitation(config)
+        (spec,) = invited_specs(config, members)
+        announce(config, genesis_of(config, members, *read_founding(config, members)))
+        return replace(spec, held_before=held_before(config))
+
+    def _wait(self, home: Home) -> str:
+        is_interrupted = False
+        leaves_until = None
+        while not (outcome := self._outcome(home)):
+            try:
+                self._program.sleep(POLL_S)
+            except KeyboardInterrupt:
+                is_interrupted = True
+            self._work_in_background()
+            is_asked = is_interrupted or self._watcher.is_stopped or (home.folder.parent / LEAVE).exists()
+            if is_asked and leaves_until is None and home.runtime is not None:
+                leaves_until = self._world.now + LEAVE_S
+                home.inside(home.runtime.leave, "its command was ended")
+            if leaves_until is not None and self._world.now > leaves_until:
+                outcome = "stopped"
+                break
+        if is_interrupted:
+            INTERRUPTED.set()
+        return outcome
+
+    def _work_in_background(self) -> None:
+        for work in list(self._program.background):
+            try:
+                work()
+            except (OSError, ValueError) as error:  # the commands' threads log it, and look again
+                self._say(f"{type(error).__name__} in the background: {error}")
+
+    def _outcome(self, home: Home) -> str:
+        runtime = home.runtime
+        if runtime is None:
+            return "stopped" if home.gone else ""
+        self._watcher.steps = len(runtime.log.records)
+        if runtime.log.damaged_checkpoint is not None:
+            self._watcher.damaged = CheckpointId(*runtime.log.damaged_checkpoint).folder
+        outcome = ENDS.get(runtime.phase(), "")
+        if outcome == "failed":
+            self._machine.refusal = runtime.failure
+        return outcome

@@ -1,0 +1,89 @@
+"""A person's machine: its state folder, the commands that run on it, and her backups."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from actors.participant.runtime import ParticipantRuntime
+from actors.participant.storage.state_dir import KEPT, NOTICE
+from checkpoint.storage.store import Store
+from orchestrator.hosting.backup import write_backup
+from orchestrator.hosting.lobby import LobbyPort
+from orchestrator.hosting.membership import Membership
+from orchestrator.hosting.notice import Notice
+from orchestrator.simulation.life.program import Program
+from orchestrator.simulation.runtime.home import Home
+
+CLUB = "club"
+STATE = "XDG_STATE_HOME"
+
+
+@dataclass(eq=False)
+class Machine:
+    """It has the name of its person."""
+
+    name: str
+    disk: Path
+    command: Callable[[], object] = lambda: None
+    """What its person types, again and again."""
+    programs: list[Program] = field(default_factory=list)
+    home: Home | None = None
+    """Its participant, once it has had one."""
+    lobby: LobbyPort | None = None
+    peer: str = ""
+    """The id of its key, once it has one."""
+    off_until: float = 0.0
+    sleeps_until: float = 0.0
+    backups: list[Path] = field(default_factory=list)
+    """The oldest first. They are not on its disk."""
+    refusal: str = ""
+    """The sentence with which one of its commands has failed last."""
+    _notice: tuple[bytes, Notice] | None = None
+
+    @contextmanager
+    def in_use(self) -> Iterator[None]:
+        """Let the product take this machine's state folder for the user's while the block lasts."""
+        before = os.environ[STATE]
+        os.environ[STATE] = str(self.disk)
+        try:
+            yield
+        finally:
+            os.environ[STATE] = before
+
+    @property
+    def folder(self) -> Path:
+        """Its folder of the club."""
+        return self.disk / "tessera" / "joined" / CLUB / self.name
+
+    @property
+    def store(self) -> Store:
+        """The checkpoints that it keeps."""
+        return Store.open(str(self.folder / KEPT))
+
+    @property
+    def runtime(self) -> ParticipantRuntime | None:
+        """Its participant, if that runs now."""
+        return self.home.runtime if self.home is not None and self.home.up else None
+
+    @property
+    def notice(self) -> Notice | None:
+        """The stored one."""
+        if not (self.folder / NOTICE).exists():
+            return None
+        signed = (self.folder / NOTICE).read_bytes()
+        if self._notice is None or self._notice[0] != signed:
+            with self.in_use():
+                (club,) = Membership.all(CLUB)
+            self._notice = signed, club.notice
+        return self._notice[1]
+
+    def back_up(self) -> None:
+        """Do what `tessera backup` does."""
+        path = self.disk.with_name(f"{self.name}-{len(list(self.disk.parent.glob('*.backup')))}.backup")
+        with self.in_use():
+            write_backup(path)
+        self.backups.append(path)

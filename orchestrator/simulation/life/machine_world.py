@@ -1,0 +1,135 @@
+"""The machines of a club: how they reach each other, their participants, and what these have held."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Any, cast
+
+from actors.interface.spec import ParticipantSpec
+from actors.participant.notice_answer import notice_answer
+from actors.run_events.checks import WorkDisputed
+from actors.steps.consensus.timeline import timeline_of
+from actors.steps.core import effects
+from actors.transport.security.credentials import RunCrypto
+from actors.transport.security.identity import Identity
+from checkpoint.format.names import CheckpointId
+from orchestrator.doctor.greeting import Greeter
+from orchestrator.simulation.life.machine import Machine
+from orchestrator.simulation.life.program import Program
+from orchestrator.simulation.runtime.home import EPOCH, Home, SimulatedFaults, start
+from orchestrator.simulation.runtime.invariants import RunInvariants
+from orchestrator.simulation.runtime.numpy_engine import NumpyEngine
+from orchestrator.simulation.runtime.numpy_model import base_spec
+from orchestrator.simulation.runtime.numpy_shards import NumpyShardGroup
+from orchestrator.simulation.runtime.world import RuntimeWorld
+from orchestrator.simulation.trace import Trace
+from orchestrator.simulation.world import DOWN, Condition
+
+COMPUTE_S = 0.5
+
+
+class MachineWorld(RuntimeWorld):
+    """It begins without machines. Its participants have real certificates, and the settings that a command gives."""
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed, (), base_spec(2, 1), compute_s=COMPUTE_S, trace=Trace(), engine=NumpyEngine)
+        self.machines: dict[str, Machine] = {}
+        """By their names, without those that have left for good."""
+        self.runs: dict[str, tuple[ParticipantSpec, RunInvariants]] = {}
+        """By their config hashes, in the order in which they have begun."""
+        self.weights: dict[tuple[CheckpointId, int], str] = {}
+        """The hash of the parameters that the members have held, by commit and stage."""
+        self.held: dict[str, set[int]] = {}
+        """The layers of which each machine has held trained weights, by its name."""
+        self.full_disks: set[str] = set()
+        self.rested_s = 0.0
+        """How much longer the calendar has run than the world, whose machines were all off."""
+
+    @property
+    def current(self) -> Machine:
+        """The machine of the program that asks."""
+        return self.machines[Program.current().name]
+
+    def wall(self) -> float:
+        """Return the Unix time."""
+        return EPOCH + self.rested_s + self.now
+
+    def tell(self, machine: Machine, text: str) -> None:
+        """Add a line to the trace."""
+        assert self.trace is not None
+        self.trace.add(self.now, machine.name, text)
+
+    # What commands need
+
+    def address_of(self, peer: str) -> str:
+        """Return the address at which a machine listens, in the lobby and in its runs."""
+        machine = self.current
+        machine.peer = peer
+        # The network asks for the condition of each peer that has an address.
+        self.homes.setdefault(peer, Home(peer, replace(self.spec, name=machine.name), machine.folder))
+        return self.hub.address_of(peer)
+
+    def exchange(self, greeter: Greeter, address: str, request: bytes) -> tuple[str, bytes]:
+        """Return who answers a question for the notice at an address, and the answer. Raises OSError."""
+        asker = self.current.peer = greeter.identity.peer_id
+        peer = self.hub.peer_at(address)
+        other = next((one for one in self.machines.values() if peer and one.peer == peer), None)
+        if other is None or self.now < other.sleeps_until or self.network.blocked(asker, peer):
+            raise TimeoutError(address)
+        if other.lobby is not None:
+            return peer, other.lobby._answer(asker, request)
+        if other.runtime is None:
+            raise ConnectionRefusedError(address)
+        return peer, notice_answer(other.folder, other.runtime.protocol, asker, request)
+
+    def launch(self, machine: Machine, spec: ParticipantSpec, contacts: tuple[str, ...]) -> Home:
+        """Start a machine's participant."""
+        identity = Identity.load_or_create(machine.folder / machine.name)
+        home = machine.home = Home(identity.peer_id, spec, identity.folder, clock_off_s=self.rested_s)
+        self.homes[home.peer] = home
+        if spec.config_hash not in self.runs:
+            self.runs[spec.config_hash] = spec, RunInvariants(spec, self.reference, self.problems.append, lambda: 0.0)
+
+        def shards(own: ParticipantSpec, on_lost: Callable[[str], None], number: int) -> NumpyShardGroup:
+            rng = random.Random(self.kernel.rng.getrandbits(64))
+            home.shards = NumpyShardGroup(own, on_lost, rng, self.compute_s, partial(self._holds, home))
+            return home.shards
+
+        crypto = cast(Any, RunCrypto(identity, spec.run_id))
+        watcher = SimulatedFaults(home, self._seen)
+        start(home, self.kernel, self.hub, crypto, contacts, shards, lambda *given: watcher, self._ended)
+        return home
+
+    def end_participant(self, home: Home, condition: Condition = Condition.CRASHED) -> None:
+        """Kill a participant's process, if it runs."""
+        if home.runtime is not None and home.runtime._storage.stale:
+            self.runs[home.spec.config_hash][1].not_saved(home.peer)
+        if home.condition not in DOWN:
+            self._end(home, condition)
+
+    # What has to hold
+
+    def _seen(self, home: Home, effect: effects.Effect) -> None:
+        assert home.participant is not None
+        if isinstance(effect, effects.Notify):
+            self.say(home, effect.event)
+            if isinstance(effect.event, WorkDisputed):
+                self.problems.append(f"honest work is disputed: {effect.event.sentence}")
+        self.watch(home, effect)
+        self.runs[home.spec.config_hash][1].before(home.peer, effect, home.participant)
+
+    def _holds(self, home: Home, engine: NumpyEngine) -> None:
+        """All members hold the same bits of a commit, also those of a later run that begins with it."""
+        if home.participant is None or not engine.commit:
+            return
+        rules = home.spec.checkpoint
+        timeline = timeline_of(home.participant.context.decision.rollbacks, engine.commit, rules.first_timeline)
+        is_first = rules.resumed is not None and engine.commit == rules.resumed.commit
+        id = rules.resumed if rules.resumed and is_first else CheckpointId(timeline, engine.commit)
+        self.held.setdefault(home.name, set()).update(engine.stage.layers)
+        digest = engine.parameter_hash()
+        if self.weights.setdefault((id, engine.stage.index), digest) != digest:
+            self.problems.append(f"{home.name} holds other weights of {id.folder} than others have held")

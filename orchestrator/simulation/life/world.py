@@ -1,0 +1,176 @@
+"""The machines of a club, and the product's commands that people type at them."""
+
+from __future__ import annotations
+
+import argparse
+import io
+import os
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, redirect_stderr, redirect_stdout
+from functools import partial
+
+from rich.console import Console
+
+from orchestrator.cli.joining.background import STARTED_AGAIN
+from orchestrator.cli.joining.host import host_command
+from orchestrator.cli.joining.hosted_join import join_hosted
+from orchestrator.cli.joining.join import How, is_renewed
+from orchestrator.cli.joining.ticket import print_ticket
+from orchestrator.hosting.governance import Governance
+from orchestrator.hosting.membership import club_named
+from orchestrator.installation.run_configs import RUN_CONFIGS
+from orchestrator.run.interrupts import INTERRUPTED
+from orchestrator.run.participants.tickets import Ticket
+from orchestrator.simulation.life.machine import CLUB, Machine
+from orchestrator.simulation.life.machine_world import MachineWorld
+from orchestrator.simulation.life.program import Program
+from orchestrator.simulation.life.seams import StartsAgain, simulated_commands
+from orchestrator.simulation.months.disks import failing_disks
+from orchestrator.simulation.months.world import Convicted
+from orchestrator.simulation.trace import Trace
+from orchestrator.simulation.world import Condition
+
+REPEAT_S = 5.0
+"""A person types her command again this long after it has ended."""
+TICKET_DAYS = 7
+
+
+class _Terminal(io.StringIO):
+    """Passes each line that a command prints on."""
+
+    def __init__(self, tell: Callable[[str], None]) -> None:
+        super().__init__()
+        self._tell = tell
+
+    def write(self, text: str) -> int:
+        if text.strip():
+            self._tell(text.strip())
+        return len(text)
+
+
+class LifeWorld(MachineWorld):
+    """It begins without machines. Only one may be open at a time, since it replaces parts of the commands."""
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed)
+        self._replaced = ExitStack()
+        self._replaced.enter_context(simulated_commands(self))
+        self._replaced.enter_context(failing_disks(self.full_disks, set()))
+
+    def close(self) -> None:
+        """Also end the commands, and restore what was replaced."""
+        for machine in self.machines.values():
+            self.switch_off(machine, 0.0)
+        super().close()
+        self._replaced.close()
+
+    # What people do
+
+    def add(self, name: str) -> Machine:
+        """Return a new machine, whose person has no command yet."""
+        machine = self.machines[name] = Machine(name, self.folder / name)
+        machine.disk.mkdir()
+        return machine
+
+    def hosts(self, machine: Machine, settings: Sequence[str], **options: object) -> Callable[[], int]:
+        """Return `tessera host` with the shipped club.yaml, these settings, and options such as `continues=True`."""
+        given = argparse.Namespace(
+            config=str(RUN_CONFIGS / "club.yaml"),
+            set=[*settings, f"telemetry.output={machine.disk}/outputs"],
+            name=machine.name,
+            verbose=False,
+            dry_run=False,
+            service=False,
+            **options,
+        )
+        return partial(host_command, given, "", self._console(machine))
+
+    def joins(self, machine: Machine, host: Machine, settings: Sequence[str] = ()) -> Callable[[], int]:
+        """Let the host print a ticket, and return `tessera join` with it."""
+        with host.in_use(), redirect_stdout(io.StringIO()) as line, redirect_stderr(io.StringIO()):
+            print_ticket(CLUB, "", "", TICKET_DAYS, person=machine.name)
+        own = [*settings, f"telemetry.output={machine.disk}/outputs"]
+        return lambda: join_hosted(
+            Ticket.decode(line.getvalue(), is_renewed), own, How.HERE, "", self._console(machine)
+        )
+
+    def _console(self, machine: Machine) -> Console:
+        return Console(file=_Terminal(partial(self.tell, machine)), width=1000)
+
+    def type(self, machine: Machine, command: Callable[[], object]) -> None:
+        """Let a person type a command now, if her machine is on, and repeat it from now on."""
+        machine.command = command
+        if self.is_on(machine):
+            machine.programs.append(Program(self.kernel, machine, partial(self._execute, command)))
+
+    def type_beside(self, machine: Machine, command: Callable[[], object]) -> None:
+        """Let a person type a command in a second terminal, if that is free and her participant runs in the first."""
+        if len(machine.programs) == 1 and machine.runtime is not None:
+            machine.programs.append(Program(self.kernel, machine, partial(self._execute, command)))
+
+    @staticmethod
+    def _execute(command: Callable[[], object]) -> None:
+        """A command reads `STARTED_AGAIN` before its first wait, so the next program may change it."""
+        os.environ.pop(STARTED_AGAIN, None)
+        while True:
+            try:
+                command()
+                return
+            except StartsAgain:
+                Program.current().sleep(1.0)
+                os.environ[STARTED_AGAIN] = "1"
+            finally:
+                INTERRUPTED.clear()
+
+    def approve(self, machine: Machine, code: str) -> bool:
+        """Do what `tessera trustee approve --request CODE` does, and return whether anything has that code."""
+        notice = machine.notice
+        if not self.is_on(machine) or machine.name in self.full_disks or notice is None or not notice.charters:
+            return False
+        with machine.in_use():
+            questions = [one for one in Governance(club_named(CLUB)).questions() if one.code == code]
+            for question in questions[:1]:
+                question.agree()
+                self.tell(machine, f"approves: {question.lines[0]}")
+        return bool(questions)
+
+    def is_on(self, machine: Machine) -> bool:
+        """Whether a machine is neither off nor asleep."""
+        return self.now >= max(machine.off_until, machine.sleeps_until)
+
+    def switch_off(self, machine: Machine, seconds: float) -> None:
+        """Cut a machine's power. Its person repeats her command after this time."""
+        if machine.home is not None:
+            self.end_participant(machine.home, Condition.MACHINE_CRASHED)
+        while machine.programs:
+            machine.programs.pop().kill()
+        machine.sleeps_until = 0.0
+        machine.off_until = self.now + seconds
+
+    # What has to hold
+
+    def check(self) -> None:
+        """Raise Violation for the first broken invariant, and let people repeat the commands that have ended."""
+        for machine in self.machines.values():
+            self._look_at_commands(machine)
+            home = machine.home
+            if home is not None and home.errors:
+                raise self.violation(f"{home.name}: {home.errors[0]}")
+            decision = home.participant.context.decision if home is not None and home.participant else None
+            if decision is not None and (decision.convicted or decision.liars_removed):
+                raise Convicted(self.seed, "an honest member was removed for good", self.trace or Trace())
+        if self.problems:
+            raise self.violation(self.problems[0])
+
+    def _look_at_commands(self, machine: Machine) -> None:
+        for program in [one for one in machine.programs if one.has_ended]:
+            machine.programs.remove(program)
+            if isinstance(program.error, OSError | ValueError):  # the command line prints these as a sentence
+                machine.refusal = str(program.error)
+                self.tell(machine, f"its command fails: {program.error}")
+            elif program.error is not None:
+                raise self.violation(f"the command of {machine.name} raises {program.error!r}") from program.error
+            if not machine.programs:
+                machine.off_until = max(machine.off_until, self.now + REPEAT_S)
+        if not machine.programs and self.is_on(machine):
+            self.type(machine, machine.command)
