@@ -41,7 +41,15 @@ class Watcher:
 
     steps: int = 0
     damaged: str = ""
+    failure: str = ""
+    telemetry: None = None
+    """A run has no report here."""
     is_stopped: bool = False
+
+    @property
+    def trains(self) -> bool:
+        """Whether a step was committed."""
+        return self.steps > 0
 
     def stop(self) -> None:
         """Let this machine's participant go away."""
@@ -120,4 +128,5 @@ class SimulatedDriver:
         outcome = ENDS.get(runtime.phase(), "")
         if outcome == "failed":
             self._machine.refusal = runtime.failure
+            self._watcher.failure = runtime.failure
         return outcome

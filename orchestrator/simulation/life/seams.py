@@ -68,9 +68,9 @@ class MemoryLobby(LobbyPort):
 
 
 class _NoDisplay(nullcontext[Any]):
-    """Stands in for the page and the table of those who wait."""
+    """Stands in for a member's page, and for the table of those who wait."""
 
-    def __init__(self, *given: object) -> None:
+    def __init__(self, *given: object, **options: object) -> None:
         super().__init__(SimpleNamespace(port=0, show=_nothing))
 
 
@@ -216,6 +216,7 @@ def _processes(world: MachineWorld) -> Replacements:
         return Offer(name, name, "cpu", 8 << 30, 1e11, 20.0)
 
     both = {
+        "MemberPage": _NoDisplay,
         "end_with_terminal": _nothing,
         "sigterm_raises": nullcontext,
         "finish_output": _nothing,
