@@ -40,7 +40,7 @@ def contribute_command(options: argparse.Namespace, console: Console) -> int:
     else:
         _list(club, known, options.samples, console)
         return 0
-    if running_join(club.folder) is None:
+    if running_join(club.folder) is None and not options.dry_run:
         _say(console, "The others hear of it once your own command runs again.")
     return 0
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 from dataclasses import replace
 from pathlib import Path
 
@@ -23,7 +22,6 @@ from orchestrator.saved.saved_tokenizer import stored_tokenizer
 from orchestrator.telemetry.format.text import size
 from sharding.train_config import TrainConfig
 
-MAX_FIRST_ROW = 1 << 20
 CHAT_TOKENS = 4096
 """A file is checked with rows of this length, since a later version may have longer ones than the last."""
 
@@ -34,7 +32,7 @@ def check_file(club: Membership, path: Path, field: str, samples: int, console: 
         raise ConfigError(f"{path} is no file. Name one file of text, JSON, CSV or Parquet, which may be compressed.")
     if (length := path.stat().st_size) > MAX_BYTES:
         raise ConfigError(f"{path} has {size(length)}, and a file may have {size(MAX_BYTES)}. Compress or divide it.")
-    field = PAIR_FIELD if _begins_with_pair(path) else field
+    field = PAIR_FIELD if _has_pairs(club, path) else field
     _show(club, path, path.name, field, samples, console)
     return field
 
@@ -61,19 +59,22 @@ def show_contribution(
         _show(club, path, one.file, one.field, samples, console)
 
 
-def _begins_with_pair(path: Path) -> bool:
-    with path.open("rb") as file, contextlib.suppress(ValueError, RecursionError):
-        row = json.loads(file.readline(MAX_FIRST_ROW))
-        return isinstance(row, dict) and {"chosen", "rejected"} <= row.keys()
+def _has_pairs(club: Membership, path: Path) -> bool:
+    with contextlib.suppress(ValueError):  # reading it as text then says what is wrong, if anything
+        return bool(OpenTokens(*_settings(club, path, PAIR_FIELD))().description.train_windows)
     return False
 
 
-def _show(club: Membership, path: Path, name: str, field: str, samples: int, console: Console) -> None:
-    settings = club.notice.settings
+def _settings(club: Membership, path: Path, field: str) -> tuple[DataConfig, TrainConfig]:
     hashed = club.notice.data.tokenizer_hash
-    train = TrainConfig(seq_len=settings.get("train.seq_len", TrainConfig.seq_len), validate_every=0)
-    train = replace(train, objective="dpo") if field == PAIR_FIELD else train
-    data = DataConfig(str(path), field, stored_tokenizer(club.url, hashed), holdout=0.0, tokenizer_hash=hashed)
+    train = TrainConfig(seq_len=club.notice.settings.get("train.seq_len", TrainConfig.seq_len), validate_every=0)
+    if field == PAIR_FIELD:
+        train = replace(train, objective="dpo", seq_len=max(train.seq_len, CHAT_TOKENS))
+    return DataConfig(str(path), field, stored_tokenizer(club.url, hashed), holdout=0.0, tokenizer_hash=hashed), train
+
+
+def _show(club: Membership, path: Path, name: str, field: str, samples: int, console: Console) -> None:
+    data, train = _settings(club, path, field)
     if OpenTokens(data, train).corpora(lambda: None)[0].index is not None:
         train = replace(train, seq_len=max(train.seq_len, CHAT_TOKENS))
     tokens = OpenTokens(data, train)()
