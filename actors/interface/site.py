@@ -1,4 +1,4 @@
-"""The one value that says what a site is to its run. Commands differ only in the `Site` that their settings make."""
+"""A site's role and permissions in a run. Commands differ only in the `Site` that their settings make."""
 
 from __future__ import annotations
 

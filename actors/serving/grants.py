@@ -26,7 +26,7 @@ MAX_GRANT = 4096
 
 @dataclass(frozen=True)
 class Grant:
-    """Allows one account so many scores of one commit of a training."""
+    """A signed quota of log-probabilities for one API key and one checkpoint."""
 
     owner: str
     training: str

@@ -14,7 +14,7 @@ from sharding.pretrained.hub import PretrainedError, is_folder, model_file
 from sharding.pretrained.wrong_files import read_small_file
 
 OF_TOKENIZER = ("tokenizer.model", "vocab.json", "merges.txt", "added_tokens.json")
-"""llama.cpp's converter takes the scores of the tokens from the first."""
+"""The tokenizer's files. llama.cpp's converter needs `tokenizer.model`."""
 OF_MODEL = ("LICENSE", "LICENSE.txt", "LICENSE.md", "NOTICE", "NOTICE.txt", "USE_POLICY.md")
 """These are asked for on the Hub. Of a folder, all files with names like the following are taken."""
 _OF_TOKENIZER = re.compile(

@@ -1,5 +1,7 @@
 """What a preference tuning adds to a stage, above all the steps of forward passes that compute the reference's scores.
 
+A pair's *lead* is its log-ratio: the log-probability of the chosen answer minus that of the rejected one.
+
 The last stage writes the leads of the step's pairs into a vector, which the replicas add up in the place of their
 gradient. So each pair is in it exactly once under any failure. The leads then are a part of that stage's state, and
 reach joiners, snapshots and checkpoints with it. What travels back in the place of a gradient is the sequences' scores.

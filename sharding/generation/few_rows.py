@@ -51,7 +51,7 @@ class FewRows:
         qkv_RNH = qkv.view(rows, -1, size)
         self._queries, self._keys_and_values = qkv_RNH[:, :heads], qkv_RNH[:, heads:]
         self._queries_and_keys = np.split(qkv_RNH.numpy(), (heads, heads + kv_heads), 1)[:2]
-        self._turned = qkv.numpy().reshape(rows, -1, 2, size // 2)[:, : heads + kv_heads]
+        self._rotary_qk = qkv.numpy().reshape(rows, -1, 2, size // 2)[:, : heads + kv_heads]
 
         def bound(layer: LayerWeights) -> _BoundLayer:
             return _BoundLayer(
@@ -68,7 +68,7 @@ class FewRows:
 
     def forward(self, given_RD: Tensor, layers: range, plan: AttentionPlan, angles: tuple[Tensor, Tensor]) -> Tensor:
         """Return the rows after these layers of the stage. The angles are cosines and signed sines, [R, 1, H]."""
-        x_RD, turned = given_RD.numpy().copy(), self._turned
+        x_RD, rotary_qk = given_RD.numpy().copy(), self._rotary_qk
         cos, sin = (one.numpy().reshape(len(x_RD), 1, 2, -1) for one in angles)
         with np.errstate(all="ignore"):  # the last stage reports values that are not finite
             for index in layers:
@@ -77,7 +77,7 @@ class FewRows:
                 layer.qkv()
                 for heads_RNH, weight_H in zip(self._queries_and_keys, layer.head_norms, strict=False):
                     self._norm(heads_RNH, weight_H, heads_RNH)
-                np.add(turned * cos, turned[:, :, ::-1] * sin, turned)
+                np.add(rotary_qk * cos, rotary_qk[:, :, ::-1] * sin, rotary_qk)
                 self._attended.copy_(self._cache.attend(index, plan, self._queries, self._keys_and_values))
                 layer.out()
                 x_RD += self._added

@@ -51,7 +51,7 @@ class OwnLayers:
         read = [head * model.num_kv_heads // model.num_heads - kv_heads.start for head in heads]
         is_even = len({read.count(head) for head in read}) == 1
         self._repeated = None if is_even else torch.tensor(read + [one + len(kv_heads) for one in read]).to(device)
-        """The key and the value head of each query head, unless all have equally many. Then each has its own copy."""
+        """The KV-head index of each query head if the GQA groups are uneven, and None if they are even."""
         self._signs_H = torch.tensor([-1.0, 1.0]).repeat_interleave(model.head_size // 2).to(device)
         self._eps = torch.tensor([model.norm_eps]).to(device)
         self.cache = PagedCache(len(stage.layers), len(kv_heads if is_even else heads), model.head_size, dtype, device)
@@ -131,11 +131,11 @@ class OwnLayers:
     ) -> Tensor:
         heads, size = self._heads, self._model.head_size
         all_heads = weights.qkv(self._norm(x_RD, weights.attention_norm)).view(x_RD.shape[0], -1, size)
-        turned = all_heads.narrow(1, 0, heads + self._kv_heads)  # queries and keys
+        rotary_qk = all_heads.narrow(1, 0, heads + self._kv_heads)  # queries and keys
         if weights.q_norm is not None and weights.k_norm is not None:
-            turned[:, :heads] = self._norm(turned[:, :heads], weights.q_norm)
-            turned[:, heads:] = self._norm(turned[:, heads:], weights.k_norm)
-        torch.addcmul(turned * angles[0], turned.roll(size // 2, -1), angles[1], out=turned)
+            rotary_qk[:, :heads] = self._norm(rotary_qk[:, :heads], weights.q_norm)
+            rotary_qk[:, heads:] = self._norm(rotary_qk[:, heads:], weights.k_norm)
+        torch.addcmul(rotary_qk * angles[0], rotary_qk.roll(size // 2, -1), angles[1], out=rotary_qk)
         queries, keys_and_values = all_heads.split_with_sizes((heads, 2 * self._kv_heads), 1)
         if self._repeated is not None:
             keys_and_values = keys_and_values.index_select(1, self._repeated)

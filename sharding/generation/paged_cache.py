@@ -88,7 +88,7 @@ class PagedCache:
         return AttentionPlan(self._indices(places), [self._call(group) for group in groups.values()])
 
     def attend(self, layer: int, plan: AttentionPlan, q_RNH: Tensor, keys_and_values: Tensor) -> Tensor:
-        """Store the rows' keys and values, [R, 2K, H]; return what their queries find, [R, N x H]."""
+        """Store the rows' keys and values, [R, 2K, H]; return the attention output, [R, N x H]."""
         pool = self._pools[layer].index_copy_(0, plan.places, keys_and_values)
         if len(plan.calls) == 1:
             return self._attend(pool, plan.calls[0], q_RNH)

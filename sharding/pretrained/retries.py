@@ -33,7 +33,7 @@ def refusing_server(response: Any) -> str:
 
 
 def retried(request: Callable[[], Result], *, reconnects: bool = False) -> Result:
-    """Return the result of a request, or raise its last error. With `reconnects`, a lost connection is passing too."""
+    """Return the result of a request, or raise its last error. With `reconnects`, also retry connection errors."""
     failed_at, delay = None, FIRST_DELAY_S
     while True:
         try:

@@ -43,7 +43,7 @@ class Spared:
 
 
 class KeptFolder:
-    """All calls block, and only one runs at a time. They raise StoreError and OSError.
+    """This member's copies of the checkpoints. It blocks, is not thread-safe, and raises StoreError and OSError.
 
     Args:
         url: of the folder.

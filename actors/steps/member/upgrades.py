@@ -70,7 +70,10 @@ class Upgrades(Part):
 
     @on_message(LevelNeeded)
     def needed(self, peer: str, message: LevelNeeded) -> None:
-        """This release cannot check a decision of another level. So only one who could stop the run ends it here."""
+        """Exit if a member without a ticket says that the run needs a newer protocol; otherwise warn.
+
+        This release cannot verify the claim, so it believes only those who could stop the run anyway.
+        """
         context, own = self._context, self._context.setup.newest_level
         if message.level <= own:
             context.ignore("the need for a level that this release speaks")
