@@ -202,7 +202,8 @@ class Entry:
         context, replicas = self._context, self._replicas
         waited = context.ticks - answer.since
         is_queued = answer.queued_at is not None  # a link that breaks for a second must not empty the queue
-        patience = TIMEOUT_TICKS if answer.ids or is_queued or answer.lacks_tokenizer else PATIENCE_TICKS
+        may_be_loading = answer.lacks_tokenizer or answer.version in context.setup.others
+        patience = TIMEOUT_TICKS if answer.ids or is_queued or may_be_loading else PATIENCE_TICKS
         is_late = waited > patience or answer.attempts >= MAX_ROUTES
         is_unkept = context.setup.copies_commits and answer.version not in self._asked_versions
         if not answer.round and (is_unkept or replicas.awaited(answer.version, replicas.round + 1)):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass
 
 from actors.interface.seal_terms import share_limit
@@ -78,7 +79,7 @@ def granted_layers(
     known: Holdings,
     asker: str,
     checkpoint: NamedManifest,
-    published: NamedManifest | None = None,
+    published: Collection[NamedManifest] = (),
 ) -> frozenset[int] | Refusal:
     """Return the layers of a checkpoint whose keys a participant gets: those of its stage.
 
@@ -91,11 +92,11 @@ def granted_layers(
         known: what was held before: by the checkpoint's run, and by the trustee's record.
         asker: peer id.
         checkpoint: that it asks for.
-        published: the checkpoint that answers while the run trains. Members get it at any step.
+        published: the checkpoints that answer beside the run's own weights. Members get them at any step.
     """
     returns = decision.resumed_from == checkpoint[:2] and checkpoint in decision.manifests
     continues = decision.step == checkpoint[1] and (returns or checkpoint == start)
-    if not continues and checkpoint != published:
+    if not continues and checkpoint not in published:
         return Refusal("the decision does not continue from this checkpoint")
     layers = model.layers(decision.assignments.get(asker, ())[-1:])
     is_present = decision.view.member(asker) is not None or (

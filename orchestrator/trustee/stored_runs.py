@@ -12,7 +12,7 @@ from functools import cached_property
 from pydantic import TypeAdapter
 
 from actors.participant.stored_proofs import PROOF, StoredProof, manifest_text, view_prefix
-from actors.serving.config import PublishedCheckpoint
+from actors.serving.config import PublishedCheckpoint, ServeConfig
 from actors.steps.consensus.decision import Decision, NamedManifest
 from actors.steps.consensus.membership_messages import RemoveVoters, removal_text
 from actors.steps.consensus.proof import DecisionProofs, ProvenDecision, Signatures
@@ -80,10 +80,12 @@ class StoredRun:
         return LayerShares.of(model, _LAYOUT.validate_python(settings.get("layout")))
 
     @property
-    def published(self) -> NamedManifest | None:
-        """Its `serve.published`. Raises ValueError."""
-        found = PublishedCheckpoint.parse(str(self.genesis.settings.get("serve", {}).get("published", "")))
-        return None if found is None else (found.id.timeline, found.id.commit, bytes.fromhex(found.manifest))
+    def published(self) -> list[NamedManifest]:
+        """Its `serve.published` and its `serve.versions`. Raises ValueError."""
+        serve = self.genesis.settings.get("serve", {})
+        versions = ServeConfig(versions=list(map(str, serve.get("versions", ())))).numbered_versions
+        found = filter(None, [PublishedCheckpoint.parse(str(serve.get("published", ""))), *versions.values()])
+        return [(one.id.timeline, one.id.commit, bytes.fromhex(one.manifest)) for one in found]
 
     def proves(self, proven: ProvenDecision) -> bool:
         """Whether a quorum of a view that follows from the first one has signed a decision. Raises StoreError."""
