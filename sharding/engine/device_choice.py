@@ -11,12 +11,16 @@ import torch
 import torch.distributed as dist
 
 from sharding.accelerators import AMD, APPLE, accelerator, has_cards
+from sharding.config import ModelConfig
 from sharding.devices import Device, DeviceMemoryError, PassMemoryError, UnusableGpuError, is_wsl
 from sharding.local_config import LocalConfig
 from sharding.measurement.nvidia import find_driver, fitting_build
+from sharding.measurement.processor_type import Multiplier, is_faster_in_bf16
 from sharding.packages import torch_command
 
 GIB = 1 << 30
+BF16_WIDTH = 1024
+"""Narrower models stay in fp32 on a processor. Their products are much smaller than the one that is measured."""
 OUT_OF_MEMORY = ("out of memory", "ALLOC_FAILED", "can't allocate memory")
 """CUDA, cuBLAS and the CPU's allocator raise plain RuntimeErrors with these words."""
 
@@ -76,23 +80,41 @@ def _unusable(cause: str, device: str) -> UnusableGpuError:
     return UnusableGpuError(problem, f"{remedy}, {instead}")
 
 
-def prepare_device(device: str, local: LocalConfig, model_type: Literal["fp32", "bf16"]) -> Device:
+def prepare_device(
+    device: str,
+    local: LocalConfig,
+    model_type: Literal["fp32", "bf16"],
+    model: ModelConfig | None = None,
+    decodes: Multiplier | None = None,
+) -> Device:
     """Try the selected device, and choose the type. A collective call: all ranks of a participant get the same type.
 
+    With a `model` that may gain by it, `auto` measures a processor: for training, or for the products of `decodes`.
     Raises UnusableGpuError.
     """
     if device == "cpu":
-        return Device("CPU", local.compute_type(model_type, has_bf16=False))
+        measures = local.dtype == "auto" and model is not None and _may_gain_by_bf16(model)
+        is_faster = measures and _on_all_ranks(is_faster_in_bf16(decodes), device, local)
+        return Device("CPU", local.compute_type(model_type, has_bf16=is_faster))
     check_gpu(device=device)
     if is_wsl():  # there a full card raises no error, and Windows moves its memory into the machine's
         accelerator(device).limit_to_free_memory()
     gpu = accelerator(device).properties()
-    has_bf16 = gpu.has_bf16
-    if local.dtype == "auto" and local.world_size > 1:
-        everywhere = torch.tensor(int(has_bf16), device=device)
-        dist.all_reduce(everywhere, dist.ReduceOp.MIN)
-        has_bf16 = bool(everywhere)
+    has_bf16 = _on_all_ranks(gpu.has_bf16, device, local) if local.dtype == "auto" else gpu.has_bf16
     return Device(gpu.name, local.compute_type(model_type, has_bf16=has_bf16), gpu.capability, gpu.has_bf16)
+
+
+def _may_gain_by_bf16(model: ModelConfig) -> bool:
+    """A processor's memory is checked for fp32. That is also enough for bf16 unless all weights need master copies."""
+    return model.lora_rank > 0 and model.hidden_size >= BF16_WIDTH
+
+
+def _on_all_ranks(holds: bool, device: str, local: LocalConfig) -> bool:
+    if local.world_size == 1:
+        return holds
+    everywhere = torch.tensor(int(holds), device=device)
+    dist.all_reduce(everywhere, dist.ReduceOp.MIN)
+    return bool(everywhere)
 
 
 def is_out_of_memory(error: BaseException) -> bool:

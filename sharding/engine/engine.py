@@ -138,7 +138,7 @@ class StageEngine(FormerMembers):
         torch.set_num_threads(local.threads)
         deepspeed = import_deepspeed(self.device, compiles=local.compile)
         join_group(spec.rank, local.world_size, spec.rendezvous, self.device)
-        self.computes_on = prepare_device(self.device, local, spec.model.dtype)
+        self.computes_on = prepare_device(self.device, local, spec.model.dtype, spec.model)
         """The device's name, and the type that it computes with."""
         ranks = form_groups(
             spec.rank, local.data_parallel, self._tensor_weights(), sequence_parallel=local.sequence_parallel

@@ -22,6 +22,7 @@ from sharding.generation.batch import Batch, Computed
 from sharding.generation.copies import LoadedCopy
 from sharding.generation.decoder import StageDecoder
 from sharding.generation.generic_layers import StageWeights, weights_class
+from sharding.generation.products import Product
 from sharding.generation.weights import DecoderWeights
 from sharding.measurement.device import peak_memory
 from sharding.measurement.stopwatch import Stopwatch
@@ -54,7 +55,7 @@ class ServingEngine:
         self.is_partitioned = local.world_size > 1
         if self.is_partitioned:
             join_group(spec.rank, local.world_size, spec.rendezvous, self.device)
-        self.computes_on = prepare_device(self.device, local, model.dtype)
+        self.computes_on = prepare_device(self.device, local, model.dtype, model, Product)
         compute_type, group = self.computes_on.compute_type, form_groups(spec.rank, 1, local.tensor_weights).tensor
         computed, values = replace(model, dtype=compute_type), InitialValues(model, spec.seed)
         layers = layers_to_freeze(build_stage(computed, spec.stage, 0, "meta", group), model, self.device)

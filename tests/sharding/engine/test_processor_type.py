@@ -1,0 +1,43 @@
+"""`local.dtype=auto` takes bf16 on a processor only where that is measured to be much faster."""
+
+from __future__ import annotations
+
+import itertools
+from dataclasses import replace
+
+import pytest
+
+from sharding.config import ModelConfig
+from sharding.engine.device_choice import prepare_device
+from sharding.generation.products import Product
+from sharding.local_config import LocalConfig
+from sharding.measurement import processor_type
+
+WIDE = ModelConfig(hidden_size=2048, lora_rank=16)
+
+
+@pytest.fixture
+def chosen(monkeypatch):
+    """Return the type for a processor whose clock makes a product in bf16 so many times as fast."""
+
+    def choose(speed, model=WIDE, dtype="auto", decodes=None, *, has_instructions=True):
+        clock = itertools.accumulate(itertools.cycle([0, speed, 0, 1]))
+        monkeypatch.setattr(processor_type, "perf_counter", lambda: next(clock))
+        monkeypatch.setattr(processor_type, "has_bf16_instructions", lambda: has_instructions)
+        processor_type.is_faster_in_bf16.cache_clear()
+        return prepare_device("cpu", LocalConfig(dtype=dtype), "fp32", model, decodes).compute_type
+
+    for name in ("TRAINING_SIZES", "DECODING_SIZES"):
+        monkeypatch.setattr(processor_type, name, (getattr(processor_type, name)[0], 32, 32))
+    yield choose
+    processor_type.is_faster_in_bf16.cache_clear()
+
+
+@pytest.mark.parametrize("decodes", [None, Product])
+def test_bf16_has_to_be_much_faster(chosen, decodes):
+    assert [chosen(speed, decodes=decodes) for speed in (0.1, 1.2, 3)] == ["fp32", "fp32", "bf16"]
+
+
+def test_nothing_else_leaves_fp32(chosen):
+    assert chosen(3, has_instructions=False) == chosen(3, dtype="model") == "fp32"
+    assert chosen(3, replace(WIDE, lora_rank=0)) == chosen(3, replace(WIDE, hidden_size=576)) == "fp32"
