@@ -158,8 +158,11 @@ class MonthsWorld(ClubWorld):
                 raise Stalled(self.seed, f"nothing follows commit {self.step} within {STALL_S:.0f} s", self.trace)
 
     def _check_unfinished(self) -> None:
-        for store in [Store.open(url)] if (url := self.spec.checkpoint.url) else map(self.store, self.up()):
-            if sum(not store.exists(id.manifest) for id in checkpoint_ids(store)) > MAX_UNFINISHED:
+        """A checkpoint is finished if any home has its manifest. One whose disk is full cannot take that yet."""
+        stores = [Store.open(url)] if (url := self.spec.checkpoint.url) else list(map(self.store, self.up()))
+        for store in stores:
+            unfinished = [id for id in checkpoint_ids(store) if not any(one.exists(id.manifest) for one in stores)]
+            if len(unfinished) > MAX_UNFINISHED:
                 raise self.violation("unfinished checkpoints fill a store")
 
     def _note(self, home: Home, effect: effects.Effect) -> None:
