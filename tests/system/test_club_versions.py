@@ -17,7 +17,7 @@ from orchestrator.run.reference import train_whole_model
 from orchestrator.run.resolve import resolve_data
 from sharding.model.stage import whole_model
 from sharding.optimizers.builder import build_whole_optimizer
-from tests.browser import NARROW, ask, browser_at, needs_chromium, screenshot, send
+from tests.browser import NARROW, ask, browser_at, needs_chromium, screenshot
 from tests.orchestrator.hosting.homes import write_chats
 from tests.ports import free_ports
 from tests.releases.clubs import PEOPLE, command_of, site_folder, unpack_club
@@ -25,6 +25,14 @@ from tests.releases.clubs import PEOPLE, command_of, site_folder, unpack_club
 pytestmark = pytest.mark.system
 QUESTION = {"messages": [{"role": "user", "content": "Cook 3?"}], "temperature": 0, "max_tokens": 4, "logprobs": True}
 MORE = ["data.source=more.jsonl", "optimizer.lr=0.005", "optimizer.warmup_steps=2"]
+STOP_AT_FIRST_WORD = """() => {
+    const watcher = new MutationObserver(() => {
+        if (!document.querySelector('.writing .text')?.textContent) return;
+        watcher.disconnect();
+        document.getElementById('send').click();
+    });
+    watcher.observe(document.getElementById('exchanges'), {subtree: true, childList: true});
+}"""
 
 
 def answer(friend, model="club"):
@@ -39,18 +47,16 @@ def use_the_page(club, first):
     assert answer(ada, model="club:v1") == first
     with browser_at(ada.page) as tab:
         expect(tab.locator("#people .dot.good")).to_have_count(3)
-        for question in ("Cook 3?", "And cook 4?"):
-            expect(ask(tab, question).locator(".text")).not_to_be_empty()
-        send(tab, "Cook 5?")
-        tab.get_by_role("button", name="Stop").click()
-        expect(tab.locator(".note").last).to_have_text("You have stopped this answer.")
-        tab.get_by_label("Conversation").select_option(label="New conversation")
-        tab.get_by_label("Compare with").select_option(label="beside: Version 1")
-        expect(tab.locator(".exchange")).to_have_count(0)
-        expect(ask(tab, "Cook 6?").locator("h3").filter(has_text="Version")).to_have_text(["Version 2", "Version 1"])
-        tab.get_by_role("button", name="Correct").first.click()
-        tab.get_by_label("The right answer").fill("The cook 6 has a ladle.")
+        tab.evaluate(STOP_AT_FIRST_WORD)
+        expect(ask(tab, "Cook 3?").locator(".note")).to_have_text("You have stopped this answer.")
+        tab.get_by_role("button", name="Correct").click()
+        tab.get_by_label("The right answer").fill("The cook 3 has a ladle.")
         tab.get_by_role("button", name="Keep correction").click()
+        expect(tab.locator("#feedback")).to_contain_text("ladle")
+        tab.get_by_label("Compare with").select_option(label="beside: Version 1")
+        answers = ask(tab, "And cook 4?")
+        expect(answers.locator("> h3")).to_have_text(["Version 2", "Version 1"])
+        expect(answers.get_by_role("button", name="This one is better")).to_have_count(2)
         tab.get_by_role("button", name="Contribute them").click()
         club.wait(lambda: olga.has_said("Ada offers corrections.jsonl"), "the correction at the host")
         export = olga.spawn(["export", "club", "my-model"], "export.txt")
