@@ -316,6 +316,8 @@ class Player:
         for machine in self._machines:
             machine.back_up()
         self.until(partial(self._names_one_after, first), "a decision names the second checkpoint", 0.25)
+        if self._checkpoints(number) == 3:  # no club survives the loss of both copies of its last checkpoint
+            return
         if self.mishaps.strike_keepers(fault, self._saved(number)[-1], fault.who % self.life.stages):
             self.met |= {fault.mishap, "fault while training"}
             self._quiet_at = self.world.now + fault.seconds
