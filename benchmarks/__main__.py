@@ -21,7 +21,7 @@ scripts/bench preference [--only FIGURE ...] [--set section.key=value ...] [--js
 scripts/bench families [--only FIGURE ...] [--family TYPE ...] [--table PAGE] [--repeats N] [--json PATH]
 scripts/bench serve [--only FIGURE ...] [--repeats N] [--json PATH]
 scripts/bench tickets [--json PATH] [section.key=value ...]
-scripts/bench club [--only feedback] [--output FOLDER] [--json PATH]
+scripts/bench club [--only versions feedback] [--output FOLDER] [--json PATH]
 scripts/bench members [--output FOLDER] [--json PATH]
 scripts/bench months [--seeds N] [--first K] [--jobs J] [--plant FAULT] [--json PATH]
 scripts/bench soak [--steps N] [--output FOLDER] [--json PATH]

@@ -7,7 +7,7 @@ import json
 import shutil
 import tempfile
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -54,7 +54,8 @@ CORRECTIONS = {
 def options(command: argparse.ArgumentParser) -> None:
     """Add the options of `bench club`."""
     command.add_argument("--output", metavar="FOLDER", help="keep the machines' files and terminals in this new folder")
-    command.add_argument("--only", choices=("feedback",), help="another story: a guest's corrections are learned")
+    text = "a first version without faults, and then a second one with new facts, a guest's corrections, or both"
+    command.add_argument("--only", nargs="+", default=[], choices=("versions", "feedback"), help=text)
 
 
 def run(given: argparse.Namespace) -> dict[str, float]:
@@ -70,7 +71,7 @@ def run(given: argparse.Namespace) -> dict[str, float]:
                 cache = one.folder / ".cache" / "huggingface" / "hub" / base.parents[1].name
                 shutil.copytree(base.parents[1], cache, symlinks=True)
             if given.only:
-                return _feedback(friends)
+                return _short_story(friends, given.only)
             figures = _story(friends)
             say("the host exports the model, with Ada's consent")
             exported = friends.export(friends.friends[1])
@@ -110,8 +111,9 @@ def _story(friends: Club) -> dict[str, float]:
     return figures
 
 
-def _second_version(friends: Club) -> dict[str, float]:
-    olga, ada, _, cy = friends.friends
+def _second_version(friends: Club, more: Callable[[], dict[str, float]] = dict) -> dict[str, float]:
+    """`more` returns further figures, while the second version answers."""
+    olga, ada, cy = (one for one in friends.friends if one.process)
     questions = FACTS | {question: fact.split()[-1] for (_, fact), question in NEW_FACTS.items()}
     first = [_answer(ada, question) for question in questions]
     say("the host trains on with new facts, and the power fails at the change")
@@ -130,16 +132,18 @@ def _second_version(friends: Club) -> dict[str, float]:
             answers.append(_answer(ada, next(iter(questions))))
         except OSError:
             answers.append(None)
+        friends.wait(lambda: len(friends.steps("club-v2")) >= min(SECOND_STEPS - 2, 4 * len(answers)), "a step")
     took_over = friends.await_trained(2)
     second = [_answer(ada, question) for question in questions]
+    figures = more()
     say("the host goes back to the first version")
     olga.command = plain
     friends.train_on("--serve", "1")
     friends.await_version(1)
-    return {
+    return figures | {
         "facts_known_v2": _share_known(questions, second),
         "facts_known_v2_by_version_1": _share_known(questions, first),
-        "largest_model_share": max(friends.report(run)["max_group_share"] for run in ("club", "club-v2")),
+        "largest_model_share": _largest_share(friends),
         "version_2_took_over": float(took_over),
         "answers_while_training": len(answers),
         "answers_failed_while_training": sum(one != first[0] for one in answers),
@@ -208,15 +212,35 @@ def _facts_known(folder: Path) -> float:
     return _share_known(FACTS, answers)
 
 
-def _feedback(friends: Club) -> dict[str, float]:
-    olga, ada, bo, _ = friends.friends
+def _short_story(friends: Club, parts: Sequence[str]) -> dict[str, float]:
+    _, ada, bo, _ = friends.friends
     say("three friends train with the shipped config")
     friends.begin()
     for one in (ada, bo):
         friends.invite(one)
     friends.await_version(1)
-    before = [_chat(ada, question) for question in CORRECTIONS]
-    earlier = [_chat(ada, question) for question in FACTS]
+    learned = _correct_answers(friends) if "feedback" in parts else dict
+    if "versions" in parts:
+        return _second_version(friends, learned)
+    say("the host trains on")
+    friends.train_on("--continue")
+    figures = {"version_2_took_over": float(friends.await_trained(2))}
+    return figures | learned() | {"largest_model_share": _largest_share(friends)}
+
+
+def _largest_share(friends: Club) -> float:
+    return float(max(friends.report(run)["max_group_share"] for run in ("club", "club-v2")))
+
+
+def _correct_answers(friends: Club) -> Callable[[], dict[str, float]]:
+    """Let a guest contribute corrections from her page. Return what measures the version that has learned them."""
+    olga, ada, *_ = friends.friends
+    facts = {question: fact for question, (_, fact) in CORRECTIONS.items()}
+
+    def known(questions: Mapping[str, str]) -> float:
+        return _share_known(questions, [_chat(ada, question) for question in questions])
+
+    before = {"corrections_known_before": len(facts) * known(facts), "earlier_facts_known_before": known(FACTS)}
     say("Ada corrects eight answers, and contributes them")
     for question, (answer, _) in CORRECTIONS.items():
         ada.call_page("/api/feedback", {"turns": [{"role": "user", "content": question}], "better": answer})
@@ -224,18 +248,7 @@ def _feedback(friends: Club) -> dict[str, float]:
     friends.wait(lambda: olga.has_said("Ada offers") and "Only" not in olga.run("contribute"), "the corrections")
     (file,) = olga.call_page("/api/club")["files"]
     olga.call_page("/api/files", {"code": file["code"], "action": "accept"})
-    say("the host trains on")
-    friends.train_on("--continue")
-    took_over = friends.await_trained(2)
-    facts = {question: fact for question, (_, fact) in CORRECTIONS.items()}
-    return {
-        "corrections_learned": len(facts) * _share_known(facts, [_chat(ada, question) for question in facts]),
-        "corrections_known_before": len(facts) * _share_known(facts, before),
-        "earlier_facts_kept": _share_known(FACTS, [_chat(ada, question) for question in FACTS]),
-        "earlier_facts_known_before": _share_known(FACTS, earlier),
-        "version_2_took_over": float(took_over),
-        "largest_model_share": max(friends.report(run)["max_group_share"] for run in ("club", "club-v2")),
-    }
+    return lambda: before | {"corrections_learned": len(facts) * known(facts), "earlier_facts_kept": known(FACTS)}
 
 
 def _chat(friend: Friend, question: str) -> str:

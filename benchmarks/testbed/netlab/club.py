@@ -166,9 +166,13 @@ class Club:
         return self.relay.site.address
 
     def wait(self, condition: Callable[[], object], what: str) -> None:
-        """Raises RuntimeError if a command ends meanwhile, or the condition does not come true."""
+        """Raises RuntimeError if a command ends meanwhile, or nobody prints a further step for long."""
         deadline = time.monotonic() + HANGS_S
+        steps = 0
         while not condition():
+            if (printed := sum(one.said().count("\nstep ") for one in self.friends)) > steps:
+                steps = printed
+                deadline = time.monotonic() + HANGS_S
             has_ended = any(one.process and one.process.poll() is not None for one in self.friends)
             if has_ended or time.monotonic() > deadline:
                 outputs = "\n".join(f"--- {one.name}\n{one.said()[-2500:]}" for one in self.friends)
@@ -176,7 +180,7 @@ class Club:
             for one in self.friends if self.consents else ():
                 if one.process:
                     one.consent()
-            time.sleep(0.1)
+            time.sleep(0.25)
 
     def begin(self, *settings: str, config: str = "") -> None:
         """Write the shipped configs and start the host."""

@@ -165,6 +165,8 @@ def _fewer_bytes(codec: Mapping[str, Any], averaging: float, *, sends_gradients:
         return "; a higher averaging.interval or fewer averaging.bits would send fewer bytes"
     if codec.get("name") == "dense":
         return "; codec.name=quantized would send fewer bytes"
+    if codec.get("name") == "transform" and codec.get("bits"):
+        return "; fewer codec.bits would send fewer bytes"
     if codec.get("name") == "transform":
         is_highest = codec.get("pretrained") and codec.get("ratio", 0) >= MAX_PRETRAINED_RATIO
         return "" if is_highest else "; a higher codec.ratio would send fewer bytes"
