@@ -41,12 +41,18 @@ def answer(friend, model="club"):
     return [one["logprob"] for one in reply["choices"][0]["logprobs"]["content"]], reply["tessera"]["commit"]
 
 
+def greedily(route):
+    """A random model may end at once when its tokens are drawn."""
+    route.continue_(post_data=json.dumps(route.request.post_data_json | {"temperature": 0}))
+
+
 def use_the_page(club, first):
     """Ada chats, compares the versions, contributes a correction, and approves Olga's export."""
     olga, ada, _ = club.friends
     assert answer(ada, model="club:v1") == first
     with browser_at(ada.page) as tab:
         expect(tab.locator("#people .dot.good")).to_have_count(3)
+        tab.route("**/api/answer", greedily)
         tab.evaluate(STOP_AT_FIRST_WORD)
         expect(ask(tab, "Cook 3?").locator(".note")).to_have_text("You have stopped this answer.")
         tab.get_by_role("button", name="Correct").click()
@@ -56,7 +62,7 @@ def use_the_page(club, first):
         tab.get_by_label("Compare with").select_option(label="beside: Version 1")
         answers = ask(tab, "And cook 4?")
         expect(answers.locator("> h3")).to_have_text(["Version 2", "Version 1"])
-        expect(answers.get_by_role("button", name="This one is better")).to_have_count(2)
+        expect(answers.get_by_role("button", name="Correct")).to_have_count(2)
         tab.get_by_role("button", name="Contribute them").click()
         club.wait(lambda: olga.has_said("Ada offers corrections.jsonl"), "the correction at the host")
         export = olga.spawn(["export", "club", "my-model"], "export.txt")

@@ -95,7 +95,7 @@ function files({files, next, is_host, is_at_machine}) {
       ...isOpen ? [decide('Show samples', 'show'), decide('Accept', 'accept'), decide('Decline', 'decline')] : [],
       ...one.is_own ? [decide('Withdraw', 'withdraw')] : [],
     ];
-    const title = make('div', 'row', make('b', '', one.file), make('span', 'soft', `from ${one.person}`), make('span', 'end tag', one.state));
+    const title = make('div', 'row', make('span', '', make('b', '', one.file), make('span', 'soft', ` from ${one.person}`)), make('span', 'end tag', one.state));
     return make('div', 'item', title, make('pre', ''), is_at_machine && make('div', 'actions', ...actions));
   });
   return next ? [...items, make('p', 'hint', 'To train the next version:'), make('p', 'code', next)] : items;
